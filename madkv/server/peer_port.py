@@ -156,7 +156,8 @@ class PeerProtocol(BoxProtocol):
         theirs = [member for member in links.incoming if member.replica == replica]
         if len(theirs) > MEMBER_CONNECTIONS_MAX:
             links.incoming.pop(theirs[0]).drop("its replica has opened others, on other disks")
-        self.send(codec.answer(tag, field(b"disk", links.member.disk)))
+        self.send(codec.answer(tag, field(b"disk", links.member.disk) + links.addresses_field()))
+        links.expect(replica)  # It may have joined without this replica's knowledge, and lead the group.
         host = getattr(self.transport.getPeer(), "host", "")
         links.met(replica, (host, port) if host else None)
 
@@ -214,9 +215,7 @@ def _check_hello(links: PeerLinks, box: Box, certified: frozenset[str] | None) -
         )
     if group != links.group:
         raise Rejected(f"this is {me}, but the --peers of {other} have its address for {group}.{to}")
-    if links.grows and replica < REPLICAS_MAX:
-        links.expect(replica)  # It may lead the group that this replica has just joined.
-    if replica not in links.replicas or replica >= len(ports):
+    if replica == links.member.replica or replica >= min(len(ports), REPLICAS_MAX):
         raise Rejected(f"{me} does not have {other} of {len(ports)} replicas among its peers: see their --peers")
     if to != links.member.replica:
         raise Rejected(f"this is {me}, but the --peers of {other} have its address for {group}.{to}")

@@ -16,7 +16,11 @@ A replica looks for a peer at these addresses, and PeerHello shows whether it is
 1. the one in its options, if they have one;
 2. where the peer is since it has last connected to this replica: at the host from which it connected, on the port that
    its PeerHello names;
-3. where it was found last, also before a restart (`hints`), and where the managers say that it is.
+3. where it was found last, also before a restart (`hints`), and where the managers or other peers say that it is.
+
+A replica that was off while machines joined has them neither in its options nor in its log, and one of them may lead.
+So each machine learns from the answers to PeerHello where the earlier replicas are, and these accept any replica of
+their group.
 
 If two replicas contradict each other, one of them has wrong options. If no peer has accepted a replica yet and a
 majority of its group contradicts it, that replica is wrong and ends. Any other replica logs the difference and tries
@@ -36,7 +40,7 @@ from twisted.internet.protocol import connectionDone
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from madkv.addresses import Address, show_address
+from madkv.addresses import Address, is_loopback, parse_nodes, show_address, show_nodes
 from madkv.errors import MadKVError, Rejected, UnknownCommand, VersionMismatch
 from madkv.limits import (
     BOX_BYTES_MAX,
@@ -48,6 +52,7 @@ from madkv.limits import (
     PEER_CONNECT_SECONDS_MAX,
     PEER_HELLO_SECONDS_MAX,
     PEER_UNACKNOWLEDGED_SECONDS_MAX,
+    REPLICAS_MAX,
     RETRY_SECONDS_MAX,
     RETRY_SECONDS_MIN,
     VALUE_BYTES_MAX,
@@ -55,6 +60,7 @@ from madkv.limits import (
 from madkv.raft.bounds import USUAL
 from madkv.raft.configuration import Member
 from madkv.raft.messages import Message, SnapshotPiece
+from madkv.replica.operations import SINCE, Join
 from madkv.server.hints import Hints
 from madkv.server.silence import SilenceWatch
 from madkv.storage.snapshot import PIECE_BYTES
@@ -145,10 +151,22 @@ class PeerLinks:
         if link is not None:
             link.stop()
 
-    @property
-    def grows(self) -> bool:
-        """Return whether this replica learns of all others from the managers."""
-        return not self._addresses
+    def addresses_field(self) -> bytes:
+        """Encode where this replica finds the others, for the answer to PeerHello, if machines can join its group."""
+        known = {self.name_of(replica): link.address for replica, link in self._links.items() if link.address}
+        return field(b"addresses", show_nodes(known).encode()) if known and self.level() >= SINCE[Join] else b""
+
+    def heard_of(self, addresses: bytes, teller: str) -> None:
+        """Note where a peer on the host `teller` finds the others. Raises InvalidArgument."""
+        told = parse_nodes(addresses.decode(errors="replace"))
+        for replica in range(REPLICAS_MAX):
+            name = self.name_of(replica)
+            if name in told and replica != self.member.replica:
+                host, port = told[name]
+                address = teller if is_loopback(host) and not is_loopback(teller) else host, port
+                self.expect(replica, address)
+                if name not in self.hints:
+                    self.hints.note({name: address})
 
     @property
     def replicas(self) -> frozenset[int]:
@@ -282,7 +300,7 @@ class _Link:
         """The address from which the peer has connected, unless it was found since then."""
         hint = self._links.hints.get(self._name)
         self._hints = [] if hint is None else [hint]
-        """Where else it may be: two addresses at most, the oldest first."""
+        """Where else it may be: three addresses at most, the oldest first."""
         self._was_found = hint is not None
         """Whether it was found before the last restart. So the options were right once."""
         self._is_refused = False
@@ -295,6 +313,11 @@ class _Link:
         self._running: Deferred[Any] = succeed(None)
         self.protocol: _OutgoingProtocol | None = None
         """The connection, once the peer has accepted it."""
+
+    @property
+    def address(self) -> Address | None:
+        """Return where the peer most likely is."""
+        return self._at or self._address or next(iter(self._hints), None)
 
     def start(self) -> None:
         self._running = Deferred.fromCoroutine(self._keep_connected())
@@ -342,7 +365,7 @@ class _Link:
     def told(self, address: Address) -> None:
         """Note where the peer may be, in case that it is not found elsewhere."""
         if self.protocol is None and address not in (self._address, *self._hints):
-            self._hints = [*self._hints[-1:], address]
+            self._hints = [*self._hints[-2:], address]
 
     async def known_level(self) -> int:
         """Return the highest level that the peer knows. Raises MadKVError.
@@ -424,6 +447,8 @@ class _Link:
         self._seen_at, self._hints = None, [address]
         links.hints.note({self._name: address})
         links.taken()
+        if b"addresses" in answer:
+            links.heard_of(answer[b"addresses"], address[0])
         if self._was_lost:
             links.noted("back", self._replica)
         self._trouble.forget(self._peer)

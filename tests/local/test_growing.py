@@ -145,3 +145,25 @@ def test_a_machine_takes_the_place_of_the_first_daemons(tmp_path: Path) -> None:
             assert machine.stop() == 0
         with StoreProcess(tmp_path / "0") as again:
             wait_until_it_survives(again.address)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("p2p", [False, True], ids=["one port", "a port for peers"])
+def test_daemons_that_were_off_find_the_machines_that_have_joined(
+    p2p: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Their logs and options have only the first daemons, and the others of those are gone."""
+    monkeypatch.setattr(Cluster, "p2p", p2p)
+    with Cluster.local(tmp_path / "cluster", 1, 3, 3) as cluster:
+        off = [node for node in cluster.shape.nodes() if node.replica == 0]
+        cluster.kill(*off)
+        join = "--join", cluster.address
+        with StoreProcess(tmp_path / "3", *join) as third, StoreProcess(tmp_path / "4", *join) as fourth:
+            cluster.wait_until(lambda: "survives the loss of 1 " in status(third.address), "five votes", 60)
+            cluster.stop()
+        for node in off:
+            cluster.start(node)
+        again = [Process(madkv_command("start", "--dir", tmp_path / name)) for name in "34"]
+        with again[0], again[1], BlockingClient(fourth.address, timeout=30) as client:
+            assert client.put(b"k", b"v") is False
+            cluster.wait_until(lambda: "survives no loss" in status(third.address), "a leader of the managers", 30)

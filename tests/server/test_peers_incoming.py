@@ -13,6 +13,7 @@ from madkv.limits import (
     BOX_SECONDS_MAX,
     MEMBER_CONNECTIONS_MAX,
     PEER_REFUSALS_KEPT,
+    REPLICAS_MAX,
     SAME_LINE_SECONDS,
     STRANGER_BOX_BYTES_MAX,
     STRANGER_SECONDS_MAX,
@@ -112,6 +113,15 @@ class IncomingTest(LogCase):
             self.assertTrue(transport.disconnecting)
             self.assertEqual(self.logged(line), 1)
         self.assertEqual(self.links.incoming, {})
+
+    def test_a_replica_that_has_joined_meanwhile_is_accepted(self) -> None:
+        _, answer = self.ask(codec.PEER_HELLO, hello_fields(replica=4, ports="9,9,9,9,1004"))
+        self.assertNotIn(ERROR_CODE, answer)
+        self.assertEqual(self.links.replicas, {1, 2, 4})
+        for changed in ({"replica": 5, "to": 1}, {"replica": 5, "disk": b"short"}, {"replica": REPLICAS_MAX}):
+            _, answer = self.ask(codec.PEER_HELLO, hello_fields(ports=(9,) * (REPLICAS_MAX + 1), **changed))
+            self.assertIn(ERROR_CODE, answer)
+        self.assertEqual(self.links.replicas, {1, 2, 4})
 
     def test_a_refusal_is_logged_once(self) -> None:
         for _ in range(5):

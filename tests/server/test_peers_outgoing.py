@@ -234,6 +234,23 @@ class LinksTest(LogCase):
         self.pass_on(heartbeat(0, 1))
         self.assertEqual(len(self.received), 1)
 
+    def test_a_peer_tells_where_the_others_are(self) -> None:
+        """The managers may know only their ports for clients. An address on loopback is one of the peer's machine."""
+        self.other.expect(2, ("10.0.0.2", 1002))
+        self.other.expect(3, ("127.0.0.1", 1003))
+        self.other.expect(4)
+        hints = Hints()
+        self.start_again("10.0.0.1", hints)
+        self.connect()
+        self.assertEqual(self.links.replicas, {1}, "below level 4, the answer is that of older versions")
+        self.other.level = lambda: LATEST
+        self.lose()
+        self.clock.advance(RETRY_SECONDS_MAX)
+        self.connect()
+        self.assertEqual(hints, {"s0.1": ("10.0.0.1", 1001), "s0.2": ("10.0.0.2", 1002), "s0.3": ("10.0.0.1", 1003)})
+        self.clock.advance(RETRY_SECONDS_MAX)
+        self.assertEqual({client[:2] for client in self.clock.tcpClients}, {("10.0.0.2", 1002), ("10.0.0.1", 1003)})
+
     def test_wrong_options_matter_only_if_the_peer_is_nowhere_else(self) -> None:
         """Two peers may have exchanged their addresses since these options were written."""
         for hints, misfits in ((Hints(), 1), (noted({"s0.1": ("10.0.0.5", 1001)}), 0)):
