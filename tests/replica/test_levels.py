@@ -15,74 +15,62 @@ from madkv.monitor.nodes import parse_node
 from madkv.operate import changes, groups
 from madkv.operate.groups import Groups
 from madkv.partitions import MANAGERS, PartitionMap
-from madkv.raft.configuration import Configuration, Member
+from madkv.raft.configuration import Configuration
 from madkv.replica.group_level import BEGIN_SECONDS_MAX, GroupLevel
 from madkv.replica.operations import RaiseLevel
+from madkv.replica.parts import Tuning
 from madkv.wire import codec
+from tests.replica.stepped import TICK_SECONDS, Group
 
-MEMBERS = [Member(number, bytes([number]) * 16) for number in range(4)]
 
-
-class Group:
-    """The leader of a group of three, and what the others know; an entry is applied as soon as it is proposed."""
+class Members:
+    """A real leader, a follower and a learner, and the levels that they say they know. A fourth machine may join."""
 
     def __init__(self, *known: int | str) -> None:
         self.known = dict(enumerate(known, 1))
         """By number: the level, or why there is no answer."""
-        self.level = 1
-        self.leads = True
-        self.is_transferring = False
-        self.configuration = Configuration(frozenset(MEMBERS[:2]), frozenset(MEMBERS[2:3]))
-        self.proposed: list[object] = []
+        self.asked: Callable[[], object] = lambda: None
+        self.group = Group(4, Tuning(tick_seconds=TICK_SECONDS))
+        self.leader = self.group.elect(0).replica
+        for voters, learners in ((3, 0), (2, 0), (2, 1)):
+            self.change(voters, learners)
         self.clock = Clock()
-        self.asked: Callable[[], None] = lambda: None
-        replica: Any = self
-        self.gate = GroupLevel(replica, "s0", self.ask, self.clock)
+        self.gate = GroupLevel(self.leader, "s0", self.ask, self.clock)
 
-    # As the replica.
-
-    @property
-    def core(self) -> "Group":
-        return self
-
-    @property
-    def state_machine(self) -> "Group":
-        return self
-
-    member = MEMBERS[0]
-
-    def not_leader(self) -> NotLeader:
-        return NotLeader("not here")
-
-    def propose(self, operation: RaiseLevel, answered: Callable[[object], None], following: None) -> None:
-        if self.is_transferring:
-            answered(self.not_leader())
-            return
-        self.proposed.append(operation)
-        self.level = operation.level
-        answered(None)
-
-    def read(self, key: bytes, released: Callable[[object], None]) -> None:
-        released(None if self.leads else self.not_leader())
+    def change(self, voters: int, learners: int) -> None:
+        members = [machine.member for machine in self.group.machines]
+        wanted = Configuration(frozenset(members[:voters]), frozenset(members[voters : voters + learners]))
+        assert self.leader.change_members(wanted)
+        self.group.tick()
 
     def ask(self, number: int) -> Deferred[int]:
         self.asked()
         known = self.known[number]
         return succeed(known) if isinstance(known, int) else fail(MadKVError(known))
 
+    def hand_over(self) -> None:
+        assert self.leader.transfer_leadership()
+        self.group.elect(1)
 
-def result(coroutine: Any) -> Any:
-    """What it came to, or the error; nothing here waits."""
-    found: list[Any] = []
-    Deferred.fromCoroutine(coroutine).addErrback(lambda failure: failure.value).addCallback(found.append)
-    return found[0]
+    def result(self, coroutine: Any) -> Any:
+        """What it came to, or the error."""
+        found: list[Any] = []
+        Deferred.fromCoroutine(coroutine).addErrback(lambda failure: failure.value).addCallback(found.append)
+        self.group.until(lambda: bool(found))
+        return found[0]
+
+    def has_begun(self, then: Callable[[], object]) -> bool:
+        has_begun = self.gate.has_begun(then)
+        self.group.settle()
+        return has_begun
 
 
 def test_the_level_is_raised_when_all_members_know_it() -> None:
-    group = Group(2, 2)
-    assert result(group.gate.raise_to(2)) == 2
-    assert result(group.gate.raise_to(2)) == 2
-    assert group.proposed == [RaiseLevel(2)], "twice is once"
+    members = Members(2, 2)
+    before = members.leader.last_applied
+    assert members.result(members.gate.raise_to(2)) == 2
+    assert members.result(members.gate.raise_to(2)) == 2
+    assert members.leader.last_applied == before + 1, "twice is once"
 
 
 @pytest.mark.parametrize(
@@ -95,10 +83,10 @@ def test_the_level_is_raised_when_all_members_know_it() -> None:
 )
 def test_a_member_that_may_not_know_the_level_stands_in_the_way(known: tuple[int | str, ...], why: str) -> None:
     """A learner too: it would be stuck on its new disk."""
-    group = Group(*known)
-    error = result(group.gate.raise_to(2))
-    assert (type(error), str(error), group.proposed) == (Rejected, why, [])
-    error = result(group.gate.require(2, "changing an address"))
+    members = Members(*known)
+    error = members.result(members.gate.raise_to(2))
+    assert (type(error), str(error)) == (Rejected, why)
+    error = members.result(members.gate.require(2, "changing an address"))
     assert str(error) == (
         f"changing an address needs format level 2, and group s0 has level 1: {why}. "
         "Then run `madkv finish-upgrade --managers …`"
@@ -106,48 +94,48 @@ def test_a_member_that_may_not_know_the_level_stands_in_the_way(known: tuple[int
 
 
 def test_a_level_that_nobody_knows() -> None:
-    assert isinstance(result(Group(9, 9).gate.raise_to(LATEST + 1)), Rejected)
+    members = Members(9, 9)
+    assert isinstance(members.result(members.gate.raise_to(LATEST + 1)), Rejected)
 
 
 def test_a_member_that_came_meanwhile_is_asked_too() -> None:
-    group = Group(2, 2, 1)
-
-    def another_comes() -> None:
-        group.configuration = Configuration(frozenset(MEMBERS[:3]), frozenset(MEMBERS[3:]))
-
-    group.asked = another_comes
-    assert "s0.3 runs an older version" in str(result(group.gate.raise_to(2)))
-    assert group.proposed == []
+    members = Members(2, 2, 1)
+    members.asked = lambda: members.change(2, 2)
+    assert "s0.3 runs an older version" in str(members.result(members.gate.raise_to(2)))
+    assert members.gate.level == 1
 
 
 def test_only_the_leader_raises_it() -> None:
-    group = Group(2, 2)
-    group.leads = False
-    assert isinstance(result(group.gate.raise_to(2)), NotLeader)
-    assert isinstance(result(group.gate.require(2, "this")), NotLeader), "it may have been raised already"
-    group.level = 2
-    assert result(group.gate.require(2, "this")) is None
+    members = Members(2, 2)
+    members.hand_over()
+    assert isinstance(members.result(members.gate.raise_to(2)), NotLeader)
+    assert isinstance(members.result(members.gate.require(2, "this")), NotLeader), "it may have been raised already"
+    members.group.machines[1].propose(RaiseLevel(2))
+    members.group.until(lambda: members.gate.level == 2)
+    assert members.result(members.gate.require(2, "this")) is None
 
 
 def test_what_is_missing_when_all_know_the_level() -> None:
-    assert str(result(Group(2, 2).gate.require(2, "this"))) == (
+    members = Members(2, 2)
+    assert str(members.result(members.gate.require(2, "this"))) == (
         "this needs format level 2, and group s0 has level 1: first run `madkv finish-upgrade --managers …`"
     )
 
 
 def test_many_callers_that_need_a_level_ask_the_members_once() -> None:
     """Clients may know the calls of a new level long before the operator raises it."""
-    group = Group(2, 2)
+    members = Members(2, 2)
     asked: list[Deferred[int]] = []
-    replica: Any = group
-    gate = GroupLevel(replica, "s0", lambda number: asked.append(Deferred()) or asked[-1], group.clock)
+    gate = GroupLevel(members.leader, "s0", lambda number: asked.append(Deferred()) or asked[-1], members.clock)
     errors: list[str] = []
 
-    def call() -> None:
-        Deferred.fromCoroutine(gate.require(2, "this")).addErrback(lambda failure: errors.append(str(failure.value)))
+    def call(count: int = 1) -> None:
+        for _ in range(count):
+            required = Deferred.fromCoroutine(gate.require(2, "this"))
+            required.addErrback(lambda failure: errors.append(str(failure.value)))
+        members.group.settle()
 
-    for _ in range(2000):
-        call()
+    call(2000)
     assert (len(asked), errors) == (2, [])
     asked[0].callback(1)
     asked[1].callback(2)
@@ -155,61 +143,65 @@ def test_many_callers_that_need_a_level_ask_the_members_once() -> None:
     assert len(asked) == 2
     assert len(errors) == 2001
     assert all("s0.1 runs an older version" in error for error in errors)
-    group.clock.advance(1)
+    members.clock.advance(1)
     call()
     assert len(asked) == 4, "the operator may have upgraded it"
 
 
 def test_a_new_group_begins_with_the_latest_level() -> None:
-    group, then = Group(LATEST, LATEST), []
-    assert not group.gate.has_begun(lambda: then.append(group.level))
+    members, then = Members(LATEST, LATEST), []
+    assert not members.has_begun(lambda: then.append(members.gate.level))
     assert then == [LATEST]
-    assert group.gate.has_begun(then.clear)
+    assert members.has_begun(then.clear)
 
 
 def test_a_new_group_with_an_old_member_begins_a_little_later() -> None:
     """With level 1: it can be used at once, and the operator raises the level when all are upgraded."""
-    group, then = Group(2, 1), []
-    assert not group.gate.has_begun(lambda: then.append(group.level))
-    assert not group.gate.has_begun(then.clear), "it waits for the first look"
-    group.clock.pump([0.1] * int(10 * BEGIN_SECONDS_MAX + 10))
+    members, then = Members(2, 1), []
+    assert not members.has_begun(lambda: then.append(members.gate.level))
+    assert not members.has_begun(then.clear), "it waits for the first look"
+    members.clock.pump([0.1] * int(10 * BEGIN_SECONDS_MAX + 10))
     assert then == [1]
-    assert group.gate.has_begun(then.clear)
-    assert group.clock.getDelayedCalls() == []
+    assert members.has_begun(then.clear)
+    assert members.clock.getDelayedCalls() == []
 
 
 def test_a_new_group_whose_leader_changes() -> None:
-    group, then = Group("gone", 2), []
-    assert not group.gate.has_begun(lambda: then.append(1))
-    group.leads = False
-    group.clock.advance(1)
-    assert then == [1] and not group.gate.has_begun(lambda: None), "the next leader looks by itself"
+    members, then = Members("gone", 2), []
+    assert not members.has_begun(lambda: then.append(1))
+    members.hand_over()
+    members.clock.advance(1)
+    assert then == [1] and not members.has_begun(lambda: None), "the next leader looks by itself"
 
 
 def test_a_new_group_whose_leader_is_transferring_its_leadership() -> None:
     """It refuses proposals although it leads. `then` asks again each time, as the servers' does."""
-    group, begun = Group(LATEST, LATEST), []
-    group.is_transferring = True
+    members, begun = Members(LATEST, LATEST), []
+    assert members.leader.transfer_leadership()
+    members.group.clock.advance(0)
+    members.group.network.clear()  # the successor is not told
 
     def then() -> None:
-        begun.append(group.gate.has_begun(then))
+        begun.append(members.gate.has_begun(then))
 
     then()
+    members.group.settle()
     assert begun == [False]
-    group.is_transferring = False
-    group.clock.advance(1)
-    assert begun == [False, True] and group.level == LATEST
+    members.group.until(lambda: members.leader.core.leading.successor is None)
+    members.clock.advance(1)
+    members.group.settle()
+    assert begun == [False, True] and members.gate.level == LATEST
 
 
 def test_a_new_group_whose_first_step_fails_unexpectedly(logged_failures: list[Any]) -> None:
     """The leader tries again after the managers' next answer. If `then` were called, that would be at once."""
-    group, then = Group(LATEST, LATEST), []
-    group.asked = lambda: [].pop()
-    assert not group.gate.has_begun(lambda: then.append(group.level))
+    members, then = Members(LATEST, LATEST), []
+    members.asked = lambda: [].pop()
+    assert not members.has_begun(lambda: then.append(members.gate.level))
     assert then == [] and len(logged_failures) == 1
     logged_failures.clear()
-    group.asked = lambda: None
-    assert not group.gate.has_begun(lambda: then.append(group.level))
+    members.asked = lambda: None
+    assert not members.has_begun(lambda: then.append(members.gate.level))
     assert then == [LATEST]
 
 

@@ -57,15 +57,20 @@ def measure_alone(cluster: Cluster, calls: int) -> bool:
         txn.put(other, b"%d" % (balances[1] + 1))
 
     with BlockingClient(managers=cluster.address) as store:
-        seconds: dict[str, list[float]] = {"a Put": [], "a transaction": []}
+        seconds: dict[Callable[[], object], list[float]] = {
+            lambda: store.put(one, b"%d" % MONEY): [],
+            lambda: [store.put(key, b"%d" % MONEY) for key in (one, other)]: [],
+            lambda: store.transact(move): [],
+        }
         for _ in range(calls // 10):
-            seconds["a Put"] += [timed(lambda: store.put(one, b"%d" % MONEY)) for _ in range(10)]
-            seconds["a transaction"] += [timed(lambda: store.transact(move)) for _ in range(10)]
-    put, transaction = map(median, seconds.values())
+            for call, took in seconds.items():
+                took += [timed(call) for _ in range(10)]
+    put, both, transaction = map(median, seconds.values())
     is_kept = transaction <= PUTS_MAX * put
     print(
         f"alone: a Put takes {1000 * put:.2f} ms, a transaction over two partitions {1000 * transaction:.2f} ms: "
-        f"{transaction / put:.1f} times as long; bound: {PUTS_MAX}: {'kept' if is_kept else 'NOT KEPT'}"
+        f"{transaction / put:.1f} times as long; bound: {PUTS_MAX}: {'kept' if is_kept else 'NOT KEPT'}; "
+        f"a Put in each of the two, without reads, takes {both / put:.1f} times as long"
     )
     return is_kept
 
