@@ -269,5 +269,5 @@ class Registration:
             )
 
     def _say(self, text: str) -> None:
-        """Log a line about the current manager, unless it was the last one about it."""
+        """Log a line about the current manager, unless it was logged lately."""
         self._trouble.say(self._tries.asked, text)

@@ -9,6 +9,9 @@ from twisted.logger import Logger
 
 from madkv.limits import LASTING_SECONDS, LEADERLESS_LINE_SECONDS, SAME_LINE_SECONDS
 
+REASONS_KEPT = 4
+"""The attempts to reach one node may fail for different reasons in turn."""
+
 
 class SeldomLine:
     """Logs at most one line in SAME_LINE_SECONDS, with the number of lines that were left out before it."""
@@ -63,16 +66,17 @@ class Trouble:
         self._clock = clock
         self._log = log
         self._since: float | None = None
-        self._said: dict[Hashable, tuple[str, bool]] = {}
+        self._said: dict[Hashable, deque[tuple[str, bool]]] = {}
 
     def say(self, what: Hashable, line: str) -> None:
-        """Log the line, unless it was the last one about the same `what` and is no warning now."""
+        """Log the line, unless it is among the last ones about the same `what` and has not become a warning since."""
         now = self._clock.seconds()
         if self._since is None:
             self._since = now
         is_lasting = now - self._since >= LASTING_SECONDS
-        if self._said.get(what) != (line, is_lasting):
-            self._said[what] = line, is_lasting
+        said = self._said.setdefault(what, deque(maxlen=REASONS_KEPT))
+        if (line, is_lasting) not in said:
+            said.append((line, is_lasting))
             (self._log.warn if is_lasting else self._log.info)("{line}", line=line)
 
     def forget(self, what: Hashable) -> None:

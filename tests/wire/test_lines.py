@@ -36,6 +36,15 @@ class LinesTest(SynchronousTestCase):
         trouble.say("a", "it starts")
         self.assertEqual(self.take(), [("info", "it starts")])
 
+    def test_trouble_whose_reasons_alternate_is_logged_once(self) -> None:
+        """A refusal may arrive before the end of its connection, or be lost with it."""
+        trouble = Trouble(self.clock, self.log)
+        for _ in range(3 * int(LASTING_SECONDS)):
+            for line in ("refused", "lost"):
+                trouble.say("a", line)
+            self.clock.advance(1)
+        self.assertEqual(self.take(), [(level, line) for level in ("info", "warn") for line in ("refused", "lost")])
+
     def test_what_lasts_is_logged_less_and_less_often(self) -> None:
         line = RepeatedLine(self.clock, self.log, "no leader for {seconds:.0f} s")
         line.begin()
