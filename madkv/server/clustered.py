@@ -8,13 +8,14 @@ members of it. If the server leads the group, it changes both accordingly.
 
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 from twisted.internet.threads import deferToThread
 
 from madkv.addresses import Address, show_address
 from madkv.client.api import ReactorDriver
-from madkv.errors import NotLeader, Rejected, Removed
+from madkv.errors import NotLeader, ProtocolError, Rejected, Removed
 from madkv.raft.configuration import Configuration, Member
 from madkv.ranges import NOTHING, Ownership
 from madkv.replica.operations import Own
@@ -28,6 +29,8 @@ from madkv.server.registration import AGAIN_SECONDS, Assignment, Claim, Registra
 from madkv.server.service import ServerFactory
 from madkv.server.settling import OtherPartitions, Settling
 from madkv.storage.overlay import OverlaidPairs
+from madkv.wire import codec
+from madkv.wire.boxes import Box
 from madkv.wire.transactions import encode_number, token_at
 from madkv.wire.writes import RAISE_TOKEN, Writes, level_of, single
 
@@ -112,6 +115,7 @@ class ClusteredServer(Node):
         """Answer clients with this replica."""
         self._service.replica, self._service.level = host.replica, host.level
         self._service.locked.attach(host.machine)
+        host.links.hello_fields, host.links.greeted = self._service.hello_fields, self._peer_greeted
         self._service.watches.attach(host.replica, self._service.cluster, self.setup.group.encode())
         self._service.leader_silence = lambda: host.replica.core.elapsed * TICK_SECONDS
         assert isinstance(host.machine, StateMachine)
@@ -142,6 +146,11 @@ class ClusteredServer(Node):
 
     def _known_managers(self) -> list[Address]:
         return [*dict.fromkeys((*self._managers, *self.hints.of("m")))]
+
+    def _peer_greeted(self, answer: Box) -> None:
+        assert self._registration is not None
+        with suppress(ProtocolError):  # a hint is not worth the connection
+            self._registration.heard_of.update(dict.fromkeys(codec.take_managers(answer)))
 
     # --- The managers' answers ----------------------------------------------------------------------------------------
 

@@ -37,7 +37,7 @@ from madkv.raft.configuration import DISK_ID_BYTES, Member
 from madkv.server.peers import PeerLinks
 from madkv.tls import check_claim
 from madkv.wire import codec
-from madkv.wire.boxes import ASK, COMMAND, Box, field, join_blob
+from madkv.wire.boxes import ASK, COMMAND, Box, join_blob
 from madkv.wire.codec import take_bytes, take_integer, take_ports
 from madkv.wire.lines import FirstLine, SeldomLine
 from madkv.wire.peer import decode
@@ -72,7 +72,7 @@ class PeerProtocol(BoxProtocol):
         self._factory.left(self)
         self._no_stranger()
         if self._links is not None and self._sender is not None and self._links.incoming.get(self._sender) is self:
-            del self._links.incoming[self._sender]
+            self._links.parted(self._sender)
 
     def tell_closed(self, line: str) -> None:
         """Log why the connection was closed. Frequent lines are left out."""
@@ -155,11 +155,10 @@ class PeerProtocol(BoxProtocol):
             former.drop("its replica has opened another one")
         theirs = [member for member in links.incoming if member.replica == replica]
         if len(theirs) > MEMBER_CONNECTIONS_MAX:
-            links.incoming.pop(theirs[0]).drop("its replica has opened others, on other disks")
-        self.send(codec.answer(tag, field(b"disk", links.member.disk) + links.addresses_field()))
-        links.expect(replica)  # It may have joined without this replica's knowledge, and lead the group.
+            links.parted(theirs[0]).drop("its replica has opened others, on other disks")
+        self.send(codec.answer(tag, links.answer_fields()))
         host = getattr(self.transport.getPeer(), "host", "")
-        links.met(replica, (host, port) if host else None)
+        links.met(self._sender, (host, port) if host else None)
 
     def _still_a_stranger(self) -> None:
         self._stranger = None

@@ -3,7 +3,7 @@
 A server answers clients even if it cannot reach the managers, because a group has its ranges in its own log.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 import attrs
@@ -144,6 +144,8 @@ class Registration:
         self._running: Deferred[None] | None = None
         self.hurry = False
         """Whether to register again soon, because the group is changing its members."""
+        self.heard_of: dict[Address, None] = {}
+        """The managers that peers have named. They count if none of the known ones answers: all may have left."""
         self._next: IDelayedCall | None = None
 
     def start(self) -> None:
@@ -194,9 +196,8 @@ class Registration:
                 await self._connection.abort()  # The next greeting names the managers that have joined since.
             return self._failed(problem, is_stranger)
         self._tries = Tries(self._router, MANAGERS, self._tries.asked)
-        managers = self._router.addresses(MANAGERS)  # Those of machines that have joined may lead the next time.
-        found = [address for name, address in assignment.addresses.items() if name.partition(".")[0] == "m"]
-        managers += [address for address in found if address not in managers]
+        # Those of machines that have joined may lead the next time.
+        self._know(address for name, address in assignment.addresses.items() if name.partition(".")[0] == "m")
         if assignment.first is not None:
             self.cluster = assignment.cluster  # Until then the server may still join another cluster.
         if assignment.first is None:
@@ -206,6 +207,10 @@ class Registration:
             self.log.info("registered at the manager at {address}", address=show_address(self._address))
         self._accepted(assignment)
         return AGAIN_SECONDS if assignment.first is not None else RETRY_SECONDS
+
+    def _know(self, managers: Iterable[Address]) -> None:
+        known = self._router.addresses(MANAGERS)
+        known += [address for address in managers if address not in known]
 
     def _failed(self, problem: Exception, is_stranger: bool) -> float:
         """Return how many seconds to wait after a failed attempt. Report a refusal that other managers would repeat.
@@ -222,7 +227,9 @@ class Registration:
             self._say(f"waiting for the manager at {show_address(self._address)}: {problem}")
         if is_stranger or not is_refused:
             try:
-                return min(self._tries.failed(problem), RETRY_SECONDS)
+                if seconds := self._tries.failed(problem):
+                    self._know(self.heard_of)
+                return min(seconds, RETRY_SECONDS)
             except MadKVError:  # none of the addresses is that of a manager of this cluster
                 self._tries = Tries(self._router, MANAGERS, self._tries.asked)
         self._rejected(problem, is_stranger)
@@ -246,8 +253,7 @@ class Registration:
             hello = await connection.call(codec.HELLO, codec.hello_fields("m"))
             check_hello(connection.certified, hello)
             self._check_manager(hello)
-            managers = self._router.addresses(MANAGERS)
-            managers += [address for address in codec.take_managers(hello) if address not in managers]
+            self._know(codec.take_managers(hello))
         except Exception:  # cancelled, too
             await connection.abort()
             raise

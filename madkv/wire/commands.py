@@ -425,11 +425,11 @@ class PeerHello(amp.Command):
     """Identify a replica to a peer, and name the peer that it expects. This is the first call on a connection.
 
     `version` is the format level of the replica's group. A peer that does not know this level answers VERSION_MISMATCH.
-    From level 4 on, `addresses` says where the peer finds the other replicas.
+    From level 4 on, `addresses` says where the peer finds the other replicas, and a server names the `managers`.
     """
 
     arguments, response, errors = _call(
-        "version: Integer, cluster, group, replica: Integer, disk, to: Integer, ports -> disk, addresses?",
+        "version: Integer, cluster, group, replica: Integer, disk, to: Integer, ports -> disk, addresses?, managers?",
         errors.Rejected,
         errors.VersionMismatch,
     )

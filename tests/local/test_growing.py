@@ -167,3 +167,23 @@ def test_daemons_that_were_off_find_the_machines_that_have_joined(
         with again[0], again[1], BlockingClient(fourth.address, timeout=30) as client:
             assert client.put(b"k", b"v") is False
             cluster.wait_until(lambda: "survives no loss" in status(third.address), "a leader of the managers", 30)
+
+
+@pytest.mark.full
+def test_a_server_that_was_off_finds_the_managers_when_all_that_it_knew_are_gone(tmp_path: Path) -> None:
+    with Cluster.local(tmp_path / "cluster", 1, 3, 3) as cluster, ExitStack() as stack:
+        node = cluster.shape.node
+        cluster.kill(node("s0.1"))
+        third, _ = (stack.enter_context(StoreProcess(tmp_path / name, "--join", cluster.address)) for name in "34")
+        cluster.wait_until(lambda: "catching up" not in (now := status(third.address)) and "loss of 1 " in now, "votes")
+        cluster.terminate(node("m.0"), node("s0.0"))
+        for name in ("m.0", "s0.0"):
+            words = "replace-disk", name, "--managers", cluster.address
+            cluster.wait_until(lambda words=words: madkv(*words).returncode == 0, "a leader without it")
+        stack.enter_context(StoreProcess(tmp_path / "0", "--join", cluster.address))
+        cluster.wait_until(lambda: "catching up" not in (now := status(third.address)) and "loss of 1 " in now, "votes")
+        cluster.terminate(node("m.1"), node("m.2"))
+        log = cluster.log(node("s0.1"))
+        log.write_text("")
+        cluster.start(node("s0.1"))
+        cluster.wait_until(lambda: "registered at" in log.read_text(), "its registration", 60)

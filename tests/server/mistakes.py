@@ -38,7 +38,7 @@ MUTATIONS: list[Mistake] = [
     ),
     (
         "an address noted before its node has answered",
-        "server/peers.py",
+        "server/peer_link.py",
         [
             ("        links.hints.note({self._name: address})\n", ""),
             (

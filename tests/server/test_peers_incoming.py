@@ -115,13 +115,10 @@ class IncomingTest(LogCase):
         self.assertEqual(self.links.incoming, {})
 
     def test_a_replica_that_has_joined_meanwhile_is_accepted(self) -> None:
-        _, answer = self.ask(codec.PEER_HELLO, hello_fields(replica=4, ports="9,9,9,9,1004"))
-        self.assertNotIn(ERROR_CODE, answer)
-        self.assertEqual(self.links.replicas, {1, 2, 4})
-        for changed in ({"replica": 5, "to": 1}, {"replica": 5, "disk": b"short"}, {"replica": REPLICAS_MAX}):
-            _, answer = self.ask(codec.PEER_HELLO, hello_fields(ports=(9,) * (REPLICAS_MAX + 1), **changed))
-            self.assertIn(ERROR_CODE, answer)
-        self.assertEqual(self.links.replicas, {1, 2, 4})
+        for replica, is_accepted in ((4, True), (REPLICAS_MAX, False)):
+            _, answer = self.ask(codec.PEER_HELLO, hello_fields(replica=replica, ports=(9,) * (REPLICAS_MAX + 1)))
+            self.assertEqual(ERROR_CODE not in answer, is_accepted)
+        self.assertEqual(self.links.replicas, {1, 2}, "it is only a guest")
 
     def test_a_refusal_is_logged_once(self) -> None:
         for _ in range(5):

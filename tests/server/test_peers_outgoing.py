@@ -17,11 +17,12 @@ from madkv.limits import PEER_CONNECT_SECONDS_MAX, PEER_HELLO_SECONDS_MAX, RETRY
 from madkv.raft.messages import Message
 from madkv.server.clustered import _Starting
 from madkv.server.hints import Hints
+from madkv.server.peer_link import HINTS_MAX
 from madkv.server.peer_port import PeerFactory, PeerProtocol
 from madkv.server.peers import PeerLinks
 from madkv.server.service import ServerFactory
 from madkv.wire import codec
-from madkv.wire.boxes import COMMAND, Box
+from madkv.wire.boxes import COMMAND, Box, field
 from tests.server.peers import CLUSTER, LogCase, heartbeat, hello_fields, member
 
 
@@ -234,22 +235,90 @@ class LinksTest(LogCase):
         self.pass_on(heartbeat(0, 1))
         self.assertEqual(len(self.received), 1)
 
+    def attempts(self) -> list[Address]:
+        """The addresses that are tried within a second, all in vain."""
+        self.clock.advance(RETRY_SECONDS_MAX)
+        tried = []
+        while self.clock.tcpClients:
+            tried.append(self.clock.tcpClients[0][:2])
+            self.network.failOnce(Failure(ConnectionRefusedError("nobody listens")))
+            self.clock.advance(0)
+        return tried
+
     def test_a_peer_tells_where_the_others_are(self) -> None:
         """The managers may know only their ports for clients. An address on loopback is one of the peer's machine."""
+        self.assertEqual(self.other.answer_fields(), field(b"disk", member(1).disk), "as in older versions")
         self.other.expect(2, ("10.0.0.2", 1002))
         self.other.expect(3, ("127.0.0.1", 1003))
         self.other.expect(4)
         hints = Hints()
         self.start_again("10.0.0.1", hints)
         self.connect()
-        self.assertEqual(self.links.replicas, {1}, "below level 4, the answer is that of older versions")
-        self.other.level = lambda: LATEST
-        self.lose()
-        self.clock.advance(RETRY_SECONDS_MAX)
-        self.connect()
         self.assertEqual(hints, {"s0.1": ("10.0.0.1", 1001), "s0.2": ("10.0.0.2", 1002), "s0.3": ("10.0.0.1", 1003)})
-        self.clock.advance(RETRY_SECONDS_MAX)
-        self.assertEqual({client[:2] for client in self.clock.tcpClients}, {("10.0.0.2", 1002), ("10.0.0.1", 1003)})
+        self.assertEqual(set(self.attempts()), {("10.0.0.2", 1002), ("10.0.0.1", 1003)})
+
+    def test_a_peer_tells_where_it_found_one_that_has_moved(self) -> None:
+        """Its options still have the old address, and it has restarted since."""
+        self.factory.links = PeerLinks(
+            *(self.clock, CLUSTER, "s0", member(1), 1001, {2: ("10.0.0.2", 1002)}, self._never, self.fail),
+            level=lambda: LATEST,
+            hints=noted({"s0.2": ("10.0.0.9", 1002)}),
+        )
+        self.connect()
+        self.assertEqual(self.links.hints["s0.2"], ("10.0.0.9", 1002))
+        self.assertEqual(set(self.attempts()), {("10.0.0.9", 1002), ("10.0.0.2", 1002)})
+
+    def test_what_others_tell_does_not_hide_where_a_peer_was_found(self) -> None:
+        self.start_again(None, noted({"s0.1": ("10.0.0.9", 1001)}))
+        for port in range(2 * HINTS_MAX):
+            self.links.heard({b"addresses": b"1=10.0.0.1:%d,x=y,2=10.0.0.2:0,99=h:1" % (2000 + port)}, "10.0.0.2")
+        tried = self.attempts()
+        self.assertEqual((tried[0], len(set(tried)), self.links.replicas), (("10.0.0.9", 1001), 1 + HINTS_MAX, {1}))
+
+    def test_what_others_tell_does_not_bring_back_one_that_has_left(self) -> None:
+        self.links.forget(2)
+        self.links.heard({b"addresses": b"2=10.0.0.2:1002"}, "10.0.0.1")
+        self.assertEqual(self.links.replicas, {1})
+
+    def test_a_guest_is_answered_for_as_long_as_it_is_connected(self) -> None:
+        """This replica is behind: as far as it knows, number 1 has left."""
+        self.start_again(None, Hints())
+        incoming = self.comes_from("10.0.0.5", "1000,1001")
+        self.links.forget(1)
+        self.links.send([heartbeat(0, 1)])
+        self.connect()
+        self.links.forget(1)
+        self.pass_on(heartbeat(0, 1, 2))
+        self.assertEqual((self.received, self.links.replicas), ([heartbeat(0, 1, 2)], set()))
+        incoming.connectionLost()
+        self.pump.flush()
+        self.links.send([heartbeat(0, 1)])
+        self.assertEqual((self.factory.connections, self.attempts()), ({}, []))
+
+    def test_a_disk_that_was_given_up_does_not_hide_the_one_in_its_place(self) -> None:
+        """It runs again at the address in the options."""
+        old = PeerFactory(self.clock)
+        old.attach(attrs.evolve(self.other, member=member(1, b"o"), receive=self._never))
+        self.clock.tcpServers.clear()
+        self.clock.listenTCP(1001, old)
+        self.clock.listenTCP(2001, self.factory)
+        to_old = self.connect()
+        incoming = self.comes_from("10.0.0.5", "1000,2001")
+        self.links.send([heartbeat(0, 1)])
+        self.connect()
+        self.pass_on(heartbeat(0, 1, 2))
+        for protocol in list(old.connections):
+            protocol.transport.abortConnection()
+        to_old.flush()
+        self.pass_on(heartbeat(0, 1, 3))
+        self.assertEqual(self.received, [heartbeat(0, 1, 2), heartbeat(0, 1, 3)])
+        # From now on, the usual link leads to it. It would close one of two connections again and again.
+        to_guest = self.pump
+        self.connect()
+        to_guest.flush()
+        self.pass_on(heartbeat(0, 1, 4))
+        self.assertEqual((len(self.received), self.links.connected, self.attempts()), (3, {1: True}, []))
+        incoming.connectionLost()
 
     def test_wrong_options_matter_only_if_the_peer_is_nowhere_else(self) -> None:
         """Two peers may have exchanged their addresses since these options were written."""

@@ -77,12 +77,12 @@ async def listening(*makes: Callable[[], Manager]) -> AsyncIterator[list[Address
 @asynccontextmanager
 async def registering(
     addresses: list[Address], accept: Callable[[Assignment], object], reject: Any = print, cluster: str = ""
-) -> AsyncIterator[None]:
+) -> AsyncIterator[Registration]:
     """A server that registers at these managers."""
     registration = Registration(network, addresses, CLAIM, cluster, lambda: False, lambda: False, accept, reject)
     try:
         registration.start()
-        yield
+        yield registration
         await deferLater(network, 0)  # not from within its own call
     finally:
         await registration.stop()
@@ -261,3 +261,13 @@ async def test_the_managers_may_be_given_in_any_order() -> None:
             accepted: Deferred[Assignment] = Deferred()
             async with registering([addresses[number] for number in order], accepted.callback):
                 assert (await accepted.addTimeout(10, network)).cluster == "c", order
+
+
+@pytest_twisted.ensureDeferred
+async def test_peers_tell_of_managers_when_all_known_ones_have_left() -> None:
+    async with listening(manager(0)) as gone:
+        pass
+    accepted: Deferred[Assignment] = Deferred()
+    async with listening(manager(0)) as there, registering(gone, accepted.callback) as registration:
+        registration.heard_of.update(dict.fromkeys(there))
+        assert (await accepted.addTimeout(30, network)).cluster == "c"
