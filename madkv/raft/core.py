@@ -582,8 +582,8 @@ class RaftCore(ReplicaState):
         if persist.hard_state is not None:
             self.saved_hard_state = persist.hard_state
             if persist.hard_state.voted_for is not None and self.leader is None:
-                # The vote leaves only now. If this disk is slow, those of other voters may be, too.
-                self.elapsed, self._voting_ticks = 0, 2 * min(self.stalled_ticks, SLOW_TICKS_MAX)
+                # The vote leaves only now. Other voters may have slower disks, and save the term before their votes.
+                self.elapsed, self._voting_ticks = 0, 3 * min(self.stalled_ticks, SLOW_TICKS_MAX)
                 self._timeout = self._voting_ticks + self._draw_timeout()
         self.disk_moved()
         if persist.entries:

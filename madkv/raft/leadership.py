@@ -333,7 +333,7 @@ class Leadership:
         index = quorum_value(matched)
         if index > state.commit_index and state.log.term_of(index) == state.term:
             state.commit_to(index)
-            if self.progress and index >= self.batch_end:
+            if self.progress:  # A part of a batch counts, too: it shows how long the disks of the others need.
                 took = min(state.ticks - self._batch_tick, SLOW_TICKS_MAX)
                 self._commit_ticks = max(took, self._commit_ticks * 3 // 4)
             if not state.is_voter and state.last_configuration_index <= index:

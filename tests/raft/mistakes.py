@@ -118,7 +118,7 @@ MUTATIONS: list[Mistake] = [
         "another election while the others save their votes",
         "core.py",
         [
-            ("= 0, 2 * min(self.stalled_ticks, SLOW_TICKS_MAX)", "= 0, 0"),
+            ("= 0, 3 * min(self.stalled_ticks, SLOW_TICKS_MAX)", "= 0, 0"),
         ],
     ),
     (

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Mapping
 from random import Random
 
+import attrs
 from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.raft.bounds import ELECTION_TICKS, SLOW_TICKS_MAX, STALLED_TICKS
@@ -95,6 +96,35 @@ class SlowDisksTest(SynchronousTestCase):
                 term = leader.core.term
                 group.go_on(4 * SLOW)
                 self.assertEqual((group.leader, group.leader.core.term), (leader, term), "no election follows")
+
+    def test_voters_that_save_the_term_before_their_votes(self) -> None:
+        """1 needs the votes of 4 and 5. If 2 or 3 campaigned again meanwhile, their term would end its leadership."""
+        for seed in range(6):
+            slower = SLOW * 6 // 5
+            group = SlowGroup(5, {1: SLOW, 2: SLOW, 3: SLOW, 4: slower, 5: slower}, Random(seed).randrange)
+            for number in (1, 2, 3):
+                group[number].core.campaign()
+            group.silent = {4, 5}
+            group.go_on(SLOW - 1)
+            group.silent = set()
+            for number in (4, 5):
+                group.deliver(said(PreVoteReply, 1, number, term=1, campaign_term=1, granted=False))
+            self.assertTrue(group.go_on(4 * SLOW, lambda group=group: group.led is not None), seed)
+            group.go_on(2 * SLOW)
+            self.assertEqual([node.core.term for node in group.nodes.values()], [1] * 5)
+
+    def test_a_leader_stays_if_a_slow_batch_is_committed_in_pieces(self) -> None:
+        """The followers save the first of its two messages a little sooner than the leader saves all of it."""
+        group = SlowGroup(3, {})
+        leader = group.elect(1)
+        group.commit_ticks = {1: SLOW + 5, 2: SLOW, 3: SLOW}
+        leader.core.bounds = attrs.evolve(leader.core.bounds, append_entries=1)
+        for payload in (b"one", b"two"):
+            leader.core.propose(payload)
+        leader.core.leading.hurry()
+        group.go_on(3 * SLOW)
+        self.assertEqual((leader.core.role, leader.core.term), (Role.LEADER, 1))
+        self.assertEqual(leader.payloads, [b"one", b"two"])
 
     def test_after_the_leader_has_failed(self) -> None:
         for size in (3, 5):
