@@ -12,6 +12,12 @@ def check_key(key: bytes) -> None:
         raise InvalidArgument(f"a key has {KEY_BYTES_MIN} to {KEY_BYTES_MAX} bytes; this one has {len(key):,}")
 
 
+def check_keys(keys: object) -> None:
+    """Check that the argument of `get_many` can have keys, and is not a single one."""
+    if isinstance(keys, (bytes, str)) or not hasattr(keys, "__iter__"):
+        raise InvalidArgument(f"get_many takes a list of keys, not {type(keys).__name__}")
+
+
 def check_value(value: bytes) -> None:
     """Check that a value has at most 1 MiB."""
     if not isinstance(value, bytes):

@@ -313,8 +313,9 @@ class BlockingClient(BaseClient):
                 time.sleep(CLOSE_LOOK_SECONDS)
             if calls not in idle:
                 calls.loop.abandon()
+        began = time.monotonic()
         while idle:
-            idle.pop().close()
+            idle.pop().close(time.monotonic() - began)
 
 
 def _log(text: str) -> None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from madkv.arguments import check_key, check_scan, check_value
+from madkv.arguments import check_key, check_keys, check_scan, check_value
 from madkv.client.groups import Groups
 from madkv.client.router import Router, pace_of
 from madkv.client.scan import Part, Piece, keys_by_group, read_at_one_point
@@ -264,6 +264,7 @@ class CallsInFlight(Groups):
 
     async def get_many(self, keys: Iterable[bytes]) -> dict[bytes, bytes | None]:
         """Return the values of keys, as of one point in time."""
+        check_keys(keys)
         values: dict[bytes, bytes | None] = dict.fromkeys(keys)
         for key in values:
             check_key(key)
@@ -329,15 +330,15 @@ class CallsInFlight(Groups):
     def session(self, group: int) -> Session:
         return self.writer(group).session
 
-    async def close(self) -> None:
+    async def close(self, waited_seconds: float = 0.0) -> None:
         """Release all locks, wait for the answers to all calls, and close all sessions and connections.
 
-        Calls that have no answer after CLOSE_SECONDS_MAX raise Abandoned.
+        Calls that have no answer after CLOSE_SECONDS_MAX raise Abandoned. `waited_seconds` of these have passed.
         """
         self.closed = True
         if self.is_copied():
             return
-        stop = self.driver.call_later(CLOSE_SECONDS_MAX, self._abort)
+        stop = self.driver.call_later(max(0.0, CLOSE_SECONDS_MAX - waited_seconds), self._abort)
         try:
             works = [self._release_locks(), self._end_calls()]
             if (watches := self._apart.get("watches")) is not None:

@@ -128,11 +128,11 @@ class PlainCalls:
         text = f"{why} from {calls.last_wait}" if calls.last_wait else str(why)
         return WriteTimedOut(f"{text}; {calls.unfinished}") if calls.unfinished else TimedOut(text)
 
-    def close(self) -> None:
-        """Close all sessions and connections, within CLOSE_SECONDS_MAX."""
+    def close(self, waited_seconds: float = 0.0) -> None:
+        """Close all sessions and connections. See `CallsInFlight.close`."""
         self.loop.deadline = None
         try:
-            self.run(self.calls.close())
+            self.run(self.calls.close(waited_seconds))
         except MadKVError:
             pass  # for example because the reader of the answers is gone; the sessions will expire
         finally:

@@ -298,6 +298,36 @@ def test_a_call_that_begins_while_another_thread_closes_the_client(
     client.close()
 
 
+def test_close_waits_once_for_the_connections_of_all_threads(proxy: Proxy, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The server does not answer when their sessions are closed."""
+    monkeypatch.setattr(inflight, "CLOSE_SECONDS_MAX", SECONDS)
+    client, together = BlockingClient(proxy.address), threading.Barrier(4)
+
+    def write(txn: BlockingTransaction) -> None:
+        together.wait(20)
+        txn.put(b"use.closing", b"1")
+
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(client.transact, [write] * 4))
+    waits, call_later = [], sockets.Loop.call_later
+
+    def noting(loop: sockets.Loop, seconds: float, do: Callable[[], object]) -> Callable[[], object]:
+        waits.append(seconds)
+        return call_later(loop, seconds, do)
+
+    proxy.decide = hold_requests
+    monkeypatch.setattr(sockets.Loop, "call_later", noting)
+    client.close()
+    assert len(waits) == 4 and sum(waits) <= SECONDS
+
+
+def test_get_many_needs_a_collection_of_keys() -> None:
+    client = BlockingClient(free_address())
+    for wrong in (b"key", "key", None):
+        with pytest.raises(InvalidArgument, match="get_many takes a list of keys"):
+            client.get_many(wrong)
+
+
 def read_pairs(client: BlockingClient) -> Iterator[Any]:
     return client.pairs(prefix=b"use.shared")
 
