@@ -59,6 +59,10 @@ groups:
         expr: rate(madkv_call_errors_total{error="Busy"}[5m]) > 1
         annotations:
           summary: "{{ $labels.instance }} refuses calls, because it has more of them than it can answer."
+      - alert: MadKVTransactionOpen
+        expr: madkv_transactions_oldest_seconds >= 10
+        annotations:
+          summary: "{{ $labels.instance }} cannot end a transaction, because another partition does not answer. Its keys may be locked."
       - alert: MadKVBug
         expr: increase(madkv_call_errors_total{error="InternalError"}[1h]) > 0
         annotations:

@@ -26,7 +26,7 @@ _UNREACHABLE = (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EHOSTDOWN, errno.EN
 
 Status = dict[str, Any]
 _KINDS = {
-    **dict.fromkeys(("node", "role", "version", "waiting", "cluster", "http"), str),
+    **dict.fromkeys(("node", "role", "version", "waiting", "cluster", "http", "transaction_groups"), str),
     **dict.fromkeys(("term", "commit", "applied", "first", "last", "data_bytes", "log_bytes", "forgotten"), int),
     **dict.fromkeys(("leaderless_seconds", "stalled_seconds", "certificate_days", "certificate_seconds"), int),
     **dict.fromkeys(("level", "known_level", "connections", "in_flight"), int),

@@ -232,9 +232,10 @@ def warnings(statuses: Statuses) -> list[str]:
     for node, status in statuses.items():
         if status and (seconds := status.get("transaction_seconds", 0)) >= OPEN_SECONDS:
             count, calls = status.get("transactions", 0), status.get("transaction_waits", 0)
+            why = f": no answer from {groups}" if (groups := status.get("transaction_groups")) else ""
             found.append(
-                f"{node.group} has {count} transactions across partitions that have not ended for {seconds} s, and "
-                f"{calls} calls wait for them: another partition does not answer"
+                f"{node.group} has {count} open transaction{'s' * (count != 1)} across partitions, the oldest for "
+                f"{seconds} s, and {calls} waiting call{'s' * (calls != 1)}{why}"
             )
     return found
 

@@ -16,6 +16,7 @@ from twisted.internet.threads import deferToThread
 from madkv.addresses import Address, show_address
 from madkv.client.api import ReactorDriver
 from madkv.errors import NotLeader, ProtocolError, Rejected, Removed
+from madkv.partitions import group_name
 from madkv.raft.configuration import Configuration, Member
 from madkv.ranges import NOTHING, Ownership
 from madkv.replica.operations import Own
@@ -256,7 +257,9 @@ class ClusteredServer(Node):
             facts["leases"] = len(self._machine.leases)
             facts |= self._service.watches.counted
             facts["transactions"] = len(self._machine.pending.parts) + len(self._machine.pending.decided)
-            facts["transaction_seconds"] = 0 if self._settling is None else int(self._settling.oldest_seconds)
+            if self._settling is not None:
+                facts["transaction_seconds"] = int(self._settling.oldest_seconds)
+                facts["transaction_groups"] = ", ".join(map(group_name, self._settling.awaited))
             facts["transaction_waits"] = len(self._service.locked)
             owned = self._owned()
             facts["epoch"] = owned.epoch

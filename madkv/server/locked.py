@@ -37,10 +37,10 @@ Range = tuple[bytes, bytes | None]
 
 
 class Blocked(Locked):
-    """A read of these ranges needs the value that a transaction will write, if it commits."""
+    """A call has to wait for this transaction. For a read, `ranges` has what it needs."""
 
-    def __init__(self, transaction: TransactionId, ranges: Sequence[Range]) -> None:
-        super().__init__(LOCKED)
+    def __init__(self, transaction: TransactionId, ranges: Sequence[Range] = ()) -> None:
+        super().__init__(f"{LOCKED} until s{transaction.partition} decides it")
         self.transaction = transaction
         self.ranges = ranges
 
@@ -109,7 +109,7 @@ class LockedCalls:
             while transaction in parts:
                 ended: Deferred[None] = Deferred()
                 if not self.wait(transaction, began, partial(ended.callback, None)):
-                    raise Locked(LOCKED)
+                    raise Blocked(transaction)
                 await ended
 
     def _ended(self, transactions: list[TransactionId]) -> None:

@@ -6,7 +6,7 @@ harmless if the client is only slow, or if several leaders do this at the same t
 """
 
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Coroutine, Hashable
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
 import attrs
@@ -82,7 +82,7 @@ class Settling:
     def __attrs_post_init__(self) -> None:
         self._next: IDelayedCall | None = None
         self._seen: dict[TransactionId | Decision, float] = {}  # when this leader has first seen them
-        self._works: dict[Hashable, Deferred[None]] = {}  # by what they are about
+        self._works: dict[tuple[str, int], Deferred[None]] = {}  # by their kind and partition
         self._ended: defaultdict[Decision, set[int]] = defaultdict(set)  # partitions that have ended their parts
         self._pending.added = self.wake
 
@@ -104,7 +104,17 @@ class Settling:
     @property
     def oldest_seconds(self) -> float:
         """Return the age of the oldest part or decision, as far as this leader has seen it; 0 without any."""
-        return max(0.0, self._clock.seconds() - min(self._seen.values())) if self._seen else 0.0
+        now = self._clock.seconds()
+        return max((now - self._seen.get(each, now) for each in self._open), default=0.0)
+
+    @property
+    def _open(self) -> list[TransactionId | Decision]:
+        return [*self._pending.parts, *self._pending.decided]
+
+    @property
+    def awaited(self) -> list[int]:
+        """Return the partitions that this leader has asked, and that have not answered yet."""
+        return sorted({partition for _, partition in self._works})
 
     def _look(self) -> None:
         self._next = None
@@ -112,8 +122,7 @@ class Settling:
         if not self._replica.leads:
             self._seen.clear()
             return
-        open_now: list[TransactionId | Decision] = [*pending.parts, *pending.decided]
-        self._seen = {each: self._seen.get(each, now) for each in open_now}
+        self._seen = {each: self._seen.get(each, now) for each in self._open}
         if self._seen:
             self.wake()
         asks: defaultdict[int, list[TransactionId]] = defaultdict(list)
@@ -136,7 +145,7 @@ class Settling:
         for at in range(0, len(what), SETTLE_STEPS_MAX):
             await work(partition, what[at : at + SETTLE_STEPS_MAX])
 
-    def _work(self, about: Hashable, work: Coroutine[Any, Any, None]) -> None:
+    def _work(self, about: tuple[str, int], work: Coroutine[Any, Any, None]) -> None:
         """Run a coroutine, unless the last one about the same is still running: its partition may not answer."""
         if about in self._works:
             work.close()

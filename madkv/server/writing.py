@@ -9,12 +9,12 @@ from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 
 from madkv.arguments import check_key, check_value
-from madkv.errors import Busy, InvalidArgument, Locked, MadKVError, NotLeader, WrongPartition
+from madkv.errors import Busy, InvalidArgument, MadKVError, NotLeader, WrongPartition
 from madkv.limits import CLIENT_ID_BYTES, SESSIONS_PER_CONNECTION_MAX
-from madkv.replica.coordination import LOCKED
 from madkv.replica.operations import CloseSession, OpenSession, Outcome, Settle
 from madkv.replica.proposals import told
 from madkv.server.gate import Turn
+from madkv.server.locked import Blocked
 from madkv.server.old_maps import OldMap
 from madkv.wire import codec
 from madkv.wire.across import ASK, FORGET, Step, take_steps
@@ -262,7 +262,7 @@ class WritingProtocol(AnsweringProtocol):
             if holders[0] is not None and (None not in holders or not tag):
                 again = partial(self._propose_now, tag, writes, answer_of, began, turns)
                 if not locked.wait(holders[0], began, again):
-                    self._written(tag, writes, answer_of, began, [Locked(LOCKED)] * len(holders))
+                    self._written(tag, writes, answer_of, began, [Blocked(holders[0])] * len(holders))
                 return
         if locked.ending.waiting:
             locked.ending.propose()

@@ -43,10 +43,7 @@ def encode_outcomes(outcomes: Sequence[bool | int | bytes | MadKVError | AskAgai
         if outcome is None:
             kinds.append(_NONE)
             continue
-        if outcome is ASK_AGAIN:
-            kinds.append(_AGAIN)
-            continue
-        if isinstance(outcome, Locked):
+        if outcome is ASK_AGAIN or type(outcome) is Locked:  # its subclass is for a call that has waited in vain
             kinds.append(_AGAIN)
             continue
         if isinstance(outcome, MadKVError):

@@ -64,3 +64,18 @@ tests:
           - exp_labels: {cluster: aaaa, group: s0, replica: "1"}
             exp_annotations:
               summary: "s0.1 stays 8649 entries behind its leader. Its disk or network is slow, or it needs a snapshot."
+
+  - name: a transaction across partitions does not end
+    interval: 5s
+    input_series:
+      - series: madkv_transactions_oldest_seconds{job="madkv", instance="a:1"}
+        values: 0 3 8 13 0
+    alert_rule_test:
+      - eval_time: 10s
+        alertname: MadKVTransactionOpen
+      - eval_time: 15s
+        alertname: MadKVTransactionOpen
+        exp_alerts:
+          - exp_labels: {job: madkv, instance: "a:1"}
+            exp_annotations:
+              summary: "a:1 cannot end a transaction, because another partition does not answer. Its keys may be locked."

@@ -105,4 +105,8 @@ def test_transactions_that_do_not_end_are_a_warning() -> None:
     status = {"role": "leader", "transactions": 2, "transaction_seconds": 9, "transaction_waits": 3}
     assert warnings({parse_node("s1.0"): status}) == []
     (line,) = warnings({parse_node("s1.0"): status | {"transaction_seconds": 10}, parse_node("s1.1"): None})
-    assert line.startswith("s1 has 2 transactions across partitions that have not ended for 10 s, and 3 calls wait")
+    assert line == "s1 has 2 open transactions across partitions, the oldest for 10 s, and 3 waiting calls"
+    status |= {"transactions": 1, "transaction_seconds": 10, "transaction_waits": 1, "transaction_groups": "s0, s2"}
+    assert warnings({parse_node("s1.0"): status}) == [
+        "s1 has 1 open transaction across partitions, the oldest for 10 s, and 1 waiting call: no answer from s0, s2"
+    ]

@@ -6,7 +6,7 @@ from typing import Any
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
-from madkv.errors import NotLeader, Rejected
+from madkv.errors import Busy, NotLeader, Rejected
 from madkv.server.ending import END_SECONDS
 from madkv.server.locked import LOOK_SECONDS, PATIENT_WAITS, WAIT_SECONDS
 from madkv.server.service import ServerFactory
@@ -186,7 +186,7 @@ class LockedTest(SynchronousTestCase):
         self.assertEqual([decode_verdict(each).conflict for each in outcomes], [b"a", b"b"])
 
     def test_nothing_waits_for_long(self) -> None:
-        """Otherwise clients would take the server for dead. They send the same call again."""
+        """Otherwise clients would take the server for dead. They tell their users why, and send the call again."""
         self.send((PUT, b"b", b"3"))
         self.other.send(codec.PUT, field(b"key", b"b") + blob(b"value", b"3"))
         self.other.send(codec.GET, field(b"key", b"b"))
@@ -195,7 +195,9 @@ class LockedTest(SynchronousTestCase):
         self.assertEqual(len(self.other.answers()), 1, "the watch, which begins again")
         self.assertEqual(self.client.answers(), [])
         self.clock.advance(LOOK_SECONDS)
-        self.assertEqual(self.outcomes(), [ASK_AGAIN])
+        (refusal,) = self.outcomes()
+        self.assertIsInstance(refusal, Busy)
+        self.assertEqual(str(refusal), "a transaction across partitions has locked the key until s7 decides it")
         self.assertEqual([answer[b"_error_code"] for answer in self.other.answers()], [b"BUSY"] * 2)
 
     def test_a_server_that_no_longer_leads_says_so(self) -> None:

@@ -115,6 +115,7 @@ def test_a_partition_that_does_not_answer_delays_no_other(group: Group) -> None:
     group.prepare(one)
     group.clock.pump([LOOK_SECONDS] * 9)
     assert len(group.others.asked) == 1, "it is asked once at a time"
+    assert (group.settling.oldest_seconds, group.settling.awaited) == (8, [0])
     group.prepare(two)
     group.clock.pump([LOOK_SECONDS] * 2)
     assert group.others.asked[1][0] == 1
@@ -123,6 +124,7 @@ def test_a_partition_that_does_not_answer_delays_no_other(group: Group) -> None:
     group.clock.advance(LOOK_SECONDS)
     group.answer(0, [(ASK, one)], b"\1")
     assert not group.pending.parts
+    assert (group.settling.oldest_seconds, group.settling.awaited) == (0, [])
 
 
 def test_a_decision_is_forgotten_when_all_parts_have_ended(group: Group) -> None:
