@@ -80,6 +80,8 @@ class Link:
     _found: Address | None
     """Where the peer was found last, also before a restart."""
     _tls: "Credentials | None"
+    _only: bytes | None = None
+    """The disk of a guest. Its link ends if another one answers, since it would displace the usual link there."""
 
     def __attrs_post_init__(self) -> None:
         self._name = self._links.name_of(self._replica)
@@ -93,7 +95,7 @@ class Link:
         """Whether these options seem to be wrong: the last attempt led to another replica."""
         self._peer = self._name
         self._trouble = Trouble(self._reactor, self._links.log)
-        self._was_lost = self._is_over = False
+        self._was_lost = self.is_over = False
         self._delay = RETRY_SECONDS_MIN
         self._next_attempt: IDelayedCall | None = None
         self._running: Deferred[Any] = succeed(None)
@@ -115,7 +117,7 @@ class Link:
 
     def stop(self) -> Deferred[Any]:
         """Make no further attempt. Fires when the connection is closed."""
-        self._is_over = True
+        self.is_over = True
         self._running.cancel()
         return self._running
 
@@ -127,7 +129,7 @@ class Link:
             while (address := self._next_address(tried)) is not None:
                 tried.append(address)
                 why = await self._connect_once(address)
-                if self._is_over:  # an attempt that is cancelled looks like one that has failed
+                if self.is_over:  # an attempt that is cancelled looks like one that has failed
                     return
                 self._trouble.say(self._peer, why)
             if not tried:
@@ -234,6 +236,9 @@ class Link:
         )
         answer = await protocol.call(codec.PEER_HELLO, hello).addTimeout(PEER_HELLO_SECONDS_MAX, self._reactor)
         self.disk = protocol.disk = take_answer_field(answer, b"disk")
+        if self._only not in (None, self.disk):
+            self.is_over = True
+            return "another disk answers"
         self.protocol, self._found = protocol, address
         self._seen_at, self._hints = None, []
         links.hints.note({self._name: address})

@@ -211,10 +211,10 @@ class PeerLinks:
         link = self._guests.get(member)
         is_guest = usual is None or usual.disk not in (None, member.disk)
         if link is None and is_guest and member in self._seen_at and not self.is_stopped:
-            link = Link(self, self._reactor, member.replica, None, self._seen_at[member], self._tls)
+            link = Link(self, self._reactor, member.replica, None, self._seen_at[member], self._tls, member.disk)
             self._guests[member] = link
             link.start()
-        return link.protocol if link is not None and link.disk == member.disk else None
+        return None if link is None else link.protocol
 
     def known_level(self, replica: int) -> Deferred[int]:
         """Ask a peer for the highest format level that it knows. Fails with a MadKVError if it does not answer."""
@@ -240,6 +240,8 @@ class PeerLinks:
         """
         if address is not None:
             self._seen_at[member] = address
+        if member in self._guests and self._guests[member].is_over:
+            self._end_visit(member)
         for link in filter(None, (self._links.get(member.replica), self._guests.get(member))):
             link.hurry(address)
 

@@ -231,6 +231,7 @@ class Registration:
                     self._know(self.heard_of)
                 return min(seconds, RETRY_SECONDS)
             except MadKVError:  # none of the addresses is that of a manager of this cluster
+                self._know(self.heard_of)
                 self._tries = Tries(self._router, MANAGERS, self._tries.asked)
         self._rejected(problem, is_stranger)
         return AGAIN_SECONDS

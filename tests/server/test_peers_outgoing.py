@@ -169,13 +169,13 @@ class LinksTest(LogCase):
         self.assertEqual(self.logged("no connection to s0.1 (127.0.0.1:1001)"), 1)
         self.assertEqual(len(self.lines), 1)
 
-    def comes_from(self, host: str, ports: str) -> PeerProtocol:
+    def comes_from(self, host: str, ports: str, **changed: Any) -> PeerProtocol:
         """The peer connects from there, and says that it listens on its port of these."""
         factory = PeerFactory(self.clock)
         factory.attach(self.links)
         incoming = factory.buildProtocol(None)
         incoming.makeConnection(StringTransport(peerAddress=IPv4Address("TCP", host, 50000)))
-        incoming.dataReceived(codec.request(1, codec.PEER_HELLO, hello_fields(replica=1, ports=ports)))
+        incoming.dataReceived(codec.request(1, codec.PEER_HELLO, hello_fields(replica=1, ports=ports, **changed)))
         return incoming
 
     def fail_to(self, host: str, port: int) -> None:
@@ -318,6 +318,22 @@ class LinksTest(LogCase):
         to_guest.flush()
         self.pass_on(heartbeat(0, 1, 4))
         self.assertEqual((len(self.received), self.links.connected, self.attempts()), (3, {1: True}, []))
+        incoming.connectionLost()
+
+    def test_a_guest_whose_address_has_another_disk_now_is_given_up(self) -> None:
+        """Its machine has lost power, so its connection has not ended. Two links would displace each other."""
+        pumps = [self.connect()]
+        incoming = self.comes_from("127.0.0.1", "1000,1001", disk=b"o" * 16)
+        for _ in range(10):
+            self.links.send([attrs.evolve(heartbeat(0, 1), to=member(1, b"o"))])
+            self.clock.advance(RETRY_SECONDS_MAX)
+            if self.clock.tcpClients:
+                pumps.append(self.connect())
+            for pump in pumps:
+                pump.flush()
+        self.assertEqual(len(pumps), 3, "the usual link, the guest's, and the usual one again")
+        self.pass_on(heartbeat(0, 1))
+        self.assertEqual(self.received, [heartbeat(0, 1)])
         incoming.connectionLost()
 
     def test_wrong_options_matter_only_if_the_peer_is_nowhere_else(self) -> None:
