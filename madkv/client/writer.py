@@ -16,6 +16,7 @@ from madkv.client.session import Call, Session
 from madkv.errors import (
     Abandoned,
     Busy,
+    Locked,
     MadKVError,
     OutcomeUnknown,
     OutOfFiles,
@@ -30,7 +31,7 @@ from madkv.errors import (
 from madkv.limits import AMP_VALUE_BYTES_MAX
 from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field
-from madkv.wire.outcomes import ASK_AGAIN, decode_outcomes
+from madkv.wire.outcomes import ASK_AGAIN, take_write_outcomes
 from madkv.wire.writes import (
     ADD,
     COMMIT,
@@ -401,6 +402,9 @@ class Writer:
                 continue  # the caller has given it up meanwhile
             if outcome is ASK_AGAIN:
                 left.append(write)
+            elif type(outcome) is Locked:
+                session.not_executed(write)
+                left.append(write)
             elif not isinstance(outcome, Exception) and isinstance(outcome, bool) == (write.kind in WITH_BYTES):
                 left.append(write)
                 why = why or ProtocolError("the outcome belongs to another kind of write")
@@ -517,8 +521,7 @@ class Writer:
 
     def _outcomes(self, answer: Box | Exception, count: int) -> list[Any]:
         try:
-            answer = codec.raise_if_error(answer, codec.WRITE)
-            return decode_outcomes(codec.take_answer_blob(answer, b"outcomes"), count)
+            return take_write_outcomes(codec.raise_if_error(answer, codec.WRITE), count)
         except self._errors as error:
             return [error.with_traceback(None)] * count  # the traceback refers to frames that refer to the error
 

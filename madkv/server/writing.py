@@ -22,7 +22,7 @@ from madkv.wire.answering import AnsweringProtocol
 from madkv.wire.boxes import Box, blob, field
 from madkv.wire.checking import check_values
 from madkv.wire.codec import take_blob, take_bytes, take_integer, take_session
-from madkv.wire.outcomes import ASK_AGAIN, encode_outcomes
+from madkv.wire.outcomes import ASK_AGAIN, answer_writes, encode_outcomes
 from madkv.wire.protocol import TOGETHER
 from madkv.wire.transactions import Verdict, encode_expiring, encode_verdict
 from madkv.wire.writes import (
@@ -145,7 +145,7 @@ class WritingProtocol(AnsweringProtocol):
             self._start(partial(self._write_older_kinds, writes), None, tag, box)
             return
         turns = take_turns(box[b"turns"]) if b"turns" in box else {}
-        self._propose_writes(tag, writes, _all_answered, turns)
+        self._propose_writes(tag, writes, answer_writes, turns)
 
     def _needs_higher_level(self, writes: Writes) -> bool:
         """Check writes, and return whether the group's format level may be too low for some of them."""
@@ -238,7 +238,7 @@ class WritingProtocol(AnsweringProtocol):
                 # Parts do not wait, since others may wait for theirs elsewhere. This answer is not recorded: the client
                 # ends the transaction. It sends the other writes again.
                 outcomes = [encode_verdict(Verdict(conflict=key)) if key else ASK_AGAIN for key in refused]
-                self._answer(tag, codec.answer_blob(tag, b"outcomes", encode_outcomes(outcomes)))
+                self._answer(tag, answer_writes(tag, outcomes))
                 return
             turn = next((each for each in over if isinstance(each, Turn)), None)
             if None in over and any(over) and tag:
@@ -262,7 +262,7 @@ class WritingProtocol(AnsweringProtocol):
             if holders[0] is not None and (None not in holders or not tag):
                 again = partial(self._propose_now, tag, writes, answer_of, began, turns)
                 if not locked.wait(holders[0], began, again):
-                    self._written(tag, writes, answer_of, began, [Blocked(holders[0])] * len(holders))
+                    self._written(tag, writes, answer_of, began, [Blocked(each or holders[0]) for each in holders])
                 return
         if locked.ending.waiting:
             locked.ending.propose()
@@ -325,15 +325,10 @@ class WritingProtocol(AnsweringProtocol):
         self._share.end(size_bytes, calls)
 
 
-def _all_answered(tag: bytes, outcomes: list[Outcome]) -> bytes:
-    """Return the answer to Write."""
-    return codec.answer_blob(tag, b"outcomes", encode_outcomes(outcomes))
-
-
 def _some_answered(passed: list[bool], tag: bytes, outcomes: list[Outcome]) -> bytes:
     """Return the answer to a Write some of whose writes have to be sent again, because they would have to wait."""
     each = iter(outcomes)
-    return codec.answer_blob(tag, b"outcomes", encode_outcomes([next(each) if has else ASK_AGAIN for has in passed]))
+    return answer_writes(tag, [next(each) if has else ASK_AGAIN for has in passed])
 
 
 def _one_answered(tag: bytes, outcomes: list[Outcome]) -> bytes:

@@ -177,11 +177,12 @@ class Write(amp.Command):
     (`madkv.wire.transactions`). It is at least 5 if the server also supports counters
     and keys that expire.
 
-    If an outcome is ASK_AGAIN, send this write again at once to get its outcome. `turns` names the turns (see Turn) in
-    which transactions are made, as SEQUENCE:TURN, separated by commas.
+    If an outcome is ASK_AGAIN, send this write again at once to get its outcome. With `unexecuted`, this call has
+    executed none of these writes. `turns` names the turns (see Turn) in which transactions are made, as SEQUENCE:TURN,
+    separated by commas.
     """
 
-    arguments, response, errors = _call("writes: Blob, turns? -> outcomes: Blob")
+    arguments, response, errors = _call("writes: Blob, turns? -> outcomes: Blob, unexecuted: Boolean?")
 
 
 class Settle(amp.Command):

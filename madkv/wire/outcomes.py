@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from madkv.errors import Locked, MadKVError, ProtocolError
 from madkv.limits import VALUE_BYTES_MAX
 from madkv.wire import codec
-from madkv.wire.boxes import Box, parse_boxes
+from madkv.wire.boxes import Box, blob, field, parse_boxes
 
 _FALSE, _TRUE, _NONE, _VALUE, _ERROR, _AGAIN = range(6)
 
@@ -59,6 +59,26 @@ def encode_outcomes(outcomes: Sequence[bool | int | bytes | MadKVError | AskAgai
             data = outcome
         parts += (len(data).to_bytes(4), data)
     return bytes(kinds) + b"".join(parts)
+
+
+def answer_writes(tag: bytes, outcomes: Sequence[bool | int | bytes | MadKVError | AskAgain | None]) -> bytes:
+    """Encode the answer to Write. It has the field `unexecuted` if this is true of all writes with ASK_AGAIN.
+
+    Without it, a write would keep its number while it waits for a lock, and its session would become full.
+    """
+    data = encode_outcomes(outcomes)
+    if (
+        _AGAIN in data[: len(outcomes)]
+        and sum(len(each) for each in outcomes if type(each) is bytes) <= VALUE_BYTES_MAX
+    ):
+        return codec.answer(tag, blob(b"outcomes", data) + field(b"unexecuted", b"True"))
+    return codec.answer_blob(tag, b"outcomes", data)
+
+
+def take_write_outcomes(answer: Box, count: int) -> list[Outcome]:
+    """Decode what `answer_writes` has encoded. A write that must be sent again, and was not executed, has Locked."""
+    outcomes = decode_outcomes(codec.take_answer_blob(answer, b"outcomes"), count)
+    return [Locked() if each is ASK_AGAIN else each for each in outcomes] if b"unexecuted" in answer else outcomes
 
 
 def decode_outcomes(data: bytes, count: int) -> list[Outcome]:

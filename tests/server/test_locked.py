@@ -7,6 +7,7 @@ from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.errors import Busy, NotLeader, Rejected
+from madkv.limits import VALUE_BYTES_MAX
 from madkv.server.ending import END_SECONDS
 from madkv.server.locked import LOOK_SECONDS, PATIENT_WAITS, WAIT_SECONDS
 from madkv.server.service import ServerFactory
@@ -27,7 +28,7 @@ from madkv.wire.boxes import Box, blob, field, join_blob
 from madkv.wire.keys import encode_keys
 from madkv.wire.outcomes import ASK_AGAIN, decode_outcomes
 from madkv.wire.transactions import Change, Checks, Verdict, decode_verdict, encode_range_delete, encode_transaction
-from madkv.wire.writes import COMMIT, DELETE_RANGE, PREPARE, PUT, TRANSACT, encode_writes
+from madkv.wire.writes import COMMIT, DELETE_RANGE, PREPARE, PUT, SWAP, TRANSACT, encode_writes
 from tests.server.test_service import Client, started_replica
 
 PREPARED = TransactionId(7, 1, 1)
@@ -178,6 +179,14 @@ class LockedTest(SynchronousTestCase):
 
     def test_writes_to_other_keys_do_not_wait(self) -> None:
         self.assertEqual(self.write((PUT, b"a", b"3"), (PUT, b"c", b"3")), [ASK_AGAIN, True])
+
+    def test_the_answer_says_whether_writes_that_must_be_sent_again_were_executed(self) -> None:
+        self.write((PUT, b"c", bytes(VALUE_BYTES_MAX)))
+        self.write((PUT, b"d", b"1"))
+        for others, flag in (([(PUT, b"e", b"")], b"True"), ([(SWAP, b"c", b""), (SWAP, b"d", b"")], None)):
+            self.send((PUT, b"a", b"3"), *others)
+            (answer,) = self.client.answers()
+            self.assertEqual(answer.get(b"unexecuted"), flag)
 
     def test_prepares_and_commits_never_wait(self) -> None:
         part = encode_prepare(Part(TransactionId(7, 1, 2), 1, Checks(), [Change(b"a", b"3")]))
