@@ -61,6 +61,10 @@ class Removed(Rejected):
     code = b"REMOVED"
 
 
+class TooOld(Rejected):
+    """The leader of a group has a version or a format level without what was asked, so no other replica can help."""
+
+
 class Interrupted(MadKVError):
     """The replica lost its leadership or stopped before it knew the outcome. Try the same call again to learn it."""
 

@@ -11,7 +11,7 @@ from itertools import count
 
 from madkv.client.router import RETRYABLE, Router, Tries
 from madkv.errors import Abandoned, Busy, TimedOut, WrongPartition
-from madkv.limits import SAME_NOTICE_SECONDS, TRY_SECONDS_MAX
+from madkv.limits import FIRST_TRY_SECONDS, SAME_NOTICE_SECONDS, TRY_SECONDS_MAX
 from madkv.partitions import MANAGERS, group_name
 from madkv.wire import codec
 
@@ -45,13 +45,16 @@ class Shared:
         self.is_running = False
         self._given_up = False
 
-    async def wait(self, *arguments: Any) -> Any:
-        """Return the result of the running work. Start the work if it is not running.
+    async def wait(self, *arguments: Any, seconds_max: float | None = None) -> Any:
+        """Return the result of the running work, or None after `seconds_max`. Start the work if it is not running.
 
         Cancelling one caller does not affect the others.
         """
         waiter = self._driver.waiter()
         self._waiting[waiter] = None
+        stop = None
+        if seconds_max is not None:
+            stop = self._driver.call_later(seconds_max, lambda: self._driver.succeed(waiter, None))
         try:
             if not self.is_running:
                 self.is_running, self._given_up = True, False
@@ -59,6 +62,8 @@ class Shared:
             return await waiter
         finally:
             self._waiting.pop(waiter, None)
+            if stop is not None:
+                stop()
 
     async def cancel(self) -> None:
         """Cancel the work if it is running, and wait for its end. Callers that wait for it get Abandoned."""
@@ -269,7 +274,7 @@ class Groups:
                 return result
             except WrongPartition as refusal:
                 if self.router.misplaced(refusal.epoch):
-                    await self._learning.wait()
+                    await self.know_newer_map()
                 elif self._is_of(group, key_of()) and (seconds := self._failed(tries, refusal)):
                     await self._wait(tries, refusal, seconds)
                 if not self._is_of(group, key_of()):
@@ -386,8 +391,13 @@ class Groups:
             await self._learning.wait()
 
     async def know_newer_map(self) -> None:
-        """Wait until the client has the map that a server has told it to ask for."""
-        await self._learning.wait()
+        """Wait until the client has the map that a server has told it to ask for.
+
+        If only addresses have changed, the present map may still work, and managers may be down. So a client that has a
+        map from them tries it again soon, and gets the new one in the background.
+        """
+        has_map = self.router.map is not None and self.router.map.epoch
+        await self._learning.wait(seconds_max=FIRST_TRY_SECONDS if has_map else None)
 
     async def _learn_map(self) -> None:
         """Ask the managers until one of them returns a current map."""

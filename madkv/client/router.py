@@ -24,6 +24,7 @@ from madkv.errors import (
     Refused,
     Rejected,
     ScanExpired,
+    TooOld,
     UnknownCommand,
     VersionMismatch,
     WrongPartition,
@@ -305,11 +306,11 @@ class Tries:
 
         This is 0 while there are replicas that were not tried. A wrong node, or one that speaks another version, counts
         as a replica that does not answer. Raises `why` if all nodes of the group are wrong, or if this process has had
-        no open files left for a while. Raises Rejected if the server does not know the command.
+        no open files left for a while. Raises Rejected if the server is too old for the call.
         """
         if isinstance(why, UnknownCommand):
             raise Rejected(f"{self.whom()} runs an older version of MadKV without this call: upgrade it")
-        if isinstance(why, OutOfFiles) and self._waited_seconds >= OUT_OF_FILES_SECONDS:
+        if isinstance(why, TooOld) or (isinstance(why, OutOfFiles) and self._waited_seconds >= OUT_OF_FILES_SECONDS):
             raise why
         replica, count = self.asked, len(self._router.addresses(self.group))
         if isinstance(why, STRANGE):

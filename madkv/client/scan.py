@@ -15,7 +15,7 @@ Servers of earlier versions send no position. Their pages stay as they are.
 
 from __future__ import annotations
 
-from madkv.errors import MadKVError, ProtocolError, Rejected, WrongPartition
+from madkv.errors import MadKVError, ProtocolError, TooOld, WrongPartition
 from madkv.limits import GETS_TOGETHER_MAX
 from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field
@@ -256,7 +256,7 @@ class Keys(Part):
 
     def _take_values(self, answer: Box) -> bool:
         if b"position" not in answer:
-            raise Rejected(TOO_OLD)
+            raise TooOld(TOO_OLD)
         asked, rest = self._left[:GETS_TOGETHER_MAX], self._left[GETS_TOGETHER_MAX:]
         outcomes = decode_outcomes(codec.take_answer_blob(answer, b"outcomes"), len(asked))
         for at, outcome in enumerate(outcomes):

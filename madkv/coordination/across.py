@@ -16,7 +16,7 @@ from typing import Any
 from madkv.client.driver import Driver
 from madkv.client.inflight import CallsInFlight
 from madkv.client.writer import Write
-from madkv.errors import MadKVError, OutcomeUnknown
+from madkv.errors import MadKVError, OutcomeUnknown, Rejected, TooOld, WrongPartition
 from madkv.limits import SESSION_CALLS_MAX
 from madkv.wire import codec
 from madkv.wire.across import (
@@ -29,6 +29,7 @@ from madkv.wire.across import (
     encode_steps,
 )
 from madkv.wire.boxes import blob
+from madkv.wire.calling import Caller
 from madkv.wire.transactions import Change, Checks, Verdict, decode_verdict
 from madkv.wire.writes import COMMIT, PREPARE
 
@@ -98,7 +99,10 @@ async def _execute(
     commit = _write(calls, COMMIT, shares[decider])
     commit.turn = turns.get(decider, 0)
     if decider not in across.deciding:  # a group of an older level could not tell the others what it has decided
-        await calls.read(codec.SETTLE, commit.key, blob(b"steps", b""), lambda answer: None)
+        try:
+            await calls.retried(decider, lambda: commit.key, _check_level)
+        except WrongPartition:
+            return _verdict(commit, None)
         across.deciding.add(decider)
     writer = calls.writer(decider)
     prepares: list[Write] = []
@@ -130,6 +134,14 @@ async def _execute(
     verdict = _verdict(commit, outcome)
     _end(calls, END_COMMITTED if verdict.is_done else END_DROPPED, transaction, others)
     return verdict
+
+
+async def _check_level(caller: Caller) -> None:
+    """Raise TooOld unless the group can decide transactions."""
+    try:
+        await caller.call(codec.SETTLE, blob(b"steps", b""))
+    except Rejected as why:
+        raise TooOld(str(why)) from None
 
 
 def _write(calls: CallsInFlight, kind: int, share: Share) -> Write:

@@ -11,7 +11,12 @@ from twisted.internet.defer import Deferred, gatherResults
 
 from madkv.client.aio import LoopDriver
 from madkv.coordination.across import Across
-from madkv.errors import Abandoned, Busy, InvalidArgument, LockLost, Rejected
+from madkv.errors import Abandoned, Busy, InvalidArgument, LockLost, NotLeader, Rejected
+from madkv.limits import SESSION_CALLS_MAX
+from madkv.replica.operations import Settle
+from madkv.server import locked
+from madkv.wire.across import END_COMMITTED, Part, TransactionId, encode_prepare
+from madkv.wire.transactions import Change, Checks
 from madkv.wire.writes import COMMIT, PREPARE, PUT, Writes, single
 from tests.client.cluster_in_process import (
     FACES,
@@ -21,6 +26,7 @@ from tests.client.cluster_in_process import (
     Cluster,
     Group,
     failure_of,
+    network,
     turn,
 )
 
@@ -154,6 +160,25 @@ async def test_a_change_before_the_end_is_a_conflict(face: str) -> None:
 
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
+async def test_writes_to_a_locked_key_do_not_keep_those_to_other_keys_waiting(
+    face: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """They share a message, and then there are more than a session can have in flight."""
+    monkeypatch.setattr(locked, "WAIT_SECONDS", 0.0)
+    async with Cluster(*THREE) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
+        await store.put(b"b", b"0")
+        group, transaction = cluster.groups[0], TransactionId(2, 1, 1)
+        part = encode_prepare(Part(transaction, 1, Checks(), [Change(b"a", b"10")]))
+        group.replica.propose(single(PREPARE, b"a", part), lambda outcome: None)
+        waiting = store.add(b"a")
+        others = [store.add(b"b") for _ in range(2 * SESSION_CALLS_MAX)]
+        await gatherResults(others).addTimeout(30, network)
+        group.replica.propose(Settle(((END_COMMITTED, transaction),)), lambda outcome: None)
+        assert (await waiting, await store.get(b"b")) == (11, b"%d" % len(others))
+
+
+@IN_FLIGHT
+@pytest_twisted.ensureDeferred
 async def test_a_cancelled_transaction_leaves_no_locks(face: str) -> None:
     """One group does not answer. The other one has locked its key already."""
     async with Cluster(*THREE) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
@@ -221,17 +246,26 @@ async def test_a_partition_of_an_older_level(face: str) -> None:
     class OldLevel:
         level = 3
 
+        def __init__(self, leads: bool) -> None:
+            self.leads = leads
+
         def is_missing(self, level: int) -> bool:
             return level > self.level
 
         async def require(self, level: int, what: str, seconds_max: float = 0) -> None:
+            if not self.leads:
+                raise NotLeader("replica 0 leads", 0)
             if level > self.level:
                 raise Rejected(f"{what} needs format level {level}: run `madkv finish-upgrade`")
 
-    for old in (0, 2):
-        async with Cluster(*THREE) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
-            cluster.groups[old].servers[0].factory.level = OldLevel()
-            error = await failure_of(store.transact(moving(face)))
+    for old, replicas in ((0, 1), (2, 1), (0, 3), (2, 3)):
+        async with (
+            Cluster(*THREE, replicas=replicas) as cluster,
+            ClientOf(face, managers=cluster.managers_text) as store,
+        ):
+            for number, server in enumerate(cluster.groups[old].servers):
+                server.factory.level = OldLevel(leads=number == 0)
+            error = await failure_of(store.transact(moving(face)).addTimeout(30, network))
             assert isinstance(error, InvalidArgument)
             assert "a transaction needs keys of one partition: s0 owns a, and s2 owns q; " in str(error)
             assert "run `madkv finish-upgrade`" in str(error)

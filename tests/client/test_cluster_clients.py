@@ -10,9 +10,10 @@ from twisted.internet.defer import CancelledError, gatherResults
 from twisted.internet.threads import deferToThread
 
 from madkv.addresses import show_address
-from madkv.client import connection, router
-from madkv.errors import Abandoned, Busy, InternalError, TimedOut
+from madkv.client import connection, groups, router
+from madkv.errors import Abandoned, Busy, InternalError, Rejected, TimedOut, WrongPartition
 from madkv.limits import SESSION_CALLS_MAX
+from madkv.server.service import ServerProtocol
 from madkv.wire.boxes import Box
 from tests.client.cluster_in_process import (
     FACES,
@@ -22,6 +23,7 @@ from tests.client.cluster_in_process import (
     ClientOf,
     Cluster,
     failure_of,
+    network,
     proxy_before,
     turn,
     wait_in_thread,
@@ -442,3 +444,35 @@ async def test_a_cancelled_scan_and_a_cancelled_first_call(face: str) -> None:
         await failure_of(scan)
         cluster.groups[1].leader = 0
         assert await store.scan(b"", b"z") == [(b"a", b"1")]
+
+
+@FACES
+@pytest_twisted.ensureDeferred
+async def test_news_of_another_map_do_not_make_calls_wait_for_managers(
+    face: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Only addresses have changed, so the present map still works."""
+    monkeypatch.setattr(groups, "FIRST_TRY_SECONDS", 0.05)
+    async with Cluster(*THREE) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
+        await store.put(b"a", b"1")
+        await cluster.managers[0].down()
+        for call, arguments, result in (
+            (store.get, (b"a",), b"1"),
+            (store.swap, (b"a", b"2"), b"1"),
+            (store.scan, (b"a", b"b"), [(b"a", b"2")]),
+        ):
+            cluster.groups[0].refusals.append(WrongPartition("nodes have moved", cluster.epoch + 1))
+            assert await call(*arguments).addTimeout(30, network) == result
+
+
+@FACES
+@pytest_twisted.ensureDeferred
+async def test_get_many_says_that_a_leader_is_too_old(face: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its followers only name it, so there is no other replica to ask."""
+    read = ServerProtocol._get_together
+    monkeypatch.setattr(
+        ServerProtocol, "_get_together", lambda self, tag, box: read(self, tag, {b"keys": box[b"keys"]})
+    )
+    async with Cluster(*THREE, replicas=3) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
+        error = await failure_of(store.get_many([b"a", b"q"]).addTimeout(30, network))
+        assert isinstance(error, Rejected) and "too old" in str(error)

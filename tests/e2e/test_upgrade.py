@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from madkv.client.blocking import BlockingClient
+from madkv.errors import InvalidArgument, Rejected
 from madkv.levels import LATEST
 from madkv.local.restart import restart_all
 from madkv.local.shape import Node
@@ -166,12 +167,17 @@ def test_nodes_of_the_second_released_version_keep_their_arguments(tmp_path: Pat
         for key, value in PAIRS.items():
             store.put(key, value)
         assert status(cluster)[0] == "format level 3"
+        with pytest.raises(Rejected, match="too old"):
+            store.get_many([b"1", b"z"])
         nodes = cluster.shape.nodes()
         with clients(cluster.installed, cluster.address):
             for upgraded in (nodes[::2], [], nodes):  # with a way back
                 changing, cluster.upgraded = cluster.upgraded ^ frozenset(upgraded), frozenset(upgraded)
                 restart_all(cluster, print, only=changing)
                 store.put(b"after", b"%d" % len(upgraded))
+            for first, second in ((b"1", b"z"), (b"z", b"1")):
+                with pytest.raises(InvalidArgument, match="madkv finish-upgrade"):
+                    store.transact(lambda txn, keys=(first, second): [txn.put(key, b"") for key in keys])
             assert madkv("finish-upgrade", "--managers", cluster.address).returncode == 0
             assert status(cluster) == [f"format level {LATEST}"]
             with tellers(cluster.address):
