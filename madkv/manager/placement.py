@@ -338,13 +338,17 @@ class ClusterMachine:
             raise Rejected(f"there is no replica {replica}: the managers' --server-rf is {size}")
         if self.level >= SINCE[Join] and partition in self.firsts:
             return  # The group may have grown since its replicas were started, and they may have moved.
-        if (known := len(claim.ports) or 1) != size:
-            name = self.name_of(partition, replica)
-            raise Rejected(f"{name} has --peers for {known} replicas; the managers' --server-rf is {size}")
+        self.check_peers(claim, size)
         for other in range(size):
             theirs = self.slots.get((partition, other))
             if theirs is not None and other != replica:
                 check_ports(f"s{partition}", replica, claim.ports, other, theirs.ports, before="was registered ")
+
+    def check_peers(self, claim: Register, size: int) -> None:
+        """Raise Rejected unless the --peers of a server are for a group of this size."""
+        if (known := len(claim.ports) or 1) != size:
+            name = self.name_of(claim.partition, claim.replica)
+            raise Rejected(f"{name} has --peers for {known} replicas; the managers' --server-rf is {size}")
 
     def slot_after(self, claim: Register | FillManager, *, has_data: bool = False) -> Slot:
         """Return the slot as it would be after the registration of a disk. Raises Rejected.

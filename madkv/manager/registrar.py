@@ -190,6 +190,8 @@ class Registrar:
         except Rejected as refusal:
             if claim.cluster:
                 raise
+            if claim.register.ports and machine.group_size(partition) == machine.settings.rf:
+                machine.check_peers(claim.register, machine.settings.rf)  # then no disk should be given up
             raise Rejected(f"{refusal}. {new_cluster_line(self._directory)}") from None
         await self._take(slot, register)
         self._p2p_ports[place] = claim.p2p_port
