@@ -1,30 +1,34 @@
-"""List what a small cluster answers: fields of JSON, metrics, HTTP paths, exit statuses, and objects of the clients."""
+"""Record how running nodes and commands behave: exit statuses, JSON fields, metrics and HTTP routes."""
 
-import asyncio
-import inspect
 import io
 import json
 import os
 import re
+import socket
+import subprocess
 import sys
 import tempfile
+import time
 import urllib.request
 from collections.abc import Callable, Iterator
-from contextlib import redirect_stderr, redirect_stdout
+from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout, suppress
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from madkv.addresses import show_address
+import objects
 
-UNDOCUMENTED = {"count", "end", "index", "lost", "shown"}
-"""Public names of these objects that programs do not need."""
-VARYING = {"history", "events", "vote"}
-"""Fields whose content depends on time."""
+from madkv.cli import main
+
+WAIT_SECONDS_MAX = 120.0
+POLL_SECONDS = 0.05
+OPAQUE = {"fields", "vote"}
+"""JSON fields whose members depend on the message or on timing."""
 PATHS = ("", "page.css", "page.js", "icon.svg", "cluster.json", "metrics", "healthz", "readyz", "nothing")
 AS_JSON = {
     "madkv status": "status --managers {managers} --json",
     "madkv check of a directory": "check {root}/cluster/s0.2 --json",
+    "madkv check of a machine": "check {root}/machine --json",
     "madkv check of a backup": "check {root}/backup --json",
 }
 COMMANDS = (
@@ -49,45 +53,86 @@ COMMANDS = (
     "lock a --managers {managers} -- {root}",
     "lock a --managers {managers} -- {root}/nothing",
     "unheard-of",
+    "--version",
+    "watch --server {server} --managers {managers}",
+    "remove {server}x --managers {managers}",
+    "invite --dir {root}/nothing",
+    "start {server} --dir {root}/port-in-use",
+    "start --secret a --dir {root}/nothing",
+    "check {root}/cluster/s0.0",
+    "cluster status --root {root}/nothing",
+    "certificates --dir {root}/certificates",
 )
 """Commands in their order; tabs stand for spaces in a word."""
 VARIABLES = ("MADKV_TLS_CA", "MADKV_TLS_CERT", "MADKV_TLS_KEY")
+TLS_COMMANDS = (
+    "invite web --dir {root}/machine",
+    "MADKV_CERTIFICATES={root}/machine/tls status --managers {machine}",
+    "MADKV_CERTIFICATES={root}/machine/tls remove {machine} --managers {machine}",
+    "MADKV_TLS_CA={tls}/ca.pem MADKV_TLS_CERT={tls}/client.pem MADKV_TLS_KEY={tls}/client.key "
+    "status --managers {machine}",
+    "status --managers {machine} --tls-ca {tls}/ca.pem --tls-cert {tls}/client.pem --tls-key {tls}/client.key",
+)
+"""Commands for a machine of `madkv start --secure`."""
+PROGRAMS = (
+    "madkv.client --managers {managers}",
+    "madkv.client --managers {managers} --exit-on-error",
+    "madkv.client --unheard-of",
+    "madkv.cli client -e --managers {managers}",
+    "madkv.cli shell --managers {managers}",
+    "pytest -p no:cacheprovider {root}/test_fixtures.py",
+    "tools.testing.across --load 1",
+    "tests.storage.flips 1",
+    "tests.raft.test_random_schedules 1",
+)
+"""The arguments of `python -m` for the programs that released pages name. Their input is one invalid line."""
+FIXTURES_TEST = """
+from madkv.client.blocking import BlockingClient
 
+def test_fixtures(madkv_store: BlockingClient, madkv_address: str):
+    assert isinstance(madkv_store, BlockingClient)
+    madkv_store.put(b"key", b"value")
+    with BlockingClient(madkv_address) as other:
+        assert other.get(b"key") == b"value"
 
-def parameters(call: Callable[..., object]) -> list[str]:
-    """Return the parameters of a function or class, each with its default; `*, ` stands before those given by name."""
-    bare = [each.replace(annotation=each.empty) for each in inspect.signature(call).parameters.values()]
-    return [f"*, {each}" if each.kind is each.KEYWORD_ONLY else str(each) for each in bare]
-
-
-def members(name: str, thing: object) -> dict[str, list[str]]:
-    """Return the public attributes of an object, and its methods with their parameters."""
-    found = {each: getattr(thing, each) for each in dir(thing) if not each.startswith("_") and each not in UNDOCUMENTED}
-    return {f"{name}.{each}": parameters(value) if callable(value) else [] for each, value in found.items()}
+def test_each_test_gets_an_empty_store(madkv_store):
+    assert madkv_store.get(b"key") is None
+"""
 
 
 def fields(value: Any, path: str = "") -> Iterator[str]:
     """Return the path of each field of a JSON value."""
-    if isinstance(value, list) and value:
-        yield from fields(value[0], f"{path}[]")
+    if isinstance(value, list):
+        for each in value:
+            yield from fields(each, f"{path}[]")
     if isinstance(value, dict):
         for name, each in value.items():
             yield f"{path}.{name}"
-            if name not in VARYING:
+            if name not in OPAQUE:
                 yield from fields(each, f"{path}.{name}")
 
 
 def run(command: str, places: dict[str, str]) -> tuple[int, str]:
-    """Run a command of `madkv` in this process. Return its exit status and output."""
-    from madkv.cli import main
-
+    """Run a command of `madkv` in this process; variables may precede it. Return its exit status and output."""
+    words = [word.replace("\t", " ") for word in command.format(**places).split(" ")]
     out = io.StringIO()
-    try:
-        with redirect_stdout(out), redirect_stderr(io.StringIO()):
-            status = main([word.replace("\t", " ") for word in command.format(**places).split(" ")])
-    except SystemExit as end:
-        status = int(end.code or 0)
+    with mock.patch.dict(os.environ), redirect_stdout(out), redirect_stderr(io.StringIO()):
+        while words[0].startswith("MADKV_"):
+            name, _, value = words.pop(0).partition("=")
+            os.environ[name] = value
+        if words[0] == "start":  # it runs a reactor, which cannot run twice in one process
+            return run_module(["madkv.cli", *words]), ""
+        try:
+            status = main(words)
+        except SystemExit as end:
+            status = int(end.code or 0)
     return status, out.getvalue()
+
+
+def run_module(words: list[str], cwd: Path | None = None) -> int:
+    """Run `python -m`, and return its exit status."""
+    command = [sys.executable, "-m", *words]
+    return subprocess.run(command, input=b"invalid\n", capture_output=True, cwd=cwd, check=False).returncode
 
 
 def get(url: str) -> tuple[int, str]:
@@ -101,75 +146,101 @@ def get(url: str) -> tuple[int, str]:
 
 
 def metrics(text: str) -> Iterator[tuple[str, list[str]]]:
-    """Return the name of each metric and its labels."""
+    """Return the labels of each metric, and the type of each family."""
     for name, labels in re.findall(r"^(madkv_\w+)(?:\{(.*)\})? ", text, re.M):
         yield name, re.findall(r'(\w+)="', labels)
+    for name, kind in re.findall(r"^# TYPE (madkv_\w+) (\w+)", text, re.M):
+        yield f"type of {name}", [kind]
 
 
-def objects(managers: str) -> dict[str, list[str]]:
-    """Return the members of what each client returns."""
-    from twisted.internet import defer, task
-
-    from madkv.client.aio import AsyncClient
-    from madkv.client.api import Client
-    from madkv.client.blocking import BlockingClient
-
-    found = {}
-    with BlockingClient(managers=managers) as store:
-        with store.lock(b"lock") as lock, store.lease() as lease:
-            found |= members("blocking lock", lock) | members("blocking lease", lease)
-        found |= store.transact(lambda txn: members("blocking txn", txn))
-        store.put(b"key", b"")
-        found |= members("change", next(store.watch()))
-
-    async def look(kind: str, client: Any) -> None:
-        async def function(txn: object) -> dict[str, list[str]]:
-            return members(f"{kind} txn", txn)
-
-        async with client.lock(b"lock") as lock, client.lease() as lease:
-            found.update(members(f"{kind} lock", lock) | members(f"{kind} lease", lease))
-        found.update(await client.transact(function))
-        await client.close()
-
-    async def look_in_a_loop() -> None:
-        await look("asyncio", AsyncClient(managers=managers))
-
-    asyncio.run(look_in_a_loop())
-    try:
-        task.react(lambda reactor: defer.Deferred.fromCoroutine(look("Deferred", Client(reactor, managers=managers))))
-    except SystemExit as end:
-        assert not end.code
-    return found
+def free_ports(count: int) -> list[int]:
+    """Return distinct unused ports."""
+    with ExitStack() as stack:
+        return [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(count)]
 
 
-def of_a_cluster() -> dict[str, dict[str, object]]:
-    """Start a cluster with one manager and three servers, and list what it answers."""
-    from tools.testing.cluster import Cluster
+def wait_until(condition: Callable[[], object], what: str) -> None:
+    """Poll until the condition holds. A port that is still closed does not count as an error."""
+    deadline = time.monotonic() + WAIT_SECONDS_MAX
+    while True:
+        with suppress(OSError):
+            if condition():
+                return
+        assert time.monotonic() < deadline, f"timed out waiting for {what}"
+        time.sleep(POLL_SECONDS)
 
-    with tempfile.TemporaryDirectory(prefix="madkv-answers-") as scratch:
+
+@contextmanager
+def running(command: list[str], log: Path) -> Iterator[subprocess.Popen[bytes]]:
+    """Run a process in the background."""
+    with log.open("ab") as file, subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=file) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def daemons(root: Path, ports: list[int], http: list[int]) -> dict[str, list[str]]:
+    """Return the command lines of one manager and three servers."""
+    manager, *servers = (f"127.0.0.1:{port}" for port in ports)
+    lines = {"m.0": f"madkv-manager --replica 0 --man-port {ports[0]} --server-rf 3 --servers {','.join(servers)}"}
+    for replica, address in enumerate(servers):
+        peers = ",".join(each for each in servers if each != address)
+        lines[f"s0.{replica}"] = (
+            f"madkv-server --partition 0 --replica {replica} --api-port {ports[1 + replica]} "
+            f"--managers {manager} --peers {peers}"
+        )
+    twistd = [sys.executable, "-c", "from twisted.scripts.twistd import run; run()", "-n", "--pidfile="]
+    shared = ["--bind", "127.0.0.1", "--log-format", "json"]
+    return {
+        node: [*twistd, *line.split(), *shared, "--http", str(port), "--backer", str(root / "cluster" / node)]
+        for (node, line), port in zip(lines.items(), http, strict=True)
+    }
+
+
+def record(checkout: Path) -> dict[str, dict[str, Any]]:
+    """Start a cluster of separate daemons and a machine of `madkv start` with TLS, and record their behaviour."""
+    with tempfile.TemporaryDirectory(prefix="madkv-answers-") as scratch, ExitStack() as stack:
         root = Path(scratch)
         (root / "damaged").write_bytes(b"MadKV backup 1\n" + bytes(100))
-        with Cluster.local(root / "cluster", 1, 3, http=True) as cluster:
-            ((server, *_),) = cluster.partition_map().replicas
-            places = {
-                "root": scratch,
-                "python": sys.executable,
-                "managers": cluster.address,
-                "server": show_address(server),
-            }
-            found: dict[str, dict[str, Any]] = {"objects": objects(cluster.address)}
-            found["exit statuses"] = {command: run(command, places)[0] for command in COMMANDS}
-            for variable in VARIABLES:
-                with mock.patch.dict(os.environ, {variable: "/nothing"}):
-                    found["exit statuses"][f"{variable}=/nothing {COMMANDS[0]}"] = run(COMMANDS[0], places)[0]
-            pages = cluster.shape.pages()
-            texts = {path: get(pages[cluster.shape.node("s0.0")] + path) for path in PATHS}
-            found["paths"] = {f"/{path}": status for path, (status, _) in texts.items()}
-            found["metrics"] = {}
-            for page in pages.values():
-                found["metrics"] |= metrics(get(page + "metrics")[1])
-            assert cluster.terminate(cluster.shape.node("s0.2"))
-            told = {f"/{path}": texts[path][1] for path in ("cluster.json", "healthz", "readyz")}
-            told |= {name: run(command, places)[1] for name, command in AS_JSON.items()}
-            found["json"] = {name: list(fields(json.loads(text))) for name, text in told.items()}
-            return found
+        (root / "test_fixtures.py").write_text(FIXTURES_TEST)
+        ports = free_ports(10)
+        ports, http = ports[:5], ports[5:]
+        places = {"root": scratch, "python": sys.executable, "tls": f"{scratch}/machine/tls"}
+        places |= {name: f"127.0.0.1:{ports[at]}" for name, at in (("managers", 0), ("server", 1), ("machine", 4))}
+        lines = daemons(root, ports[:4], http[:4])
+        lines["machine"] = [sys.executable, "-m", "madkv.cli", "start", places["machine"], "--secure"]
+        lines["machine"] += ["--dir", f"{scratch}/machine", "--http", str(http[4])]
+        nodes = {node: stack.enter_context(running(line, root / f"{node}.log")) for node, line in lines.items()}
+        pages = {node: f"http://127.0.0.1:{port}/" for node, port in zip(lines, http, strict=True)}
+        wait_until(lambda: all(get(page + "readyz")[0] == 200 for page in pages.values()), "ready nodes")
+        wait_until(lambda: run(COMMANDS[0], places)[0] == 0, "a healthy cluster")
+
+        found = objects.record(places["managers"])
+        missing_files = [f"{variable}=/nothing {COMMANDS[0]}" for variable in VARIABLES]
+        statuses = {command: run(command, places)[0] for command in (*COMMANDS, *missing_files, *TLS_COMMANDS)}
+        for program in PROGRAMS:
+            statuses[f"python -m {program}"] = run_module(program.format(**places).split(), checkout)
+        texts = {path: get(pages["s0.0"] + path) for path in PATHS}
+        found["paths"] = {f"/{path}": status for path, (status, _) in texts.items()}
+        found["metrics"] = dict(each for page in pages.values() for each in metrics(get(page + "metrics")[1]))
+
+        for node in ("s0.2", "machine"):
+            nodes[node].terminate()
+            statuses[f"SIGTERM to {node}"] = nodes[node].wait()
+        statuses[f"{COMMANDS[0]}, without s0.2"] = run(COMMANDS[0], places)[0]
+        statuses["check {root}/machine"] = run("check {root}/machine", places)[0]
+        found["exit statuses"] = statuses
+
+        view = pages["s0.0"] + "cluster.json"
+        wait_until(lambda: json.loads(get(view)[1])["events"], "an event on the status page")
+        told = {f"/{path}": [texts[path][1]] for path in ("cluster.json", "healthz", "readyz")}
+        told["/cluster.json"].append(get(view)[1])
+        told |= {name: [run(command, places)[1]] for name, command in AS_JSON.items()}
+        told["log"] = (root / "s0.2.log").read_text().splitlines()
+        first_object = json.JSONDecoder().raw_decode  # the check of a machine prints one for each node
+        found["json"] = {
+            name: sorted({field for text in texts for field in fields(first_object(text)[0])})
+            for name, texts in told.items()
+        }
+        return found

@@ -1,33 +1,33 @@
-"""List what users can call: recipes, tools, commands and their options, the AMP commands and the Python clients; and
-what a small cluster answers.
+"""Record the public interface of the checkout that `madkv` is imported from.
 
-    python tests/released/interface.py >tests/released/0e996ea.json
+    PYTHON_OF_A_RELEASE tests/released/interface.py >tests/released/COMMIT.json
 
-writes the list of the checkout that `madkv` is imported from. The list of commit 0e996ea contains that of e9d9a0f, the
-first released version.
+The recorder runs against old and new versions alike, so it imports only released module paths, and it reads no message
+or help text. Never regenerate the record of a release. That of 0e996ea includes the interface of e9d9a0f.
 """
 
+import argparse
 import importlib
 import inspect
-import io
 import json
 import re
 import runpy
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import redirect_stderr, redirect_stdout, suppress
 from pathlib import Path
+from typing import NoReturn
 from unittest import mock
 
 import answers
 import attrs
+import objects
 
 import madkv
+from madkv.cli import main
 
 ROOT = Path(madkv.__file__).resolve().parents[1]
 JUST = Path(sys.executable).with_name("just")
-OPTION = re.compile(r"(?:--([a-z][a-z0-9-]*)|\b([a-z][a-z0-9-]*)=)")
 PYTHON = {
     "madkv.client.blocking": ["BlockingClient"],
     "madkv.client.api": ["Client"],
@@ -43,7 +43,8 @@ TOOLS = (
     *(f"madkv.testing.certificates {project}" for project in ("p1", "p2", "p3")),
     "madkv.testing.operate rolling-restart",
     "madkv.testing.sim run",
-    *(f"tools.{name}" for name in "faults.coordinate faults.watched bench.watchers testing.ycsb".split()),
+    "madkv.testing.sim replay",
+    *(f"tools.{name}" for name in "faults.coordinate faults.watched bench.watchers".split()),
 )
 SIGNS = {"singular": "", "star": "*", "plus": "+"}
 DAEMONS = ("madkv.server.tap", "madkv.manager.tap")
@@ -65,36 +66,62 @@ def recipes() -> dict[str, list[str]]:
     }
 
 
-def shown(call: Callable[[], object]) -> list[str]:
-    """The options that a help text names."""
-    out = io.StringIO()
+class Parsing(BaseException):
+    """Stops a program when it begins to parse its arguments. The argument is its parser."""
+
+
+def parser_of(program: Callable[[], object]) -> argparse.ArgumentParser:
+    """Return the parser of a program without running it."""
+
+    def stop(parser: argparse.ArgumentParser, *_: object, **__: object) -> NoReturn:
+        raise Parsing(parser)
+
     try:
-        with redirect_stdout(out), redirect_stderr(out):
-            call()
-    except SystemExit as end:
-        if end.code:
-            return [f"status {end.code}: {out.getvalue()}"]
-    return sorted({option or assigned for option, assigned in OPTION.findall(out.getvalue())} - {"help"})
+        with mock.patch.object(argparse.ArgumentParser, "parse_known_args", stop):
+            program()
+    except Parsing as stopped:
+        return stopped.args[0]
+    raise AssertionError("the program does not use argparse")
+
+
+def subcommands(parser: argparse.ArgumentParser) -> dict[str, argparse.ArgumentParser]:
+    """Return the parser of each subcommand."""
+    return next((each.choices for each in parser._actions if isinstance(each, argparse._SubParsersAction)), {})
+
+
+def flags(parser: argparse.ArgumentParser) -> list[str]:
+    """Return the long and short options, without dashes."""
+    return [flag.lstrip("-") for action in parser._actions for flag in action.option_strings]
 
 
 def options_of_tool(command: str) -> list[str]:
-    """What `python -m COMMAND --help` lists."""
+    """Return the options of `python -m COMMAND`."""
     module, *words = command.split()
     with mock.patch("sys.argv", [module, *words, "--help"]):
-        return shown(lambda: runpy.run_module(module, run_name="__main__", alter_sys=True))
+        parser = parser_of(lambda: runpy.run_module(module, run_name="__main__", alter_sys=True))
+    for word in words:
+        parser = subcommands(parser).get(word, parser)
+    return flags(parser)
 
 
-def commands(*words: str) -> dict[str, list[str]]:
-    """The options of each command of `madkv`, and of the commands of a command."""
-    from madkv.cli import main
+def commands(parser: argparse.ArgumentParser, *words: str) -> dict[str, list[str]]:
+    """Return the options of a command and their defaults, and the same for its subcommands."""
+    defaults = [
+        f"{action.option_strings[-1].lstrip('-')}={action.default}"
+        for action in parser._actions
+        if action.option_strings and action.default not in (None, False, argparse.SUPPRESS)
+    ]
+    found = {" ".join(words): flags(parser) + defaults}
+    for name, each in subcommands(parser).items():
+        found |= commands(each, *words, name)
+    return found
 
-    listed = io.StringIO()
-    with redirect_stdout(listed), suppress(SystemExit):
-        main([*words, "--help"])
-    found = {}
-    for name in re.findall(r"^    ([a-z][a-z-]*)", listed.getvalue(), re.MULTILINE):
-        found |= commands(*words, name)
-    return found or {" ".join(words): re.findall(r"^  (?:-\w, )?--([a-z0-9-]+)", listed.getvalue(), re.MULTILINE)}
+
+def variables() -> dict[str, list[str]]:
+    """Return the environment variables that the product and the recipes use. `answers` tests those of the product."""
+    sources = [ROOT / "justw", ROOT / "Justfile", *(ROOT / "justmod").iterdir(), *(ROOT / "madkv").rglob("*.py")]
+    text = "".join(path.read_text() for path in sources if path.is_file())
+    return {variable: [] for variable in sorted(re.findall(r"\bMADKV_[A-Z_]+", text))}
 
 
 def options_of_daemon(module: str) -> list[str]:
@@ -104,7 +131,7 @@ def options_of_daemon(module: str) -> list[str]:
 
 
 def amp_commands() -> dict[str, dict[str, list[str]]]:
-    """The arguments and answers of each AMP command, with their types; those that may be left out end with `?`."""
+    """The arguments, response and error codes of each AMP command. Optional fields end with `?`."""
     from twisted.protocols import amp
 
     from madkv.wire import commands
@@ -113,7 +140,11 @@ def amp_commands() -> dict[str, dict[str, list[str]]]:
         return [f"{name.decode()}: {type(kind).__name__}{'?' if kind.optional else ''}" for name, kind in those]
 
     return {
-        command.commandName.decode(): {"arguments": fields(command.arguments), "response": fields(command.response)}
+        command.commandName.decode(): {
+            "arguments": fields(command.arguments),
+            "response": fields(command.response),
+            "errors": sorted(code.decode() for code in command.allErrors.values()),
+        }
         for command in vars(commands).values()
         if isinstance(command, type) and issubclass(command, amp.Command) and command is not amp.Command
     }
@@ -122,7 +153,7 @@ def amp_commands() -> dict[str, dict[str, list[str]]]:
 def signatures() -> dict[str, list[str]]:
     """The public classes of the Python clients, and their methods with their parameters."""
     return {
-        f"{module}.{path}": answers.parameters(member)
+        f"{module}.{path}": objects.parameters(member)
         for module, names in PYTHON.items()
         for name in names
         for path, member in public(name, getattr(importlib.import_module(module), name))
@@ -162,13 +193,14 @@ def interface() -> dict[str, dict[str, object]]:
     return {
         "recipes": recipes(),
         "tools": {command: options_of_tool(command) for command in TOOLS},
-        "commands": commands(),
+        "commands": commands(parser_of(lambda: main(["--help"]))),
+        "variables": variables(),
         "daemons": {module: options_of_daemon(module) for module in DAEMONS},
         "amp": amp_commands(),
         "python": signatures(),
         "errors": errors(),
         "limits": limits(),
-        **answers.of_a_cluster(),
+        **answers.record(ROOT),
     }
 
 

@@ -8,24 +8,30 @@ from pathlib import Path
 import pytest
 
 HERE = Path(__file__).resolve().parent
-RELEASED = json.loads((HERE / "0e996ea.json").read_text())
+RECORDS = {commit: json.loads((HERE / f"{commit}.json").read_text()) for commit in ("0e996ea", "846bc90")}
+
+
+def recorded(*kinds):
+    """Run a test for each of these sections in each record that has it."""
+    cases = [(commit, kind) for commit, record in RECORDS.items() for kind in kinds if kind in record]
+    return pytest.mark.parametrize(("commit", "kind"), cases)
 
 
 @pytest.fixture(scope="module")
 def today():
     """In a process of its own: the tools change settings of the whole process."""
     command = [sys.executable, HERE / "interface.py"]
-    return json.loads(subprocess.run(command, capture_output=True, text=True, check=True).stdout)
+    return json.loads(subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout)
 
 
 def is_by_name(parameter):
     return parameter.startswith("*, ")
 
 
-@pytest.mark.parametrize("kind", ["recipes", "python", "objects"])
-def test_calls_of_a_released_version_still_fit(today, kind):
+@recorded("recipes", "python", "objects")
+def test_calls_of_a_released_version_still_fit(today, commit, kind):
     """Each parameter is where it was, with its default; new ones come after them and may be left out."""
-    for name, parameters in RELEASED[kind].items():
+    for name, parameters in RECORDS[commit][kind].items():
         now = today[kind][name]
         in_order = [each for each in parameters if not is_by_name(each)]
         assert [each for each in now if not is_by_name(each)][: len(in_order)] == in_order, name
@@ -33,22 +39,31 @@ def test_calls_of_a_released_version_still_fit(today, kind):
         assert all("=" in each or each[0] == "*" for each in set(now) - set(parameters)), name
 
 
-@pytest.mark.parametrize("kind", ["tools", "commands", "daemons", "errors", "limits", "metrics", "json"])
-def test_what_a_released_version_named_is_still_there(today, kind):
-    """Options, attributes, limits, labels and fields."""
-    for name, named in RELEASED[kind].items():
+@recorded("tools", "commands", "variables", "daemons", "errors", "limits", "metrics", "json")
+def test_what_a_released_version_named_is_still_there(today, commit, kind):
+    """Options and their defaults, variables, attributes, limits, labels and fields."""
+    for name, named in RECORDS[commit][kind].items():
         assert set(named) <= set(today[kind][name]), name
 
 
-@pytest.mark.parametrize("kind", ["exit statuses", "paths"])
-def test_commands_and_pages_end_as_in_a_released_version(today, kind):
-    assert {name: today[kind].get(name) for name in RELEASED[kind]} == RELEASED[kind]
+@recorded("exit statuses", "paths")
+def test_commands_and_pages_end_as_in_a_released_version(today, commit, kind):
+    assert {name: today[kind].get(name) for name in RECORDS[commit][kind]} == RECORDS[commit][kind]
 
 
-def test_amp_commands_of_a_released_version_still_fit(today):
+@recorded("types")
+def test_objects_are_instances_of_the_classes_at_the_released_import_paths(today, commit, kind):
+    """A module may move behind a forwarder, and a class may be renamed behind an alias."""
+    lost = {name: set(paths) - set(today[kind][name]) for name, paths in RECORDS[commit][kind].items()}
+    assert {name: paths for name, paths in lost.items() if paths} == {}
+
+
+@recorded("amp")
+def test_amp_commands_of_a_released_version_still_fit(today, commit, kind):
     """New arguments may be left out, since old clients do not send them."""
-    for name, command in RELEASED["amp"].items():
-        now = today["amp"][name]
+    for name, command in RECORDS[commit][kind].items():
+        now = today[kind][name]
+        assert set(command.get("errors", ())) <= set(now["errors"]), name
         assert set(command["response"]) <= set(now["response"]), name
         assert set(command["arguments"]) <= set(now["arguments"]), name
         assert all(each.endswith("?") for each in set(now["arguments"]) - set(command["arguments"])), name
