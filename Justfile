@@ -47,7 +47,7 @@ default:
 [private]
 [no-exit-message]
 tree:
-    @exec {{ python }} -m tools.testing.tree
+    @exec {{ python }} -m tools.recipes.tree
 
 # run a durable store in ./madkv-data, for programs on this machine, until Ctrl-C; options as of `madkv start`
 [no-exit-message]
@@ -65,4 +65,4 @@ demo *options:
 [no-exit-message]
 [positional-arguments]
 test *options:
-    @exec {{ python }} --with={{ if options =~ 'full[= ]yes' { "peers" } else { "dev" } }} -m tools.testing.check "$@"
+    @exec {{ python }} --with={{ if options =~ 'full[= ]yes' { "peers" } else { "dev" } }} -m tools.check "$@"

@@ -3,7 +3,7 @@
 import re
 from pathlib import Path
 
-from setuptools import setup
+from setuptools import find_packages, setup
 
 HERE = Path(__file__).resolve().parent
 VERSION = re.search(r'__version__ = "([^"]+)"', (HERE / "madkv" / "__init__.py").read_text()).group(1)
@@ -49,19 +49,7 @@ setup(
     license="MIT",
     python_requires=">=3.11",
     packages=[
-        "madkv",
-        "madkv.client",
-        "madkv.coordination",
-        "madkv.local",
-        "madkv.manager",
-        "madkv.monitor",
-        "madkv.operate",
-        "madkv.raft",
-        "madkv.replica",
-        "madkv.server",
-        "madkv.shell",
-        "madkv.storage",
-        "madkv.wire",
+        *find_packages(include=["madkv", "madkv.*"], exclude=["madkv.bench", "madkv.testing"]),
         "twisted.plugins",
     ],
     package_data={
@@ -86,6 +74,6 @@ setup(
         "peers": PEERS,
         "fuzz": FUZZ,
     },
-    entry_points={"console_scripts": ["madkv = madkv.cli:main"], "pytest11": ["madkv = madkv.local.testing"]},
+    entry_points={"console_scripts": ["madkv = madkv.cli:main"], "pytest11": ["madkv = madkv.pytest_plugin"]},
     zip_safe=False,
 )

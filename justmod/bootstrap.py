@@ -48,7 +48,7 @@ import venv, ensurepip
 # Import what daemons and clients do, which compiles it. A daemon compiles at each start what has no bytecode yet, and
 # those of a cluster all at once; also where PYTHONDONTWRITEBYTECODE keeps the first one from leaving it for the others.
 COMPILE = """
-import madkv.cli, madkv.shell.line, madkv.manager.tap, madkv.monitor.metrics, madkv.server.tap
+import madkv.cli, madkv.client.line, madkv.manager.tap, madkv.monitor.metrics, madkv.server.tap
 import twisted.scripts.twistd
 from twisted.application.service import IServiceMaker
 from twisted.plugin import getPlugins

@@ -10,27 +10,27 @@ default:
 [no-exit-message]
 [positional-arguments]
 run +options:
-    @exec {{ python }} --with=fuzz -m tests.fuzzing.run "$@"
+    @exec {{ python }} --with=fuzz -m tools.fuzzing.run "$@"
 
 # fuzz every target, one after another; options: seconds=60 for each, --keep
 [no-exit-message]
 [positional-arguments]
 all *options:
-    @exec {{ python }} --with=fuzz -m tests.fuzzing.run "$@"
+    @exec {{ python }} --with=fuzz -m tools.fuzzing.run "$@"
 
 # list the targets
 [no-exit-message]
 targets:
-    @exec {{ python }} -m tests.fuzzing.run --list
+    @exec {{ python }} -m tools.fuzzing.run --list
 
 # leave out of the corpus what reaches nothing that others do not reach; options: target=
 [no-exit-message]
 [positional-arguments]
 minimise *options:
-    @exec {{ python }} --with=fuzz -m tests.fuzzing.run --minimise "$@"
+    @exec {{ python }} --with=fuzz -m tools.fuzzing.run --minimise "$@"
 
 # send garbage to every port of a cluster while clients call it; options: seconds=60 seed=
 [no-exit-message]
 [positional-arguments]
 processes *options:
-    @exec {{ python }} -m tests.fuzzing.storm --just {{ just }} "$@"
+    @exec {{ python }} -m tools.fuzzing.processes --just {{ just }} "$@"

@@ -26,18 +26,18 @@ build:
 # remove caches and build products; data, logs and reports stay
 [no-exit-message]
 clean:
-    @exec {{ python }} -B -m tools.testing.clean
+    @exec {{ python }} -B -m tools.recipes.clean
 
 # end all MadKV processes of this checkout
 [no-exit-message]
 kill:
-    @exec {{ python }} -m tools.testing.kill
+    @exec {{ python }} -m tools.recipes.kill
 
 # start the server in this terminal
 [no-exit-message]
 [positional-arguments]
 server listen="0.0.0.0:3777" *options="":
-    @shift; [ "$*" ] || set --; exec {{ python }} -m tools.testing.node run s0 madkv-server --listen {{ quote(listen) }} "$@" >&2
+    @shift; [ "$*" ] || set --; exec {{ python }} -m tools.recipes.node run s0 madkv-server --listen {{ quote(listen) }} "$@" >&2
 
 # a client: type PUT, SWAP, GET, DELETE, SCAN or STOP, and read the answers
 [no-exit-message]
@@ -72,27 +72,27 @@ test5 server="127.0.0.1:3777": (_test "5" server)
 
 [no-exit-message]
 _test num server:
-    @exec {{ python }} -m tools.testing.testcase {{ num }} --module p1 --just {{ just }} --address {{ quote(server) }}
+    @exec {{ python }} -m tools.course.testcase {{ num }} --module p1 --just {{ just }} --address {{ quote(server) }}
 
 # run the whole long-running service: in project 1, the server
 [private]
 [no-exit-message]
 [positional-arguments]
 service listen="0.0.0.0:3777" *options="":
-    @shift; [ "$*" ] || set --; exec {{ python }} -m tools.testing.node run s0 madkv-server --listen {{ quote(listen) }} "$@" >&2
+    @shift; [ "$*" ] || set --; exec {{ python }} -m tools.recipes.node run s0 madkv-server --listen {{ quote(listen) }} "$@" >&2
 
 # run testcase 1 to 5 against the running server, step by step
 [no-exit-message]
 [positional-arguments]
 testcase num server="127.0.0.1:3777" *options="":
-    @shift 2; [ "$*" ] || set --; exec {{ python }} -m tools.testing.testcase {{ quote(num) }} --module p1 --just {{ just }} \
+    @shift 2; [ "$*" ] || set --; exec {{ python }} -m tools.course.testcase {{ quote(num) }} --module p1 --just {{ just }} \
         --log {{ quote(logs / "tests/test" + num + ".log") }} --address {{ quote(server) }} "$@"
 
 # call the running server with NCLIS clients and check every answer; conflict=yes: all use the same keys
 [no-exit-message]
 [positional-arguments]
 fuzz nclis conflict="no" server="127.0.0.1:3777" *options="":
-    @shift 3; [ "$*" ] || set --; exec {{ python }} -m tools.testing.fuzz {{ quote(nclis) }} {{ quote(conflict) }} --module p1 --just {{ just }} \
+    @shift 3; [ "$*" ] || set --; exec {{ python }} -m tools.course.fuzz {{ quote(nclis) }} {{ quote(conflict) }} --module p1 --just {{ just }} \
         --log {{ quote(logs / "fuzz/fuzz-" + nclis + "-" + conflict + ".log") }} --address {{ quote(server) }} "$@"
 
 # measure YCSB workload a to f with NCLIS clients against the running server

@@ -26,19 +26,19 @@ build:
 # remove caches and build products; data, logs and reports stay
 [no-exit-message]
 clean:
-    @exec {{ python }} -B -m tools.testing.clean
+    @exec {{ python }} -B -m tools.recipes.clean
 
 # end all MadKV processes of this checkout
 [no-exit-message]
 kill:
-    @exec {{ python }} -m tools.testing.kill
+    @exec {{ python }} -m tools.recipes.kill
 
 # run the manager in the foreground; clients and servers reach it at 0.0.0.0:<man_port>
 [private]
 [no-exit-message]
 [positional-arguments]
 manager man_port="3666" servers="127.0.0.1:3777,127.0.0.1:3778,127.0.0.1:3779" backer_path=("./backer.m." + man_port) *options="":
-    @shift 3; [ "$*" ] || set --; exec {{ python }} -m tools.testing.node run m madkv-manager \
+    @shift 3; [ "$*" ] || set --; exec {{ python }} -m tools.recipes.node run m madkv-manager \
         --man-port {{ quote(man_port) }} --servers {{ quote(servers) }} --backer {{ quote(backer_path) }} "$@" >&2
 
 # run one server in the foreground; its id is the number of its partition
@@ -46,7 +46,7 @@ manager man_port="3666" servers="127.0.0.1:3777,127.0.0.1:3778,127.0.0.1:3779" b
 [no-exit-message]
 [positional-arguments]
 server id="0" manager="127.0.0.1:3666" api_port="3777" backer_path=("./backer.s" + id) *options="":
-    @shift 4; [ "$*" ] || set --; exec {{ python }} -m tools.testing.node run s{{ quote(id) }} madkv-server --partition {{ quote(id) }} \
+    @shift 4; [ "$*" ] || set --; exec {{ python }} -m tools.recipes.node run s{{ quote(id) }} madkv-server --partition {{ quote(id) }} \
         --managers {{ quote(manager) }} --api-port {{ quote(api_port) }} --backer {{ quote(backer_path) }} "$@" >&2
 
 # a client: type PUT, SWAP, GET, DELETE, SCAN or STOP, and read the answers
@@ -59,7 +59,7 @@ client manager="127.0.0.1:3666" *options="":
 [no-exit-message]
 [positional-arguments]
 service node="s0" manager="127.0.0.1:3666" servers="127.0.0.1:3777,127.0.0.1:3778,127.0.0.1:3779" backer_prefix="./backer" *options="":
-    @shift 4; [ "$*" ] || set --; exec {{ python }} -m tools.testing.node p2 {{ quote(node) }} {{ quote(manager) }} \
+    @shift 4; [ "$*" ] || set --; exec {{ python }} -m tools.recipes.node p2 {{ quote(node) }} {{ quote(manager) }} \
         {{ quote(servers) }} {{ quote(backer_prefix) }} "$@" >&2
 
 # testcase 1, with a cluster of its own, without a log
@@ -69,13 +69,13 @@ test1: (_test "1")
 
 [no-exit-message]
 _test num:
-    @exec {{ python }} -m tools.testing.testcase {{ num }} --module p2 --just {{ just }}
+    @exec {{ python }} -m tools.course.testcase {{ num }} --module p2 --just {{ just }}
 
 # run testcase 1 on a cluster of its own, step by step
 [no-exit-message]
 [positional-arguments]
 testcase num="1" *options="":
-    @shift; [ "$*" ] || set --; exec {{ python }} -m tools.testing.testcase {{ quote(num) }} --module p2 --just {{ just }} \
+    @shift; [ "$*" ] || set --; exec {{ python }} -m tools.course.testcase {{ quote(num) }} --module p2 --just {{ just }} \
         --log {{ quote(logs / "tests/test" + num + ".log") }} "$@"
 
 # call the running service with 5 clients and check every answer; the first two words only name the log
@@ -84,7 +84,7 @@ testcase num="1" *options="":
 fuzz nservers="1" crashing="no" manager="127.0.0.1:3666" *options="":
     @shift 3; [ "$*" ] || set --; \
     for word in {{ quote(nservers) }} {{ quote(crashing) }}; do case "$word" in -* | *=*) set -- "$word" "$@" ;; esac; done; \
-    exec {{ python }} -m tools.testing.fuzz 5 yes --module p2 --just {{ just }} \
+    exec {{ python }} -m tools.course.fuzz 5 yes --module p2 --just {{ just }} \
         --log {{ quote(logs / "fuzz/fuzz-" + nservers + "-" + crashing + ".log") }} --address {{ quote(manager) }} "$@"
 
 # like fuzz, on a cluster of its own, with servers killed and started again

@@ -26,19 +26,19 @@ build:
 # remove caches and build products; data, logs and reports stay
 [no-exit-message]
 clean:
-    @exec {{ python }} -B -m tools.testing.clean
+    @exec {{ python }} -B -m tools.recipes.clean
 
 # end all MadKV processes of this checkout
 [no-exit-message]
 kill:
-    @exec {{ python }} -m tools.testing.kill
+    @exec {{ python }} -m tools.recipes.kill
 
 # run one manager in the foreground; clients and servers reach it at 0.0.0.0:<man_port>, the other managers at <p2p_port>
 [private]
 [no-exit-message]
 [positional-arguments]
 manager rep_id="0" man_port="3666" p2p_port="3606" peers="127.0.0.1:3607,127.0.0.1:3608" server_rf="3" servers="127.0.0.1:3777,127.0.0.1:3778,127.0.0.1:3779,127.0.0.1:3780,127.0.0.1:3781,127.0.0.1:3782" backer_path=("./backer.m." + rep_id) *options="":
-    @shift 7; [ "$*" ] || set --; exec {{ python }} -m tools.testing.node run m.{{ quote(rep_id) }} madkv-manager --replica {{ quote(rep_id) }} \
+    @shift 7; [ "$*" ] || set --; exec {{ python }} -m tools.recipes.node run m.{{ quote(rep_id) }} madkv-manager --replica {{ quote(rep_id) }} \
         --man-port {{ quote(man_port) }} --p2p-port {{ quote(p2p_port) }} --peers {{ quote(peers) }} \
         --server-rf {{ quote(server_rf) }} --servers {{ quote(servers) }} --backer {{ quote(backer_path) }} "$@" >&2
 
@@ -47,7 +47,7 @@ manager rep_id="0" man_port="3666" p2p_port="3606" peers="127.0.0.1:3607,127.0.0
 [no-exit-message]
 [positional-arguments]
 server part_id="0" rep_id="0" managers="127.0.0.1:3666,127.0.0.1:3667,127.0.0.1:3668" api_port="3777" p2p_port="3707" peers="127.0.0.1:3708,127.0.0.1:3709" backer_path=("./backer.s" + part_id + "." + rep_id) *options="":
-    @shift 7; [ "$*" ] || set --; exec {{ python }} -m tools.testing.node run s{{ quote(part_id) }}.{{ quote(rep_id) }} madkv-server --partition {{ quote(part_id) }} \
+    @shift 7; [ "$*" ] || set --; exec {{ python }} -m tools.recipes.node run s{{ quote(part_id) }}.{{ quote(rep_id) }} madkv-server --partition {{ quote(part_id) }} \
         --replica {{ quote(rep_id) }} --managers {{ quote(managers) }} --api-port {{ quote(api_port) }} \
         --p2p-port {{ quote(p2p_port) }} --peers {{ quote(peers) }} --backer {{ quote(backer_path) }} "$@" >&2
 
@@ -61,7 +61,7 @@ client managers="127.0.0.1:3666,127.0.0.1:3667,127.0.0.1:3668" *options="":
 [no-exit-message]
 [positional-arguments]
 service node="s0.0" managers="127.0.0.1:3666,127.0.0.1:3667,127.0.0.1:3668" manager_p2ps="127.0.0.1:3606,127.0.0.1:3607,127.0.0.1:3608" server_rf="3" servers="127.0.0.1:3777,127.0.0.1:3778,127.0.0.1:3779,127.0.0.1:3780,127.0.0.1:3781,127.0.0.1:3782" server_p2ps="127.0.0.1:3707,127.0.0.1:3708,127.0.0.1:3709,127.0.0.1:3710,127.0.0.1:3711,127.0.0.1:3712" backer_prefix="./backer" *options="":
-    @shift 7; [ "$*" ] || set --; exec {{ python }} -m tools.testing.node p3 {{ quote(node) }} {{ quote(managers) }} \
+    @shift 7; [ "$*" ] || set --; exec {{ python }} -m tools.recipes.node p3 {{ quote(node) }} {{ quote(managers) }} \
         {{ quote(manager_p2ps) }} {{ quote(server_rf) }} {{ quote(servers) }} {{ quote(server_p2ps) }} {{ quote(backer_prefix) }} "$@" >&2
 
 # testcase 1, with a cluster of its own, without a log
@@ -86,13 +86,13 @@ test4: (_test "4")
 
 [no-exit-message]
 _test num:
-    @exec {{ python }} -m tools.testing.testcase {{ num }} --module p3 --just {{ just }}
+    @exec {{ python }} -m tools.course.testcase {{ num }} --module p3 --just {{ just }}
 
 # run testcase 1 to 4 on a cluster of its own, step by step
 [no-exit-message]
 [positional-arguments]
 testcase num="1" *options="":
-    @shift; [ "$*" ] || set --; exec {{ python }} -m tools.testing.testcase {{ quote(num) }} --module p3 --just {{ just }} \
+    @shift; [ "$*" ] || set --; exec {{ python }} -m tools.course.testcase {{ quote(num) }} --module p3 --just {{ just }} \
         --log {{ quote(logs / "tests/test" + num + ".log") }} "$@"
 
 # call the running service with 5 clients and check every answer; the first two words only name the log
@@ -101,7 +101,7 @@ testcase num="1" *options="":
 fuzz server_rf="5" crashing="no" managers="127.0.0.1:3666,127.0.0.1:3667,127.0.0.1:3668" *options="":
     @shift 3; [ "$*" ] || set --; \
     for word in {{ quote(server_rf) }} {{ quote(crashing) }}; do case "$word" in -* | *=*) set -- "$word" "$@" ;; esac; done; \
-    exec {{ python }} -m tools.testing.fuzz 5 yes --module p3 --just {{ just }} \
+    exec {{ python }} -m tools.course.fuzz 5 yes --module p3 --just {{ just }} \
         --log {{ quote(logs / "fuzz/fuzz-" + server_rf + "-" + crashing + ".log") }} --address {{ quote(managers) }} "$@"
 
 # like fuzz, on a cluster of its own, with two of five replicas killed and started again

@@ -10,4 +10,4 @@ default:
 [no-exit-message]
 [positional-arguments]
 make project="p3" *options="":
-    @shift; [ "$*" ] || set --; exec {{ python }} -m tools.testing.certificates {{ quote(project) }} "$@"
+    @shift; [ "$*" ] || set --; exec {{ python }} -m tools.recipes.certificates {{ quote(project) }} "$@"

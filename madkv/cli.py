@@ -24,22 +24,22 @@ CLIENTS = ("shell", "client", "lock", "watch")
 FOR_OPERATORS = ("replace-disk", "remove", "move", "backup", "transfer-leader", "finish-upgrade")
 
 PROGRAMS = {
-    "start": ("local.start", "run", ""),
+    "start": ("machine.start", "run", ""),
     "shell": ("shell.prompt", "run_shell", "server managers"),
     "lock": ("shell.lock", "run_with_lock", "name words server managers seconds wait"),
     "watch": ("shell.prompt", "watch", "prefix server managers"),
-    "replace-disk": ("operate.changes", "replace_disk", "node managers"),
+    "replace-disk": ("operate.admin", "replace_disk", "node managers"),
     "remove": ("operate.remove", "remove", "address managers"),
-    "move": ("operate.changes", "move", "nodes managers"),
-    "transfer-leader": ("operate.changes", "transfer_leader", "node group managers"),
-    "finish-upgrade": ("operate.changes", "finish_upgrade", "managers"),
+    "move": ("operate.admin", "move", "nodes managers"),
+    "transfer-leader": ("operate.admin", "transfer_leader", "node group managers"),
+    "finish-upgrade": ("operate.admin", "finish_upgrade", "managers"),
     "status": ("operate.status", "status", "managers json"),
     "backup": ("operate.backup", "backup", "file managers force"),
     "restore": ("operate.restore", "restore", "file managers resume"),
     "check": ("operate.check", "check", "path json"),
     "cluster": ("local.commands", "run", ""),
-    "certificates": ("local.certificates", "run", ""),
-    "invite": ("local.invitations", "run", ""),
+    "certificates": ("pki.authority", "run", ""),
+    "invite": ("pki.invitations", "run", ""),
 }
 """The module and the function that run a command, and the options that it takes: all of them if none is named."""
 

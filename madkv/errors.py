@@ -194,3 +194,7 @@ def shown(text: bytes, bytes_max: int = 40) -> str:
     """Return received bytes as printable text that fits on one line of a message or log."""
     line = text[:bytes_max].decode(errors="backslashreplace")
     return line if line.isprintable() else ascii(line)
+
+
+class NotSeen(MadKVError):
+    """The state of a cluster is not known: no manager answers, or the addresses are not those of its managers."""

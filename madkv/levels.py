@@ -121,7 +121,7 @@ for _limits in SESSION_LIMITS.values():
 # --- Formats ----------------------------------------------------------------------------------------------------------
 
 ENTRY_VERSION, RAISE_KIND = 1, 23
-"""The first bytes of the payload that raises the level. `replica/operations.py` describes them for all operations."""
+"""The first bytes of the payload that raises the level. `state/operations.py` describes them for all operations."""
 LEVEL_KEY = b"l"
 """The key of the row that stores the level, in the table of sessions. Level 1 has no row."""
 _ENTRY = struct.Struct(">BBQH")  # version, kind, time, level

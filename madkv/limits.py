@@ -153,7 +153,7 @@ LARGE_CALL_BYTES = 64 * KIB
 LARGE_RESTS_MAX = 4
 LARGE_REST_SECONDS_MAX = 0.5
 """A call of at least LARGE_CALL_BYTES is large. While other connections have small calls in flight, large calls run one
-at a time, with a pause after each. `madkv.wire.in_flight` describes how these limits determine the pause."""
+at a time, with a pause after each. `madkv.rpc.backpressure` describes how these limits determine the pause."""
 
 # --- HTTP: status page, probes and metrics of a daemon ----------------------------------------------------------------
 HTTP_CONNECTIONS_MAX = 64

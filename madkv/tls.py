@@ -7,9 +7,9 @@ certificate also has the node's addresses, as IP addresses and DNS names. docs/t
 
 from collections.abc import Iterable, Mapping
 
-from madkv.access import reason
 from madkv.errors import InvalidArgument, Rejected, TLSError
 from madkv.limits import CERTIFICATE_DAYS_MIN, CERTIFICATE_LIFE_MIN
+from madkv.os_errors import reason
 
 OPTIONS = ("tls-ca", "tls-cert", "tls-key")
 VARIABLES = ("MADKV_TLS_CA", "MADKV_TLS_CERT", "MADKV_TLS_KEY")
@@ -17,6 +17,8 @@ SCHEME = "madkv://"
 CLIENT, OPERATOR, MANAGER, SERVER = "client", "operator", "manager", "server"
 NODES = (MANAGER, SERVER)
 ROLES = (CLIENT, OPERATOR, *NODES)
+DAYS, CA_DAYS = 365, 3650
+"""The default validity of the certificates and of the CA that `madkv certificates` issues."""
 DAY_SECONDS = 86_400
 NO_TLS = "it closed the connection instead of answering in TLS, which it may not speak"
 

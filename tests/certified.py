@@ -5,8 +5,8 @@ import sys
 from collections.abc import Iterable
 from pathlib import Path
 
-from madkv.local import certificates
-from madkv.local.certificates import Authority, files
+from madkv.pki import authority
+from madkv.pki.authority import Authority, files
 from madkv.tls import TLSFiles, name_of
 from tests.processes import Process
 
@@ -19,11 +19,11 @@ class Certificates:
 
     def __init__(self, root: Path, nodes: Iterable[str] = NODES) -> None:
         self.directory = root / "certificates"
-        certificates.make(self.directory, {node: [LOOPBACK] for node in nodes}, ["client"])
+        authority.make(self.directory, {node: [LOOPBACK] for node in nodes}, ["client"])
         self._authority = Authority(self.directory)
         self.issue("expired", "madkv://client/expired", days=-1, is_node=False)
         other = root / "other"
-        certificates.make(other, {"s0": [LOOPBACK]}, ["client"])
+        authority.make(other, {"s0": [LOOPBACK]}, ["client"])
         theirs, mine = files(other, "client"), self.of("client")
         self.of_another_ca = TLSFiles(mine.ca, theirs.certificate, theirs.key)
         """It trusts the CA of the rest."""
@@ -35,7 +35,7 @@ class Certificates:
 
     def words(self, name: str) -> list[str]:
         """The same as options."""
-        return certificates.options_of(self.directory, name)
+        return authority.options_of(self.directory, name)
 
     def issue(
         self,

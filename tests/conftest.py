@@ -140,7 +140,7 @@ def durable_store(tmp_path_factory: pytest.TempPathFactory) -> Iterator["StorePr
 @pytest.fixture
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     """Retry sooner, for tests that break many connections, or wait for many refusals."""
-    from madkv.client import router
+    from madkv.client.core import router
 
     monkeypatch.setattr(router, "RETRY_SECONDS_MIN", 0.001)
     monkeypatch.setattr(router, "RETRY_SECONDS_MAX", 0.01)

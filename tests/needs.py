@@ -2,7 +2,7 @@
 
 import pytest
 
-from tools.testing.needs import missing
+from tools.check.needs import missing
 
 
 def need(name: str) -> None:

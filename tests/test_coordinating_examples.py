@@ -14,7 +14,7 @@ import pytest
 from madkv.client.blocking import BlockingClient
 from tests.processes import ROOT, Process, StoreProcess
 from tests.test_examples import example
-from tools.testing.cluster import Cluster
+from tools.harness.cluster import Cluster
 
 SECONDS_MAX = 60
 ROUNDS, ROUND_SECONDS = 12, 5

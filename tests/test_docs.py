@@ -14,7 +14,7 @@ from madkv.addresses import parse_address
 from madkv.client.blocking import BlockingClient
 from tests.processes import ROOT, StoreProcess
 from tests.released.directories import SECOND
-from tests.wire.amp_commands import COMMANDS
+from tools.fixtures.amp_commands import COMMANDS
 
 DOCUMENTS = sorted(ROOT.glob("docs/*.md")) + [ROOT / name for name in ("README.md", "CONTRIBUTING.md", "CHANGELOG.md")]
 

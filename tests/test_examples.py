@@ -15,7 +15,7 @@ from madkv.client.blocking import BlockingClient
 from madkv.local.ports import free_ports
 from tests.processes import ROOT, Process, StoreProcess
 from tests.released.directories import SECOND
-from tools.testing.cluster import Cluster
+from tools.harness.cluster import Cluster
 
 CHANGED = subprocess.run(["git", "diff", "--quiet", SECOND, "--", "examples"], cwd=ROOT, check=False).returncode == 1
 

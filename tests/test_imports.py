@@ -95,7 +95,7 @@ PURE_CLIENT = (
 )
 ASYNCIO_CLIENT = (
     *(f"madkv.client.{name}" for name in ("aio", "aio_connection", "certificates", "system")),
-    "madkv.coordination.aio",
+    "madkv.client.coordination.aio",
 )
 DAEMON_PACKAGES = ("attr", "attrs", "twisted", "zope")
 
@@ -111,7 +111,7 @@ SERVER = Room((*REPLICA.rooms, "madkv.replica.", "madkv.monitor.daemon", "madkv.
 OF_BOTH_DAEMONS = tuple(
     f"madkv.server.{name}" for name in ("logs", "node", "options", "peer_port", "peers", "process", "reactor")
 )
-MANAGER = Room((*SERVER.rooms, *OF_BOTH_DAEMONS, "madkv.monitor.nodes"), DAEMON_PACKAGES)
+MANAGER = Room((*SERVER.rooms, *OF_BOTH_DAEMONS, "madkv.node_id"), DAEMON_PACKAGES)
 OPERATE = Room(
     (
         *(*BASE, *PURE_REPLICA, "madkv.client.", "madkv.manager.placement", "madkv.monitor."),
@@ -127,15 +127,15 @@ PURE_LAYER = Room(
 # The longest name that fits a module is its room.
 ROOMS = {
     **dict.fromkeys(BASE, Room(BASE, ("attr", "attrs"), NOT_PURE)),
-    **dict.fromkeys(("madkv.access", "madkv.holders"), Room()),
+    **dict.fromkeys(("madkv.os_errors", "madkv.os_errors"), Room()),
     "madkv.raft.": RAFT,
     "madkv.storage.": STORAGE,
     "madkv.wire.": WIRE,
     **dict.fromkeys(PURE_WIRE, Room((*BASE, *PURE_WIRE), (), NOT_PURE)),
     **dict.fromkeys(
-        ("madkv.wire.certificates", "madkv.wire.tls"),
+        ("madkv.rpc.tls_context", "madkv.rpc.tls"),
         Room(
-            (*BASE, "madkv.wire.certificates", "madkv.wire.lines", "madkv.wire.protocol"),
+            (*BASE, "madkv.rpc.tls_context", "madkv.rpc.log_throttle", "madkv.rpc.protocol"),
             ("OpenSSL", "attr", "attrs", "cryptography", "service_identity", "twisted", "zope"),
         ),
     ),
@@ -145,14 +145,14 @@ ROOMS = {
     **dict.fromkeys(PURE_CLIENT, Room((*BASE, *PURE_WIRE, *PURE_CLIENT), (), NOT_PURE)),
     # It names Deferred, for type checkers alone.
     "madkv.client.base": Room((*BASE, *PURE_WIRE, *PURE_CLIENT), ("twisted",), NOT_PURE),
-    **dict.fromkeys(ASYNCIO_CLIENT, Room((*BASE, *PURE_WIRE, *PURE_CLIENT, *ASYNCIO_CLIENT, "madkv.client.secure"))),
+    **dict.fromkeys(ASYNCIO_CLIENT, Room((*BASE, *PURE_WIRE, *PURE_CLIENT, *ASYNCIO_CLIENT, "madkv.client.io.tls"))),
     "madkv.monitor.": MONITOR,
     "madkv.server.": SERVER,
     # Its calls to the managers have the retries of clients.
-    "madkv.server.registration": Room((*SERVER.rooms, "madkv.client.router"), DAEMON_PACKAGES),
+    "madkv.server.registration": Room((*SERVER.rooms, "madkv.client.core.router"), DAEMON_PACKAGES),
     # It reaches other partitions as any client does.
     **dict.fromkeys(
-        ("madkv.server.clustered", "madkv.server.settling"),
+        ("madkv.server.clustered", "madkv.server.txn.recovery"),
         Room((*SERVER.rooms, "madkv.client.", "madkv.server."), DAEMON_PACKAGES),
     ),
     "madkv.manager.": MANAGER,
@@ -163,18 +163,18 @@ ROOMS = {
         (*BASE, "madkv.client.", "madkv.monitor.", "madkv.operate.", "madkv.storage.directory", "madkv.wire."),
         ("attr", "attrs", "cryptography"),
     ),
-    "madkv.local.newcomers": Room(
-        (*BASE, "madkv.local.", "madkv.server.process", "madkv.wire."), ("cryptography", "twisted")
+    "madkv.machine.enrol_service": Room(
+        (*BASE, "madkv.local.", "madkv.node.process", "madkv.wire."), ("cryptography", "twisted")
     ),
     # It changes the directories of nodes that do not run.
-    "madkv.local.alone": Room(
+    "madkv.machine.force_new_cluster": Room(
         (
-            *(*BASE, *PURE_REPLICA, *PURE_WIRE, "madkv.manager.placement", "madkv.monitor.ask", "madkv.raft."),
-            *("madkv.server.hints", "madkv.storage."),
+            *(*BASE, *PURE_REPLICA, *PURE_WIRE, "madkv.manager.placement", "madkv.status.query", "madkv.raft."),
+            *("madkv.node.address_cache", "madkv.storage."),
         ),
         ("attr", "attrs"),
     ),
-    "madkv.local.start": Room(
+    "madkv.machine.start": Room(
         (
             "madkv.client.certificates",
             *(*BASE, "madkv.local.", "madkv.manager.", "madkv.monitor.", "madkv.operate.", "madkv.server."),
@@ -182,8 +182,8 @@ ROOMS = {
         ),
         DAEMON_PACKAGES,
     ),
-    "madkv.local.testing": Room((*BASE, "madkv.client.", "madkv.local."), ("pytest",)),
-    "madkv.client.__main__": Room((*BASE, "madkv.client.", "madkv.shell.line")),
+    "madkv.pytest_plugin": Room((*BASE, "madkv.client.", "madkv.local."), ("pytest",)),
+    "madkv.client.__main__": Room((*BASE, "madkv.client.", "madkv.client.line")),
     "madkv.shell.": Room((*BASE, "madkv.client.", "madkv.coordination.")),
     "madkv.cli": Room((*BASE, "madkv.client.", "madkv.local.", "madkv.operate.", "madkv.shell.", "madkv.wire.")),
     "tools.bench.": Room(("madkv.",), ("attr", "attrs", "hdrh", "matplotlib", "psutil", "sortedcontainers", "twisted")),
@@ -285,7 +285,7 @@ def test_no_module_of_the_clients_imports_one_that_imports_it() -> None:
         module: {name.rpartition(".")[0] for name in imports(module, path.read_text())} & clients.keys() - {module}
         for module, path in clients.items()
     }
-    assert "madkv.client.session" in graph["madkv.client.writer"]
+    assert "madkv.client.core.session" in graph["madkv.client.core.writer"]
     TopologicalSorter(graph).prepare()  # raises CycleError
 
 
@@ -296,28 +296,28 @@ def test_no_package_hides_twisted() -> None:
 @pytest.mark.parametrize(
     ("module", "source"),
     [
-        ("madkv.replica.state_machine", "import time"),
-        ("madkv.replica.state_machine", "def f():\n    from os import urandom"),
-        ("madkv.replica.sessions", "from twisted.internet import defer"),
-        ("madkv.replica.operations", "from madkv.wire import protocol"),
-        ("madkv.replica.operations", "from . import replica"),
-        ("madkv.client.session", "from madkv.replica.replica import Replica"),
-        ("madkv.shell.line", "from ..storage import memory"),
+        ("madkv.state.state_machine", "import time"),
+        ("madkv.state.state_machine", "def f():\n    from os import urandom"),
+        ("madkv.state.sessions", "from twisted.internet import defer"),
+        ("madkv.state.operations", "from madkv.wire import protocol"),
+        ("madkv.state.operations", "from . import replica"),
+        ("madkv.client.core.session", "from madkv.replica.replica import Replica"),
+        ("madkv.client.line", "from ..storage import memory"),
         ("madkv.wire.boxes", "import madkv.server.service"),
-        ("madkv.server.service", "from tools.testing.fleet import Fleet"),
+        ("madkv.server.service", "from tools.harness.fleet import Fleet"),
         ("madkv.server.service", "from madkv.client import router"),
         ("madkv.server.service", "import lmdb"),
         ("madkv.server.clustered", "from madkv.manager.placement import ClusterMachine"),
         ("madkv.manager.tap", "from madkv.server.service import ServerFactory"),
-        ("madkv.manager.service", "from madkv.client.router import Router"),
+        ("madkv.manager.service", "from madkv.client.core.router import Router"),
         ("madkv.manager.placement", "from madkv.manager.service import ManagerFactory"),
         ("madkv.manager.placement", "from time import monotonic"),
-        ("madkv.client.inflight", "import asyncio"),
-        ("madkv.client.inflight", "from twisted.internet.defer import Deferred"),
-        ("madkv.client.groups", "from madkv.wire.caller import CallerProtocol"),
+        ("madkv.client.core.inflight", "import asyncio"),
+        ("madkv.client.core.inflight", "from twisted.internet.defer import Deferred"),
+        ("madkv.client.core.groups", "from madkv.rpc.client import CallerProtocol"),
         ("madkv.client.aio", "from twisted.internet import reactor"),
-        ("madkv.client.aio_connection", "from madkv.wire.protocol import BoxProtocol"),
-        ("madkv.wire.calling", "from time import monotonic"),
+        ("madkv.client.io.aio_connection", "from madkv.rpc.protocol import BoxProtocol"),
+        ("madkv.wire.pending_calls", "from time import monotonic"),
         ("madkv.storage.memory", "import numpy"),
         ("madkv.limits", "from tools import bench"),
     ],
@@ -329,13 +329,13 @@ def test_a_violation_is_caught(module: str, source: str) -> None:
 @pytest.mark.parametrize(
     ("module", "source"),
     [
-        ("madkv.replica.state_machine", "from madkv.replica.operations import Put\nimport struct, attrs"),
-        ("madkv.replica.state_machine", "from . import operations, sessions"),
+        ("madkv.state.state_machine", "from madkv.state.operations import Put\nimport struct, attrs"),
+        ("madkv.state.state_machine", "from . import operations, sessions"),
         ("madkv.storage.memory", "from sortedcontainers import SortedDict\nfrom . import lmdb_store"),
         ("madkv.server.service", "from madkv import limits, wire\nfrom ..storage.memory import MemoryStore"),
-        ("madkv.manager.tap", "from madkv.server.node import ReplicaHost\nfrom madkv.manager import placement"),
-        ("madkv.client.connection", "import os, socket, time\nfrom madkv.wire import boxes"),
-        ("madkv.client.aio", "import asyncio\nfrom madkv.client.inflight import CallsInFlight"),
+        ("madkv.manager.tap", "from madkv.node.node import ReplicaHost\nfrom madkv.manager import placement"),
+        ("madkv.client.io.connection", "import os, socket, time\nfrom madkv.wire import boxes"),
+        ("madkv.client.aio", "import asyncio\nfrom madkv.client.core.inflight import CallsInFlight"),
     ],
 )
 def test_what_is_allowed_passes(module: str, source: str) -> None:
@@ -366,5 +366,5 @@ def test_the_line_client_imports_nothing_heavy() -> None:
 def test_the_asyncio_client_needs_no_other_package() -> None:
     """Without `site` no other could be found."""
     loaded = loaded_by("madkv.client.aio")
-    assert {"asyncio", "madkv.client.inflight"} <= loaded
+    assert {"asyncio", "madkv.client.core.inflight"} <= loaded
     assert sorted(loaded & {"attr", "attrs", "twisted", "zope"}) == []

@@ -13,13 +13,13 @@ import sys
 import pytest
 
 from madkv import levels
-from madkv.coordination.locks import CLOCK_ERROR
+from madkv.client.coordination.locks import CLOCK_ERROR
 from madkv.limits import *
-from madkv.replica.parts import Tuning
+from madkv.replica.interfaces import Tuning
+from madkv.rpc.protocol import SLICE_SECONDS
 from madkv.storage import environment
 from madkv.storage.data_file import FULL_FRACTION
 from madkv.storage.memory import MemoryStore
-from madkv.wire.protocol import SLICE_SECONDS
 from madkv.wire.transactions import Checks, encode_transaction
 from tests.processes import ROOT
 

@@ -11,21 +11,21 @@ from twisted.internet.address import IPv4Address
 from twisted.internet.task import Clock
 from twisted.internet.testing import StringTransport
 
-from madkv.coordination.locks import AsyncLock
+from madkv.client.coordination.locks import AsyncLock
 from madkv.errors import Busy, UnknownSession
 from madkv.levels import LATEST
 from madkv.limits import FIRST_TRY_SECONDS, MIB
-from madkv.replica.operations import OpenSession
+from madkv.rpc.admission import Admission
+from madkv.rpc.backpressure import LargeCalls, NotNow
+from madkv.rpc.client import CallerProtocol
 from madkv.server.watches import Watches
+from madkv.state.operations import OpenSession
 from madkv.storage import data_file
 from madkv.storage.batch import Batch
 from madkv.storage.data_file import StoreFull
 from madkv.storage.memory import MemoryStore
 from madkv.wire import codec
-from madkv.wire.admission import Admission
-from madkv.wire.caller import CallerProtocol
 from madkv.wire.changes import WatchRange
-from madkv.wire.in_flight import LargeCalls, NotNow
 from madkv.wire.transactions import (
     Change,
     Checks,
@@ -37,12 +37,12 @@ from madkv.wire.transactions import (
 from madkv.wire.writes import DELETE_RANGE, GRANT, PUT, TRANSACT
 from tests.client.played_group import Group, Played
 from tests.client.test_client_locks import enter
-from tests.replica.machine import Machine
-from tests.replica.writes import entry
-from tests.server.test_service import started_replica
-from tests.storage.stores import commit, opened
-from tests.storage.stores import entry as log_entry
-from tests.wire.test_admission import HERE, Taker
+from tests.rpc.test_admission import HERE, Taker
+from tests.state.machine import Machine
+from tools.fixtures.replicas import started_replica
+from tools.fixtures.stores import commit, opened
+from tools.fixtures.stores import entry as log_entry
+from tools.fixtures.writes import entry
 
 HOUR_MS = 3_600_000
 

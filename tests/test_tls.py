@@ -19,15 +19,16 @@ from twisted.internet.protocol import Factory, Protocol
 from twisted.internet.task import Clock, deferLater
 
 from madkv import cli
-from madkv.client import secure
 from madkv.client.aio import AsyncClient
 from madkv.client.api import Client
 from madkv.client.blocking import BlockingClient
-from madkv.client.secure import context_of
+from madkv.client.io import tls as secure
+from madkv.client.io.tls import context_of
 from madkv.errors import InvalidArgument, Rejected, TimedOut, TLSError
 from madkv.limits import VALUE_BYTES_MAX
-from madkv.local import certificates as making
-from madkv.local.certificates import CertificatesError
+from madkv.pki import authority as making
+from madkv.pki.authority import CertificatesError
+from madkv.rpc.tls import Credentials
 from madkv.tls import (
     VARIABLES,
     TLSFiles,
@@ -40,11 +41,10 @@ from madkv.tls import (
     roles_of,
     tls_files,
 )
-from madkv.wire.tls import Credentials
 from tests.certified import Certificates
 from tests.hosts import port_that
 from tests.processes import ServerProcess
-from tools.testing.certificates import main as make_certificates
+from tools.recipes.certificates import main as make_certificates
 
 network: Any = reactor
 

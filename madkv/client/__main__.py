@@ -8,11 +8,11 @@ import sys
 EXIT_INTERRUPTED = 130
 try:
     from madkv.client.blocking import BlockingClient, plain
-    from madkv.client.plain import PlainCalls
-    from madkv.client.sockets import Unreachable
-    from madkv.client.system import check_files, has_signs_of_readers
+    from madkv.client.io.event_loop import Unreachable
+    from madkv.client.io.fast_path import PlainCalls
+    from madkv.client.io.system import check_files, has_signs_of_readers
+    from madkv.client.line import EXIT_FAILED, STDIN, LineInterface, StdoutGone
     from madkv.errors import Abandoned, MadKVError, OutOfFiles
-    from madkv.shell.line import EXIT_FAILED, STDIN, LineInterface, StdoutGone
 except KeyboardInterrupt:  # the imports take most of the start
     sys.exit(EXIT_INTERRUPTED)
 
@@ -32,8 +32,8 @@ if TYPE_CHECKING:
     from typing import Any, TypeVar
 
     from madkv.addresses import Address
-    from madkv.client.connection import Connection
-    from madkv.client.sockets import Loop
+    from madkv.client.io.connection import Connection
+    from madkv.client.io.event_loop import Loop
 
     Answer = TypeVar("Answer")
 
@@ -118,7 +118,7 @@ def main(arguments: list[str]) -> int:
         _notice("stdin and stdout must be open")  # otherwise a socket could get the number, and the server our answers
         return EXIT_FAILED
     if "--help" in arguments or "-h" in arguments:  # recipes pass it in place of the address
-        from madkv.shell import line
+        from madkv.client import line
 
         print(f"{USAGE}\n\n{line.__doc__}")
         return 0

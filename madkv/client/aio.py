@@ -14,19 +14,19 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iter
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 from madkv.addresses import Address
-from madkv.client.aio_connection import AsyncConnection, connect, fail, succeed
 from madkv.client.base import InFlightClient
 from madkv.client.certificates import usual_files
-from madkv.client.driver import Driver
-from madkv.client.inflight import CallsInFlight
-from madkv.client.system import check_files, is_quiet, new_client_id, process_mark, seconds_passed
+from madkv.client.core.driver import Driver
+from madkv.client.core.inflight import CallsInFlight
+from madkv.client.io.aio_connection import AsyncConnection, connect, fail, succeed
+from madkv.client.io.system import check_files, is_quiet, new_client_id, process_mark, seconds_passed
 from madkv.errors import InUse
 from madkv.tls import TLSFiles, tls_files
 from madkv.wire.writes import DELETE, PUT, SWAP
 
 if TYPE_CHECKING:
-    from madkv.coordination.aio import LoopLease, LoopLock, LoopSemaphore
-    from madkv.coordination.transactions import Transaction
+    from madkv.client.coordination.aio import LoopLease, LoopLock, LoopSemaphore
+    from madkv.client.coordination.transactions import Transaction
 
 T = TypeVar("T")
 
@@ -129,7 +129,7 @@ class AsyncClient(InFlightClient):
         return await self._here().scan(start, end)
 
     async def transact(self, function: "Callable[[Transaction], Awaitable[T]]") -> T:
-        from madkv.coordination.transactions import transact
+        from madkv.client.coordination.transactions import transact
 
         return await transact(self._steps(), function)
 
@@ -141,7 +141,7 @@ class AsyncClient(InFlightClient):
         wait: float | None = None,
         on_lost: "Callable[[], object] | Literal['cancel'] | None" = None,
     ) -> "LoopLock":
-        from madkv.coordination.aio import LoopLock
+        from madkv.client.coordination.aio import LoopLock
 
         return LoopLock(self._lock_steps, name, seconds, value, wait, on_lost)
 
@@ -154,14 +154,14 @@ class AsyncClient(InFlightClient):
         wait: float | None = None,
         on_lost: "Callable[[], object] | Literal['cancel'] | None" = None,
     ) -> "LoopSemaphore":
-        from madkv.coordination.aio import LoopSemaphore
+        from madkv.client.coordination.aio import LoopSemaphore
 
         return LoopSemaphore(self._lock_steps, name, count, seconds, value, wait, on_lost)
 
     def lease(
         self, seconds: float = 10, on_lost: "Callable[[], object] | Literal['cancel'] | None" = None
     ) -> "LoopLease":
-        from madkv.coordination.aio import LoopLease
+        from madkv.client.coordination.aio import LoopLease
 
         return LoopLease(self._lock_steps, seconds, on_lost)
 
@@ -198,7 +198,7 @@ class LoopDriver(Driver):
     def __init__(self, tls: TLSFiles | None = None) -> None:
         self._tls = tls or tls_files(None, None, None, os.environ)
         if self._tls is not None:
-            from madkv.client.secure import context_of
+            from madkv.client.io.tls import context_of
 
             context_of(self._tls)
 

@@ -20,16 +20,16 @@ from twisted.python.failure import Failure
 from madkv.addresses import Address
 from madkv.client.base import InFlightClient
 from madkv.client.certificates import usual_files
-from madkv.client.driver import Driver
-from madkv.client.groups import COPIED
-from madkv.client.inflight import CallsInFlight, Place
-from madkv.client.system import check_files, is_quiet, new_client_id, process_mark, seconds_passed
-from madkv.coordination.transactions import Adapted, transact
+from madkv.client.coordination.transactions import Adapted, transact
+from madkv.client.core.driver import Driver
+from madkv.client.core.groups import COPIED
+from madkv.client.core.inflight import CallsInFlight, Place
+from madkv.client.io.system import check_files, is_quiet, new_client_id, process_mark, seconds_passed
 from madkv.errors import Abandoned, InvalidArgument, TLSError
 from madkv.limits import CONNECT_SECONDS_MAX
+from madkv.rpc.client import CallerProtocol
+from madkv.rpc.endpoint import connect, endpoint_to
 from madkv.tls import TLSFiles, tls_files
-from madkv.wire.caller import CallerProtocol
-from madkv.wire.endpoint import connect, endpoint_to
 from madkv.wire.writes import DELETE, PUT, SWAP
 
 T = TypeVar("T")
@@ -147,7 +147,7 @@ class Client(InFlightClient):
 
 
 class DeferredTransaction(Adapted):
-    """A `madkv.coordination.transactions.Transaction` whose reads return Deferreds."""
+    """A `madkv.client.coordination.transactions.Transaction` whose reads return Deferreds."""
 
     def get(self, key: bytes) -> Deferred[bytes | None]:
         """Return the value of a key; None if it does not exist."""
@@ -180,7 +180,7 @@ class ReactorDriver(Driver):
         self._reactor = reactor
         self._tls = tls or tls_files(None, None, None, os.environ)
         if self._tls is not None:
-            from madkv.wire.tls import Credentials
+            from madkv.rpc.tls import Credentials
 
             Credentials(self._tls)
 
@@ -241,7 +241,7 @@ class ReactorDriver(Driver):
         check_files()
         endpoint = endpoint_to(address, self._reactor, CONNECT_SECONDS_MAX)
         if self._tls is not None:
-            from madkv.wire.tls import Credentials
+            from madkv.rpc.tls import Credentials
 
             try:  # read the files again for each connection, so that long-lived clients use new certificates
                 endpoint = Credentials(self._tls).connecting(endpoint, self._reactor, address)

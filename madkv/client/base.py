@@ -14,13 +14,13 @@ if TYPE_CHECKING:  # the line client loads this module when it starts, and `typi
     from twisted.internet.defer import Deferred
 
     from madkv.addresses import Address
-    from madkv.client.inflight import CallsInFlight
-    from madkv.client.pairs import AsyncPairs
-    from madkv.coordination.copies import AsyncLiveCopy
-    from madkv.coordination.locks import AsyncLease, AsyncLock
-    from madkv.coordination.semaphores import AsyncSemaphore
-    from madkv.coordination.steps import Steps
-    from madkv.coordination.watches import Change, Watch
+    from madkv.client.coordination.live_copy import AsyncLiveCopy
+    from madkv.client.coordination.locks import AsyncLease, AsyncLock
+    from madkv.client.coordination.semaphores import AsyncSemaphore
+    from madkv.client.coordination.steps import Steps
+    from madkv.client.coordination.watches import Change, Watch
+    from madkv.client.core.inflight import CallsInFlight
+    from madkv.client.core.pairs import AsyncPairs
 
     P = ParamSpec("P")
     T = TypeVar("T")
@@ -88,7 +88,7 @@ class BaseClient:
         raise NotImplementedError
 
     def _steps(self) -> Steps:
-        from madkv.coordination.steps import Steps
+        from madkv.client.coordination.steps import Steps
 
         return Steps(self._here())
 
@@ -131,7 +131,7 @@ class BaseClient:
 
     @for_all_clients
     async def _put_for(self, key: bytes, value: bytes, seconds: float) -> bool:
-        from madkv.coordination.transactions import put_for
+        from madkv.client.coordination.transactions import put_for
 
         return await put_for(self._here(), key, value, seconds)
 
@@ -144,7 +144,7 @@ class BaseClient:
         `get` and `put` show and set it as text, such as `b"-5"`. If the key has another value, or the sum does not fit
         into 64 bits, this raises InvalidArgument, and nothing changes. Raises the errors of `put`, too.
         """
-        from madkv.coordination.transactions import add
+        from madkv.client.coordination.transactions import add
 
         return await add(self._here(), key, number, seconds)
 
@@ -154,7 +154,7 @@ class BaseClient:
 
         None stands for an absent key: `expected=None` creates the key, and `value=None` deletes it.
         """
-        from madkv.coordination.transactions import compare_and_swap
+        from madkv.client.coordination.transactions import compare_and_swap
 
         return await compare_and_swap(self._steps(), key, expected, value)
 
@@ -202,7 +202,7 @@ class BaseClient:
         This deletes up to 1,000 pairs at a time, and other clients can see the store in between. Raises the errors of
         `put`.
         """
-        from madkv.coordination.transactions import delete_range
+        from madkv.client.coordination.transactions import delete_range
 
         return await delete_range(self._steps(), start, end, prefix)
 
@@ -282,7 +282,7 @@ class BaseClient:
     @for_all_clients
     async def lock_holder(self, name: bytes) -> tuple[int, bytes] | None:
         """Return the token and the value of the client that holds a lock; None if no client holds it."""
-        from madkv.coordination.locks import lock_holder
+        from madkv.client.coordination.locks import lock_holder
 
         return await lock_holder(self._steps(), name)
 
@@ -305,7 +305,7 @@ class InFlightClient(BaseClient):
     """The methods that are the same in the Deferred client and the asyncio client."""
 
     def _lock_steps(self) -> Steps:
-        from madkv.coordination.steps import Steps
+        from madkv.client.coordination.steps import Steps
 
         return Steps(self._here(), is_for_locks=True)
 
@@ -318,22 +318,22 @@ class InFlightClient(BaseClient):
         limit: int | None = None,
         reverse: bool = False,
     ) -> AsyncPairs:
-        from madkv.client.pairs import AsyncPairs, Pages
+        from madkv.client.core.pairs import AsyncPairs, Pages
 
         return AsyncPairs(Pages(start, end, prefix, limit, reverse), self._here)
 
     def watch(
         self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None
     ) -> Watch[Change]:
-        from madkv.coordination.watches import SingleChanges, Watch
+        from madkv.client.coordination.watches import SingleChanges, Watch
 
         return Watch(self._here, SingleChanges(start, end, prefix))
 
     def live_copy(
         self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None
     ) -> AsyncLiveCopy:
-        from madkv.coordination.copies import AsyncLiveCopy
-        from madkv.coordination.watches import ChangesTogether
+        from madkv.client.coordination.live_copy import AsyncLiveCopy
+        from madkv.client.coordination.watches import ChangesTogether
 
         return AsyncLiveCopy(self._here, ChangesTogether(start, end, prefix))
 
@@ -345,7 +345,7 @@ class InFlightClient(BaseClient):
         wait: float | None = None,
         on_lost: Callable[[], object] | None = None,
     ) -> AsyncLock:
-        from madkv.coordination.locks import AsyncLock
+        from madkv.client.coordination.locks import AsyncLock
 
         return AsyncLock(self._lock_steps, name, seconds, value, wait, on_lost)
 
@@ -358,11 +358,11 @@ class InFlightClient(BaseClient):
         wait: float | None = None,
         on_lost: Callable[[], object] | None = None,
     ) -> AsyncSemaphore:
-        from madkv.coordination.semaphores import AsyncSemaphore
+        from madkv.client.coordination.semaphores import AsyncSemaphore
 
         return AsyncSemaphore(self._lock_steps, name, count, seconds, value, wait, on_lost)
 
     def lease(self, seconds: float = 10, on_lost: Callable[[], object] | None = None) -> AsyncLease:
-        from madkv.coordination.locks import AsyncLease
+        from madkv.client.coordination.locks import AsyncLease
 
         return AsyncLease(self._lock_steps, seconds, on_lost)

@@ -17,11 +17,11 @@ from functools import partial, wraps
 from madkv.arguments import check_key, check_scan, check_value
 from madkv.client.base import BaseClient
 from madkv.client.certificates import VARIABLES, usual_files
-from madkv.client.connection import Connection
-from madkv.client.inflight import CallsInFlight
-from madkv.client.plain import PlainCalls
-from madkv.client.sockets import Loop
-from madkv.client.system import process_mark
+from madkv.client.core.inflight import CallsInFlight
+from madkv.client.io.connection import Connection
+from madkv.client.io.event_loop import Loop
+from madkv.client.io.fast_path import PlainCalls
+from madkv.client.io.system import process_mark
 from madkv.errors import InUse, InvalidArgument, MadKVError
 from madkv.limits import CLOSE_SECONDS_MAX
 from madkv.wire.codec import Pair
@@ -38,9 +38,7 @@ if TYPE_CHECKING:  # importing typing would take as long as all other imports he
     from typing import Any, TypeVar
 
     from madkv.addresses import Address
-    from madkv.client.pairs import PairsIterator
-    from madkv.client.sockets import Connector
-    from madkv.coordination.blocking import (
+    from madkv.client.coordination.blocking import (
         Background,
         BlockingLease,
         BlockingLiveCopy,
@@ -49,7 +47,9 @@ if TYPE_CHECKING:  # importing typing would take as long as all other imports he
         BlockingTransaction,
         BlockingWatch,
     )
-    from madkv.coordination.watches import Change
+    from madkv.client.coordination.watches import Change
+    from madkv.client.core.pairs import PairsIterator
+    from madkv.client.io.event_loop import Connector
     from madkv.tls import TLSFiles
 
     Answer = TypeVar("Answer")
@@ -95,7 +95,7 @@ class BlockingClient(BaseClient):
         may take these after an exception of a signal handler. Then the frame no longer runs.
         """
         self._late: dict[tuple[int, int], bytes | None] = {}
-        """See `madkv.client.groups.Groups.late`."""
+        """See `madkv.client.core.groups.Groups.late`."""
         self._background: Background | None = None
         self._process = process_mark()  # do this last: if Ctrl-C interrupts this method, the next call repeats it
 
@@ -220,7 +220,7 @@ class BlockingClient(BaseClient):
         limit: int | None = None,
         reverse: bool = False,
     ) -> PairsIterator:
-        from madkv.client.pairs import Pages, PairsIterator
+        from madkv.client.core.pairs import Pages, PairsIterator
 
         pages = Pages(start, end, prefix, limit, reverse)
         return PairsIterator(pages, lambda: self._call(PlainCalls.read_page, pages, user=pages))
@@ -230,8 +230,8 @@ class BlockingClient(BaseClient):
     ) -> BlockingWatch[Change]:
         from copy import copy
 
-        from madkv.coordination.blocking import BlockingWatch
-        from madkv.coordination.watches import SingleChanges
+        from madkv.client.coordination.blocking import BlockingWatch
+        from madkv.client.coordination.watches import SingleChanges
 
         own = copy(self)
         own._timeout = None  # it limits the wait for a server, but not the wait for a change
@@ -240,13 +240,13 @@ class BlockingClient(BaseClient):
     def live_copy(
         self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None
     ) -> BlockingLiveCopy:
-        from madkv.coordination.blocking import BlockingLiveCopy
-        from madkv.coordination.watches import ChangesTogether
+        from madkv.client.coordination.blocking import BlockingLiveCopy
+        from madkv.client.coordination.watches import ChangesTogether
 
         return BlockingLiveCopy(self._in_background, ChangesTogether(start, end, prefix))
 
     def transact(self, function: Callable[[BlockingTransaction], Answer]) -> Answer:
-        from madkv.coordination.blocking import transact_blocking
+        from madkv.client.coordination.blocking import transact_blocking
 
         # The transaction is its own user, because the function may make other calls of this client.
         answer: tuple[Answer, Exception | None] = self._call(transact_blocking, function, user=object())
@@ -266,7 +266,7 @@ class BlockingClient(BaseClient):
         wait: float | None = None,
         on_lost: Callable[[], object] | None = None,
     ) -> BlockingLock:
-        from madkv.coordination.blocking import BlockingLock
+        from madkv.client.coordination.blocking import BlockingLock
 
         return BlockingLock(self._in_background, name, seconds, value, wait, on_lost)
 
@@ -279,18 +279,18 @@ class BlockingClient(BaseClient):
         wait: float | None = None,
         on_lost: Callable[[], object] | None = None,
     ) -> BlockingSemaphore:
-        from madkv.coordination.blocking import BlockingSemaphore
+        from madkv.client.coordination.blocking import BlockingSemaphore
 
         return BlockingSemaphore(self._in_background, name, count, seconds, value, wait, on_lost)
 
     def lease(self, seconds: float = 10, on_lost: Callable[[], object] | None = None) -> BlockingLease:
-        from madkv.coordination.blocking import BlockingLease
+        from madkv.client.coordination.blocking import BlockingLease
 
         return BlockingLease(self._in_background, seconds, on_lost)
 
     def _in_background(self) -> Background:
         """Return the thread that renews locks and leases. The first call starts it."""
-        from madkv.coordination.blocking import Background
+        from madkv.client.coordination.blocking import Background
 
         if self._process != process_mark():
             self._leave_to_parent()
@@ -355,7 +355,7 @@ def connector(tls: TLSFiles | None) -> Connector:
     """
     if tls is None and not any(variable in os.environ for variable in VARIABLES):
         return plain
-    from madkv.client.secure import context_of, secure
+    from madkv.client.io.tls import context_of, secure
     from madkv.tls import tls_files
 
     files = tls or tls_files(None, None, None, os.environ)

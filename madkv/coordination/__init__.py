@@ -1,1 +1,1 @@
-"""What programs coordinate with: transactions, locks, leases, semaphores and watches, in all clients."""
+"""The released import paths of the types that client methods return. The code is in `madkv.client.coordination`."""

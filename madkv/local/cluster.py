@@ -19,16 +19,16 @@ import attrs
 
 from madkv.addresses import parse_address
 from madkv.errors import InvalidArgument, MadKVError
-from madkv.local import certificates
 from madkv.local.ports import free_ports
 from madkv.local.processes import FoundProcess, find_nodes
-from madkv.local.shape import Node, Shape
-from madkv.monitor.ask import Status, ask_map, ask_statuses
-from madkv.monitor.health import leader_of, listed
 from madkv.operate.groups import Groups
 from madkv.partitions import MANAGERS
+from madkv.pki import authority
+from madkv.status.health import leader_of, listed
+from madkv.status.query import Status, ask_map, ask_statuses
 from madkv.storage.directory import WrongDirectory, held_for_reading
 from madkv.tls import OPERATOR, TLSFiles
+from madkv.topology import Node, Shape
 from madkv.wire import codec
 from madkv.wire.boxes import field
 
@@ -109,17 +109,17 @@ class Cluster:
     @property
     def certificates(self) -> Path:
         """Return the directory with the certificates of all nodes, a client and an operator."""
-        return (self.root / certificates.DIRECTORY).absolute()
+        return (self.root / authority.DIRECTORY).absolute()
 
     @property
     def operator(self) -> TLSFiles | None:
         """Return the certificate for calls that only operators may make; None without TLS."""
-        return certificates.files(self.certificates, OPERATOR) if self.tls else None
+        return authority.files(self.certificates, OPERATOR) if self.tls else None
 
     def prepare(self) -> None:
         """Make the certificates, and write down the shape. The start of the first node does this."""
         if self.tls and not self.certificates.exists():
-            certificates.make(self.certificates, certificates.hosts_of(self.shape), [certificates.USUAL_CLIENT])
+            authority.make(self.certificates, authority.hosts_of(self.shape), [authority.USUAL_CLIENT])
         self._scratch.write_text(json.dumps({"shape": attrs.asdict(self.shape), "tls": self.tls}, indent=2) + "\n")
         self._scratch.replace(self.root / STATE)
         self._is_prepared = True
@@ -152,7 +152,7 @@ class Cluster:
             *self.program(node),
             *self.shape.command(node, str(self.directory(node).absolute())),
             *self.bound(node),
-            *(certificates.options_of(self.certificates, str(node)) if self.tls else ()),
+            *(authority.options_of(self.certificates, str(node)) if self.tls else ()),
         ]
 
     def start(self, node: Node) -> None:

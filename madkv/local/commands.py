@@ -11,19 +11,19 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 
+from madkv.console import fail, say, tell
 from madkv.errors import InvalidArgument, MadKVError
-from madkv.local import certificates
 from madkv.local.cluster import STATE, Cluster, ClusterError, listed
 from madkv.local.interrupts import hold_interrupts, interrupt_on_terminate
 from madkv.local.options import MANAGERS_DEFAULT, PARTITIONS_DEFAULT, REPLICAS_DEFAULT
 from madkv.local.restart import restart_all
-from madkv.local.shape import Node
-from madkv.monitor.health import slot_state, table, why_needed
-from madkv.monitor.look import Look, Looker
 from madkv.monitor.option import read_http
-from madkv.operate.ending import fail, say, tell
+from madkv.pki import authority
 from madkv.settings import about
+from madkv.status.health import slot_state, table, why_needed
+from madkv.status.survey import Look, Looker
 from madkv.tls import VARIABLES, TLSFiles
+from madkv.topology import Node
 
 REPLACED_SECONDS_MAX = 60.0
 INTERRUPTED = 130
@@ -243,7 +243,7 @@ def status(options: argparse.Namespace) -> int:
 
 def _report(cluster: Cluster) -> int:
     addresses = {node: cluster.shape.address(node) for node in cluster.shape.nodes()}
-    files = certificates.files(cluster.certificates, certificates.USUAL_CLIENT) if cluster.tls else None
+    files = authority.files(cluster.certificates, authority.USUAL_CLIENT) if cluster.tls else None
     look = Looker(cluster.operator).look_at(addresses)
     code = report(look, {node: cluster.pid(node) for node in addresses}, cluster.address, files)
     for node, page in cluster.shape.pages().items():
@@ -256,7 +256,7 @@ def report(look: Look, pids: Mapping[Node, int | None] | None, managers: str, fi
 
     Return the exit status: 1 if there are problems.
     """
-    words = [_madkv(), "shell", *(certificates.words(files) if files else ()), "--managers", managers]
+    words = [_madkv(), "shell", *(authority.words(files) if files else ()), "--managers", managers]
     say("\n".join([*table(look.statuses, pids), *look.remarks, f"clients: {shlex.join(words)}"]))
     return 1 if look.ailments else 0
 

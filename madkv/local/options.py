@@ -6,10 +6,11 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from madkv.limits import REPLICAS_MAX
+from madkv.tls import CA_DAYS, DAYS
 
 PARTITIONS_DEFAULT, REPLICAS_DEFAULT, MANAGERS_DEFAULT = 2, 3, 3
 """The size of a new cluster."""
-DAYS, CA_DAYS = 365, 3650
+
 """How long certificates and those of new CAs are valid."""
 _WHOLE = re.compile(r"[+-]?[0-9]{1,18}")
 

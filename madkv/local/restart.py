@@ -6,9 +6,9 @@ from contextlib import AbstractContextManager, nullcontext
 
 from madkv.errors import MadKVError
 from madkv.local.cluster import Cluster, ClusterError
-from madkv.local.shape import Node
-from madkv.operate.changes import transfer_to
+from madkv.operate.admin import transfer_to
 from madkv.operate.groups import Groups
+from madkv.topology import Node
 
 Say = Callable[[str], object]
 Restarted = Callable[[Node, int, int], None]

@@ -35,7 +35,8 @@ from madkv.manager.slot import Slot
 from madkv.partitions import MANAGERS, PartitionMap, group_name
 from madkv.raft.configuration import DISK_ID_BYTES, Configuration, Member
 from madkv.ranges import KeyRange, Ownership
-from madkv.replica.operations import (
+from madkv.settings import Settings, check_ports
+from madkv.state.operations import (
     SINCE,
     Appoint,
     Dismiss,
@@ -53,8 +54,7 @@ from madkv.replica.operations import (
     decode,
     encode,
 )
-from madkv.replica.session_rows import TIME_KEY, decode_time, encode_time
-from madkv.settings import Settings, check_ports
+from madkv.state.session_rows import TIME_KEY, decode_time, encode_time
 
 NAMES_SHOWN = 8
 VOTES_MAX = 5

@@ -23,17 +23,17 @@ from madkv.addresses import (
 )
 from madkv.errors import Busy, InvalidArgument, Rejected, shown
 from madkv.limits import REPLICAS_MAX
-from madkv.manager.introduction import Introduced, Introducing
-from madkv.manager.order import SLOW, Place, WhoAnswers, check_order
+from madkv.manager.address_order import SLOW, Place, WhoAnswers, check_order
+from madkv.manager.bootstrap import Introduced, Introducing
 from madkv.manager.placement import ClusterMachine
 from madkv.manager.slot import Slot
-from madkv.monitor.nodes import parse_node
+from madkv.node_id import parse_node
 from madkv.partitions import MANAGERS, PartitionMap
 from madkv.raft.configuration import DISK_ID_BYTES, Configuration, Member
-from madkv.replica.operations import SINCE, FillManager, Join, Move, Operation, Register, Remove, Vacate
 from madkv.replica.proposals import told
 from madkv.replica.replica import Replica
 from madkv.settings import Settings
+from madkv.state.operations import SINCE, FillManager, Join, Move, Operation, Register, Remove, Vacate
 from madkv.wire import codec
 from madkv.wire.boxes import Box
 

@@ -7,14 +7,14 @@ from typing import Any
 from twisted.internet.interfaces import IReactorTime
 
 from madkv.addresses import parse_address, show_address
-from madkv.counts import Histogram
 from madkv.errors import Busy, InvalidArgument, Rejected
+from madkv.histogram import Histogram
 from madkv.manager.registrar import RegisterCall, Registrar
 from madkv.raft.configuration import DISK_ID_BYTES
-from madkv.replica.operations import Join, Remove
+from madkv.rpc.server import AnsweringFactory, AnsweringProtocol
+from madkv.state.operations import Join, Remove
 from madkv.tls import check_claim, check_joining
 from madkv.wire import codec
-from madkv.wire.answering import AnsweringFactory, AnsweringProtocol
 from madkv.wire.boxes import Box, blob, field
 from madkv.wire.codec import take_bytes, take_text
 

@@ -17,27 +17,27 @@ from twisted.python import usage
 from madkv.addresses import Address, parse_addresses, show_address
 from madkv.errors import MadKVError, Rejected, UnknownCommand, shown
 from madkv.limits import CONNECT_SECONDS_MAX, REPLICAS_MAX
-from madkv.manager.first_cut import first_cut
-from madkv.manager.introduction import Introduced, Introducing, Introduction
-from madkv.manager.order import SLOW, Place
+from madkv.manager.address_order import SLOW, Place
+from madkv.manager.bootstrap import Introduced, Introducing, Introduction
+from madkv.manager.initial_ranges import first_cut
 from madkv.manager.placement import VOTES_MAX, ClusterMachine, cluster_id
 from madkv.manager.registrar import Registrar, new_cluster_line
 from madkv.manager.service import ManagerFactory
-from madkv.monitor.nodes import parse_node
+from madkv.node.node import Node, ReplicaHost
+from madkv.node.options import BIND_AND_LATER, NodeOptions, Setup, usage_errors
+from madkv.node.process import daemon
+from madkv.node.reactor import installed_reactor
+from madkv.node_id import parse_node
 from madkv.partitions import MANAGERS
 from madkv.raft.configuration import Configuration, Member
-from madkv.replica.operations import FillManager, Found, Operation
-from madkv.replica.parts import Machine
-from madkv.server.node import Node, ReplicaHost
-from madkv.server.options import BIND_AND_LATER, NodeOptions, Setup, usage_errors
-from madkv.server.process import daemon
-from madkv.server.reactor import installed_reactor
+from madkv.replica.interfaces import Machine
+from madkv.rpc.client import CallerProtocol
+from madkv.rpc.endpoint import connect, endpoint_to
 from madkv.settings import Settings, check_group_size
+from madkv.state.operations import FillManager, Found, Operation
 from madkv.storage.overlay import OverlaidPairs
 from madkv.wire import codec
 from madkv.wire.boxes import Box
-from madkv.wire.caller import CallerProtocol
-from madkv.wire.endpoint import connect, endpoint_to
 
 LOOK_SECONDS = 0.3
 """The pause between two checks of the settings and of the managers' configuration, while these may change."""

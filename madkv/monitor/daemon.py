@@ -5,7 +5,7 @@ from typing import Any
 import attrs
 
 from madkv.replica.replica import Replica
-from madkv.wire.answering import AnsweringFactory
+from madkv.rpc.server import AnsweringFactory
 
 
 @attrs.frozen

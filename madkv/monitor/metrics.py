@@ -20,12 +20,12 @@ from prometheus_client.core import (
 from prometheus_client.registry import Collector
 
 from madkv import __version__
-from madkv.counts import Histogram
 from madkv.errors import WIRE_ERRORS
+from madkv.histogram import Histogram
 from madkv.limits import METRICS_SECONDS
 from madkv.monitor.daemon import Inside
 from madkv.raft.core import RaftCore
-from madkv.replica.parts import TICK_SECONDS
+from madkv.replica.interfaces import TICK_SECONDS
 
 CONTENT_TYPE = b"text/plain; version=0.0.4; charset=utf-8"
 

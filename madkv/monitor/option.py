@@ -24,7 +24,7 @@ def read_http(text: str) -> Address:
 
 
 def http_port(node: Any, address: Address) -> IService:
-    """Return the HTTP port of a node, which is a `madkv.server.node.Node`."""
+    """Return the HTTP port of a node, which is a `madkv.node.node.Node`."""
     from madkv.monitor.service import MonitorService
 
     return MonitorService(node, address)

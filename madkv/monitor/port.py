@@ -24,7 +24,7 @@ from twisted.web import http
 
 from madkv.addresses import show_address
 from madkv.limits import HTTP_CONNECTIONS_MAX, HTTP_HEADERS_MAX, HTTP_REQUEST_SECONDS_MAX
-from madkv.wire.lines import SeldomLine
+from madkv.rpc.log_throttle import SeldomLine
 
 HEADERS = {
     b"cache-control": b"no-store",

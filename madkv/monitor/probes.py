@@ -5,7 +5,7 @@ from typing import Any
 from madkv.limits import READY_LAG_ENTRIES_MAX
 from madkv.monitor.daemon import Inside
 from madkv.raft.bounds import ELECTION_TICKS, SLOW_TICKS_MAX
-from madkv.replica.parts import TICK_SECONDS
+from madkv.replica.interfaces import TICK_SECONDS
 
 
 def unhealthy(inside: Inside) -> list[str]:

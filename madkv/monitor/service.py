@@ -17,11 +17,11 @@ from twisted.web import http
 from madkv import __version__
 from madkv.addresses import Address, is_loopback, show_address
 from madkv.monitor.daemon import Inside
-from madkv.monitor.look import Look, Looker
 from madkv.monitor.metrics import CONTENT_TYPE, Metrics
 from madkv.monitor.port import JSON, Response, Route, Site
 from madkv.monitor.probes import not_ready, told, unhealthy
 from madkv.monitor.view import STEP_SECONDS, View
+from madkv.status.survey import Look, Looker
 
 LOOK_SECONDS = 0.9
 """How old the look at the cluster may be that a viewer gets. Viewers ask once a second."""

@@ -9,11 +9,11 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from madkv import __version__
-from madkv.counts import SECONDS, quantile
-from madkv.monitor import health
-from madkv.monitor.ask import Status
-from madkv.monitor.look import Look
-from madkv.monitor.nodes import Node, parse_node
+from madkv.histogram import SECONDS, quantile
+from madkv.node_id import Node, parse_node
+from madkv.status import health
+from madkv.status.query import Status
+from madkv.status.survey import Look
 
 READS, WRITES = ("get", "scan"), ("put", "swap", "delete", "transact", "delete_range", "add")
 STEP_SECONDS = 5.0

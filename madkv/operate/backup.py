@@ -6,12 +6,12 @@ from pathlib import Path
 from typing import Any
 
 from madkv import __version__
+from madkv.console import Progress, fail, run, say, tell
 from madkv.errors import MadKVError
-from madkv.monitor.health import size
 from madkv.operate.backup_file import BackupWriter, NotABackup, Summary, verify
-from madkv.operate.cuts import MOVED, read_all
-from madkv.operate.ending import Progress, fail, run, say, tell
+from madkv.operate.consistent_read import MOVED, read_all
 from madkv.operate.groups import RESTORING_PREFIX, Groups, now
+from madkv.status.health import size
 from madkv.wire.codec import Pair
 
 SOUND, DAMAGED, NOT_CHECKED = 0, 1, 2

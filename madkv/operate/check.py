@@ -12,9 +12,9 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
+from madkv.console import PROGRESS_SECONDS, Progress, fail, say, tell
 from madkv.errors import MadKVError
 from madkv.operate.backup import check_backup
-from madkv.operate.ending import PROGRESS_SECONDS, Progress, fail, say, tell
 from madkv.operate.rows import rows_of
 from madkv.storage.check import Report, check_data, identify
 from madkv.storage.directory import held_for_reading

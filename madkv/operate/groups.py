@@ -7,19 +7,18 @@ from typing import Any, TypeVar
 
 from madkv.addresses import Address
 from madkv.client.blocking import connector
-from madkv.client.inflight import CallsInFlight
-from madkv.client.router import Router
-from madkv.client.scan import Piece
-from madkv.client.sockets import Loop, Unreachable
-from madkv.errors import InternalError, Interrupted, MadKVError, ProtocolError, Rejected, UnknownCommand, shown
+from madkv.client.core.inflight import CallsInFlight
+from madkv.client.core.router import Router
+from madkv.client.core.scan import Piece
+from madkv.client.io.event_loop import Loop, Unreachable
+from madkv.console import tell
+from madkv.errors import InternalError, Interrupted, MadKVError, NotSeen, ProtocolError, Rejected, UnknownCommand, shown
 from madkv.limits import KEY_BYTES_MAX, TRY_SECONDS_MAX
-from madkv.monitor.health import NotSeen
-from madkv.monitor.look import Look, look_by_managers
-from madkv.operate.ending import tell
 from madkv.partitions import PartitionMap
+from madkv.status.survey import Look, look_by_managers
 from madkv.tls import TLSFiles
 from madkv.wire.boxes import Box
-from madkv.wire.calling import Caller
+from madkv.wire.pending_calls import Caller
 
 SILENT_SECONDS_MAX = 30.0
 """How long a group may be without a leader before it is given up."""

@@ -8,13 +8,13 @@ import time
 from collections.abc import Mapping
 
 from madkv.addresses import parse_address, show_address
-from madkv.errors import MadKVError
-from madkv.monitor.health import NotSeen, group_of, leader_of, slot_state, slots_of, spare_machines, why_needed
-from madkv.monitor.look import Look, look_by_managers
-from madkv.monitor.nodes import Node, parse_node
-from madkv.operate.ending import Progress, run, tell
+from madkv.console import Progress, run, tell
+from madkv.errors import MadKVError, NotSeen
+from madkv.node_id import Node, parse_node
 from madkv.operate.groups import PAUSE_SECONDS, SILENT_SECONDS_MAX, Groups
 from madkv.partitions import MANAGERS
+from madkv.status.health import group_of, leader_of, slot_state, slots_of, spare_machines, why_needed
+from madkv.status.survey import Look, look_by_managers
 from madkv.wire import codec
 from madkv.wire.boxes import field
 

@@ -18,12 +18,12 @@ from typing import TypeVar
 import attrs
 
 from madkv.client.aio import AsyncClient
+from madkv.console import fail, say, tell
 from madkv.errors import MadKVError, OutcomeUnknown, Rejected
-from madkv.monitor.health import size
 from madkv.operate.backup import telling_bytes
 from madkv.operate.backup_file import BackupReader, Summary, verify
-from madkv.operate.ending import fail, say, tell
 from madkv.operate.groups import RESTORING_PREFIX, Groups, now
+from madkv.status.health import size
 from madkv.wire.codec import Pair
 from madkv.wire.transactions import encode_number, token_at
 from madkv.wire.writes import RAISE_TOKEN

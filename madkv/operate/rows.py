@@ -3,11 +3,11 @@
 from madkv.errors import MadKVError
 from madkv.levels import LEVEL_KEY, PART_LIMITS, decode_level
 from madkv.manager.placement import ClusterMachine
-from madkv.monitor.nodes import is_node, parse_node
+from madkv.node_id import is_node, parse_node
 from madkv.ranges import Ownership
-from madkv.replica.leases import Leases, is_row
-from madkv.replica.pending import Pending
-from madkv.replica.session_rows import OWNERSHIP_KEY, TIME_KEY, decode_record, decode_session, decode_time, split_key
+from madkv.state.leases import Leases, is_row
+from madkv.state.prepared import Pending
+from madkv.state.session_rows import OWNERSHIP_KEY, TIME_KEY, decode_record, decode_session, decode_time, split_key
 from madkv.storage.check import RowChecker
 
 

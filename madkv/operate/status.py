@@ -4,11 +4,11 @@ import json
 from typing import Any
 
 from madkv.addresses import show_address
+from madkv.console import fail, say
 from madkv.errors import MadKVError
-from madkv.monitor import health
-from madkv.monitor.ask import known_level
-from madkv.monitor.look import Look, look_by_managers
-from madkv.operate.ending import fail, say
+from madkv.status import health
+from madkv.status.query import known_level
+from madkv.status.survey import Look, look_by_managers
 
 WELL, AILING, NOT_SEEN = 0, 1, 2
 REPORTED = (

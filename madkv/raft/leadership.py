@@ -17,6 +17,7 @@ from madkv.raft.bounds import (
     STALLED_TICKS,
 )
 from madkv.raft.configuration import Configuration, Member, quorum_value
+from madkv.raft.fastest_quorum import Quickest
 from madkv.raft.log import OldCopy
 from madkv.raft.messages import (
     ENTRY_OVERHEAD_BYTES,
@@ -31,7 +32,6 @@ from madkv.raft.messages import (
     TimeoutNow,
 )
 from madkv.raft.progress import Flow, Progress
-from madkv.raft.quickest import Quickest
 from madkv.raft.state import ReplicaState
 
 LARGE_BATCH = 8

@@ -22,7 +22,7 @@ from madkv.raft.core import Persist, RaftCore
 from madkv.raft.messages import Entry, SnapshotPiece
 from madkv.replica.disk import Disk
 from madkv.replica.events import Events
-from madkv.replica.parts import AppliedPairs, Machine, Storage, Tuning
+from madkv.replica.interfaces import AppliedPairs, Machine, Storage, Tuning
 from madkv.replica.snapshots import ArrivingPieces, SnapshotStreams, head_of
 from madkv.storage.batch import Batch
 from madkv.storage.snapshot import SnapshotHead

@@ -18,9 +18,9 @@ from twisted.logger import Logger
 
 from madkv.errors import Interrupted, MadKVError, NotLeader, Rejected
 from madkv.levels import LATEST
-from madkv.replica.operations import RaiseLevel
 from madkv.replica.proposals import told
 from madkv.replica.replica import Replica
+from madkv.state.operations import RaiseLevel
 from madkv.wire.writes import Writes
 
 COMMAND = "`madkv finish-upgrade --managers …`"

@@ -2,7 +2,7 @@
 
 from twisted.internet.interfaces import IReactorTime
 
-from madkv.replica.parts import Machine
+from madkv.replica.interfaces import Machine
 
 CLOCK_TICKS_MAX = 2
 """While there are leases, a leader reads its clock at least once in so many ticks."""

@@ -14,7 +14,7 @@ from twisted.internet.defer import Deferred
 
 from madkv.errors import MadKVError
 from madkv.limits import ENTRY_BYTES_MAX, ENTRY_LONG_WRITES_MAX, ENTRY_READS_MAX, ENTRY_WRITES_MAX
-from madkv.replica.operations import Operation, Outcome, Result, Settle, WriteBatch
+from madkv.state.operations import Operation, Outcome, Result, Settle, WriteBatch
 from madkv.wire.writes import ADD, DELETE, PUT, PUT_FOR, SWAP, Writes
 
 _WEIGHTS = dict.fromkeys((PUT, SWAP, DELETE, ADD, PUT_FOR), 1)

@@ -9,7 +9,7 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 
 from madkv.raft.core import ReleasedRead
-from madkv.replica.parts import AppliedPairs, Machine
+from madkv.replica.interfaces import AppliedPairs, Machine
 from madkv.storage.records import Damaged
 
 T = TypeVar("T")

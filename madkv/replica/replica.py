@@ -36,13 +36,13 @@ from madkv.replica.disk import Disk
 from madkv.replica.disk_work import DiskWork
 from madkv.replica.events import Events
 from madkv.replica.group_time import CLOCK_TICKS_MAX, GroupTime
-from madkv.replica.operations import SINCE, Operation, RaiseLevel, Settle, Tick, WriteBatch, decode, encode
-from madkv.replica.parts import APPLIED_SLICE_SECONDS, AppliedPairs, Machine, Storage, Tuning
+from madkv.replica.interfaces import APPLIED_SLICE_SECONDS, AppliedPairs, Machine, Storage, Tuning
 from madkv.replica.proposals import Answered, Proposal, Proposals
 from madkv.replica.reads import Read, Reads
 from madkv.replica.snapshots import SnapshotStreams
-from madkv.replica.state_machine import StateMachine
 from madkv.replica.ticks import Ticks
+from madkv.state.operations import SINCE, Operation, RaiseLevel, Settle, Tick, WriteBatch, decode, encode
+from madkv.state.state_machine import StateMachine
 from madkv.wire.writes import Writes
 
 SLICES_WHEN_BEHIND = 8

@@ -17,20 +17,20 @@ from twisted.logger import Logger
 
 from madkv.errors import Busy, InternalError, ScanExpired
 from madkv.limits import BACKUP_GROWTH_BYTES, BACKUP_IDLE_SECONDS_MAX, BACKUP_SECONDS_MAX, BACKUPS_MAX
+from madkv.node.node import ReplicaHost
 from madkv.ranges import Ownership
 from madkv.replica.proposals import told
-from madkv.replica.state_machine import StateMachine
-from madkv.server.locked import LockedCalls
-from madkv.server.node import ReplicaHost
-from madkv.server.open_reads import OpenReads
+from madkv.rpc.log_throttle import SeldomLine
+from madkv.rpc.protocol import BoxProtocol
+from madkv.server.cursors import OpenReads
+from madkv.server.txn.lock_waits import LockedCalls
 from madkv.server.watches import Watches
+from madkv.state.state_machine import StateMachine
 from madkv.storage.memory import next_page
 from madkv.storage.overlay import PairsCut
 from madkv.storage.records import Damaged
 from madkv.wire import codec
 from madkv.wire.boxes import blob, field
-from madkv.wire.lines import SeldomLine
-from madkv.wire.protocol import BoxProtocol
 
 Page = tuple[bytes, bool]
 """Encoded pairs, and whether they are the last ones."""

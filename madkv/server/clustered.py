@@ -16,19 +16,19 @@ from twisted.internet.threads import deferToThread
 from madkv.addresses import Address, show_address
 from madkv.client.api import ReactorDriver
 from madkv.errors import NotLeader, ProtocolError, Rejected, Removed
+from madkv.node.node import NO_MEMBERS, Node, ReplicaHost
+from madkv.node.options import Setup
 from madkv.partitions import group_name
 from madkv.raft.configuration import Configuration, Member
 from madkv.ranges import NOTHING, Ownership
-from madkv.replica.operations import Own
-from madkv.replica.parts import TICK_SECONDS, Machine
-from madkv.replica.state_machine import StateMachine
+from madkv.replica.interfaces import TICK_SECONDS, Machine
 from madkv.server.backups import Backups
-from madkv.server.findable import Findable
-from madkv.server.node import NO_MEMBERS, Node, ReplicaHost
-from madkv.server.options import Setup
+from madkv.server.reachability import Findable
 from madkv.server.registration import AGAIN_SECONDS, Assignment, Claim, Registration
 from madkv.server.service import ServerFactory
-from madkv.server.settling import OtherPartitions, Settling
+from madkv.server.txn.recovery import OtherPartitions, Settling
+from madkv.state.operations import Own
+from madkv.state.state_machine import StateMachine
 from madkv.storage.overlay import OverlaidPairs
 from madkv.wire import codec
 from madkv.wire.boxes import Box

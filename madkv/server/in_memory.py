@@ -8,14 +8,14 @@ from typing import Any
 from madkv.addresses import Address, show_address
 from madkv.limits import KIB
 from madkv.monitor.daemon import Inside
+from madkv.node.node import Node, Parts, ReplicaHost
+from madkv.node.options import Setup
 from madkv.raft.bounds import Bounds
 from madkv.raft.configuration import DISK_ID_BYTES, Configuration, Member
 from madkv.replica.disk import InlineDisk
-from madkv.replica.parts import Machine, Tuning
-from madkv.replica.state_machine import StateMachine
-from madkv.server.node import Node, Parts, ReplicaHost
-from madkv.server.options import Setup
+from madkv.replica.interfaces import Machine, Tuning
 from madkv.server.service import ServerFactory
+from madkv.state.state_machine import StateMachine
 from madkv.storage.directory import Identity
 from madkv.storage.memory import MemoryStore
 from madkv.storage.volatile import VolatileStorage

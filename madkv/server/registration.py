@@ -13,21 +13,21 @@ from twisted.internet.interfaces import IDelayedCall
 from twisted.logger import Logger
 
 from madkv.addresses import Address, parse_nodes, show_address
-from madkv.client.router import Router, Tries
+from madkv.client.core.router import Router, Tries
 from madkv.errors import InvalidArgument, MadKVError, NotLeader, ProtocolError, Rejected, VersionMismatch, shown
 from madkv.limits import CONNECT_SECONDS_MAX
 from madkv.partitions import MANAGERS
 from madkv.raft.configuration import Configuration
 from madkv.ranges import Ownership
+from madkv.rpc.client import CallerProtocol
+from madkv.rpc.endpoint import connect, endpoint_to
+from madkv.rpc.log_throttle import Trouble
 from madkv.tls import check_hello
 from madkv.wire import codec
 from madkv.wire.boxes import Box, join_blob
-from madkv.wire.caller import CallerProtocol
-from madkv.wire.endpoint import connect, endpoint_to
-from madkv.wire.lines import Trouble
 
 if TYPE_CHECKING:
-    from madkv.wire.tls import Credentials
+    from madkv.rpc.tls import Credentials
 
 AGAIN_SECONDS = 2.0
 """The pause after a registration that was accepted."""

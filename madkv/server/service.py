@@ -10,27 +10,26 @@ from twisted.internet.protocol import connectionDone
 from twisted.python.failure import Failure
 
 from madkv.arguments import check_key, check_scan
-from madkv.counts import Histogram
 from madkv.errors import InvalidArgument, MadKVError, NotLeader, WrongPartition
+from madkv.histogram import Histogram
 from madkv.limits import SCAN_PAGE_PAIRS, VALUE_BYTES_MAX
 from madkv.ranges import EVERYTHING, KeyRange, Ownership
-from madkv.replica.coordination import not_owned
 from madkv.replica.group_level import GroupLevel
-from madkv.replica.parts import READS_SLICE_SECONDS
+from madkv.replica.interfaces import READS_SLICE_SECONDS
 from madkv.replica.replica import Replica
+from madkv.rpc.server import AnsweringFactory
 from madkv.server.backups import Backups
-from madkv.server.gate import Gate, Get
-from madkv.server.locked import PATIENT_WAITS, Blocked, LockedCalls, check_free
-from madkv.server.open_reads import OpenReads
+from madkv.server.cursors import OpenReads
 from madkv.server.pages import Pairs, read_page
+from madkv.server.txn.lock_waits import PATIENT_WAITS, Blocked, LockedCalls, check_free
+from madkv.server.txn.turns import Gate, Get
 from madkv.server.watches import Watches
 from madkv.server.writing import WritingProtocol
+from madkv.state.executor import not_owned
 from madkv.storage.memory import Cut, MemoryStore
 from madkv.storage.overlay import OverlaidPairs
 from madkv.storage.records import Damaged
 from madkv.wire import codec
-from madkv.wire.across import TransactionId
-from madkv.wire.answering import AnsweringFactory
 from madkv.wire.boxes import Box, blob, field
 from madkv.wire.changes import WatchRange, take_watch
 from madkv.wire.codec import take_blob, take_bytes, take_integer
@@ -38,6 +37,7 @@ from madkv.wire.keys import take_keys
 from madkv.wire.outcomes import ASK_AGAIN, AskAgain, encode_outcomes
 from madkv.wire.pages import PageRange, take_range
 from madkv.wire.turns import key_range, take_ranges
+from madkv.wire.two_phase import TransactionId
 from madkv.wire.writes import KINDS, TRANSACT, level_of
 
 CALLS = ("get", "scan", "watch", *KINDS.values(), "open_session", "close_session", "settle")

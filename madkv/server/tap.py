@@ -6,12 +6,12 @@ from twisted.python import usage
 
 from madkv.addresses import parse_address, parse_addresses
 from madkv.limits import PARTITIONS_MAX
+from madkv.node.node import Node
+from madkv.node.options import BIND_AND_LATER, NodeOptions, usage_errors
+from madkv.node.process import daemon
+from madkv.node.reactor import installed_reactor
 from madkv.server.clustered import ClusteredServer
 from madkv.server.in_memory import ServerInMemory
-from madkv.server.node import Node
-from madkv.server.options import BIND_AND_LATER, NodeOptions, usage_errors
-from madkv.server.process import daemon
-from madkv.server.reactor import installed_reactor
 
 
 class Options(NodeOptions):

@@ -21,13 +21,13 @@ from madkv.errors import Busy
 from madkv.limits import CALLS_PER_CONNECTION_MAX, SCAN_PAGE_BYTES, WATCHES_MAX
 from madkv.ranges import Ownership
 from madkv.replica.replica import Replica
-from madkv.replica.state_machine import StateMachine
-from madkv.server.gate import NO_END
-from madkv.server.locked import check_free
+from madkv.rpc.protocol import SLICE_SECONDS
+from madkv.server.txn.lock_waits import check_free
+from madkv.server.txn.turns import NO_END
+from madkv.state.state_machine import StateMachine
 from madkv.wire import codec
 from madkv.wire.boxes import blob, field
 from madkv.wire.changes import Change, WatchRange, encode_changes
-from madkv.wire.protocol import SLICE_SECONDS
 from madkv.wire.turns import Range
 
 Name = TypeVar("Name")

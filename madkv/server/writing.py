@@ -11,20 +11,20 @@ from twisted.internet.interfaces import IReactorTime
 from madkv.arguments import check_key, check_value
 from madkv.errors import Busy, InvalidArgument, MadKVError, NotLeader, WrongPartition
 from madkv.limits import CLIENT_ID_BYTES, SESSIONS_PER_CONNECTION_MAX
-from madkv.replica.operations import CloseSession, OpenSession, Outcome, Settle
 from madkv.replica.proposals import told
-from madkv.server.gate import Turn
-from madkv.server.locked import Blocked
-from madkv.server.old_maps import OldMap
+from madkv.rpc.protocol import TOGETHER
+from madkv.rpc.server import AnsweringProtocol
+from madkv.server.stale_map import OldMap
+from madkv.server.txn.lock_waits import Blocked
+from madkv.server.txn.turns import Turn
+from madkv.state.operations import CloseSession, OpenSession, Outcome, Settle
 from madkv.wire import codec
-from madkv.wire.across import ASK, FORGET, Step, take_steps
-from madkv.wire.answering import AnsweringProtocol
 from madkv.wire.boxes import Box, blob, field
-from madkv.wire.checking import check_values
 from madkv.wire.codec import take_blob, take_bytes, take_integer, take_session
 from madkv.wire.outcomes import ASK_AGAIN, answer_writes, encode_outcomes
-from madkv.wire.protocol import TOGETHER
 from madkv.wire.transactions import Verdict, encode_expiring, encode_verdict
+from madkv.wire.two_phase import ASK, FORGET, Step, take_steps
+from madkv.wire.validation import check_values
 from madkv.wire.writes import (
     ADD,
     COMMIT,

@@ -10,7 +10,7 @@ import subprocess
 import sys
 import time
 
-from madkv.client.system import seconds_passed
+from madkv.client.io.system import seconds_passed
 
 LOOK_SECONDS = 0.05
 _SET_CHILD_SUBREAPER = 36

@@ -24,8 +24,8 @@ from types import FrameType
 from typing import NoReturn
 
 from madkv.client.blocking import BlockingClient
-from madkv.client.system import seconds_passed
-from madkv.coordination.blocking import BlockingLock, take_no_signals
+from madkv.client.coordination.blocking import BlockingLock, take_no_signals
+from madkv.client.io.system import seconds_passed
 from madkv.errors import LockTaken, MadKVError
 from madkv.shell.descendants import adopt_orphans, end_all
 

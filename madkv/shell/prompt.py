@@ -11,8 +11,8 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 
 from madkv.client.blocking import BlockingClient
-from madkv.client.system import has_signs_of_readers
-from madkv.coordination.watches import Change
+from madkv.client.coordination.watches import Change
+from madkv.client.io.system import has_signs_of_readers
 from madkv.errors import Abandoned, MadKVError
 
 HISTORY = "~/.madkv_history"

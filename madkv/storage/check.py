@@ -19,7 +19,7 @@ import attrs
 import lmdb
 from lmdb.verify import VerifyError, verify
 
-from madkv.access import reason
+from madkv.os_errors import reason
 from madkv.raft.configuration import Configuration
 from madkv.raft.messages import EntryKind, HardState
 from madkv.storage.directory import (

@@ -8,9 +8,9 @@ from typing import Any, NoReturn
 
 import lmdb
 
-from madkv.access import reason
-from madkv.counts import Histogram
 from madkv.errors import MadKVError
+from madkv.histogram import Histogram
+from madkv.os_errors import reason
 from madkv.storage.directory import DATA_FILE, READERS_FILE
 from madkv.storage.environment import MAP_BYTES, MAP_BYTES_MIN, Unavailable, largest_map, open_environment
 from madkv.storage.files import reserve

@@ -3,7 +3,7 @@
     IDENTITY    cluster, node and disk id, as JSON, and the layout: the highest format level of what was written here.
                 It is raised before anything of that level is written, so that a version which does not know the level
                 refuses the directory
-    ADDRESSES   where other nodes were found last, as `madkv.server.hints` describes it
+    ADDRESSES   where other nodes were found last, as `madkv.node.address_cache` describes it
     CREATING    exists while a new directory is being filled, with its disk id; if it is left over, that is repeated
     data.mdb    the LMDB environment (lock.mdb next to it is LMDB's own)
 
@@ -21,10 +21,9 @@ from pathlib import Path
 
 import attrs
 
-from madkv.access import reason
 from madkv.errors import MadKVError
-from madkv.holders import holder_of_lock
 from madkv.levels import LATEST
+from madkv.os_errors import holder_of_lock, reason
 from madkv.raft.configuration import DISK_ID_BYTES
 from madkv.storage.files import NETWORK_FILE_SYSTEMS, file_system, is_locked, sync
 

@@ -22,8 +22,8 @@ from zlib import crc32
 import attrs
 import lmdb
 
-from madkv.counts import ENTRIES, Histogram
 from madkv.errors import ProtocolError
+from madkv.histogram import ENTRIES, Histogram
 from madkv.levels import LEVEL_KEY, decode_level
 from madkv.raft.configuration import Configuration
 from madkv.raft.messages import Entry, HardState

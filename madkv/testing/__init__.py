@@ -1,7 +1,6 @@
-"""The old name of `tools.testing` and `tools.faults`: in a checkout, `python -m madkv.testing.…` still runs them."""
+"""Keeps released commands such as `python -m madkv.testing.sim` working in a checkout. The tools are in `tools/`."""
 
 from pathlib import Path
 
 _TOOLS = Path(__file__).resolve().parents[2] / "tools"
-__path__ = [str(_TOOLS / "faults"), str(_TOOLS / "testing")]
-"""The tools of a checkout: the simulator, fuzzers, and clusters under faults."""
+__path__ = [str(_TOOLS / name) for name in ("faults", "testing", "course", "recipes", ".")]

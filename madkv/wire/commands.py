@@ -188,9 +188,9 @@ class Write(amp.Command):
 class Settle(amp.Command):
     """Make up to 1,000 steps that end transactions across partitions.
 
-    `madkv.wire.across` describes the encoding of `steps`. `answers` has a byte for each: for ASK, 1 if the transaction
-    has committed. All others are 0. Repeating a step does nothing. Without any steps, the answer says that the group
-    can take part in such transactions.
+    `madkv.wire.two_phase` describes the encoding of `steps`. `answers` has a byte for each: for ASK, 1 if the
+    transaction has committed. All others are 0. Repeating a step does nothing. Without any steps, the answer says that
+    the group can take part in such transactions.
     """
 
     arguments, response, errors = _call("steps: Blob -> answers", errors.Rejected)

@@ -1,6 +1,6 @@
 """The call Turn, by which a transaction that had a conflict waits until other clients leave its keys alone.
 
-`madkv.server.gate` has the leader's side.
+`madkv.server.txn.turns` has the leader's side.
 """
 
 from madkv.errors import InvalidArgument, ProtocolError

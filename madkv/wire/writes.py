@@ -17,7 +17,7 @@ PREPARE, COMMIT, ADD, PUT_FOR = range(10, 14)
 """Kinds of writes. The numbers are part of the encoding and never change.
 
 The kinds in the second line exist since format level 3, and those in the third line since level 4. The module
-`madkv.wire.across` describes PREPARE and COMMIT, and `madkv.wire.transactions` the others.
+`madkv.wire.two_phase` describes PREPARE and COMMIT, and `madkv.wire.transactions` the others.
 """
 _NAMES = "put swap delete transact grant renew revoke delete_range raise_token prepare commit add put_for"
 KINDS = dict(enumerate(_NAMES.split(), PUT))

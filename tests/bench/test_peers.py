@@ -19,8 +19,8 @@ from tools.bench.peers import framed, http2
 from tools.bench.peers.floor import Leader
 from tools.bench.peers.launch import Deployment
 from tools.bench.systems import SYSTEMS, System
-from tools.testing.checkout import ROOT
-from tools.testing.service import Service
+from tools.common.checkout import ROOT
+from tools.harness.service import Service
 
 pytestmark = pytest.mark.full
 

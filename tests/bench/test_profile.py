@@ -12,7 +12,7 @@ import pytest
 
 from tools.bench import profile
 from tools.bench.profile import OTHER, ROOMS, Sampled, room_of
-from tools.testing.checkout import ROOT
+from tools.common.checkout import ROOT
 
 pytestmark = pytest.mark.full
 

@@ -10,7 +10,7 @@ from matplotlib.image import imread
 from tools.bench import report
 from tools.bench.projects import PROJECTS, Configuration, read_result
 from tools.bench.results import Latency, Phase, format_results
-from tools.testing.checkout import ROOT
+from tools.common.checkout import ROOT
 
 pytestmark = pytest.mark.full
 

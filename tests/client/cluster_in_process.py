@@ -27,13 +27,13 @@ from madkv.manager.service import ManagerFactory
 from madkv.partitions import PartitionMap
 from madkv.raft.configuration import Member
 from madkv.ranges import KeyRange, Ownership
-from madkv.replica.operations import CloseSession, OpenSession, Operation, Own, RaiseLevel
 from madkv.replica.proposals import Answered
-from madkv.server.locked import LockedCalls
 from madkv.server.service import ServerFactory
+from madkv.server.txn.lock_waits import LockedCalls
 from madkv.server.watches import Watches
+from madkv.state.operations import CloseSession, OpenSession, Operation, Own, RaiseLevel
 from tests.client.proxy import Proxy, always_pass
-from tests.replica.in_memory import Alone
+from tools.fixtures.replicas import Alone
 
 CLUSTER = "c0ffee0123456789"
 ME = Member(0, bytes(16))

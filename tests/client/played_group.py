@@ -4,17 +4,17 @@ import asyncio
 from collections.abc import Callable, Coroutine, Generator
 from typing import Any
 
-from madkv.coordination.across import Share
-from madkv.coordination.steps import Background
+from madkv.client.coordination.steps import Background
+from madkv.client.coordination.two_phase import Share
 from madkv.errors import TimedOut
-from madkv.replica.leases import Lease
-from madkv.wire.checking import check_values
+from madkv.state.leases import Lease
 from madkv.wire.pages import PageRange
 from madkv.wire.transactions import Checks, Verdict, decode_verdict, encode_transaction
 from madkv.wire.turns import Range
+from madkv.wire.validation import check_values
 from madkv.wire.writes import TRANSACT, single
-from tests.replica.machine import Machine
-from tests.replica.writes import entry
+from tests.state.machine import Machine
+from tools.fixtures.writes import entry
 
 PAGE_PAIRS = 2
 

@@ -16,9 +16,10 @@ from typing import Any
 import pytest
 
 from madkv.addresses import parse_address
-from madkv.client import aio_connection, inflight
 from madkv.client.aio import AsyncClient
-from madkv.client.aio_connection import AsyncConnection, CallLost, connect
+from madkv.client.core import inflight
+from madkv.client.io import aio_connection
+from madkv.client.io.aio_connection import AsyncConnection, CallLost, connect
 from madkv.errors import Abandoned, InvalidArgument
 from madkv.limits import BOX_BYTES_MAX, SESSION_CALLS_MAX, TRY_SECONDS_MAX, VALUE_BYTES_MAX
 from madkv.wire import codec

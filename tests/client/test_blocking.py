@@ -13,11 +13,12 @@ from types import FrameType
 
 import pytest
 
-from madkv.client import connection, router, session, sockets
 from madkv.client.blocking import BlockingClient
+from madkv.client.core import router, session
+from madkv.client.io import connection, event_loop
 from madkv.errors import Abandoned, InvalidArgument
 from madkv.limits import RETRY_SECONDS_MIN
-from madkv.wire import calling, codec
+from madkv.wire import codec, pending_calls
 from madkv.wire.boxes import Box, field, parse_boxes
 from madkv.wire.writes import PUT, single
 from tests.client.proxy import SlowLink
@@ -260,7 +261,7 @@ def test_an_interrupted_call_does_not_answer_the_next(server: ServerProcess, mon
             def interrupt(self: object, *arguments: object) -> None:
                 raise KeyboardInterrupt
 
-            patched.setattr(sockets.Loop, "is_readable", interrupt)
+            patched.setattr(event_loop.Loop, "is_readable", interrupt)
             with pytest.raises(KeyboardInterrupt):
                 client.swap(b"bk.int", b"2")
         assert client.get(b"bk.int") in (b"1", b"2")
@@ -404,7 +405,7 @@ def test_each_pair_comes_once_when_an_iterator_is_interrupted_at_any_line(server
 def test_a_large_value_passes_a_slow_link(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
     """The value takes longer than the time limit of a try. The try continues while bytes arrive."""
     monkeypatch.setattr(router, "TRY_SECONDS_MAX", 0.3)
-    monkeypatch.setattr(calling, "SLOWEST_BYTES_PER_SECOND", 512 * 1024)
+    monkeypatch.setattr(pending_calls, "SLOWEST_BYTES_PER_SECOND", 512 * 1024)
     value = bytes(range(256)) * 4096
     with SlowLink(server.host, server.port, bytes_per_second=1_000_000) as link, BlockingClient(link.address) as client:
         assert client.put(b"bk.slow", value) is False

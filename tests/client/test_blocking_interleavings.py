@@ -9,20 +9,20 @@ from typing import Any
 import pytest
 
 from madkv.client.blocking import BlockingClient, plain
-from madkv.client.inflight import CallsInFlight
-from madkv.client.plain import PlainCalls
-from madkv.client.sockets import Loop, Unreachable, Waiter
+from madkv.client.core.inflight import CallsInFlight
+from madkv.client.io.event_loop import Loop, Unreachable, Waiter
+from madkv.client.io.fast_path import PlainCalls
 from madkv.errors import Busy, Interrupted, MadKVError, NotLeader, OutcomeUnknown, TimedOut
 from madkv.limits import SESSIONS_PER_CONNECTION_MAX
 from madkv.partitions import PartitionMap
-from madkv.replica.operations import CloseSession, OpenSession, Operation, Outcome, WriteBatch
-from madkv.replica.state_machine import StateMachine
+from madkv.state.operations import CloseSession, OpenSession, Operation, Outcome, WriteBatch
+from madkv.state.state_machine import StateMachine
 from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field, parse_boxes
-from madkv.wire.calling import Caller
 from madkv.wire.outcomes import encode_outcomes
+from madkv.wire.pending_calls import Caller
 from madkv.wire.writes import take_writes
-from tests.replica.writes import only
+from tools.fixtures.writes import only
 
 MANAGER_PORT, REPLICAS = 9, 3
 MAP = PartitionMap(1, "c", [b""], [0], [[("127.0.0.1", port) for port in range(1, REPLICAS + 1)]])

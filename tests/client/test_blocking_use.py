@@ -18,11 +18,13 @@ from typing import Any
 import pytest
 
 from madkv.addresses import parse_address
-from madkv.client import blocking, inflight, router, sockets
+from madkv.client import blocking
 from madkv.client.__main__ import _Client
 from madkv.client.blocking import BlockingClient
-from madkv.coordination import blocking as coordination
-from madkv.coordination.blocking import BlockingTransaction
+from madkv.client.coordination import blocking as coordination
+from madkv.client.coordination.blocking import BlockingTransaction
+from madkv.client.core import inflight, router
+from madkv.client.io import event_loop
 from madkv.errors import (
     Abandoned,
     InUse,
@@ -36,9 +38,9 @@ from madkv.errors import (
 from madkv.wire.boxes import Box
 from tests.client.proxy import Fate, Proxy, always_pass, is_write
 from tests.client.test_exactly_once import late_duplicates
-from tests.dialogue import Dialogue
 from tests.hosts import LACKING, TWO, resolve, silent_address
 from tests.processes import ServerProcess, free_address
+from tools.fixtures.dialogue import Dialogue
 
 SECONDS = 0.1
 """A timeout that ends in these tests."""
@@ -205,7 +207,7 @@ def test_a_silent_address_of_a_host_does_not_delay_the_next(
     server: ServerProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """For example IPv6, if its packets are lost."""
-    monkeypatch.setattr(sockets, "CONNECT_SECONDS_MAX", 60)
+    monkeypatch.setattr(event_loop, "CONNECT_SECONDS_MAX", 60)
     with silent_address() as silent:
         resolve(monkeypatch, (silent, socket.AF_INET), ((server.host, int(server.port)), socket.AF_INET))
         with BlockingClient(TWO, timeout=10) as client:
@@ -309,14 +311,14 @@ def test_close_waits_once_for_the_connections_of_all_threads(proxy: Proxy, monke
 
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(client.transact, [write] * 4))
-    waits, call_later = [], sockets.Loop.call_later
+    waits, call_later = [], event_loop.Loop.call_later
 
-    def noting(loop: sockets.Loop, seconds: float, do: Callable[[], object]) -> Callable[[], object]:
+    def noting(loop: event_loop.Loop, seconds: float, do: Callable[[], object]) -> Callable[[], object]:
         waits.append(seconds)
         return call_later(loop, seconds, do)
 
     proxy.decide = hold_requests
-    monkeypatch.setattr(sockets.Loop, "call_later", noting)
+    monkeypatch.setattr(event_loop.Loop, "call_later", noting)
     client.close()
     assert len(waits) == 4 and sum(waits) <= SECONDS
 
@@ -493,7 +495,7 @@ def test_a_lock_of_a_closed_client_or_of_a_parent_accepts_no_keys(server: Server
 
 def test_an_error_of_one_of_several_coroutines_is_raised() -> None:
     """Another one has just got what it waited for, and is cancelled before it continues."""
-    loop = sockets.Loop(blocking.plain)
+    loop = event_loop.Loop(blocking.plain)
     one, other = loop.waiter(), loop.waiter()
 
     async def fail() -> None:
@@ -585,7 +587,7 @@ def test_another_thread_gives_up_the_wait_for_a_lock(server: ServerProcess) -> N
 @pytest.mark.parametrize("is_from_outside", [False, True])
 def test_an_error_does_not_stop_what_else_is_due(is_from_outside: bool) -> None:
     """The thread that renews locks continues after an error, such as that of a user's function for notices."""
-    loop = sockets.Loop(blocking.plain)
+    loop = event_loop.Loop(blocking.plain)
     waiter = loop.waiter()
     soon = coordination._Door(loop).pass_in if is_from_outside else loop.soon
 
@@ -645,13 +647,13 @@ def test_a_signal_handler_that_interrupts_a_call(server: ServerProcess, monkeypa
     def wait(*arguments: Any) -> bool:
         monkeypatch.undo()
         signal.raise_signal(signal.SIGUSR1)
-        return sockets.Loop.is_readable(*arguments)
+        return event_loop.Loop.is_readable(*arguments)
 
     before = signal.signal(signal.SIGUSR1, handle)
     try:
         with BlockingClient(server.address) as client:
             client.put(b"use.signal", b"1")
-            monkeypatch.setattr(sockets.Loop, "is_readable", wait)
+            monkeypatch.setattr(event_loop.Loop, "is_readable", wait)
             assert client.swap(b"use.signal", b"2") == b"1"
             assert len(refusals) == 1
             assert client.get(b"use.signal") == b"2"
@@ -726,7 +728,7 @@ def test_a_process_that_is_forked_in_a_transaction_cannot_end_it(server: ServerP
 def test_resumed_images_elect_one_leader(server: ServerProcess, proxy: Proxy, monkeypatch: pytest.MonkeyPatch) -> None:
     """The copies can only notice that they are copies because their idle connection is closed."""
     monkeypatch.setattr(blocking, "process_mark", lambda: (1, 0))
-    monkeypatch.setattr(sockets.Loop, "process_mark", lambda _: (1, 0))
+    monkeypatch.setattr(event_loop.Loop, "process_mark", lambda _: (1, 0))
     with BlockingClient(proxy.address) as client:
         client.put(b"use.image", b"before")
         cut(proxy)

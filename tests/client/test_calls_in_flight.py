@@ -9,7 +9,7 @@ import pytest_twisted  # type: ignore[import-untyped]
 from twisted.internet import reactor
 from twisted.internet.defer import CancelledError, gatherResults
 
-from madkv.client import router
+from madkv.client.core import router
 from madkv.errors import Abandoned, InvalidArgument, OutOfFiles, VersionMismatch
 from madkv.limits import AMP_VALUE_BYTES_MAX, KEY_BYTES_MAX, SCAN_PAGE_BYTES, SESSION_CALLS_MAX, VALUE_BYTES_MAX
 from madkv.wire import codec

@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
-from madkv.coordination.locks import AsyncLease, AsyncLock, lock_holder
+from madkv.client.coordination.locks import AsyncLease, AsyncLock, lock_holder
 from madkv.errors import InUse, InvalidArgument, LeaseLost, LockLost, LockTaken, TimedOut
 from madkv.wire.writes import GRANT, PUT, RENEW, TRANSACT
 from tests.client.coroutines import finished
 from tests.client.played_group import Group, Played
-from tests.replica.writes import entry
+from tools.fixtures.writes import entry
 
 
 @pytest.fixture

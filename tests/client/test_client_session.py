@@ -11,15 +11,15 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test
 from twisted.trial.unittest import SynchronousTestCase
 
-from madkv.client.router import Backoff, Router
-from madkv.client.session import Call, Session
+from madkv.client.core.router import Backoff, Router
+from madkv.client.core.session import Call, Session
 from madkv.errors import Busy, MadKVError, OutcomeUnknown, UnknownSession
 from madkv.levels import SessionLimits
 from madkv.limits import RETRY_SECONDS_MAX, RETRY_SECONDS_MIN, SESSION_CALLS_MAX
-from madkv.replica.operations import CloseSession, OpenSession, Outcome, WriteBatch
-from madkv.replica.state_machine import StateMachine
+from madkv.state.operations import CloseSession, OpenSession, Outcome, WriteBatch
+from madkv.state.state_machine import StateMachine
 from madkv.wire.writes import SWAP
-from tests.replica.writes import entry, only
+from tools.fixtures.writes import entry, only
 
 CLIENT_ID = bytes(range(16))
 

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from madkv.coordination.blocking import BlockingTransaction
-from madkv.coordination.transactions import Transaction, compare_and_swap, transact
+from madkv.client.coordination.blocking import BlockingTransaction
+from madkv.client.coordination.transactions import Transaction, compare_and_swap, transact
 from madkv.errors import InvalidArgument, LockLost, Rejected, TimedOut
 from madkv.limits import CONTENDED_SECONDS, GETS_TOGETHER_MAX, TRANSACTION_BYTES_MAX, VALUE_BYTES_MAX
 from madkv.wire.pages import PageRange

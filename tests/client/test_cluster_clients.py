@@ -10,7 +10,8 @@ from twisted.internet.defer import CancelledError, gatherResults
 from twisted.internet.threads import deferToThread
 
 from madkv.addresses import show_address
-from madkv.client import connection, groups, router
+from madkv.client.core import groups, router
+from madkv.client.io import connection
 from madkv.errors import Abandoned, Busy, InternalError, Rejected, TimedOut, WrongPartition
 from madkv.limits import SESSION_CALLS_MAX
 from madkv.server.service import ServerProtocol
@@ -29,7 +30,7 @@ from tests.client.cluster_in_process import (
     wait_in_thread,
 )
 from tests.client.proxy import Fate, LoseOnce, always_pass, at_random
-from tests.replica.writes import Model, calls
+from tools.fixtures.writes import Model, calls
 
 # --- Without faults ---------------------------------------------------------------------------------------------------
 

@@ -16,7 +16,7 @@ from twisted.internet.threads import blockingCallFromThread, deferToThread
 
 from madkv.client.api import Client
 from madkv.client.blocking import BlockingClient
-from madkv.coordination import locks, steps
+from madkv.client.coordination import locks, steps
 from madkv.errors import Interrupted, InvalidArgument, LockTaken, LockTimedOut, Rejected, TimedOut
 from madkv.wire import codec
 from tests.client.cluster_in_process import (

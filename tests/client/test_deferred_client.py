@@ -13,8 +13,8 @@ from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.client.api import Client, ReactorDriver
-from madkv.client.groups import Link
-from madkv.client.writer import Write, Writer
+from madkv.client.core.groups import Link
+from madkv.client.core.writer import Write, Writer
 from madkv.errors import (
     Abandoned,
     Busy,
@@ -36,9 +36,9 @@ from madkv.limits import (
     TRY_SECONDS_MAX,
 )
 from madkv.partitions import PartitionMap
+from madkv.rpc.client import CallerProtocol
 from madkv.wire import codec
 from madkv.wire.boxes import COMMAND, Box, blob, field, join_blob
-from madkv.wire.caller import CallerProtocol
 from madkv.wire.keys import take_keys
 from madkv.wire.outcomes import ASK_AGAIN, encode_outcomes
 from madkv.wire.writes import PUT, take_writes

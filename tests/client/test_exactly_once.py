@@ -22,7 +22,7 @@ from tests.client.cluster_in_process import FACES, IN_FLIGHT, ClientOf, wait_in_
 from tests.client.line_client import LineClient, run
 from tests.client.proxy import Fate, LoseOnce, Proxy, at_random, is_write, is_written, split_boxes, stranger
 from tests.processes import Process, ServerProcess
-from tests.replica.writes import Model, calls
+from tools.fixtures.writes import Model, calls
 
 SHARE = 0.2
 
@@ -196,7 +196,7 @@ import signal, time
 from twisted.internet import reactor
 from madkv.raft.configuration import Member
 from madkv.server.service import ServerFactory
-from tests.replica.in_memory import replica_in_memory
+from tools.fixtures.replicas import replica_in_memory
 from madkv.storage.memory import MemoryStore
 
 skipped_seconds = 0

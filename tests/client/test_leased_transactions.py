@@ -6,10 +6,10 @@ from typing import Any
 import pytest
 import pytest_twisted  # type: ignore[import-untyped]
 
-from madkv.coordination.locks import AsyncLease, AsyncLock
+from madkv.client.coordination.locks import AsyncLease, AsyncLock
 from madkv.errors import InvalidArgument, LeaseLost, LockLost, Rejected
-from madkv.replica.operations import RaiseLevel
-from madkv.replica.state_machine import StateMachine
+from madkv.state.operations import RaiseLevel
+from madkv.state.state_machine import StateMachine
 from tests.client.cluster_in_process import FACES, THREE, ClientOf, Cluster
 from tests.client.coroutines import finished
 from tests.client.played_group import Group, Played

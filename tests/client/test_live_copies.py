@@ -10,8 +10,8 @@ from twisted.internet.threads import deferToThread
 from madkv.client.blocking import BlockingClient
 from madkv.errors import Abandoned, InUse, InvalidArgument, TimedOut
 from tests.client.cluster_in_process import FACES, THREE, ClientOf, Cluster, failure_of, network
-from tests.client.test_across import put
 from tests.client.test_held_locks import of, play
+from tests.client.test_two_phase import put
 
 KEYS = [b"a", b"b"]
 

@@ -6,12 +6,12 @@ from twisted.internet import reactor
 from twisted.internet.defer import Deferred, TimeoutError
 from twisted.trial.unittest import SynchronousTestCase
 
-from madkv.client import router
 from madkv.client.api import Client
-from madkv.client.router import Tries
+from madkv.client.core import router
+from madkv.client.core.router import Tries
 from madkv.errors import NotLeader, TimedOut, WrongPartition
 from madkv.partitions import MANAGERS
-from madkv.server.old_maps import BACK_SECONDS_MAX, BACK_SECONDS_MIN, TELL_SECONDS, OldMap
+from madkv.server.stale_map import BACK_SECONDS_MAX, BACK_SECONDS_MIN, TELL_SECONDS, OldMap
 from tests.client.cluster_in_process import FACES, THREE, ClientOf, Cluster
 
 

@@ -14,11 +14,11 @@ from twisted.internet.threads import deferToThread
 from madkv.client.aio import AsyncClient
 from madkv.client.api import Client
 from madkv.client.blocking import BlockingClient
-from madkv.client.pairs import AsyncPairs, Pages
-from madkv.coordination import transactions
+from madkv.client.coordination import transactions
+from madkv.client.core.pairs import AsyncPairs, Pages
 from madkv.errors import Busy, InUse, InvalidArgument, Rejected, TimedOut
 from madkv.levels import LATEST
-from madkv.replica.operations import RaiseLevel
+from madkv.state.operations import RaiseLevel
 from madkv.wire import codec
 from madkv.wire.boxes import Box
 from madkv.wire.pages import PageRange

@@ -6,8 +6,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
-from madkv.client.router import Router, Tries, pace_of
-from madkv.client.scan import Piece
+from madkv.client.core.router import Router, Tries, pace_of
+from madkv.client.core.scan import Piece
 from madkv.errors import (
     Busy,
     Interrupted,

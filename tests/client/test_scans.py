@@ -7,8 +7,8 @@ import pytest
 import pytest_twisted  # type: ignore[import-untyped]
 from twisted.internet.defer import Deferred, gatherResults
 
-from madkv.client import scan
-from madkv.client.scan import Keys, Piece
+from madkv.client.core import scan
+from madkv.client.core.scan import Keys, Piece
 from madkv.errors import InvalidArgument, Rejected, WrongPartition
 from madkv.limits import GETS_TOGETHER_MAX
 from madkv.wire import codec

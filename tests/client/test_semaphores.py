@@ -6,7 +6,7 @@ import pytest
 import pytest_twisted  # type: ignore[import-untyped]
 from twisted.internet.defer import Deferred, gatherResults
 
-from madkv.coordination.semaphores import AsyncSemaphore
+from madkv.client.coordination.semaphores import AsyncSemaphore
 from madkv.errors import InvalidArgument, LockTaken
 from tests.client.cluster_in_process import FACES, ClientOf, Cluster, turn
 from tests.client.played_group import Group, Played

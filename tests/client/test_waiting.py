@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from madkv.client.blocking import BlockingClient
-from madkv.client.system import GONE, READABLE, UNKNOWN, WRITABLE, SelectPoll, has_signs_of_readers
+from madkv.client.io.system import GONE, READABLE, UNKNOWN, WRITABLE, SelectPoll, has_signs_of_readers
 from tests.client.line_client import LineClient
 from tests.processes import ROOT, ServerProcess
 

@@ -15,13 +15,14 @@ from twisted.internet.defer import Deferred, gatherResults
 from twisted.internet.task import deferLater
 from twisted.internet.threads import deferToThread
 
-from madkv.client import connection, router
 from madkv.client.aio import AsyncClient
 from madkv.client.blocking import BlockingClient
-from madkv.coordination import watches
-from madkv.coordination.watches import Change
+from madkv.client.coordination import watches
+from madkv.client.coordination.watches import Change
+from madkv.client.core import router
+from madkv.client.io import connection
 from madkv.errors import Abandoned, InUse, InvalidArgument, Rejected, TimedOut
-from madkv.wire import calling, codec
+from madkv.wire import codec, pending_calls
 from tests.client.cluster_in_process import (
     FACES,
     IN_FLIGHT,
@@ -261,7 +262,7 @@ async def test_a_failed_group_does_not_delay_changes_in_others(face: str) -> Non
 def test_a_timeout_does_not_limit_the_wait_for_a_change(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
     """It limits the wait for a server that does not answer. The next wait continues at the same place."""
     monkeypatch.setattr(watches, "WATCH_SECONDS_MAX", 1)
-    monkeypatch.setattr(calling, "WATCH_SECONDS_MAX", 1)
+    monkeypatch.setattr(pending_calls, "WATCH_SECONDS_MAX", 1)
     monkeypatch.setattr(router, "TRY_SECONDS_MAX", 1.2)
     with (
         Proxy(server.host, server.port) as proxy,

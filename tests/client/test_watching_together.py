@@ -7,7 +7,7 @@ from typing import Any
 import pytest_twisted  # type: ignore[import-untyped]
 from twisted.internet.defer import Deferred
 
-from madkv.coordination.watches import START
+from madkv.client.coordination.watches import START
 from tests.client.cluster_in_process import FACES, MANY, THREE, ClientOf, Cluster, turn
 from tests.client.test_watching import KEYS, Watcher
 

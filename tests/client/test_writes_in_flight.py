@@ -14,12 +14,12 @@ from twisted.internet.error import ConnectionLost, ConnectionRefusedError
 from twisted.internet.testing import MemoryReactorClock, StringTransport
 from twisted.python.failure import Failure
 
-from madkv.client import session, writer
 from madkv.client.api import Client
+from madkv.client.core import session, writer
 from madkv.errors import Abandoned, Busy, Interrupted, MadKVError, NotLeader, OutcomeUnknown
 from madkv.levels import SessionLimits
-from madkv.replica.operations import CloseSession, OpenSession, Operation, WriteBatch
-from madkv.replica.state_machine import StateMachine
+from madkv.state.operations import CloseSession, OpenSession, Operation, WriteBatch
+from madkv.state.state_machine import StateMachine
 from madkv.storage.memory import MemoryStore
 from madkv.wire import codec, outcomes
 from madkv.wire.boxes import COMMAND, Box, blob, field, join_blob

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from madkv.local.cluster import twistd
 from tests.processes import ROOT
-from tools.testing.cluster import Cluster
+from tools.harness.cluster import Cluster
 
 REFUSED_SECONDS_MAX = 60.0
 """A few seconds, of which most go by until the interpreter has started, on a machine that has other things to do."""

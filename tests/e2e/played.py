@@ -13,7 +13,7 @@ from pathlib import Path
 from shlex import quote
 
 from tests.processes import ROOT
-from tools.testing import network
+from tools.harness import network
 
 MACHINES = "kv0", "kv1", "kv2", "app"
 HOME = "/var/lib/madkv"

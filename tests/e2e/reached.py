@@ -26,9 +26,9 @@ from twisted.internet.threads import deferToThread  # noqa: E402
 from madkv.client.aio import AsyncClient  # noqa: E402
 from madkv.client.api import Client  # noqa: E402
 from madkv.client.blocking import BlockingClient  # noqa: E402
-from madkv.local.shape import Node, Shape  # noqa: E402
-from tools.testing.cluster import Cluster  # noqa: E402
-from tools.testing.network import on_hosts  # noqa: E402
+from madkv.topology import Node, Shape  # noqa: E402
+from tools.harness.cluster import Cluster  # noqa: E402
+from tools.harness.network import on_hosts  # noqa: E402
 
 CALL_SECONDS_MAX = 60
 Swap = Callable[[bytes, bytes], Awaitable[bytes | None]]

@@ -21,7 +21,7 @@ from madkv.operate.restore import restore
 from madkv.wire.transactions import Change, Checks, decode_number, encode_number, encode_transaction
 from madkv.wire.writes import GRANT, TRANSACT
 from tests.processes import ROOT, Process, free_address, madkv, madkv_command, madkv_refusal
-from tools.testing.cluster import Cluster
+from tools.harness.cluster import Cluster
 
 LAST = b"\xff" * 511
 PAIRS = {b"%c%05d" % (ord("A") + number % 58, number): b"%d" % number * (number % 50) for number in range(12_000)}

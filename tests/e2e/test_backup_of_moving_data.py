@@ -14,10 +14,10 @@ from madkv.client.aio import AsyncClient
 from madkv.operate.backup_file import BackupReader, Summary
 from madkv.partitions import PartitionMap
 from tests.processes import ROOT
-from tools.testing.cluster import Cluster
-from tools.testing.cutcheck import moments
-from tools.testing.history import Kind, Operation
-from tools.testing.linearizability import Verdict, check
+from tools.harness.cluster import Cluster
+from tools.linearizability.checker import Verdict, check
+from tools.linearizability.history import Kind, Operation
+from tools.linearizability.read_views import moments
 
 pytestmark = pytest.mark.full
 

@@ -17,11 +17,11 @@ from madkv.addresses import parse_address
 from madkv.client.aio import AsyncClient
 from madkv.client.blocking import BlockingClient
 from madkv.limits import TRANSFER_LAG_ENTRIES_MAX
-from madkv.local.shape import Node
+from madkv.topology import Node
 from madkv.wire import codec
 from tests.e2e.clusters import command, refusal
 from tests.processes import free_address, madkv
-from tools.testing.cluster import Cluster
+from tools.harness.cluster import Cluster
 
 PLACES = ("0", "M", "Zebra", "usertable_user7", "z")
 """Of all partitions."""

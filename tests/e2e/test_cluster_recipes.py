@@ -6,10 +6,10 @@ from pathlib import Path
 
 import psutil
 
-from tools.testing.checkout import ROOT
-from tools.testing.cluster import Cluster
+from tools.common.checkout import ROOT
+from tools.harness.cluster import Cluster
 
-OPERATE = [sys.executable, "-m", "tools.testing.operate"]
+OPERATE = [sys.executable, "-m", "tools.recipes.operate"]
 SECONDS_MAX = 120
 
 

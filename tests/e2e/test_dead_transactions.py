@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 
 from madkv.client.aio import AsyncClient
-from madkv.wire.across import Part, TransactionId, encode_prepare
 from madkv.wire.transactions import Change, Checks, decode_verdict
+from madkv.wire.two_phase import Part, TransactionId, encode_prepare
 from madkv.wire.writes import PREPARE
-from tools.testing.cluster import Cluster
+from tools.harness.cluster import Cluster
 
 pytestmark = pytest.mark.full
 KEYS = [b"%c" % letter for letter in range(ord("a"), ord("z") + 1)]

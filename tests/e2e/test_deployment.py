@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.processes import ROOT
-from tools.testing.network import is_possible
+from tools.harness.network import is_possible
 
 pytestmark = pytest.mark.full
 

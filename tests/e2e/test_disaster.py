@@ -9,7 +9,7 @@ import pytest
 from madkv.client.blocking import BlockingClient
 from madkv.errors import Rejected, TimedOut
 from tests.processes import ROOT, madkv, madkv_command
-from tools.testing.cluster import Cluster
+from tools.harness.cluster import Cluster
 
 
 def steps() -> list[str]:

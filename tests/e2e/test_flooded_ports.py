@@ -13,10 +13,10 @@ import pytest
 from madkv.addresses import parse_address
 from madkv.client.blocking import BlockingClient
 from madkv.limits import CONNECTIONS_MIN, FILES_KEPT
-from madkv.monitor.nodes import Node
+from madkv.node_id import Node
 from madkv.wire import codec
 from tests.processes import StoreProcess, wait_until_it_survives, with_files
-from tools.testing.cluster import Cluster
+from tools.harness.cluster import Cluster
 
 pytestmark = pytest.mark.full
 

@@ -15,13 +15,13 @@ from madkv.limits import KEY_BYTES_MAX
 from tests.processes import ROOT, ServerProcess
 from tests.tools.test_cluster_runs import environment, nothing_is_left
 from tests.wrong_clients import just_script
+from tools.common import preload
+from tools.common.preload import NoCompiler
 from tools.faults import disk
 from tools.faults.case import main
 from tools.faults.disk import SmallDisk
 from tools.faults.frozen import FrozenReads
 from tools.faults.machine import Machine
-from tools.testing import preload
-from tools.testing.preload import NoCompiler
 
 pytestmark = pytest.mark.full
 

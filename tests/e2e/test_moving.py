@@ -10,11 +10,11 @@ import pytest
 
 from madkv.client.blocking import BlockingClient
 from madkv.local.ports import free_ports
-from madkv.local.shape import Shape
-from madkv.monitor.nodes import Node
-from madkv.operate.changes import move, transfer_to
+from madkv.node_id import Node
+from madkv.operate.admin import move, transfer_to
 from madkv.operate.groups import Groups
-from tools.testing.cluster import Cluster
+from madkv.topology import Shape
+from tools.harness.cluster import Cluster
 
 pytestmark = pytest.mark.full
 

@@ -17,22 +17,22 @@ from cryptography import x509
 
 from madkv.addresses import parse_address
 from madkv.client.blocking import BlockingClient
-from madkv.local import certificates
-from madkv.local.certificates import Authority, CertificatesError
+from madkv.pki import authority
+from madkv.pki.authority import Authority, CertificatesError
 from madkv.tls import OPERATOR, VARIABLES, name_of
 from tests.certified import Certificates
-from tests.dialogue import Dialogue
 from tests.monitor.daemons import get, get_json
 from tests.processes import ROOT, ServerProcess, free_address
-from tools.testing.certificates import take
-from tools.testing.cluster import Cluster
-from tools.testing.network import on_hosts
-from tools.testing.options import Parser, add_shared
+from tools.common.options import Parser, add_shared
+from tools.fixtures.dialogue import Dialogue
+from tools.harness.cluster import Cluster
+from tools.harness.network import on_hosts
+from tools.recipes.certificates import take
 
 pytestmark = pytest.mark.full
 
 SECONDS_MAX = 120.0
-EVERY = (certificates.VARIABLE, *VARIABLES)
+EVERY = (authority.VARIABLE, *VARIABLES)
 PLAIN_AT_TLS = (
     "it requires TLS, and this side has no certificate: run `madkv invite` on a machine of the store, "
     "or see --tls-ca; for a recipe, write tls=yes"
@@ -53,7 +53,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 def madkv(cluster: Cluster, *words: str, certified_as: str = OPERATOR) -> subprocess.CompletedProcess[str]:
     """Run a command with the three options."""
-    return bare(*words, "--managers", cluster.address, *certificates.options_of(cluster.certificates, certified_as))
+    return bare(*words, "--managers", cluster.address, *authority.options_of(cluster.certificates, certified_as))
 
 
 def bare(*words: str) -> subprocess.CompletedProcess[str]:
@@ -197,7 +197,7 @@ def wait_for_line(cluster: Cluster, node: str, line: str) -> None:
 
 
 def serial_at(cluster: Cluster, address: str) -> int:
-    theirs = certificates.files(cluster.certificates, "client")
+    theirs = authority.files(cluster.certificates, "client")
     with Dialogue(parse_address(address), theirs) as connection:
         return int(str(connection._connection.socket.tls.getpeercert()["serialNumber"]), 16)
 
@@ -241,7 +241,7 @@ def test_a_cluster_without_tls_while_the_environment_has_certificates(cluster: C
 
 def test_certificates_that_recipes_do_not_find(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Recipes name three files in the directory, and it is the directory that is missing."""
-    for name, value in certificates.environment(tmp_path / "nowhere").items():
+    for name, value in authority.environment(tmp_path / "nowhere").items():
         monkeypatch.setenv(name, value)
     parser = Parser()
     add_shared(parser, "tls")

@@ -8,16 +8,16 @@ from pathlib import Path
 
 import pytest
 
-from madkv.local import certificates
 from madkv.local.cluster import STATE
-from madkv.monitor.ask import ask_status
+from madkv.pki import authority
+from madkv.status.query import ask_status
 from madkv.tls import VARIABLES
 from tests.certified import line_client
 from tests.processes import ROOT, ServerProcess
 from tests.wrong_clients import just_script
-from tools.testing import node
-from tools.testing.cluster import Cluster
-from tools.testing.node import command, with_certificates
+from tools.harness.cluster import Cluster
+from tools.recipes import node
+from tools.recipes.node import command, with_certificates
 
 pytestmark = pytest.mark.full
 
@@ -27,13 +27,13 @@ WITH_PLAIN_NODES = "it requires TLS, and this side has no certificate"
 
 @pytest.fixture(autouse=True)
 def _clean_environment(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in (certificates.VARIABLE, *VARIABLES):
+    for name in (authority.VARIABLE, *VARIABLES):
         monkeypatch.delenv(name, raising=False)
 
 
 def operate(*words: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        [sys.executable, "-m", "tools.testing.operate", *words],
+        [sys.executable, "-m", "tools.recipes.operate", *words],
         cwd=ROOT,
         capture_output=True,
         text=True,
@@ -53,7 +53,7 @@ def test_a_cluster_from_up_to_down(tmp_path: Path) -> None:
     try:
         assert up.returncode == 0, up.stderr
         address = json.loads((root / STATE).read_text())["shape"]["managers"][0]
-        files = " ".join(certificates.options_of(root / "tls", "client"))
+        files = " ".join(authority.options_of(root / "tls", "client"))
         assert f"clients: .venv/bin/madkv shell {files} --managers {address}\n" in up.stdout
         assert str(ask_status(address)).startswith(WITH_PLAIN_NODES), "it speaks with nobody without TLS"
         blind = operate("status", f"managers={address}")
@@ -63,7 +63,7 @@ def test_a_cluster_from_up_to_down(tmp_path: Path) -> None:
         assert (status.returncode, "unwell" in status.stdout) == (0, False)
         other = operate("up", f"root={root}", "tls=no")
         assert other.returncode == 1 and "managers=1 tls=yes, which cannot change to tls=no" in other.stderr
-        with line_client(tmp_path, "--managers", address, *certificates.options_of(root / "tls", "client")) as client:
+        with line_client(tmp_path, "--managers", address, *authority.options_of(root / "tls", "client")) as client:
             assert client.wait() == 0
             assert client.lines["stdout"] == ["GET key null"]
         for words in (["kill-node", "s0.0"], ["start-node", "s0.0"]):
@@ -99,8 +99,8 @@ def test_tools_with_clusters_of_their_own(tmp_path: Path, tool: str, words: list
 def test_tools_that_call_a_service(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """By the directory that the environment names; and without it they get no answer."""
     directory = tmp_path / "tls"
-    certificates.make(directory, {"s0": ["127.0.0.1"]}, ["client"])
-    with ServerProcess(*certificates.options_of(directory, "s0")) as server:
+    authority.make(directory, {"s0": ["127.0.0.1"]}, ["client"])
+    with ServerProcess(*authority.options_of(directory, "s0")) as server:
         words = ["3", "yes", "--address", server.address, "ops=50", "call-seconds=2"]
         refused = run("fuzz", tmp_path, *words)
         assert refused.returncode == 1 and WITH_PLAIN_NODES in refused.stderr
@@ -121,7 +121,7 @@ def test_a_service_without_certificates_is_one_line(tmp_path: Path, monkeypatch:
 @pytest.mark.parametrize("words", [["run", "s0", "madkv-server"], ["p2", "m", "a:1", "a:2", "backer"]])
 def test_a_node_without_certificates_is_one_line(words: list[str], tmp_path: Path) -> None:
     done = subprocess.run(
-        [sys.executable, "-m", "tools.testing.node", *words],
+        [sys.executable, "-m", "tools.recipes.node", *words],
         cwd=ROOT,
         env={**os.environ, "MADKV_TLS": str(tmp_path / "nowhere")},
         capture_output=True,
@@ -137,7 +137,7 @@ def test_a_cluster_that_is_there_without_tls(tmp_path: Path, monkeypatch: pytest
     root = tmp_path / "cluster"
     assert operate("up", f"root={root}", "partitions=1", "rf=0").returncode == 0
     try:
-        monkeypatch.setenv(certificates.VARIABLE, str(tmp_path / "tls"))
+        monkeypatch.setenv(authority.VARIABLE, str(tmp_path / "tls"))
         other = operate("up", f"root={root}")
         assert other.returncode == 1 and "managers=1, which cannot change to tls=yes" in other.stderr
     finally:
@@ -148,12 +148,12 @@ def test_nodes_get_certificates_of_their_own(tmp_path: Path, monkeypatch: pytest
     assert with_certificates("s0.1", ["--splits=g"]) == ["--splits=g"]
     (tmp_path / "tls").mkdir()
     monkeypatch.setattr(node, "ROOT", tmp_path)
-    named = certificates.options_of(tmp_path / "tls", "s0.1")
+    named = authority.options_of(tmp_path / "tls", "s0.1")
     assert with_certificates("s0.1", ["--splits=g", "tls=yes"]) == [*named, "--splits=g"]
     directory = tmp_path / "elsewhere"
     directory.mkdir()
     monkeypatch.setenv("MADKV_TLS", str(directory))
-    elsewhere = certificates.options_of(directory, "m")
+    elsewhere = authority.options_of(directory, "m")
     assert with_certificates("m", []) == elsewhere
     assert with_certificates("m", ["tls=no"]) == []
     assert with_certificates("m", ["--tls-ca=x"]) == ["--tls-ca=x"]

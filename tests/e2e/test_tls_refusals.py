@@ -13,7 +13,7 @@ import pytest
 
 from madkv.addresses import Address, parse_address
 from madkv.client.blocking import BlockingClient
-from madkv.client.secure import why_failed
+from madkv.client.io.tls import why_failed
 from madkv.errors import MadKVError, Rejected, TLSError
 from madkv.limits import TLS_STRANGERS_MAX
 from madkv.local.cluster import twistd
@@ -21,11 +21,11 @@ from madkv.tls import TLSFiles
 from madkv.wire import codec
 from madkv.wire.boxes import field
 from tests.certified import Certificates, line_client, options
-from tests.dialogue import Dialogue
 from tests.e2e.clusters import refusal
 from tests.hosts import port_that
 from tests.processes import Process, ServerProcess
-from tools.testing.cluster import Cluster
+from tools.fixtures.dialogue import Dialogue
+from tools.harness.cluster import Cluster
 
 pytestmark = pytest.mark.full
 

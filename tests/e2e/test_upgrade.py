@@ -18,15 +18,15 @@ from madkv.client.blocking import BlockingClient
 from madkv.errors import InvalidArgument, Rejected
 from madkv.levels import LATEST
 from madkv.local.restart import restart_all
-from madkv.local.shape import Node
 from madkv.operate.backup_file import BackupPoint, BackupWriter
 from madkv.ranges import EVERYTHING
+from madkv.topology import Node
 from madkv.wire.transactions import token_at
 from tests.processes import StoreProcess, madkv, madkv_refusal, wait_until_it_survives
+from tools.common.checkout import ROOT
 from tools.faults.coordinators import ACCOUNTS, FIRST_BALANCE, counted, total
-from tools.testing import released
-from tools.testing.checkout import ROOT
-from tools.testing.cluster import Cluster
+from tools.harness import released
+from tools.harness.cluster import Cluster
 
 pytestmark = [
     pytest.mark.full,

@@ -14,10 +14,10 @@ import pytest
 from madkv.addresses import parse_address
 from madkv.client.blocking import BlockingClient
 from madkv.local.ports import free_ports
-from madkv.monitor.look import look_by_managers
+from madkv.status.survey import look_by_managers
 from tests.e2e.clusters import REFUSED_SECONDS_MAX, client_refusal, command, out_of_the_way, refusal
 from tests.processes import ROOT, TWISTD, Process, ServerProcess, madkv
-from tools.testing.cluster import Cluster
+from tools.harness.cluster import Cluster
 
 pytestmark = pytest.mark.full
 
@@ -175,7 +175,7 @@ def test_a_fuzzer_has_nothing_to_judge_there(cluster: Cluster, server: ServerPro
         log = tmp_path / "fuzz.log"
         words = ["1", "no", "--module", module, "--address", address, "--log", str(log), "--just", "nothing"]
         done = subprocess.run(
-            [sys.executable, "-m", "tools.testing.fuzz", *words], cwd=ROOT, capture_output=True, text=True, check=False
+            [sys.executable, "-m", "tools.course.fuzz", *words], cwd=ROOT, capture_output=True, text=True, check=False
         )
         assert (done.returncode, done.stdout, done.stderr) == (2, "", f"madkv fuzz: {address} {line}\n")
         assert not log.exists()

@@ -9,11 +9,11 @@ import sys
 import pytest
 
 from tests.exercises.wrong_answers import WRONG
-from tests.mistakes.mutation import ROOT, copy_project
-from tests.mistakes.replay import SCENES
 from tools.exercises import answer
 from tools.exercises.__main__ import main
 from tools.exercises.exercise import HERE, exercises
+from tools.mutations.mutation import ROOT, copy_project
+from tools.mutations.replay import SCENES
 
 EXERCISES = {str(exercise): exercise for exercise in exercises()}
 
@@ -153,7 +153,7 @@ def test_the_rules_of_the_product_hold(tmp_path, first):
         module = exercise.file.removesuffix(".py").replace("/", ".")
         path = write(tmp_path, exercise, right_answer(exercise), f"from {module} import *\n")
         exercise.plant(path, tmp_path)
-    command = [sys.executable, "-m", "tests.simulation.search", str(first), str(first + 50)]
+    command = [sys.executable, "-m", "tools.mutations.search", str(first), str(first + 50)]
     env = {**os.environ, "PYTHONPATH": str(tmp_path)}
     done = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr

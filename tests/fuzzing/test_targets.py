@@ -7,9 +7,9 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from tests.fuzzing import corpus
-from tests.fuzzing.targets import TARGETS
 from tests.processes import ROOT
+from tools.fuzzing import corpus
+from tools.fuzzing.targets import TARGETS
 
 FAULTS_MAX = 3
 OBJECTS_MORE_MAX = 30
@@ -18,8 +18,8 @@ COUNT = """
 import gc
 from twisted.logger import globalLogBeginner
 globalLogBeginner.beginLoggingTo([], redirectStandardIO=False)
-from tests.fuzzing import corpus
-from tests.fuzzing.targets import TARGETS
+from tools.fuzzing import corpus
+from tools.fuzzing.targets import TARGETS
 
 def objects_after(check, inputs, rounds):
     for _ in range(rounds):
@@ -101,5 +101,5 @@ def test_the_command_without_fuzzing() -> None:
 
 
 def _fuzz(*words: str) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-m", "tests.fuzzing.run", *words]
+    command = [sys.executable, "-m", "tools.fuzzing.run", *words]
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60)

@@ -12,15 +12,15 @@ import pytest
 from madkv.local import ports
 from madkv.local.cluster import ClusterError
 from madkv.local.ports import OUTGOING_PORTS, free_ports
-from madkv.local.shape import Node, Shape
-from madkv.monitor import health, look
-from madkv.monitor.ask import Status, ask_map, ask_status
-from madkv.monitor.health import Seen, leader_of, table
-from madkv.monitor.nodes import parse_node
+from madkv.node_id import parse_node
 from madkv.partitions import PartitionMap
+from madkv.status import health, survey
+from madkv.status.health import Seen, leader_of, table
+from madkv.status.query import Status, ask_map, ask_status
 from madkv.tls import TLSFiles
-from tools.testing.cluster import Cluster
-from tools.testing.cluster_cases import keys_of
+from madkv.topology import Node, Shape
+from tools.course.cluster_cases import keys_of
+from tools.harness.cluster import Cluster
 
 pytestmark = pytest.mark.full
 
@@ -144,10 +144,10 @@ def test_servers_that_answer_at_the_address_of_another(
     found = {address: (leads if name == "s0.0" else status("follower", 1, 0, 1, 1)) | {"node": name}
              for address, name in answering.items()}  # fmt: skip
     found["h:1"] = leads | {"node": "m", "nodes": slots}
-    monkeypatch.setattr(look, "ask_statuses", lambda addresses, files: [found.get(_bare(a), "") for a in addresses])
-    monkeypatch.setattr(look, "ask_map", lambda address, files: TWO)
-    pages = [look.Looker().look_from(name, found[address], ["h:1"], []) for address, name in answering.items()]
-    for looked in (look.look_by_managers("h:1"), *pages):
+    monkeypatch.setattr(survey, "ask_statuses", lambda addresses, files: [found.get(_bare(a), "") for a in addresses])
+    monkeypatch.setattr(survey, "ask_map", lambda address, files: TWO)
+    pages = [survey.Looker().look_from(name, found[address], ["h:1"], []) for address, name in answering.items()]
+    for looked in (survey.look_by_managers("h:1"), *pages):
         if "s7.2" not in answering.values():
             assert [str(node) for node in looked.statuses] == ["m", "s0.0", "s0.1", "s0.2"]
         assert [line.partition(":")[0] for line in looked.ailments] == said
@@ -173,9 +173,9 @@ def test_managers_that_were_silent_at_first_are_known_later(monkeypatch: pytest.
     def ask(addresses: Iterable[str], files: TLSFiles | None) -> list[Status | str]:
         return ["" if address in silent else said[address] for address in addresses]
 
-    monkeypatch.setattr(look, "ask_statuses", ask)
-    monkeypatch.setattr(look, "ask_map", lambda address, files: TWO)
-    looker = look.Looker()
+    monkeypatch.setattr(survey, "ask_statuses", ask)
+    monkeypatch.setattr(survey, "ask_map", lambda address, files: TWO)
+    looker = survey.Looker()
     managers = ["a:2", "a:1", "a:0"]
     assert looker.look_from("m.0", said["a:0"], managers, []).ailments == ["m.1, m.2 do not answer"]
     silent.clear()
@@ -197,9 +197,9 @@ def test_a_page_finds_a_server_that_has_moved_since_the_last_look(monkeypatch: p
         asked.append(list(addresses))
         return [said.get(_bare(address), "") for address in asked[-1]]
 
-    monkeypatch.setattr(look, "ask_statuses", ask)
-    monkeypatch.setattr(look, "ask_map", lambda address, files: TWO)
-    looker = look.Looker()
+    monkeypatch.setattr(survey, "ask_statuses", ask)
+    monkeypatch.setattr(survey, "ask_map", lambda address, files: TWO)
+    looker = survey.Looker()
     for _ in range(2):
         assert looker.look_from("m", said["h:1"], ["h:1"], []).ailments == []
     said = answers("b:1")
@@ -211,10 +211,10 @@ def test_a_node_that_cannot_reach_itself_is_shown_on_its_page(monkeypatch: pytes
     leads = status("leader", 1, 0, 1, 1)
     slots = {name: {"disk": "d", "state": "registered", "address": a} for name, a in (("m", ""), ("s0", "a:1"))}
     said: dict[str, Status] = {"h:1": leads | {"node": "m", "nodes": slots}}
-    monkeypatch.setattr(look, "ask_statuses", lambda addresses, files: [said.get(a, "") for a in addresses])
-    monkeypatch.setattr(look, "ask_map", lambda address, files: TWO)
-    assert look.look_by_managers("h:1").ailments[0] == "s0 does not answer"
-    assert look.Looker().look_from("s0.0", leads, ["h:1"], []).ailments == []
+    monkeypatch.setattr(survey, "ask_statuses", lambda addresses, files: [said.get(a, "") for a in addresses])
+    monkeypatch.setattr(survey, "ask_map", lambda address, files: TWO)
+    assert survey.look_by_managers("h:1").ailments[0] == "s0 does not answer"
+    assert survey.Looker().look_from("s0.0", leads, ["h:1"], []).ailments == []
 
 
 # --- real ones --------------------------------------------------------------------------------------------------------
@@ -310,8 +310,8 @@ def test_under_load_nodes_that_are_a_moment_behind_have_caught_up(
         } | {group[0]: {"role": "leader", "term": 1, "applied": 400, "commit": 100, "voters": group}}
 
     monkeypatch.setattr(cluster, "statuses", statuses)
-    look = cluster.catching_up(group)
-    assert [look(), look(), look()] == [False, False, True]
+    survey = cluster.catching_up(group)
+    assert [survey(), survey(), survey()] == [False, False, True]
 
 
 def test_a_node_that_ends_by_itself_is_noticed(cluster: Cluster) -> None:

@@ -15,8 +15,8 @@ import pytest
 from madkv.local import cluster, commands, processes
 from madkv.local.cluster import Cluster
 from madkv.local.processes import FoundProcess, find_nodes
-from madkv.local.shape import Shape
 from madkv.storage.directory import Directory, WrongDirectory
+from madkv.topology import Shape
 
 
 @pytest.mark.parametrize(

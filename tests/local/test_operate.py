@@ -14,15 +14,15 @@ import pytest
 from madkv import __version__
 from madkv.client.blocking import BlockingClient
 from madkv.local.cluster import STATE
-from madkv.local.shape import Node
-from madkv.monitor import health
-from madkv.monitor.ask import Status
-from madkv.monitor.nodes import parse_node
+from madkv.node_id import parse_node
 from madkv.partitions import PartitionMap
+from madkv.status import health
+from madkv.status.query import Status
+from madkv.topology import Node
 from tests.monitor.daemons import get
 from tests.processes import ROOT, madkv
-from tools.testing import operate
-from tools.testing.cluster import Cluster
+from tools.harness.cluster import Cluster
+from tools.recipes import operate
 
 SECONDS_MAX = 90
 ONLY = "2 replicas must be able to vote, and without it only {} can"
@@ -197,7 +197,7 @@ def test_what_makes_no_cluster_is_one_line(
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_an_interrupted_start_ends_what_it_started(root: Path, number: signal.Signals) -> None:
     before = signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell may have told the tests to ignore it
-    command = [sys.executable, "-m", "tools.testing.operate", "up", f"root={root}", "partitions=2", "rf=3"]
+    command = [sys.executable, "-m", "tools.recipes.operate", "up", f"root={root}", "partitions=2", "rf=3"]
     tool = subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
     signal.signal(signal.SIGINT, before)
     while not (root / "m.0.log").exists():

@@ -5,15 +5,15 @@ from typing import Any
 from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.addresses import Address
-from madkv.manager.order import SLOW
+from madkv.manager.address_order import SLOW
 from madkv.partitions import MANAGERS
 from madkv.raft.configuration import Configuration, Member
-from madkv.replica.operations import Appoint, FillManager, Join, Move, RaiseLevel, Register, Vacate
 from madkv.settings import Settings
+from madkv.state.operations import Appoint, FillManager, Join, Move, RaiseLevel, Register, Vacate
 from madkv.wire import codec
 from madkv.wire.boxes import Box
 from tests.manager.test_placement import Machine, disk
-from tests.manager.test_service import ME, Manager
+from tools.fixtures.managers import ME, Manager
 
 
 def at(number: int) -> Address:

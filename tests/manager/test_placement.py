@@ -10,14 +10,14 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.errors import Rejected
 from madkv.limits import PARTITIONS_MAX
-from madkv.manager.first_cut import first_cut
+from madkv.manager.initial_ranges import first_cut
 from madkv.manager.placement import ClusterMachine, cluster_id
 from madkv.manager.slot import Slot
 from madkv.partitions import MANAGERS
 from madkv.raft.configuration import Configuration, Member
-from madkv.replica.operations import FillManager, Found, Move, Operation, Outcome, Register, Vacate
-from madkv.replica.session_rows import TIME_KEY
 from madkv.settings import Settings
+from madkv.state.operations import FillManager, Found, Move, Operation, Outcome, Register, Vacate
+from madkv.state.session_rows import TIME_KEY
 
 
 def disk(name: str) -> bytes:

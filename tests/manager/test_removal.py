@@ -2,11 +2,12 @@
 
 from madkv.addresses import Address
 from madkv.errors import Busy, Removed
-from madkv.manager.order import SLOW
+from madkv.manager.address_order import SLOW
 from madkv.manager.placement import cluster_id
 from madkv.partitions import MANAGERS
 from madkv.raft.configuration import Configuration, Member
-from madkv.replica.operations import (
+from madkv.settings import Settings
+from madkv.state.operations import (
     Appoint,
     Dismiss,
     FillManager,
@@ -18,12 +19,11 @@ from madkv.replica.operations import (
     Remove,
     Vacate,
 )
-from madkv.settings import Settings
 from madkv.wire import codec
 from madkv.wire.boxes import Box
 from tests.manager.test_joining import GrowingTestCase, at
 from tests.manager.test_placement import disk
-from tests.manager.test_service import ME, Manager
+from tools.fixtures.managers import ME, Manager
 
 
 class RemovalTest(GrowingTestCase):

@@ -9,112 +9,34 @@ from typing import Any
 import attrs
 from twisted.internet.defer import Deferred
 from twisted.internet.error import ConnectionDone, ConnectionRefusedError, TimeoutError
-from twisted.internet.task import Clock
 from twisted.internet.testing import MemoryReactorClock, StringTransport
 from twisted.python.failure import Failure
 from twisted.test.iosim import ConnectionCompleter
 from twisted.trial.unittest import SynchronousTestCase
 
-from madkv.addresses import Address
 from madkv.errors import MadKVError, NotLeader, Rejected
 from madkv.limits import CALLS_PER_CONNECTION_MAX
-from madkv.manager.first_cut import first_cut
-from madkv.manager.introduction import Introduced, Introducing
-from madkv.manager.order import SLOW
-from madkv.manager.placement import ClusterMachine, cluster_id
-from madkv.manager.registrar import Registrar, new_cluster_line
+from madkv.manager.address_order import SLOW
+from madkv.manager.bootstrap import Introduced, Introducing
+from madkv.manager.placement import cluster_id
+from madkv.manager.registrar import new_cluster_line
 from madkv.manager.service import ManagerFactory
 from madkv.manager.tap import WHO_SECONDS_MAX
 from madkv.manager.tap import Manager as ManagerNode
+from madkv.node.options import Setup
 from madkv.partitions import MANAGERS, PartitionMap
 from madkv.raft.configuration import Configuration, Member
 from madkv.ranges import Ownership
-from madkv.replica.operations import FillManager, Found, Operation, Outcome, RaiseLevel
 from madkv.replica.proposals import Answered
-from madkv.server.options import Setup
 from madkv.settings import Settings
+from madkv.state.operations import FillManager, Operation, RaiseLevel
 from madkv.wire import codec, commands
 from madkv.wire.boxes import Box, field, join_blob
-from tests.replica.in_memory import Alone
-from tests.server.test_service import Client
+from tools.fixtures.connections import Client
+from tools.fixtures.managers import MANAGERS_OF_THREE, ME, PORTS, SETTINGS, Manager, register_fields
 
-ME = Member(0, b"m" * 16)
-DIRECTORY = Path("/data/m")
 ANEW = "For a new, empty cluster, first remove the directory of each manager; this one has /data/m"
-MANAGERS_OF_THREE = Configuration(frozenset((ME, Member(1, b"n" * 16), Member(2, b"o" * 16))))
-SETTINGS = Settings(3, tuple(("127.0.0.1", 3777 + number) for number in range(6)))
 ALONE = Settings(1, (("127.0.0.1", 3777), ("127.0.0.1", 3778)))
-PORTS = (1, 2, 3)
-
-
-class Manager:
-    """A manager's service on a real replica, in a group of one that may say of itself that it is of three."""
-
-    def __init__(self, settings: Settings = SETTINGS, managers: Configuration = MANAGERS_OF_THREE) -> None:
-        clock: Any = Clock()
-        self.settings, self.managers = settings, managers
-        self.answering: dict[Address, tuple[int, int] | str] = {}
-        """Which server answers where."""
-        alone = Alone(clock, lambda pairs: ClusterMachine())
-        self.machine, self.replica = alone.machine, alone.replica
-        self.factory = ManagerFactory(clock, b"m.0", lambda: {"term": 1})
-        self.registrar = self.factory.registrar = self.registrar_of(self.replica)
-        self.client: Any = Client(self.factory)  # type: ignore[arg-type]
-
-    def registrar_of(self, replica: Any) -> Registrar:
-        """One with the state of this manager, and this replica."""
-        ports, managers = PORTS[: len(self.managers.voters)], lambda: self.managers
-        asking = self.who_answers, self.require_level
-        return Registrar(replica, self.machine, ME, self.settings, ports, managers, *asking, DIRECTORY)
-
-    async def who_answers(self, address: Address) -> tuple[int, int] | str:
-        return self.answering.get(address, "nobody is there")
-
-    async def require_level(self, level: int, what: str) -> None:
-        if self.machine.level < level:
-            raise Rejected(f"{what} needs format level {level}")
-
-    def found(self) -> "Manager":
-        cut = first_cut(self.settings.partitions)
-        assert self.apply(Found(self.settings, self.managers, cut)) is None
-        self.factory.cluster = self.machine.cluster.encode()
-        return self
-
-    def apply(self, operation: Operation) -> Outcome:
-        outcomes: list[Outcome] = []
-        self.replica.propose(operation, outcomes.append)
-        return outcomes.pop()
-
-    def register(self, partition: int, replica: int, /, **other: Any) -> Box:
-        return self.client.call(codec.REGISTER, register_fields(self.settings, partition, replica, **other))
-
-    def register_all(self, *partitions: int) -> None:
-        for partition in partitions:
-            for replica in range(self.settings.rf):
-                assert b"_error" not in self.register(partition, replica)
-
-
-def register_fields(settings: Settings, partition: int, replica: int, /, **other: Any) -> bytes:
-    """The arguments of a server that fits, as bytes; any of them may be another."""
-    ports = [3700 + 10 * partition + number for number in range(settings.rf)]
-    peers = [f"127.0.0.1:{port}" for number, port in enumerate(ports) if number != replica]
-    values: dict[str, Any] = {
-        "cluster": "",
-        "partition": partition,
-        "replica": replica,
-        "disk": b"%016d" % (10 * partition + replica),
-        "api_port": 3777 + settings.rf * partition + replica,
-        "p2p_port": ports[replica] if replica < len(ports) else 1,
-        "peers": ",".join(peers),
-        "rf": settings.rf,
-        **other,
-    }
-    parts = []
-    for name, value in values.items():
-        if value is not None:
-            text = value if isinstance(value, bytes) else str(value).encode(errors="surrogateescape")
-            parts.append(field(name.encode(), text))
-    return b"".join(parts)
 
 
 class RegisterTest(SynchronousTestCase):

@@ -21,14 +21,14 @@ from madkv.errors import InternalError, Interrupted, MadKVError
 from madkv.local.cluster import twistd
 from madkv.local.ports import free_ports
 from madkv.manager.tap import Options
-from madkv.monitor.ask import ask
 from madkv.partitions import PartitionMap
 from madkv.settings import Settings
+from madkv.status.query import ask
 from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field, join_blob, parse_boxes
 from tests.hosts import port_that
-from tests.manager.test_service import register_fields
 from tests.processes import Process, madkv
+from tools.fixtures.managers import register_fields
 
 SECONDS_MAX = 60.0
 

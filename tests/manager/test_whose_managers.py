@@ -9,10 +9,10 @@ import pytest
 
 from madkv.cli import main
 from madkv.errors import MadKVError
-from madkv.monitor.ask import ask
 from madkv.operate import groups
 from madkv.operate.groups import Groups
 from madkv.partitions import MANAGERS
+from madkv.status.query import ask
 from madkv.wire import codec
 from madkv.wire.boxes import field
 from tests.manager.test_tap import Cluster, until

@@ -12,14 +12,14 @@ from typing import Any
 
 from twisted.internet import reactor
 
-from madkv.monitor import health
-from madkv.monitor.ask import Status
-from madkv.monitor.look import Look
-from madkv.monitor.nodes import Node
 from madkv.monitor.port import JSON, Response, Site
 from madkv.monitor.service import FILES, _file
 from madkv.monitor.view import HISTORY_POINTS, STEP_SECONDS, View
+from madkv.node_id import Node
 from madkv.partitions import PartitionMap
+from madkv.status import health
+from madkv.status.query import Status
+from madkv.status.survey import Look
 
 EVIL = "<img src=x onerror=\"document.body.dataset.evil='yes'\"><script>document.body.dataset.evil='yes'</script>&amp;"
 EVENTS = ("leader", "no leader", "lost", "back", "snapshot begun", "snapshot sent", "snapshot given up", EVIL)

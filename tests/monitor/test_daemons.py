@@ -16,16 +16,16 @@ from twisted.python.usage import UsageError
 
 from madkv import __version__
 from madkv.client.blocking import BlockingClient
-from madkv.counts import SECONDS
+from madkv.histogram import SECONDS
 from madkv.levels import LATEST
 from madkv.limits import HTTP_CONNECTIONS_MAX
-from madkv.local.shape import Node
-from madkv.monitor.health import owners
 from madkv.server.service import CALLS
 from madkv.server.tap import Options
+from madkv.status.health import owners
+from madkv.topology import Node
 from tests.monitor.daemons import ONLY_WITH_TLS, Samples, get, get_json, samples, value
 from tests.processes import ROOT, ServerProcess, free_address, madkv, server_command
-from tools.testing.cluster import Cluster
+from tools.harness.cluster import Cluster
 
 WAIT_SECONDS_MAX = 60.0
 PUTS, GETS = 30, 50
@@ -460,7 +460,7 @@ def test_without_the_library_the_daemon_starts_and_the_option_says_what_to_do(tm
 @pytest.mark.skipif(sys.platform != "linux", reason="the daemons' own reactor is made of epoll")
 def test_the_daemon_keeps_its_own_reactor(solo: tuple[ServerProcess, str]) -> None:
     """What the port is made of would bring another one along, if it came first."""
-    assert "reactor class: madkv.server.epoll.DaemonReactor" in solo[0].output
+    assert "reactor class: madkv.node.epoll.DaemonReactor" in solo[0].output
 
 
 def test_a_daemon_without_the_option_loads_nothing_of_it() -> None:

@@ -15,7 +15,7 @@ from madkv.monitor.view import HISTORY_POINTS
 from tests.monitor.browser import CHROMIUM, HOW_TO_GET, START_SECONDS_MAX, Browser
 from tests.monitor.crafted import EVENTS, EVIL
 from tests.processes import Process
-from tools.testing.cluster import Cluster
+from tools.harness.cluster import Cluster
 
 pytestmark = pytest.mark.skipif(CHROMIUM is None, reason=HOW_TO_GET)
 SHOWN_SECONDS_MAX = 2.0

@@ -7,7 +7,7 @@ import pytest
 
 from madkv.tls import VARIABLES
 from tests.monitor.daemons import ONLY_WITH_TLS, get, get_json, samples, value
-from tools.testing.cluster import Cluster
+from tools.harness.cluster import Cluster
 
 pytestmark = pytest.mark.full
 

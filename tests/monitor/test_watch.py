@@ -11,13 +11,13 @@ from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
-from madkv.counts import SECONDS
-from madkv.monitor.ask import Status
-from madkv.monitor.look import Look, page_at
-from madkv.monitor.nodes import Node
+from madkv.histogram import SECONDS
 from madkv.monitor.service import FILES, LOOK_SECONDS, PAGE, Watch
 from madkv.monitor.view import EVENTS_SHOWN, GAP_SECONDS, HISTORY_POINTS, STEP_SECONDS, View, merged
+from madkv.node_id import Node
 from madkv.partitions import PartitionMap
+from madkv.status.query import Status
+from madkv.status.survey import Look, page_at
 
 S00, S01 = Node(0, 0), Node(0, 1)
 MAP = PartitionMap(3, "c0ffee", [b""], [0], [[("127.0.0.1", 1), ("127.0.0.1", 2)]])

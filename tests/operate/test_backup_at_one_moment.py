@@ -10,7 +10,7 @@ import pytest_twisted  # type: ignore[import-untyped]
 from twisted.internet.defer import Deferred, gatherResults
 from twisted.internet.threads import deferToThread
 
-from madkv.operate import cuts
+from madkv.operate import consistent_read
 from madkv.operate.backup import backup
 from madkv.operate.backup_file import BackupReader, Summary
 from madkv.server.backups import Backups
@@ -149,7 +149,7 @@ async def test_a_leader_is_lost_while_partitions_are_read(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The cuts of later partitions are kept while the first is read. When one is lost, all are made again."""
-    monkeypatch.setattr(cuts, "BACKUP_IDLE_SECONDS_MAX", -1)
+    monkeypatch.setattr(consistent_read, "BACKUP_IDLE_SECONDS_MAX", -1)
     async with Bank(replicas=2) as bank:
         last = backups_of(bank.groups[2])
         go_on, asked = last.go_on, []

@@ -12,8 +12,9 @@ from pathlib import Path
 
 import pytest
 
+from madkv import console
 from madkv.errors import MadKVError
-from madkv.operate import backup_file, ending
+from madkv.operate import backup_file
 from madkv.operate.backup import check_backup
 from madkv.operate.backup_file import (
     MAGIC,
@@ -272,7 +273,7 @@ def test_a_name_may_be_as_long_as_any_and_no_text(path: Path, monkeypatch: pytes
     assert verify(path) == written
     with io.TextIOWrapper(io.BytesIO(), encoding="utf-8") as out:
         monkeypatch.setattr(sys, "stdout", out)
-        assert ending.say(path.name[:2])
+        assert console.say(path.name[:2])
         assert out.buffer.getvalue() == rb"\udce9\udce9" + b"\n"  # type: ignore[attr-defined]
 
 

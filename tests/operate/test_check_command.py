@@ -21,8 +21,8 @@ from madkv.storage.directory import DATA_FILE
 from madkv.storage.records import index_key
 from tests.needs import need
 from tests.processes import COMMAND_SECONDS_MAX, ROOT, Process, madkv, madkv_refusal
-from tests.storage.stores import commit, entry, opened
-from tools.testing.cluster import Cluster
+from tools.fixtures.stores import commit, entry, opened
+from tools.harness.cluster import Cluster
 
 NODE = struct.Struct("=HHHH")  # LMDB's head of a record: its length (low, high), flags, length of the key
 BIG = 1

@@ -11,7 +11,7 @@ from unittest.mock import Mock
 import pytest
 
 from madkv import cli
-from madkv.client.sockets import Unreachable
+from madkv.client.io.event_loop import Unreachable
 from madkv.errors import (
     InternalError,
     Interrupted,
@@ -22,12 +22,12 @@ from madkv.errors import (
     ScanExpired,
     UnknownCommand,
 )
-from madkv.monitor.look import Look
 from madkv.operate import groups
-from madkv.operate.cuts import BEGINNINGS_MAX, read_all
+from madkv.operate.consistent_read import BEGINNINGS_MAX, read_all
 from madkv.operate.groups import SILENT_SECONDS_MAX, AnswerLost, Groups
 from madkv.partitions import MANAGERS, PartitionMap
 from madkv.ranges import EVERYTHING
+from madkv.status.survey import Look
 from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field, parse_boxes
 from madkv.wire.codec import encode_pairs

@@ -4,10 +4,10 @@ from typing import Any
 
 import pytest
 
-from madkv.monitor.look import Look
-from madkv.monitor.nodes import Node
+from madkv.node_id import Node
 from madkv.operate import remove as removing
 from madkv.operate.remove import remove
+from madkv.status.survey import Look
 
 GONE, GONE_DISK = Node(0, 1), "22" * 16
 

@@ -2,11 +2,11 @@
 
 import pytest
 
-from madkv.monitor.ask import Status
-from madkv.monitor.health import NotSeen
-from madkv.monitor.look import Look
-from madkv.monitor.nodes import Node, parse_node
-from madkv.operate.changes import why_not
+from madkv.errors import NotSeen
+from madkv.node_id import Node, parse_node
+from madkv.operate.admin import why_not
+from madkv.status.query import Status
+from madkv.status.survey import Look
 
 
 def seen(manager: Status) -> Look:

@@ -4,12 +4,12 @@ import json
 
 import pytest
 
-from madkv.monitor.ask import read_status
-from madkv.monitor.health import owners, warnings
-from madkv.monitor.look import Look
-from madkv.monitor.nodes import parse_node
+from madkv.node_id import parse_node
 from madkv.operate.status import facts
 from madkv.partitions import PartitionMap
+from madkv.status.health import owners, warnings
+from madkv.status.query import read_status
+from madkv.status.survey import Look
 from tests.processes import madkv
 
 

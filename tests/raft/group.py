@@ -24,7 +24,7 @@ from madkv.raft.messages import (
     VoteReply,
 )
 from tests.raft.transcript import begin
-from tools.testing.invariants import GroupHistory, Seen, check_state, check_step
+from tools.sim.invariants import GroupHistory, Seen, check_state, check_step
 
 PIECE_BYTES = 16
 """The data of a snapshot is a digest of all applied entries with 32 bytes, so it has two pieces."""

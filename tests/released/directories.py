@@ -20,12 +20,11 @@ import lmdb
 
 from madkv.client.aio import AsyncClient
 from madkv.client.blocking import BlockingClient
-from madkv.coordination.transactions import Transaction
+from madkv.client.coordination.transactions import Transaction
 from madkv.levels import LATEST
 from madkv.limits import EXPIRY_SECONDS_MAX, LEASE_SECONDS_MAX
 from madkv.operate.backup import backup
 from madkv.storage.directory import DATA_FILE, IDENTITY_FILE
-from madkv.wire.across import Part, TransactionId, encode_commit, encode_prepare
 from madkv.wire.transactions import (
     KEPT,
     Change,
@@ -35,10 +34,11 @@ from madkv.wire.transactions import (
     encode_number,
     encode_transaction,
 )
+from madkv.wire.two_phase import Part, TransactionId, encode_commit, encode_prepare
 from madkv.wire.writes import COMMIT, GRANT, PREPARE, TRANSACT
 from tests.processes import StoreProcess, madkv
-from tools.testing import released
-from tools.testing.cluster import Cluster
+from tools.harness import released
+from tools.harness.cluster import Cluster
 
 HERE = Path(__file__).parent
 JOINED = HERE / "level4-joined.tar.xz"

@@ -13,16 +13,16 @@ from madkv.raft import messages
 from madkv.raft.configuration import Configuration, Member
 from madkv.raft.messages import Append, Entry, EntryKind, HardState, SnapshotPiece
 from madkv.ranges import KeyRange, Ownership
-from madkv.replica import operations, session_rows
-from madkv.replica.operations import CloseSession, FillManager, Found, OpenSession, Own, Register, Vacate
-from madkv.replica.state_machine import StateMachine
 from madkv.settings import Settings
+from madkv.state import operations, session_rows
+from madkv.state.operations import CloseSession, FillManager, Found, OpenSession, Own, Register, Vacate
+from madkv.state.state_machine import StateMachine
 from madkv.storage import records
 from madkv.storage.batch import Batch
 from madkv.storage.directory import Identity
 from madkv.storage.memory import MemoryStore
 from madkv.wire.peer import Encoder
-from tools.testing.twin import TwinDisk, TwinStorage
+from tools.sim.fake_storage import TwinDisk, TwinStorage
 
 
 def write(kind: int, key: bytes, value: bytes = b"", session: int = 0, sequence: int = 0, floor: int = 0) -> Any:

@@ -15,15 +15,15 @@ from madkv.partitions import MANAGERS
 from madkv.raft.configuration import Configuration
 from madkv.raft.messages import EntryKind
 from madkv.ranges import NOTHING
-from madkv.replica.operations import Settle, decode
-from madkv.replica.parts import Machine
-from madkv.replica.state_machine import StateMachine
+from madkv.replica.interfaces import Machine
+from madkv.state.operations import Settle, decode
+from madkv.state.state_machine import StateMachine
 from madkv.storage.batch import Batch
 from madkv.storage.directory import IDENTITY_FILE, Directory
 from madkv.storage.durable import DurableStorage
 from madkv.storage.overlay import OverlaidPairs
-from madkv.wire.across import END_COMMITTED, TransactionId
 from madkv.wire.transactions import encode_number
+from madkv.wire.two_phase import END_COMMITTED, TransactionId
 from tests.needs import need
 from tests.processes import madkv
 from tests.released.directories import GONE_ON, JOINED, LEFT, LOCKED, NODES, OPEN, PAIRS, SECOND, TOGETHER, archive_of

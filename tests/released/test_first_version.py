@@ -9,13 +9,13 @@ import pytest
 
 from madkv.raft.configuration import Configuration
 from madkv.raft.messages import Append, Entry, EntryKind
-from madkv.replica.operations import RaiseLevel, encode
+from madkv.state.operations import RaiseLevel, encode
 from madkv.storage.batch import Batch
 from madkv.wire import codec
 from tests.operate.test_backup_file import write as write_backup
-from tests.server.peers import hello_fields, member, raft_box, snapshot_piece
-from tests.storage.stores import commit, entries, opened
-from tools.testing import released
+from tools.fixtures.peers import hello_fields, member, raft_box, snapshot_piece
+from tools.fixtures.stores import commit, entries, opened
+from tools.harness import released
 
 pytestmark = pytest.mark.skipif(not released.is_available(), reason=f"this clone has no commit {released.RELEASED}")
 
@@ -25,8 +25,8 @@ from twisted.internet.task import Clock
 from twisted.internet.testing import StringTransport
 from twisted.logger import formatEvent, globalLogPublisher
 from madkv.raft.configuration import Member
-from madkv.server.peer_port import PeerFactory
-from madkv.server.peers import PeerLinks
+from madkv.node.peer_port import PeerFactory
+from madkv.node.peers import PeerLinks
 from madkv.wire.boxes import parse_boxes
 
 lines, found = [], []

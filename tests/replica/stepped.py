@@ -11,13 +11,13 @@ from madkv.raft.configuration import Configuration, Member
 from madkv.raft.core import Role
 from madkv.raft.messages import Message
 from madkv.replica.disk import Done, Work, outcome_of
-from madkv.replica.parts import Tuning
+from madkv.replica.interfaces import Tuning
 from madkv.replica.replica import Replica
 from madkv.storage.batch import Batch
 from madkv.storage.overlay import OverlaidPairs
 from madkv.wire.writes import PUT, Writes, single
-from tests.replica.writes import only
-from tools.testing.twin import TwinDisk, TwinStorage
+from tools.fixtures.writes import only
+from tools.sim.fake_storage import TwinDisk, TwinStorage
 
 TICK_SECONDS = 0.125
 ELECTION_TICKS_MAX = 20

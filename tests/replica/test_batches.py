@@ -6,8 +6,7 @@ from madkv.errors import Interrupted, NotLeader, StaleCall, UnknownSession
 from madkv.levels import LATEST
 from madkv.limits import ENTRY_LONG_WRITES_MAX, ENTRY_READS_MAX, ENTRY_WRITES_MAX, MIB
 from madkv.raft.messages import EntryKind
-from madkv.replica.operations import OpenSession, RaiseLevel, Settle, WriteBatch, decode
-from madkv.wire.across import END_COMMITTED, TransactionId
+from madkv.state.operations import OpenSession, RaiseLevel, Settle, WriteBatch, decode
 from madkv.wire.transactions import (
     Change,
     Checks,
@@ -16,6 +15,7 @@ from madkv.wire.transactions import (
     encode_range_delete,
     encode_transaction,
 )
+from madkv.wire.two_phase import END_COMMITTED, TransactionId
 from madkv.wire.writes import DELETE, DELETE_RANGE, PUT, SWAP, TRANSACT, Write, Writes, single
 from tests.replica.stepped import Group, Machine, ReplicaTestCase, put
 

@@ -4,8 +4,8 @@ from typing import Any
 
 from madkv.levels import LATEST
 from madkv.raft.bounds import HEARTBEAT_TICKS
-from madkv.replica import parts
-from madkv.replica.operations import RaiseLevel
+from madkv.replica import interfaces
+from madkv.state.operations import RaiseLevel
 from madkv.wire.transactions import Change, Checks, decode_number, encode_number, encode_transaction
 from madkv.wire.writes import GRANT, RENEW, TRANSACT, single
 from tests.replica.stepped import TICK_SECONDS, Group, Machine, ReplicaTestCase
@@ -58,7 +58,7 @@ class GroupTimeTest(ReplicaTestCase):
         value = encode_transaction(Checks(), [Change(b"%d" % number, b"", self.lease) for number in range(15_000)])
         self.ask(group, leader, single(TRANSACT, b"k", value))
         ticks = (self.seconds_lived(group, leader) - LIFE_SECONDS) / TICK_SECONDS
-        self.assertLess(ticks * parts.TICK_SECONDS, 1, "with the ticks of a server")
+        self.assertLess(ticks * interfaces.TICK_SECONDS, 1, "with the ticks of a server")
 
     def test_a_new_leader_goes_on_from_the_last_entry(self) -> None:
         """An election neither shortens a lease nor begins its life again."""

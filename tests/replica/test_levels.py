@@ -9,16 +9,16 @@ from twisted.internet.task import Clock
 
 from madkv.errors import MadKVError, NotLeader, Rejected
 from madkv.levels import LATEST
-from madkv.monitor import health
-from madkv.monitor.look import Look
-from madkv.monitor.nodes import parse_node
-from madkv.operate import changes, groups
+from madkv.node_id import parse_node
+from madkv.operate import admin, groups
 from madkv.operate.groups import Groups
 from madkv.partitions import MANAGERS, PartitionMap
 from madkv.raft.configuration import Configuration
 from madkv.replica.group_level import BEGIN_SECONDS_MAX, GroupLevel
-from madkv.replica.operations import RaiseLevel
-from madkv.replica.parts import Tuning
+from madkv.replica.interfaces import Tuning
+from madkv.state.operations import RaiseLevel
+from madkv.status import health
+from madkv.status.survey import Look
 from madkv.wire import codec
 from tests.replica.stepped import TICK_SECONDS, Group
 
@@ -259,24 +259,24 @@ class TestFinishUpgrade:
 
     def test_managers_come_last(self, capsys: pytest.CaptureFixture[str]) -> None:
         """What they then may tell servers, all servers know."""
-        assert changes.finish_upgrade("h:3") == 0
+        assert admin.finish_upgrade("h:3") == 0
         assert self.raised == [0, 1, MANAGERS]
         assert capsys.readouterr().out.startswith(f"all groups have format level {LATEST};")
 
     def test_nothing_is_raised_while_a_node_stands_in_the_way(self, capsys: pytest.CaptureFixture[str]) -> None:
         self.statuses |= {parse_node("s0"): {}, parse_node("s1"): None}
-        assert changes.finish_upgrade("h:3") == 1
+        assert admin.finish_upgrade("h:3") == 1
         assert self.raised == []
         why = "nothing was changed: upgrade s0 first; start s1: every node has to answer"
         assert capsys.readouterr().err == f"madkv finish-upgrade: {why}\n"
 
     def test_half_way(self, capsys: pytest.CaptureFixture[str]) -> None:
         self.fails = 1
-        assert changes.finish_upgrade("h:3") == 1
+        assert admin.finish_upgrade("h:3") == 1
         assert self.raised == [0]
         assert "group s1 keeps its format level: no leader. Run this again" in capsys.readouterr().err
 
     def test_there_is_nothing_to_do(self) -> None:
         self.statuses = {node: {"level": LATEST, "known_level": LATEST} for node in self.statuses}
-        assert changes.finish_upgrade("h:3") == 0
+        assert admin.finish_upgrade("h:3") == 0
         assert self.raised == []

@@ -11,8 +11,8 @@ from madkv.raft.core import Role
 from madkv.raft.messages import Append, Heartbeat
 from madkv.ranges import KeyRange, Ownership
 from madkv.replica.group_level import GroupLevel
-from madkv.replica.operations import OpenSession, Own
-from madkv.replica.parts import PATIENCE_SECONDS
+from madkv.replica.interfaces import PATIENCE_SECONDS
+from madkv.state.operations import OpenSession, Own
 from madkv.wire.transactions import encode_number
 from madkv.wire.writes import RAISE_TOKEN, SWAP, single
 from tests.replica.stepped import ELECTION_TICKS_MAX, Group, ReplicaTestCase, put

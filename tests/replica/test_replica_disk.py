@@ -7,7 +7,7 @@ from twisted.logger import capturedLogs, formatEvent
 
 from madkv.raft.bounds import SLOW_TICKS_MAX, Bounds
 from madkv.raft.messages import Append, AppendReply, Entry, EntryKind, SnapshotPiece, SnapshotReply
-from madkv.replica.operations import OpenSession, WriteBatch, encode
+from madkv.state.operations import OpenSession, WriteBatch, encode
 from madkv.storage.batch import Batch
 from madkv.wire.writes import DELETE, SWAP, single
 from tests.replica.stepped import ELECTION_TICKS_MAX, Group, Machine, ReplicaTestCase, put

@@ -10,13 +10,13 @@ from madkv.errors import Interrupted
 from madkv.levels import SessionLimits
 from madkv.limits import KIB
 from madkv.raft.core import Role
-from madkv.replica.operations import OpenSession, Operation
 from madkv.server.in_memory import TAIL_BYTES_KEPT
+from madkv.state.operations import OpenSession, Operation
 from madkv.storage.memory import MemoryStore
 from madkv.wire.transactions import encode_number
 from madkv.wire.writes import GRANT, PUT, SWAP, Writes, single
-from tests.replica.in_memory import replica_in_memory
-from tests.replica.writes import only
+from tools.fixtures.replicas import replica_in_memory
+from tools.fixtures.writes import only
 
 FLUSH_WRITES = 1000
 

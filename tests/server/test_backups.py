@@ -14,22 +14,22 @@ from madkv.levels import LATEST
 from madkv.limits import BACKUP_IDLE_SECONDS_MAX, BACKUP_SECONDS_MAX, BACKUPS_MAX
 from madkv.raft.configuration import Configuration, Member
 from madkv.ranges import KeyRange, Ownership
-from madkv.replica.operations import Own, RaiseLevel, Settle
 from madkv.server import backups
 from madkv.server.backups import Backups
-from madkv.server.locked import LOOK_SECONDS
 from madkv.server.service import ServerFactory
+from madkv.server.txn.lock_waits import LOOK_SECONDS
+from madkv.state.operations import Own, RaiseLevel, Settle
 from madkv.storage.memory import next_page
 from madkv.storage.records import Damaged
 from madkv.wire import codec
-from madkv.wire.across import END_COMMITTED, Part, TransactionId, encode_prepare
 from madkv.wire.boxes import Box, blob, field
 from madkv.wire.changes import WatchRange, decode_changes
 from madkv.wire.transactions import Change, Checks, encode_number, encode_transaction
+from madkv.wire.two_phase import END_COMMITTED, Part, TransactionId, encode_prepare
 from madkv.wire.writes import GRANT, PREPARE, TRANSACT, single
-from tests.replica.in_memory import Alone
-from tests.server.test_service import Client
-from tools.testing.twin import TwinDisk, TwinStorage
+from tools.fixtures.connections import Client
+from tools.fixtures.replicas import Alone
+from tools.sim.fake_storage import TwinDisk, TwinStorage
 
 ME = Member(0, bytes(16))
 OWNED = Ownership(3, (KeyRange(b"b", b"d"), KeyRange(b"m", None)))

@@ -13,9 +13,9 @@ from madkv.limits import SCAN_PAGE_PAIRS
 from madkv.raft.configuration import Configuration, Member
 from madkv.ranges import NOTHING, KeyRange, Ownership
 from madkv.replica.group_level import ANSWER_SECONDS, GroupLevel
-from madkv.replica.operations import Own, RaiseLevel
 from madkv.server.clustered import _Starting
 from madkv.server.service import ServerFactory
+from madkv.state.operations import Own, RaiseLevel
 from madkv.storage import memory
 from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field
@@ -24,8 +24,8 @@ from madkv.wire.keys import encode_keys
 from madkv.wire.outcomes import decode_outcomes
 from madkv.wire.transactions import encode_number
 from madkv.wire.writes import ADD, GRANT, PUT, SWAP, Write, encode_writes
-from tests.replica.in_memory import Alone
-from tests.server.test_service import Client
+from tools.fixtures.connections import Client
+from tools.fixtures.replicas import Alone
 
 ME = Member(0, bytes(16))
 OWNED = Ownership(3, (KeyRange(b"b", b"d"), KeyRange(b"d", b"f"), KeyRange(b"m", None)))

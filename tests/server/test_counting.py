@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from twisted.internet.task import Clock
 
-from madkv.counts import ENTRIES, SECONDS, Histogram, quantile
+from madkv.histogram import ENTRIES, SECONDS, Histogram, quantile
 from madkv.raft.bounds import Bounds
 from madkv.raft.configuration import Configuration, Member
 from madkv.raft.core import Role
@@ -21,7 +21,8 @@ from madkv.storage.durable import DurableStorage
 from madkv.wire import codec
 from madkv.wire.boxes import field
 from tests.replica.stepped import ELECTION_TICKS_MAX, Group, ReplicaTestCase, put
-from tests.server.test_service import KEY, VALUE, Client, LaterReplica, RefusingReplica
+from tests.server.test_service import KEY, VALUE, LaterReplica, RefusingReplica
+from tools.fixtures.connections import Client
 
 
 @given(st.lists(st.floats(0, 10)))

@@ -5,14 +5,15 @@ from typing import Any
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
-from madkv.replica.operations import CloseSession
 from madkv.server.service import ServerFactory
+from madkv.state.operations import CloseSession
 from madkv.storage.memory import MemoryStore
 from madkv.storage.records import Damaged
 from madkv.wire import codec
 from madkv.wire.boxes import field
-from tests.replica.in_memory import replica_in_memory
-from tests.server.test_service import KEY, VALUE, Client
+from tests.server.test_service import KEY, VALUE
+from tools.fixtures.connections import Client
+from tools.fixtures.replicas import replica_in_memory
 
 
 class DamagedStore(MemoryStore):

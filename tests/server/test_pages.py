@@ -10,17 +10,17 @@ from twisted.internet.task import Clock
 from madkv.limits import KEY_BYTES_MAX, SCAN_PAGE_BYTES, SCAN_PAGE_KEYS_WALKED, SCAN_PAGE_PAIRS
 from madkv.raft.configuration import Member
 from madkv.ranges import EVERYTHING, KeyRange, Ownership
-from madkv.replica.operations import Own
 from madkv.server.pages import read_page
 from madkv.server.service import ServerFactory
+from madkv.state.operations import Own
 from madkv.storage import memory
 from madkv.storage.memory import MemoryStore
 from madkv.storage.overlay import Changed, OverlaidPairs, Walk
 from madkv.wire import codec
 from madkv.wire.boxes import Box, field
 from madkv.wire.pages import PageRange
-from tests.replica.in_memory import Alone
-from tests.server.test_service import Client, started_replica
+from tools.fixtures.connections import Client
+from tools.fixtures.replicas import Alone, started_replica
 
 ME = Member(0, bytes(16))
 OWNED = Ownership(3, (KeyRange(b"\x01", b"\x02\x02"), KeyRange(b"\x02\x02", b"\x03"), KeyRange(b"\x04", None)))

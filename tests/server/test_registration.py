@@ -17,10 +17,10 @@ from madkv.addresses import Address
 from madkv.errors import Busy, MadKVError, NotLeader, Rejected
 from madkv.raft.configuration import Configuration
 from madkv.ranges import NOTHING
+from madkv.rpc.protocol import BoxProtocol
 from madkv.server.registration import Assignment, Claim, Registration
 from madkv.wire import codec
 from madkv.wire.boxes import ASK, COMMAND, Box, blob, field
-from madkv.wire.protocol import BoxProtocol
 
 network: Any = reactor
 NOBODY = Configuration(frozenset())

@@ -5,7 +5,6 @@ from collections.abc import Callable, Hashable, Iterator
 from typing import Any
 
 from twisted.internet.task import Clock
-from twisted.internet.testing import StringTransport
 from twisted.protocols import amp
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -22,17 +21,17 @@ from madkv.limits import (
     SCAN_PAGE_PAIRS,
     SESSIONS_PER_CONNECTION_MAX,
 )
-from madkv.replica.operations import Operation
-from madkv.replica.parts import READS_SLICE_SECONDS
+from madkv.replica.interfaces import READS_SLICE_SECONDS
 from madkv.replica.proposals import Answered
-from madkv.replica.replica import Replica
-from madkv.server.service import ServerFactory, ServerProtocol
+from madkv.rpc import backpressure
+from madkv.rpc.protocol import TOGETHER
+from madkv.server.service import ServerFactory
+from madkv.state.operations import Operation
 from madkv.storage.memory import MemoryStore
-from madkv.wire import codec, in_flight
-from madkv.wire.boxes import Box, blob, field, join_blob, parse_boxes
+from madkv.wire import codec
+from madkv.wire.boxes import blob, field, join_blob
 from madkv.wire.keys import encode_keys
 from madkv.wire.outcomes import ASK_AGAIN, decode_outcomes
-from madkv.wire.protocol import TOGETHER
 from madkv.wire.transactions import (
     Change,
     Checks,
@@ -42,13 +41,8 @@ from madkv.wire.transactions import (
     encode_transaction,
 )
 from madkv.wire.writes import DELETE, GRANT, PUT, SWAP, TRANSACT, encode_writes
-from tests.replica.in_memory import replica_in_memory
-
-
-def started_replica(store: MemoryStore, clock: Clock) -> Replica:
-    replica = replica_in_memory(store, clock)
-    replica.start()
-    return replica
+from tools.fixtures.connections import Client
+from tools.fixtures.replicas import started_replica
 
 
 class LaterReplica:
@@ -87,37 +81,6 @@ class RefusingReplica:
 
     def read(self, key: bytes, released: Callable[[Any], None], reader: Hashable) -> None:
         released(Busy("not now"))
-
-
-class Client:
-    """The other end of a server's connection."""
-
-    def __init__(self, factory: ServerFactory, *certified: str) -> None:
-        """`certified`: the names in its certificate; without any it has no TLS."""
-        self.transport: Any = StringTransport()
-        if certified:
-            self.transport.certified_names = frozenset(certified)
-        self.protocol: ServerProtocol = factory.buildProtocol(None)
-        self.protocol.makeConnection(self.transport)
-        self._tag = 0
-
-    def send(self, command: bytes, fields: bytes = b"") -> bytes:
-        self._tag += 1
-        self.protocol.dataReceived(codec.request(self._tag, command, fields))
-        return b"%d" % self._tag
-
-    def answers(self) -> list[Box]:
-        """What has come since the last time."""
-        boxes: list[Box] = []
-        assert parse_boxes(self.transport.value(), boxes) == len(self.transport.value())
-        self.transport.clear()
-        return boxes
-
-    def call(self, command: bytes, fields: bytes = b"") -> Box:
-        tag = self.send(command, fields)
-        (answer,) = self.answers()
-        assert answer.get(b"_answer", answer.get(b"_error")) == tag
-        return answer
 
 
 KEY = field(b"key", b"k")
@@ -542,7 +505,7 @@ class InFlightTest(SynchronousTestCase):
         self.assertEqual({client.transport.producerState for client in flooding}, {"producing"})
 
     def test_the_server_at_its_bound_is_busy(self) -> None:
-        self.patch(in_flight, "CALLS_MAX", 2000)
+        self.patch(backpressure, "CALLS_MAX", 2000)
         while self.factory.in_flight.count < 2000:
             self.flood(codec.GET, KEY, 50)
         self.assertEqual(self.client.call(codec.GET, KEY)[b"_error_code"], b"BUSY")

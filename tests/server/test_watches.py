@@ -10,18 +10,19 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.limits import CALLS_PER_CONNECTION_MAX, CHANGES_BYTES_MAX, CHANGES_LOOKED_AT, VALUE_BYTES_MAX
 from madkv.ranges import KeyRange, Ownership
-from madkv.replica.operations import Own
 from madkv.server import watches
 from madkv.server.clustered import _Starting
 from madkv.server.service import ServerFactory
 from madkv.server.watches import Waiting, Waits
+from madkv.state.operations import Own
 from madkv.storage.memory import MemoryStore
 from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field
 from madkv.wire.changes import Entry, WatchRange, decode_changes
 from madkv.wire.keys import encode_keys
 from madkv.wire.outcomes import decode_outcomes
-from tests.server.test_service import Client, started_replica
+from tools.fixtures.connections import Client
+from tools.fixtures.replicas import started_replica
 
 
 class WatchTest(SynchronousTestCase):

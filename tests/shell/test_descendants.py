@@ -9,7 +9,7 @@ from tests.processes import ROOT
 
 END_SLOWLY = """
 import os, subprocess, sys, time
-from madkv.client.system import seconds_passed
+from madkv.client.io.system import seconds_passed
 from madkv.shell.descendants import end_all
 
 def kill_slowly(pid, number, kill=os.kill):

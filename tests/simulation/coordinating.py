@@ -13,14 +13,14 @@ from typing import Any
 
 from twisted.internet.defer import Deferred
 
-from madkv.replica.pending import Pending
 from madkv.server import service, watches
-from madkv.server.ending import Ending
 from madkv.server.service import ServerProtocol
-from madkv.server.settling import OtherPartitions
-from madkv.wire.across import ASK
-from tools.testing.sim.__main__ import be_silent
-from tools.testing.sim.coordination import ACCOUNTS, CoordinationStorm, Worker
+from madkv.server.txn.recovery import OtherPartitions
+from madkv.server.txn.resolve import Ending
+from madkv.state.prepared import Pending
+from madkv.wire.two_phase import ASK
+from tools.sim.__main__ import be_silent
+from tools.sim.coordination import ACCOUNTS, CoordinationStorm, Worker
 
 _answer, _settle = ServerProtocol._values_answer, OtherPartitions.settle
 

@@ -12,11 +12,11 @@ from twisted.internet.testing import StringTransport
 from madkv.raft.log import RaftLog
 from tests.monitor.browser import CHROMIUM, HOW_TO_GET, START_SECONDS_MAX, Browser
 from tests.processes import Process
-from tools.testing.sim.lab.__main__ import main
-from tools.testing.sim.lab.lab import Lab
-from tools.testing.sim.lab.server import BODY_BYTES_MAX, Laboratory, story_of
-from tools.testing.sim.lab.session import BadSession, read_session
-from tools.testing.sim.lab.view import view_of
+from tools.lab.__main__ import main
+from tools.lab.lab import Lab
+from tools.lab.server import BODY_BYTES_MAX, Laboratory, story_of
+from tools.lab.session import BadSession, read_session
+from tools.lab.view import view_of
 
 
 class Student:
@@ -259,7 +259,7 @@ def test_the_page_in_a_browser(tmp_path):
     """Elect a leader, write there, undo it, and open the session as a story. `MADKV_PICTURES=DIR` keeps pictures."""
     saved = tmp_path / "saved.json"
     saved.write_text(json.dumps(GOOD | {"replicas": 5, "ends": 0}))
-    command = [sys.executable, "-m", "tools.testing.sim.lab", str(saved), "open=no"]
+    command = [sys.executable, "-m", "tools.lab", str(saved), "open=no"]
     with Process(command) as process, Browser() as browser:
 
         def press(selector):

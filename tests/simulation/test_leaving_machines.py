@@ -5,8 +5,8 @@ from itertools import count
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
-from tools.testing.sim.growth import GrowingStorm
-from tools.testing.sim.nodes import NodeGroup
+from tools.sim.growth import GrowingStorm
+from tools.sim.nodes import NodeGroup
 
 SETTLED_SECONDS_MAX = 8.0
 NOTICED_SECONDS = 2.0

@@ -6,15 +6,15 @@ import sys
 
 import pytest
 
-from tests.mistakes.lessons import LESSONS, TESTED
-from tests.mistakes.mutate import REQUIRED
-from tests.mistakes.mutation import ROOT
-from tests.mistakes.replay import SCENES, attempt, choose, main, name_of
 from tests.needs import need
+from tools.mutations.__main__ import REQUIRED
+from tools.mutations.lessons import LESSONS, TESTED
+from tools.mutations.mutation import ROOT
+from tools.mutations.replay import SCENES, attempt, choose, main, name_of
 
 
 def replay(*arguments):
-    command = [sys.executable, "-m", "tests.mistakes.replay", *arguments]
+    command = [sys.executable, "-m", "tools.mutations.replay", *arguments]
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
 
 
@@ -110,7 +110,7 @@ def test_a_page_is_the_same_in_two_processes(tmp_path, options):
     pages = []
     for hash_seed in "12":
         env = os.environ | {"PYTHONPATH": str(ROOT), "PYTHONHASHSEED": hash_seed}
-        command = [sys.executable, "-m", "tests.mistakes.replay", *options, "page=yes"]
+        command = [sys.executable, "-m", "tools.mutations.replay", *options, "page=yes"]
         done = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, check=False)
         assert done.returncode == 0, done.stderr
         (page,) = tmp_path.glob("replay-*.html")

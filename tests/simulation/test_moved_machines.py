@@ -6,8 +6,8 @@ import attrs
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
-from tools.testing.sim.cluster_storm import ClusterStorm
-from tools.testing.sim.nodes import API_PORT, Node
+from tools.sim.cluster_simulation import ClusterStorm
+from tools.sim.nodes import API_PORT, Node
 
 
 class MovedMachinesTest(SynchronousTestCase):

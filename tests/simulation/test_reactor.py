@@ -15,8 +15,8 @@ from twisted.internet.error import (
 from twisted.internet.protocol import Factory, Protocol
 from twisted.trial.unittest import SynchronousTestCase
 
-from tools.testing.sim.reactor import Ended, Internet, Reactor
-from tools.testing.sim.world import LocalClock, World
+from tools.sim.reactor import Ended, Internet, Reactor
+from tools.sim.world import LocalClock, World
 
 HERE, THERE = "10.0.0.1", "10.0.0.2"
 

@@ -9,11 +9,11 @@ from twisted.trial.unittest import SynchronousTestCase
 from madkv.errors import MadKVError
 from madkv.raft.bounds import Bounds
 from madkv.raft.core import Role
-from madkv.replica.parts import Tuning
+from madkv.replica.interfaces import Tuning
 from madkv.replica.replica import Replica
 from madkv.wire.writes import PUT, single
-from tests.simulation.scene import Scene, core_of, on_stage
-from tools.testing.sim.group import Machine
+from tools.scenes.scene import Scene, core_of, on_stage
+from tools.sim.group import Machine
 
 LONG = 1e6
 

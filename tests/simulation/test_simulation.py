@@ -7,7 +7,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests import SEED
 from tests.processes import ROOT
-from tools.testing.sim.storm import Storm
+from tools.sim.group_simulation import Storm
 
 
 def play(seed: int) -> tuple[Storm, list[tuple[object, ...]]]:
@@ -22,7 +22,7 @@ class SimulationTest(SynchronousTestCase):
     def test_some_seeds(self) -> None:
         """The long runs are made by `./justw sim::run`."""
         done = subprocess.run(
-            [sys.executable, "-m", "tools.testing.sim", "run", "6", "--first", str(SEED)],
+            [sys.executable, "-m", "tools.sim", "run", "6", "--first", str(SEED)],
             cwd=ROOT,
             capture_output=True,
             text=True,

@@ -13,8 +13,8 @@ from pathlib import Path
 from madkv.errors import MadKVError
 from madkv.storage.directory import READERS_FILE
 from tests.processes import ROOT
-from tests.storage.crash import Expected, check_directory, check_that_it_goes_on, writer_command
-from tests.storage.writer import open_store
+from tools.storage.crash import Expected, check_directory, check_that_it_goes_on, writer_command
+from tools.storage.writer import open_store
 
 SIZE, LARGER_SIZE = "500k", "64m"
 TOO_SMALL = ("20k", "28k", "36k")

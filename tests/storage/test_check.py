@@ -15,7 +15,7 @@ from madkv.levels import LATEST
 from madkv.operate.check import facts
 from madkv.operate.rows import rows_of
 from madkv.raft.messages import HardState
-from madkv.replica.session_rows import TIME_KEY, encode_record, encode_session, encode_time, record_key, session_key
+from madkv.state.session_rows import TIME_KEY, encode_record, encode_session, encode_time, record_key, session_key
 from madkv.storage import data_file
 from madkv.storage.batch import Batch
 from madkv.storage.check import PAGES_DAMAGED, Report, RowChecker, check_data, check_pages, identify
@@ -23,9 +23,8 @@ from madkv.storage.directory import CREATING_FILE, DATA_FILE, IDENTITY_FILE, Dir
 from madkv.storage.durable import HARD_STATE_KEY, IDENTITY_KEY, META_KEY, TABLES, DurableStorage
 from madkv.storage.records import decode_meta, encode_entry, encode_hard_state, encode_meta, index_key, seal, unseal
 from madkv.storage.snapshot import SnapshotHead
-from tests.storage.flips import make
-from tests.storage.recording import PAGE_BYTES
-from tests.storage.stores import (
+from tests.storage.test_damage import lose_last_record
+from tools.fixtures.stores import (
     DISK,
     change,
     commit,
@@ -36,8 +35,9 @@ from tests.storage.stores import (
     opened,
     pieces_of,
 )
-from tests.storage.test_damage import lose_last_record
-from tests.storage.writer import FILE_AHEAD_BYTES, open_store
+from tools.storage.flips import make
+from tools.storage.recording import PAGE_BYTES
+from tools.storage.writer import FILE_AHEAD_BYTES, open_store
 
 NOBODY = 65_534
 TERM = HardState(5)

@@ -11,13 +11,13 @@ import pytest
 
 from madkv.storage.batch import Batch
 from madkv.storage.directory import DATA_FILE
-from tests.storage import crash, kill
-from tests.storage.crash import Expected, Lost, check_images, record
-from tests.storage.recording import Disk, Event, build, events
-from tests.storage.workload import FIRST_CONFIGURATION, Piece, Workload, differences, facts, take
-from tests.storage.writer import MISTAKE_VARIABLE
-from tools.testing.preload import NoCompiler
-from tools.testing.twin import TwinDisk, TwinStorage
+from tools.common.preload import NoCompiler
+from tools.sim.fake_storage import TwinDisk, TwinStorage
+from tools.storage import crash, kill
+from tools.storage.crash import Expected, Lost, check_images, record
+from tools.storage.recording import Disk, Event, build, events
+from tools.storage.workload import FIRST_CONFIGURATION, Piece, Workload, differences, facts, take
+from tools.storage.writer import MISTAKE_VARIABLE
 
 IMAGES = 150
 KILLS = 4
@@ -101,7 +101,7 @@ def test_no_mapped_writes_go_unseen() -> None:
 
 
 def test_without_a_compiler_the_command_says_so(capfd: pytest.CaptureFixture[str]) -> None:
-    with mock.patch("tools.testing.preload.compiler", lambda: None), mock.patch("sys.argv", ["crash", "1"]):
+    with mock.patch("tools.common.preload.compiler", lambda: None), mock.patch("sys.argv", ["crash", "1"]):
         assert crash.main() == 1
     assert capfd.readouterr().err == "madkv: no C compiler (cc, gcc or clang) found: recorder.c cannot be built\n"
 

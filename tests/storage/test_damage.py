@@ -14,9 +14,9 @@ from madkv.storage.batch import Batch
 from madkv.storage.directory import DATA_FILE
 from madkv.storage.records import Damaged, encode_entry, index_key
 from tests.processes import ROOT
-from tests.storage.crash import Expected, check_directory, check_that_it_goes_on, writer_command
-from tests.storage.recording import PAGE_BYTES
-from tests.storage.stores import commit, entries, entry, opened, pieces_of
+from tools.fixtures.stores import commit, entries, entry, opened, pieces_of
+from tools.storage.crash import Expected, check_directory, check_that_it_goes_on, writer_command
+from tools.storage.recording import PAGE_BYTES
 
 FLIPS = 60
 PAGE_HEAD = struct.Struct("=QHHH")  # LMDB's: number, padding, flags, where the list of its records ends
@@ -72,7 +72,7 @@ def test_a_file_that_may_not_grow(tmp_path: Path) -> None:
 
 def test_flipped_bits_are_never_taken_for_data() -> None:
     """Wherever they are, what is read is right, or is refused, or the process ends."""
-    command = [sys.executable, "-m", "tests.storage.flips", str(FLIPS)]
+    command = [sys.executable, "-m", "tools.storage.flips", str(FLIPS)]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=120, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     counts = dict(re.findall(r"(\w+)=([0-9]+)", done.stdout))

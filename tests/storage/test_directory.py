@@ -16,7 +16,7 @@ from madkv.storage import directory as directory_module
 from madkv.storage.batch import Batch
 from madkv.storage.directory import CREATING_FILE, DATA_FILE, IDENTITY_FILE, Directory, Identity, WrongDirectory
 from madkv.storage.records import Damaged
-from tests.storage.stores import DISK, commit, entries, fresh_path, opened
+from tools.fixtures.stores import DISK, commit, entries, fresh_path, opened
 
 
 class Crash(BaseException):

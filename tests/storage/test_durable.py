@@ -18,7 +18,7 @@ from madkv.storage.directory import DATA_FILE
 from madkv.storage.durable import DurableStorage
 from madkv.storage.records import Damaged
 from madkv.storage.snapshot import SnapshotHead, records_of
-from tests.storage.stores import (
+from tools.fixtures.stores import (
     change,
     commit,
     configuration,

@@ -19,7 +19,7 @@ from madkv.storage.check import Report, check_data
 from madkv.storage.directory import DATA_FILE
 from madkv.storage.environment import KEPT_BYTES, MAP_BYTES, MAP_STEP_BYTES, Unavailable, largest_map
 from tests.processes import COMMAND_SECONDS_MAX, ROOT, madkv_command
-from tests.storage.stores import commit, entries, opened
+from tools.fixtures.stores import commit, entries, opened
 
 GIB = 1 << 30
 ADDRESSES_39_BIT = 512 * GIB
@@ -27,7 +27,7 @@ PAGE_BYTES, LAST_PAGE_AT, COMMIT_AT = 4096, 136, 144
 WRITE = """
 import sys
 from madkv.raft.messages import HardState
-from tests.storage.stores import *
+from tools.fixtures.stores import *
 store = opened(sys.argv[1])
 commit(store, Batch(HardState(1), entries(store.last_index + 1, store.last_index + 3)))
 print(store.last_index, store.file.map_bytes)

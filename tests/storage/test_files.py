@@ -15,7 +15,7 @@ import pytest
 from madkv.storage import directory, files
 from madkv.storage.directory import Directory, WrongDirectory, held_for_reading
 from madkv.storage.files import file_system, reserve, sync
-from tests.storage.stores import DISK, opened
+from tools.fixtures.stores import DISK, opened
 
 HOLD = """
 import lmdb, sys

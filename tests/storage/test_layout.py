@@ -10,12 +10,12 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.levels import LEVEL_KEY, encode_level
 from madkv.raft.messages import Entry, EntryKind
-from madkv.replica.operations import RaiseLevel, encode
+from madkv.state.operations import RaiseLevel, encode
 from madkv.storage import directory as directories
 from madkv.storage.batch import Batch
 from madkv.storage.data_file import DataFile, StoreFailed
 from madkv.storage.directory import IDENTITY_FILE
-from tests.storage.stores import commit, entries, fresh_path, install, log_of, opened, pieces_of
+from tools.fixtures.stores import commit, entries, fresh_path, install, log_of, opened, pieces_of
 
 RAISING = Entry(3, 1, EntryKind.LEVEL, encode(0, RaiseLevel(2)))
 

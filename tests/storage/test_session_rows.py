@@ -4,8 +4,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
-from madkv.replica import session_rows as rows
-from madkv.replica.operations import Outcome
+from madkv.state import session_rows as rows
+from madkv.state.operations import Outcome
 
 NUMBERS = st.integers(0, 2**64 - 1)
 OUTCOMES = st.none() | st.booleans() | st.binary(max_size=60)

@@ -15,8 +15,8 @@ from madkv.storage import durable, snapshot
 from madkv.storage.batch import Batch
 from madkv.storage.records import Damaged
 from madkv.storage.snapshot import SnapshotHead, SnapshotReader
-from tests.storage.stores import change, configuration, entry, opened, pieces_of
-from tools.testing.twin import TwinDisk, TwinStorage
+from tools.fixtures.stores import change, configuration, entry, opened, pieces_of
+from tools.sim.fake_storage import TwinDisk, TwinStorage
 
 pytestmark = pytest.mark.full
 

@@ -59,7 +59,7 @@ def test_a_testcase_that_is_not_there_is_one_line(tmp_path: Path) -> None:
 
 def test_a_wrong_answer_among_garbage_is_found(tmp_path: Path) -> None:
     log = tmp_path / "logs" / "storm.log"
-    done = run("tests.fuzzing.storm", tmp_path, "stale", "rf=0", "seconds=3", "--log", str(log))
+    done = run("tools.fuzzing.processes", tmp_path, "stale", "rf=0", "seconds=3", "--log", str(log))
     assert done.returncode == 1, done.stdout
     assert done.stdout.splitlines()[-1] == "Garbage result: FAILED"
     assert "connections with garbage; the nodes closed" in done.stdout

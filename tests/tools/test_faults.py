@@ -11,23 +11,23 @@ import pytest
 from madkv.errors import InvalidArgument
 from madkv.limits import FILES_KEPT
 from madkv.local.cluster import ClusterError
-from madkv.local.shape import Node, Shape
-from madkv.monitor.nodes import parse_node
+from madkv.node_id import parse_node
 from madkv.partitions import PartitionMap
+from madkv.topology import Node, Shape
 from tests.bench.standin import Store
-from tests.fuzzing.storm import Storm
+from tools.common.transcript import Transcript
+from tools.course.calls import Plan
+from tools.course.fuzz import FuzzFailed, Run, judge
 from tools.faults import flood, leaderkills
 from tools.faults.case import Case, parse_options
 from tools.faults.crashfuzz import CrashFuzz, victims
 from tools.faults.figures import Calls, Fault, table
 from tools.faults.machine_cases import Undecided, judge_effect
 from tools.faults.mischief import Mischief
-from tools.testing.calls import Plan
-from tools.testing.cluster import Cluster
-from tools.testing.fleet import Completion
-from tools.testing.fuzz import FuzzFailed, Run, judge
-from tools.testing.history import Operation
-from tools.testing.transcript import Transcript
+from tools.fuzzing.processes import Storm
+from tools.harness.cluster import Cluster
+from tools.harness.fleet import Completion
+from tools.linearizability.history import Operation
 
 TWO = PartitionMap(1, "", [b"", b"k"], [0, 1], [[("h", 1)], [("h", 2)]])
 

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tools.testing.fleet import Completion, Fleet
+from tools.harness.fleet import Completion, Fleet
 
 pytestmark = pytest.mark.full
 
@@ -142,7 +142,7 @@ def terminated(script: str, times: int) -> tuple[int, str, str]:
 def test_a_second_sigterm_does_not_break_the_ending_off() -> None:
     script = """
 import time
-from tools.testing.ending import run_tool
+from tools.common.entry_point import run_tool
 from madkv.local.interrupts import interrupt_on_terminate
 
 def main():
@@ -166,7 +166,7 @@ run_tool("madkv tool", main)
 def test_an_interrupt_waits_for_what_must_not_be_cut_in_two() -> None:
     script = """
 import time
-from tools.testing.ending import run_tool
+from tools.common.entry_point import run_tool
 from madkv.local.interrupts import hold_interrupts, interrupt_on_terminate
 
 def main():

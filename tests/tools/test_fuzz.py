@@ -14,13 +14,13 @@ import pytest
 
 from madkv.client.blocking import BlockingClient
 from madkv.limits import PARTITIONS_MAX
-from madkv.manager.first_cut import first_cut
+from madkv.manager.initial_ranges import first_cut
 from madkv.partitions import PartitionMap
 from tests.processes import ROOT, Process, ServerProcess
 from tests.wrong_clients import just_script
-from tools.testing.calls import Plan
-from tools.testing.history import read_history
-from tools.testing.lines import Call, MalformedReply, line, parse
+from tools.course.calls import Plan
+from tools.linearizability.history import read_history
+from tools.linearizability.lines import Call, MalformedReply, line, parse
 
 pytestmark = pytest.mark.full
 
@@ -30,7 +30,7 @@ SECONDS_MAX = 60
 
 
 def command(*arguments: str) -> list[str]:
-    return [sys.executable, "-m", "tools.testing.fuzz", *arguments]
+    return [sys.executable, "-m", "tools.course.fuzz", *arguments]
 
 
 @pytest.fixture(scope="module")

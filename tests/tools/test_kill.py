@@ -9,7 +9,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tools.testing import checkout, ending, kill
+from tools.common import checkout, entry_point
+from tools.recipes import kill
 
 pytestmark = pytest.mark.full
 
@@ -24,7 +25,7 @@ Start = Callable[..., subprocess.Popen[str]]
     ("command", "name"),
     [
         ("-m madkv.client --server 127.0.0.1:1", "madkv.client"),
-        ("-E -X dev -m tools.testing.fuzz 3 yes", "tools.testing.fuzz"),
+        ("-E -X dev -m tools.course.fuzz 3 yes", "tools.course.fuzz"),
         ("-m madkv shell", "madkv"),
         (".venv/bin/twistd -n --pidfile= madkv-server --listen 0.0.0.0:1", "madkv-server"),
         ("/x/.venv/bin/twistd --pidfile=p madkv-manager", "madkv-manager"),
@@ -65,10 +66,10 @@ def make_checkout(root: Path) -> Path:
     bin_directory.mkdir(parents=True)
     (bin_directory / "python").symlink_to(Path(sys.executable).resolve())
     (root / "madkv").mkdir()
-    (root / "tools" / "testing").mkdir(parents=True)
+    (root / "tools" / "recipes").mkdir(parents=True)
     for name, text in (("client", SLEEP), ("polite", POLITE), ("stubborn", STUBBORN)):
         (root / "madkv" / f"{name}.py").write_text(text)
-    (root / "tools" / "testing" / "kill.py").write_text(SLEEP)
+    (root / "tools" / "recipes" / "kill.py").write_text(SLEEP)
     (root / "twistd").write_text(SLEEP)
     (root / "other.py").write_text(SLEEP)
     return root
@@ -114,7 +115,7 @@ def test_finds_its_own_and_no_other(tmp_path: Path, start: Start) -> None:
     }
     start(ours, "other.py", "madkv-server")
     start(ours, "twistd", "-n", "web")
-    start(ours, "-m", "tools.testing.kill")
+    start(ours, "-m", "tools.recipes.kill")
     start(ours, "-m", "madkv.client", command=sys.executable)
     theirs = {start(longer, "-m", "madkv.client").pid}
     within = {start(nested, "-m", "madkv.client").pid}
@@ -139,10 +140,11 @@ def test_spares_itself_and_its_ancestors(tmp_path: Path) -> None:
         "import subprocess, sys; sys.exit(subprocess.call([sys.executable, '-m', 'madkv.child', *sys.argv[1:]]))"
     )
     (ours / "madkv_kill.py").write_text(Path(kill.__file__).read_text())
-    for module in (checkout, ending):
+    (ours / "tools" / "common").mkdir()
+    for module in (checkout, entry_point):
         assert module.__file__
         path = Path(module.__file__)
-        (ours / "tools" / "testing" / path.name).write_text(path.read_text())
+        (ours / "tools" / "common" / path.name).write_text(path.read_text())
     python = f"{ours}/.venv/bin/python"
     site = str(Path(psutil.__file__).parents[1])
     done = subprocess.run(

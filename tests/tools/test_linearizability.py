@@ -12,9 +12,9 @@ from pathlib import Path
 import attrs
 from twisted.trial.unittest import SynchronousTestCase
 
-from tools.testing import explain
-from tools.testing.history import Kind, Operation, Result, read_history, write_history
-from tools.testing.linearizability import Mark, Step, Verdict, check, check_key, scan_fault, steps_by_key
+from tools.linearizability import explain
+from tools.linearizability.checker import Mark, Step, Verdict, check, check_key, scan_fault, steps_by_key
+from tools.linearizability.history import Kind, Operation, Result, read_history, write_history
 
 FOREVER = math.inf
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tools.testing.logs import log_path, logs_of
+from tools.common.logs import log_path, logs_of
 
 OTHER_USER = 12345
 

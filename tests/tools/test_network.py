@@ -6,15 +6,15 @@ import sys
 import pytest
 
 from tests.processes import ROOT
-from tools.testing.network import is_possible
+from tools.harness.network import is_possible
 
 pytestmark = pytest.mark.full
 
 SECONDS_MAX = 60
 SCRIPT = """
 import socket, subprocess, sys
-from tools.testing.network import Network, enter
-from madkv.local.shape import Node
+from tools.harness.network import Network, enter
+from madkv.topology import Node
 
 enter()
 one, other = Node(0, 0), Node(0, 1)

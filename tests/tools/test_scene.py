@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from tools.testing.cases import get
-from tools.testing.fleet import Fleet
-from tools.testing.scene import Scene
-from tools.testing.transcript import Transcript
+from tools.common.transcript import Transcript
+from tools.course.cases import get
+from tools.course.scene import Scene
+from tools.harness.fleet import Fleet
 
 pytestmark = pytest.mark.full
 

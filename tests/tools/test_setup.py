@@ -20,7 +20,8 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from tools.testing import clean, ycsb
+from tools.course import ycsb
+from tools.recipes import clean
 
 pytestmark = pytest.mark.full
 
@@ -461,7 +462,7 @@ def test_outside_a_checkout_nothing_is_done(tmp_path: Path, tool: str) -> None:
     make_files(tmp_path, "other.egg-info/x", "build/lib.py", "dist/main.py", ".coverage.1")
     before = sorted(tmp_path.glob("**/*.*"))
     done = subprocess.run(
-        [sys.executable, "-B", "-m", f"tools.testing.{tool}"], cwd=tmp_path, capture_output=True, text=True, timeout=20
+        [sys.executable, "-B", "-m", f"tools.recipes.{tool}"], cwd=tmp_path, capture_output=True, text=True, timeout=20
     )
     assert (done.returncode, done.stdout) == (1, "")
     assert (

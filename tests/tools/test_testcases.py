@@ -18,7 +18,7 @@ def testcase(
     number: int, server: ServerProcess, directory: Path, lie: str, *more: str
 ) -> subprocess.CompletedProcess[str]:
     words = [str(number), "--address", server.address, "--just", just_script(directory, lie), *more]
-    command = [sys.executable, "-m", "tools.testing.testcase", *words]
+    command = [sys.executable, "-m", "tools.course.testcase", *words]
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=SECONDS_MAX)
 
 

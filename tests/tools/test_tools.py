@@ -14,11 +14,12 @@ import pytest
 from madkv.local.cluster import ClusterError
 from tests.needs import need
 from tests.processes import ROOT
-from tools.testing import check, needs
-from tools.testing.options import words
-from tools.testing.sim import __main__ as simulations
-from tools.testing.transcript import Progress, Transcript
-from tools.testing.verdict import end_in_verdict
+from tools.check import __main__ as check
+from tools.check import needs
+from tools.common.options import words
+from tools.common.transcript import Progress, Transcript
+from tools.common.verdict import end_in_verdict
+from tools.sim import __main__ as simulations
 
 pytestmark = pytest.mark.full
 
@@ -94,7 +95,7 @@ def interrupted(script: str, *arguments: str) -> tuple[int, str]:
 def test_interrupted_simulations_end_at_once_with_their_processes() -> None:
     """There would be hours of work left."""
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
-    command = [sys.executable, "-m", "tools.testing.sim", "run", "100000"]
+    command = [sys.executable, "-m", "tools.sim", "run", "100000"]
     process = subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
     signal.signal(signal.SIGINT, before)
     tool = psutil.Process(process.pid)
@@ -161,8 +162,8 @@ def test_interrupted_checks_end_their_steps_and_leave_no_measurements(tmp_path: 
     script = """
 import sys
 from pathlib import Path
-from tools.testing import check
-from tools.testing.ending import run_tool
+from tools.check import __main__ as check
+from tools.common.entry_point import run_tool
 check.checkout = lambda: Path(sys.argv[1])
 run_tool("madkv test", lambda: check.main(["full=yes"]))
 """

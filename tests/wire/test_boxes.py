@@ -12,14 +12,14 @@ from twisted.protocols import amp
 from madkv import errors
 from madkv.errors import WIRE_ERRORS, InvalidArgument, ProtocolError, WrongPartition, from_code
 from madkv.limits import AMP_NAME_BYTES_MAX, AMP_VALUE_BYTES_MAX, BOX_BYTES_MAX, BOX_FIELDS_MAX, KEY_BYTES_MAX, MIB
-from madkv.manager.introduction import Introduced, Introducing
+from madkv.manager.bootstrap import Introduced, Introducing
 from madkv.raft.configuration import Configuration, Member
 from madkv.server.registration import Claim
 from madkv.settings import Settings
 from madkv.wire import codec, commands
 from madkv.wire.boxes import Box, blob, field, join_blob, parse_boxes, split_blob
-from tests.server.peers import hello_fields
-from tests.wire.amp_commands import COMMANDS
+from tools.fixtures.amp_commands import COMMANDS
+from tools.fixtures.peers import hello_fields
 
 END = b"\0\0"
 INTERESTING_BLOBS = [0, 1, 65_534, 65_535, 65_536, 131_070, 131_071, MIB]

@@ -10,10 +10,10 @@ from madkv.levels import LATEST
 from madkv.raft import messages
 from madkv.raft.configuration import Configuration, Member
 from madkv.raft.messages import Append, Entry, EntryKind, Heartbeat, Message, SnapshotPiece, Vote
-from madkv.replica import operations
-from madkv.replica.operations import CloseSession, RaiseLevel
+from madkv.state import operations
+from madkv.state.operations import CloseSession, RaiseLevel
 from madkv.wire.peer import INDEX_MAX, Encoder, decode
-from tests.server.peers import snapshot_piece
+from tools.fixtures.peers import snapshot_piece
 
 numbers = st.integers(0, 2**64 - 1)
 members = st.builds(Member, st.integers(0, 2**16 - 1), st.binary(min_size=16, max_size=16))

@@ -14,7 +14,6 @@ from madkv.limits import (
     TRANSACTION_BYTES_MAX,
     TRANSACTION_READ_BYTES_MAX,
 )
-from madkv.wire.checking import check_values
 from madkv.wire.transactions import (
     RANGE_READ_BYTES,
     Change,
@@ -34,6 +33,7 @@ from madkv.wire.transactions import (
     encode_transaction,
     encode_verdict,
 )
+from madkv.wire.validation import check_values
 from madkv.wire.writes import (
     ADD,
     DELETE,

@@ -15,11 +15,11 @@ from statistics import median
 
 from madkv.client.aio import AsyncClient
 from madkv.client.blocking import BlockingClient
-from madkv.coordination.blocking import BlockingTransaction
-from madkv.coordination.transactions import Transaction
-from tools.testing.cluster import Cluster, measure_on_cluster
-from tools.testing.ending import run_tool
-from tools.testing.options import Parser, whole
+from madkv.client.coordination.blocking import BlockingTransaction
+from madkv.client.coordination.transactions import Transaction
+from tools.common.entry_point import run_tool
+from tools.common.options import Parser, whole
+from tools.harness.cluster import Cluster, measure_on_cluster
 
 COMMAND = "./justw bench::across"
 PUTS_MAX = 2.5

@@ -21,7 +21,7 @@ from tools.bench.results import Phase
 from tools.bench.run import Bench, BenchError
 from tools.bench.systems import System
 from tools.bench.workload import Call, CoreWorkload, read_properties, workload_text
-from tools.testing.fleet import Fleet
+from tools.harness.fleet import Fleet
 
 CALLS_PER_SECOND_MAX = 20_000
 SCANS_PER_SECOND_MAX = 4_000

@@ -20,10 +20,10 @@ from tools.bench.comparison_plot import draw
 from tools.bench.disk import add_data
 from tools.bench.machine import machine_facts
 from tools.bench.systems import BY_NAME, DEFAULTS, System, chosen, why_no_tls
-from tools.testing import certificates
-from tools.testing.ending import complain, run_tool
-from tools.testing.fleet import CLIENTS_MAX
-from tools.testing.options import Parser, add_shared, whole
+from tools.common.entry_point import complain, run_tool
+from tools.common.options import Parser, add_shared, whole
+from tools.harness.fleet import CLIENTS_MAX
+from tools.recipes import certificates
 
 SECONDS, QUICK_SECONDS = 20.0, 2.0
 LOAD_SECONDS, QUICK_LOAD_SECONDS = 60.0, 5.0

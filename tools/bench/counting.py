@@ -16,10 +16,10 @@ from typing import NamedTuple
 
 from madkv.client.aio import AsyncClient
 from madkv.client.blocking import BlockingClient
-from madkv.coordination.transactions import Transaction
-from tools.testing.cluster import measure_on_cluster
-from tools.testing.ending import run_tool
-from tools.testing.options import Parser, check_cluster, whole
+from madkv.client.coordination.transactions import Transaction
+from tools.common.entry_point import run_tool
+from tools.common.options import Parser, check_cluster, whole
+from tools.harness.cluster import measure_on_cluster
 
 COMMAND = "./justw bench::counting"
 KEY = b"counter"

@@ -17,10 +17,10 @@ import psutil
 
 from madkv.errors import MadKVError
 from madkv.local.interrupts import interrupt_on_terminate
-from tools.testing.ending import complain, run_tool
-from tools.testing.fleet import Fleet
-from tools.testing.options import Parser, whole
-from tools.testing.service import Service
+from tools.common.entry_point import complain, run_tool
+from tools.common.options import Parser, whole
+from tools.harness.fleet import Fleet
+from tools.harness.service import Service
 
 RECORDS = 1000
 RECORD_BYTES = 1080

@@ -17,18 +17,18 @@ from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 
 from madkv.errors import MadKVError
-from madkv.local import certificates as making
 from madkv.local.interrupts import interrupt_on_terminate
+from madkv.pki import authority as making
 from tools.bench.machine import BY_HAND, form_name, form_of, note_run, read_record
 from tools.bench.projects import PROJECTS, Configuration, Project, Result, read_result
-from tools.testing import certificates
-from tools.testing.checkout import revision
-from tools.testing.cluster import Cluster
-from tools.testing.ending import run_tool
-from tools.testing.logs import logs_of
-from tools.testing.options import Parser, add_shared
-from tools.testing.service import Service
-from tools.testing.transcript import duration
+from tools.common.checkout import revision
+from tools.common.entry_point import run_tool
+from tools.common.logs import logs_of
+from tools.common.options import Parser, add_shared
+from tools.common.transcript import duration
+from tools.harness.cluster import Cluster
+from tools.harness.service import Service
+from tools.recipes import certificates
 
 STOP_SECONDS_MAX = 10.0
 """How long a tool may take to end its clients when it is interrupted."""

@@ -24,9 +24,9 @@ from tools.bench.disk import add_data
 from tools.bench.machine import machine_facts
 from tools.bench.run import BenchError
 from tools.bench.systems import BY_NAME
-from tools.testing.ending import complain, run_tool
-from tools.testing.fleet import Fleet
-from tools.testing.options import Parser, whole
+from tools.common.entry_point import complain, run_tool
+from tools.common.options import Parser, whole
+from tools.harness.fleet import Fleet
 
 SYSTEM = "madkv-rf3"
 WORK = [CELLS_BY_NAME[name] for name in "ace"]

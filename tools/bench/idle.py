@@ -14,10 +14,10 @@ from pathlib import Path
 from madkv.errors import MadKVError
 from madkv.limits import KIB, MIB
 from madkv.local.interrupts import interrupt_on_terminate
-from tools.testing.cluster import Cluster
-from tools.testing.ending import complain, run_tool
-from tools.testing.machines import Machines
-from tools.testing.options import Parser
+from tools.common.entry_point import complain, run_tool
+from tools.common.options import Parser
+from tools.harness.cluster import Cluster
+from tools.harness.machines import Machines
 
 COMMAND = "./justw bench::idle"
 REPLICAS = 3

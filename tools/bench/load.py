@@ -24,9 +24,9 @@ from tools.bench.machine import machine_facts
 from tools.bench.percentiles import PERCENTILES, name_of
 from tools.bench.pipelined import IN_FLIGHT_MAX, KINDS, SIZE_MAX
 from tools.bench.systems import BY_NAME, System, chosen, why_no_tls
-from tools.testing import certificates
-from tools.testing.ending import complain, run_tool
-from tools.testing.options import Parser, add_shared, whole
+from tools.common.entry_point import complain, run_tool
+from tools.common.options import Parser, add_shared, whole
+from tools.recipes import certificates
 
 SYSTEM, SYSTEM_WITH_TLS = "madkv-rf3", "madkv-rf3-tls"
 """Where none is named."""

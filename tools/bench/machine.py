@@ -12,7 +12,7 @@ from typing import Any
 
 import madkv
 from tools.bench.disk import filesystem_of
-from tools.testing.checkout import revision
+from tools.common.checkout import revision
 
 RECORD = "runs.json"
 """The file beside the logs: the machine, and for each log the form of the run that made it and a digest of the log."""

@@ -19,8 +19,8 @@ from twisted.internet.defer import Deferred, gatherResults
 from madkv.client.api import Client
 from tools.bench.pipeline import Figures, Pipeline
 from tools.bench.workload import VALUE_CHARACTERS
-from tools.testing.ending import complain, run_tool
-from tools.testing.options import Parser, whole
+from tools.common.entry_point import complain, run_tool
+from tools.common.options import Parser, whole
 
 KINDS = ("write", "read")
 KEYS_DEFAULT = 10_000

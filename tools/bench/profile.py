@@ -25,15 +25,15 @@ import attrs
 from madkv.errors import MadKVError
 from madkv.local.cluster import twistd
 from madkv.local.interrupts import interrupt_on_terminate
-from madkv.local.shape import Node
+from madkv.topology import Node
 from tools.bench.disk import add_data
 from tools.bench.run import Bench, BenchError
 from tools.bench.workload import CoreWorkload, read_properties, workload_text
-from tools.testing import certificates
-from tools.testing.cluster import Cluster
-from tools.testing.ending import complain, run_tool
-from tools.testing.fleet import Fleet
-from tools.testing.options import Parser, add_shared, check_cluster, whole
+from tools.common.entry_point import complain, run_tool
+from tools.common.options import Parser, add_shared, check_cluster, whole
+from tools.harness.cluster import Cluster
+from tools.harness.fleet import Fleet
+from tools.recipes import certificates
 
 SETTLE_SECONDS = 1.0
 """From the first calls to the first sample."""
@@ -48,27 +48,19 @@ ROOMS: tuple[tuple[str, tuple[str, ...]], ...] = (
         (
             "twisted/internet/tcp.py",
             "twisted/internet/fdesc.py",
-            "madkv/client/sockets.py",
-            "madkv/client/connection.py",
+            "madkv/client/io/event_loop.py",
+            "madkv/client/io/connection.py",
             "/socket.py",
         ),
     ),
-    ("reactor", ("twisted/", "madkv/server/epoll.py")),
+    ("reactor", ("twisted/", "madkv/node/epoll.py")),
     ("client", ("madkv/client/", "madkv.client", "madkv/shell/")),
-    ("wire", ("madkv/wire/", "madkv.wire", "madkv/server/peer")),
+    ("wire", ("madkv/wire/", "madkv.wire", "madkv/rpc/", "madkv.rpc", "madkv/node/peer")),
     ("raft", ("madkv/raft/", "madkv.raft")),
     ("storage", ("madkv/storage/", "madkv.storage", "madkv/replica/disk.py", "sortedcontainers")),
-    (
-        "state machine",
-        (
-            "madkv/replica/sessions.py",
-            "madkv/replica/state_machine.py",
-            "madkv/replica/operations.py",
-            "madkv/ranges.py",
-        ),
-    ),
-    ("service", ("madkv/server/service.py", "madkv/server/writing.py", "madkv/arguments.py", "madkv/counts.py")),
-    ("replica", ("madkv/replica/", "madkv/server/", "madkv.server")),
+    ("state machine", ("madkv/state/", "madkv.state", "madkv/ranges.py")),
+    ("service", ("madkv/server/service.py", "madkv/server/writing.py", "madkv/arguments.py", "madkv/histogram.py")),
+    ("replica", ("madkv/replica/", "madkv/server/", "madkv.server", "madkv/node/", "madkv.node")),
 )
 """By the file of the innermost frame, the first that fits."""
 OTHER = "other"

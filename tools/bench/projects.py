@@ -11,16 +11,16 @@ from typing import Literal, NamedTuple
 import attrs
 
 from tools.bench.results import Phase, parse_results, read_log
-from tools.testing.checkout import ROOT
+from tools.common.checkout import ROOT
 
 SIZES = (1, 3, 5)
 """Servers of project 2, replicas in project 3."""
 CLIENTS = (1, 10, 20, 30)
 
-TOOLS = {"testcase": "tools.testing.testcase", "fuzz": "tools.testing.fuzz", "bench": "tools.bench.run"}
+TOOLS = {"testcase": "tools.course.testcase", "fuzz": "tools.course.fuzz", "bench": "tools.bench.run"}
 _DIRECTORIES = {"testcase": "tests", "fuzz": "fuzz", "bench": "bench"}
 _ORIGIN = re.compile(r"# MadKV \S+, revision (\S+), checkout (.+)$", re.MULTILINE)
-"""What `tools.testing.checkout.origin` writes."""
+"""What `tools.common.checkout.origin` writes."""
 _FUZZ_VERDICT = re.compile(r"Fuzz testing result: (PASSED|FAILED)\b")
 _VERDICT = re.compile(r"\b(PASSED|FAILED)\b[^\w\n]*\Z")
 """Of a testcase: at the end of the last line."""
@@ -228,7 +228,7 @@ def _clustered(
             module,
             "testcase",
             (str(case),),
-            tool=("tools.testing.testcase", str(case), "--module", module),
+            tool=("tools.course.testcase", str(case), "--module", module),
         )
         for case in range(1, testcases + 1)
     ]
@@ -280,9 +280,7 @@ def _fuzz(module: str, size: int, crashing: str, cluster: Size) -> Configuration
     if crashing == "yes":
         recipe, tool = ("crashfuzz", str(size)), ("tools.faults.crashfuzz", module, str(size))
         return Configuration(module, "fuzz", arguments, recipe=recipe, tool=tool)
-    return Configuration(
-        module, "fuzz", arguments, cluster, tool=("tools.testing.fuzz", "5", "yes", "--module", module)
-    )
+    return Configuration(module, "fuzz", arguments, cluster, tool=("tools.course.fuzz", "5", "yes", "--module", module))
 
 
 def _project_2() -> Project:

@@ -19,10 +19,10 @@ from tools.bench.plots import draw, points_of
 from tools.bench.projects import PROJECTS, Configuration, Figure, Project, Result, read_result
 from tools.bench.results import KINDS
 from tools.bench.trends import trend
-from tools.testing.checkout import ROOT, revision
-from tools.testing.ending import run_tool
-from tools.testing.logs import logs_of
-from tools.testing.options import Parser
+from tools.common.checkout import ROOT, revision
+from tools.common.entry_point import run_tool
+from tools.common.logs import logs_of
+from tools.common.options import Parser
 
 PROSE = Path(__file__).parent / "prose"
 DIRECTIVE = re.compile(r"^<!-- madkv: (\w+)((?: [\w.-]+)*) -->$", re.MULTILINE)

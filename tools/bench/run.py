@@ -18,18 +18,18 @@ from pathlib import Path
 from typing import Protocol
 
 from madkv.local.interrupts import interrupt_on_terminate
-from madkv.monitor.ask import ask_map
 from madkv.partitions import PartitionMap
+from madkv.status.query import ask_map
 from tools.bench.histogram import Latencies
 from tools.bench.official import OfficialWorkload
 from tools.bench.results import Phase, format_results
 from tools.bench.workload import DEFAULTS, Call, CoreWorkload, WorkloadError, fault, read_properties, workload_text
-from tools.testing import certificates
-from tools.testing.checkout import origin
-from tools.testing.ending import complain, run_tool
-from tools.testing.fleet import CLIENTS_MAX, Completion, Fleet
-from tools.testing.options import Parser, add_shared, whole
-from tools.testing.transcript import Progress, print_result
+from tools.common.checkout import origin
+from tools.common.entry_point import complain, run_tool
+from tools.common.options import Parser, add_shared, whole
+from tools.common.transcript import Progress, print_result
+from tools.harness.fleet import CLIENTS_MAX, Completion, Fleet
+from tools.recipes import certificates
 
 READY = Call("READ", b"GET madkv-bench-ready", b"madkv-bench-ready", False, -1, [])
 """The call that every client answers before the clock starts: by then it is started and connected."""

@@ -8,13 +8,13 @@ from pathlib import Path
 import attrs
 
 import madkv
-from madkv.local.shape import Node
+from madkv.topology import Node
 from tools.bench.disk import sync_us
 from tools.bench.peers import launch
 from tools.bench.peers.launch import Deployment
-from tools.testing.checkout import revision
-from tools.testing.cluster import Cluster
-from tools.testing.machines import Machines
+from tools.common.checkout import revision
+from tools.harness.cluster import Cluster
+from tools.harness.machines import Machines
 
 RF = "madkv-rf"
 TLS = "-tls"

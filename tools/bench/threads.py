@@ -12,9 +12,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 from madkv.client.blocking import BlockingClient
-from tools.testing.cluster import measure_on_cluster
-from tools.testing.ending import run_tool
-from tools.testing.options import Parser, check_cluster, whole
+from tools.common.entry_point import run_tool
+from tools.common.options import Parser, check_cluster, whole
+from tools.harness.cluster import measure_on_cluster
 
 COMMAND = "./justw bench::threads"
 RATIO_MIN = 0.8

@@ -16,12 +16,12 @@ import time
 from collections.abc import Sequence
 
 from madkv.client.aio import AsyncClient
-from madkv.coordination.watches import Change
-from madkv.server.process import raise_file_limit
-from tools.testing.checkout import ROOT
-from tools.testing.cluster import Cluster, measure_on_cluster
-from tools.testing.ending import run_tool
-from tools.testing.options import Parser, check_cluster, whole
+from madkv.client.coordination.watches import Change
+from madkv.node.process import raise_file_limit
+from tools.common.checkout import ROOT
+from tools.common.entry_point import run_tool
+from tools.common.options import Parser, check_cluster, whole
+from tools.harness.cluster import Cluster, measure_on_cluster
 
 COMMAND = "./justw bench::watchers"
 GROUP = "s0"

@@ -22,7 +22,7 @@ from typing import NamedTuple
 from sortedcontainers import SortedList
 
 from tools.bench.generators import AcknowledgedCounter, ScrambledZipfian, SkewedLatest, fnv_hash_64, length, uniform
-from tools.testing.options import whole
+from tools.common.options import whole
 
 VALUE_TEXT_BYTES = 1 << 20
 """Field texts are slices of one random text of this length (and one field more), cut at random places."""

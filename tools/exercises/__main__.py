@@ -15,12 +15,12 @@ from pathlib import Path
 from typing import Any
 
 from madkv.local.interrupts import interrupt_on_terminate
-from tests.mistakes.mutation import copy_project
+from tools.common.entry_point import run_tool
+from tools.common.options import Parser, whole
 from tools.exercises.answer import AnswerFailed
 from tools.exercises.exercise import BadExercise, Exercise, exercises
-from tools.testing.ending import run_tool
-from tools.testing.options import Parser, whole
-from tools.testing.sim.story.telling import add_options
+from tools.mutations.mutation import copy_project
+from tools.trace.telling import add_options
 
 ANSWERS = Path("exercises")
 HELD = ANSWERS / ".held"

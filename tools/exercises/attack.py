@@ -6,16 +6,16 @@ from functools import partial
 from itertools import count
 from typing import Any
 
-from tests.mistakes.lessons import TESTED
-from tests.mistakes.replay import SCENES, SEEDS_TRIED, title_of
-from tests.simulation.scene import Scene
+from tools.common.transcript import Progress
 from tools.exercises.answer import AnswerFailed
 from tools.exercises.exercise import BadExercise, Exercise
-from tools.testing.sim.__main__ import be_silent
-from tools.testing.sim.storm import Storm
-from tools.testing.sim.story.recorder import Simulation
-from tools.testing.sim.story.telling import record, tell
-from tools.testing.transcript import Progress
+from tools.mutations.lessons import TESTED
+from tools.mutations.replay import SCENES, SEEDS_TRIED, title_of
+from tools.scenes.scene import Scene
+from tools.sim.__main__ import be_silent
+from tools.sim.group_simulation import Storm
+from tools.trace.recorder import Simulation
+from tools.trace.telling import record, tell
 
 SEARCH_SECONDS = 15.0
 

@@ -15,14 +15,15 @@ from typing import ClassVar
 
 from madkv.limits import MIB, NODE_MEMORY_BYTES
 from madkv.local.cluster import STATE, ClusterError
+from tools.common.entry_point import run_tool
+from tools.common.options import Parser, add_shared, check_cluster, whole
+from tools.common.transcript import Transcript
+from tools.common.verdict import end_in_verdict
+from tools.course import fuzz
 from tools.faults.figures import table
 from tools.faults.mischief import Mischief
-from tools.testing import certificates, fuzz
-from tools.testing.cluster import Cluster
-from tools.testing.ending import run_tool
-from tools.testing.options import Parser, add_shared, check_cluster, whole
-from tools.testing.transcript import Transcript
-from tools.testing.verdict import end_in_verdict
+from tools.harness.cluster import Cluster
+from tools.recipes import certificates
 
 UNFORESEEN = ("Traceback", "Unhandled", "unexpected", "not foreseen")
 """Words in a node's log that no fault explains."""

@@ -7,12 +7,12 @@ from typing import Any
 
 from madkv.limits import LOG_BYTES_KEPT, LOG_ENTRIES_KEPT, MIB
 from madkv.local.cluster import ClusterError
-from madkv.local.shape import Node
+from madkv.topology import Node
+from tools.common.options import whole
+from tools.common.transcript import Transcript
 from tools.faults.case import Case, run_case
 from tools.faults.figures import Calls
 from tools.faults.mischief import Mischief
-from tools.testing.options import whole
-from tools.testing.transcript import Transcript
 
 WRITES = LOG_ENTRIES_KEPT + 50_000
 """More than the log keeps: else the leader would send entries."""

@@ -10,12 +10,12 @@ from functools import partial
 from pathlib import Path
 
 from madkv.local.cluster import ClusterError
-from madkv.local.shape import Node
+from madkv.topology import Node
 from tools.faults.case import Case, run_case
 from tools.faults.mischief import Mischief
-from tools.testing import network
-from tools.testing.cluster import Cluster
-from tools.testing.network import Network, NetworkedCluster
+from tools.harness import network
+from tools.harness.cluster import Cluster
+from tools.harness.network import Network, NetworkedCluster
 
 OUT_SECONDS = (0.2, 4.0)
 """How long a fault lasts."""

@@ -10,13 +10,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from madkv.client.blocking import BlockingClient
+from tools.common.checkout import ROOT
+from tools.common.transcript import Transcript
 from tools.faults.case import run_case
 from tools.faults.chaos import Chaos
 from tools.faults.coordinators import ACCOUNTS, FIRST_BALANCE, LOCK, LOCK_SECONDS, SHARED, counted, scanned_total
 from tools.faults.mischief import Mischief
-from tools.testing.checkout import ROOT
-from tools.testing.cluster import Cluster
-from tools.testing.transcript import Transcript
+from tools.harness.cluster import Cluster
 
 TELLERS, HOLDERS = 10, 20
 END_SECONDS_MAX = 60.0

@@ -4,11 +4,11 @@ import argparse
 from collections.abc import Iterator
 
 from madkv.errors import InvalidArgument
-from madkv.local.shape import Node, Shape
+from madkv.topology import Node, Shape
+from tools.common.options import check_cluster, whole
+from tools.course import fuzz
 from tools.faults.case import Case, run_case
 from tools.faults.mischief import Mischief
-from tools.testing import fuzz
-from tools.testing.options import check_cluster, whole
 
 DOWN_SECONDS = 4.0
 """From the kill to the start."""

@@ -8,9 +8,9 @@ from pathlib import Path
 from tools.faults.case import Case, run_case
 from tools.faults.figures import Calls
 from tools.faults.mischief import Mischief
-from tools.testing import certificates
-from tools.testing.cluster import Cluster
-from tools.testing.machines import Machines
+from tools.harness.cluster import Cluster
+from tools.harness.machines import Machines
+from tools.recipes import certificates
 
 SECONDS = 2.0
 """For which clients call before the store grows, and again after the kill."""

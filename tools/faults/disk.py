@@ -11,8 +11,8 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-from tools.testing import namespace
-from tools.testing.service import ServiceError
+from tools.common import namespace
+from tools.harness.service import ServiceError
 
 MARK = "MADKV_MOUNTS"
 DISK_BYTES = 64 << 20

@@ -7,9 +7,9 @@ from itertools import pairwise
 
 import attrs
 
-from madkv.local.shape import Node
 from madkv.partitions import PartitionMap
-from tools.testing.history import Operation
+from madkv.topology import Node
+from tools.linearizability.history import Operation
 
 WRITES = ("PUT", "SWAP", "DELETE")
 

@@ -4,7 +4,7 @@ import asyncio
 import sys
 
 from madkv.client.aio import AsyncClient
-from tools.testing.calls import ALPHANUMERIC
+from tools.course.calls import ALPHANUMERIC
 
 IN_FLIGHT = 512
 

@@ -7,12 +7,12 @@ import time
 from collections.abc import Iterator
 
 from madkv.limits import CONNECTIONS_MAX, FILES_KEPT
+from tools.common.entry_point import need_linux
+from tools.common.transcript import Transcript
 from tools.faults.case import Case, at_least_one, run_case
 from tools.faults.figures import Calls
 from tools.faults.flooding import Counts
 from tools.faults.mischief import Mischief
-from tools.testing.ending import need_linux
-from tools.testing.transcript import Transcript
 
 CALM_SECONDS = 10.0
 SHARE_MIN = 0.5

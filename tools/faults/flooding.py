@@ -18,7 +18,7 @@ from madkv.addresses import Address, parse_address, parse_addresses
 from madkv.limits import BOX_BYTES_MAX, KIB, PEER_BOX_BYTES_MAX, VALUE_BYTES_MAX
 from madkv.wire import codec
 from madkv.wire.boxes import blob, field
-from tools.testing.options import Parser, whole
+from tools.common.options import Parser, whole
 
 IDLE_AT_ONCE = 200
 """Idle connections that are made before the first of them has to be answered."""

@@ -14,7 +14,7 @@ from madkv.addresses import parse_address
 from madkv.errors import MadKVError
 from madkv.wire import codec
 from madkv.wire.boxes import ANSWER, ERROR, Box, field, parse_boxes
-from tools.testing.history import Operation
+from tools.linearizability.history import Operation
 
 ANSWER_SECONDS_MAX = 20.0
 """How long a node may take to answer, refuse or close the connection when it goes on."""

@@ -8,14 +8,14 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
 
-from madkv.local.shape import Node
+from madkv.topology import Node
+from tools.common.transcript import Transcript
 from tools.faults.case import Case, run_case
 from tools.faults.figures import Calls, Fault
 from tools.faults.mischief import Mischief
-from tools.testing import certificates
-from tools.testing.cluster import Cluster
-from tools.testing.machines import Machines
-from tools.testing.transcript import Transcript
+from tools.harness.cluster import Cluster
+from tools.harness.machines import Machines
+from tools.recipes import certificates
 
 MACHINES = 5
 CALL_SECONDS_MAX = 2.0

@@ -4,9 +4,9 @@ import argparse
 import statistics
 from collections.abc import Iterator, Sequence
 
+from tools.common.transcript import Transcript
 from tools.faults.case import Case, at_least_one, run_case
 from tools.faults.mischief import Mischief
-from tools.testing.transcript import Transcript
 
 GROUP = "s0"
 MEDIAN_SECONDS_MAX = 1.5

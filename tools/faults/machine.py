@@ -6,18 +6,18 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from madkv.local.cluster import ClusterError
-from madkv.local.shape import Node
+from madkv.topology import Node
+from tools.common.options import whole
+from tools.common.preload import NoCompiler
+from tools.common.transcript import Transcript
 from tools.faults import disk
 from tools.faults.case import Case, run_case
 from tools.faults.disk import SmallDisk
 from tools.faults.machine_cases import CASES, NEED_DISKS, NEED_PRELOADING, Undecided
 from tools.faults.machine_disks import GROUP, MANAGERS, Stage
 from tools.faults.mischief import Mischief
-from tools.testing.cluster import Cluster
-from tools.testing.options import whole
-from tools.testing.preload import NoCompiler
-from tools.testing.rigged import RiggedCluster
-from tools.testing.transcript import Transcript
+from tools.harness.cluster import Cluster
+from tools.harness.rigged import RiggedCluster
 
 
 def cases(text: str) -> list[str]:

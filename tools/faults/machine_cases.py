@@ -14,11 +14,11 @@ from datetime import UTC, datetime
 
 from madkv.addresses import parse_address
 from madkv.local.cluster import ClusterError, listed
-from madkv.local.shape import Node
+from madkv.topology import Node
 from tools.faults.frozen import FrozenReads
 from tools.faults.machine_disks import GROUP, MANAGERS, Stage, full, readonly, sync
 from tools.faults.mischief import LOOK_SECONDS
-from tools.testing.rigged import CLIENTS, RiggedCluster
+from tools.harness.rigged import CLIENTS, RiggedCluster
 
 CONNECTIONS, READS = 4, 10
 """Connections to each leader that is stopped, and the reads that are sent on each."""

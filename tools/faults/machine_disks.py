@@ -12,12 +12,12 @@ import attrs
 from madkv.client.blocking import BlockingClient
 from madkv.errors import TimedOut
 from madkv.local.cluster import ClusterError, listed
-from madkv.local.shape import Node
-from madkv.monitor.ask import ask_map
+from madkv.status.query import ask_map
+from madkv.topology import Node
+from tools.common.checkout import ROOT
 from tools.faults.disk import SmallDisk
 from tools.faults.mischief import Mischief
-from tools.testing.checkout import ROOT
-from tools.testing.rigged import RiggedCluster
+from tools.harness.rigged import RiggedCluster
 
 GROUP, MANAGERS = "s0", "m"
 """Whose disks fail."""

@@ -12,12 +12,12 @@ from typing import Self
 import psutil
 
 from madkv.local.cluster import ClusterError, listed
-from madkv.local.shape import Node
 from madkv.partitions import PartitionMap
+from madkv.topology import Node
+from tools.common.checkout import ROOT
+from tools.course.fuzz import FuzzFailed, Run
 from tools.faults.figures import Fault
-from tools.testing.checkout import ROOT
-from tools.testing.cluster import Cluster
-from tools.testing.fuzz import FuzzFailed, Run
+from tools.harness.cluster import Cluster
 
 LOOK_SECONDS = 0.02
 MEMORY_SECONDS = 0.1

@@ -3,11 +3,11 @@
 from collections.abc import Iterator
 
 from madkv.local.restart import restart_all
-from madkv.local.shape import Node
+from madkv.topology import Node
+from tools.common.transcript import Transcript
 from tools.faults.case import Case, run_case
 from tools.faults.figures import Calls, Fault
 from tools.faults.mischief import Mischief
-from tools.testing.transcript import Transcript
 
 CALL_SECONDS_MAX = 2.0
 

@@ -11,15 +11,15 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from madkv.client.aio import AsyncClient
+from tools.common.checkout import ROOT
+from tools.common.entry_point import run_tool
+from tools.common.options import Parser, add_shared, check_cluster, whole
+from tools.common.transcript import Transcript
+from tools.common.verdict import end_in_verdict
 from tools.faults.case import at_least_one
 from tools.faults.filling import IN_FLIGHT, key
-from tools.testing import certificates
-from tools.testing.checkout import ROOT
-from tools.testing.cluster import Cluster
-from tools.testing.ending import run_tool
-from tools.testing.options import Parser, add_shared, check_cluster, whole
-from tools.testing.transcript import Transcript
-from tools.testing.verdict import end_in_verdict
+from tools.harness.cluster import Cluster
+from tools.recipes import certificates
 
 COMMAND = "./justw chaos::watch"
 GROUP = "s0"

@@ -13,7 +13,7 @@ from pathlib import Path
 import attrs
 
 from madkv.local.ports import free_ports
-from tools.testing.service import START_SECONDS_MAX, Service, ServiceError, is_listening
+from tools.harness.service import START_SECONDS_MAX, Service, ServiceError, is_listening
 
 HOST = "127.0.0.1"
 LEADER_SECONDS_MAX = 30.0

@@ -5,10 +5,10 @@ import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from madkv.shell.line import EXIT_FAILED, LineInterface, StdoutGone
+from madkv.client.line import EXIT_FAILED, LineInterface, StdoutGone
 
 if TYPE_CHECKING:
-    from madkv.shell.line import Store
+    from madkv.client.line import Store
 
 
 def serve(name: str, connect: "Callable[[str], Store]", failures: tuple[type[Exception], ...]) -> int:

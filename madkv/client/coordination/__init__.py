@@ -1,0 +1,1 @@
+"""What programs coordinate with: transactions, locks, leases, semaphores and watches, in all clients."""

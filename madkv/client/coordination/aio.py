@@ -1,0 +1,60 @@
+"""Locks and leases of the asyncio client. If they are lost, they can cancel their `async with` block."""
+
+import asyncio
+from collections.abc import Callable
+from typing import Any, Self
+
+from madkv.client.coordination.locks import AsyncLease, AsyncLock
+from madkv.client.coordination.semaphores import AsyncSemaphore
+from madkv.client.coordination.steps import Steps
+from madkv.errors import InvalidArgument
+
+CANCEL = "cancel"
+
+
+class LoopLease(AsyncLease):
+    """A lease. If `on_lost` is "cancel" and it is lost, its block is cancelled and raises LeaseLost."""
+
+    def __init__(self, new_steps: Callable[[], Steps], *options: Any) -> None:
+        """See Lease and Lock for the options, of which `on_lost` is the last."""
+        *others, on_lost = options
+        self._cancels = on_lost == CANCEL
+        super().__init__(new_steps, *others, self._cancel if self._cancels else on_lost)
+        self._task: asyncio.Task[Any] | None = None  # that runs the block
+        self._requests = 0  # to cancel it, from others
+        self._is_cancelled = False
+
+    async def __aenter__(self) -> Self:
+        if self._cancels:
+            self._task = asyncio.current_task()
+            assert self._task is not None
+            self._requests, self._is_cancelled = self._task.cancelling(), False
+        await self._begin()
+        return self
+
+    async def __aexit__(self, *raised: Any) -> None:
+        task, self._task = self._task, None
+        is_lost = False
+        if task is not None and self._is_cancelled:  # as asyncio.timeout does it
+            is_lost = task.uncancel() <= self._requests and asyncio.CancelledError in raised
+        await self._end()
+        if is_lost:
+            raise self.lost(f"{self.shown} was lost") from raised[1]
+
+    async def acquire(self) -> Self:
+        if self._cancels:
+            raise InvalidArgument(f"on_lost={CANCEL!r} needs an `async with` block that can be cancelled")
+        return await super().acquire()
+
+    def _cancel(self) -> None:
+        if self._task is not None:
+            self._is_cancelled = True
+            self._task.cancel()
+
+
+class LoopLock(LoopLease, AsyncLock):
+    """A lock. If `on_lost` is "cancel" and it is lost, its block is cancelled and raises LockLost."""
+
+
+class LoopSemaphore(LoopLock, AsyncSemaphore):
+    """A place in a semaphore. If `on_lost` is "cancel" and it is lost, its block is cancelled and raises LockLost."""

@@ -1,0 +1,248 @@
+"""The calls that transactions and locks make to the store, as coroutines. Pure.
+
+**Turns.** After a conflict, the client reads all keys together that the function has read with `get`, at one moment. A
+transaction that only reads usually succeeds then. One that writes also takes a turn for the keys in conflict: the
+leader holds other writes to them back (`madkv.server.txn.turns`). For CONTENDED_SECONDS, the client's next transactions
+take a turn for these keys at once, instead of another conflict.
+
+If a transaction has keys of several groups, it takes a turn for all of them, group by group. All clients do this in the
+same order of groups, so no two transactions wait for each other.
+"""
+
+from collections import defaultdict
+from collections.abc import Callable, Coroutine
+from typing import Any, TypeVar
+
+from madkv.client.coordination.two_phase import Share, execute_across
+from madkv.client.core.groups import Shared, ended
+from madkv.client.core.inflight import CallsInFlight
+from madkv.client.core.turns import Turns
+from madkv.errors import Abandoned, TimedOut
+from madkv.limits import (
+    CONTENDED_MAX,
+    CONTENDED_SECONDS,
+    GETS_TOGETHER_MAX,
+    LOCK_TRY_SECONDS,
+    LOOK_SECONDS,
+    TURN_RANGES_MAX,
+)
+from madkv.wire import codec
+from madkv.wire.boxes import Box, field
+from madkv.wire.changes import WatchRange
+from madkv.wire.transactions import Verdict
+from madkv.wire.turns import Range, key_range
+from madkv.wire.writes import GRANT
+
+T = TypeVar("T")
+
+Background = Callable[["Steps"], Coroutine[Any, Any, object]]
+
+
+class Steps:
+    """The calls of one client. They raise the errors of the client's own methods."""
+
+    def __init__(self, client: CallsInFlight, is_for_locks: bool = False) -> None:
+        """Use the connections for locks, or the client's ordinary ones."""
+        self._client = client
+        self._calls = calls = client.for_locks if is_for_locks else client
+        self._is_for_locks = is_for_locks
+        self.at_close = client.at_close
+        self._turns = Turns(calls)
+        self.values, self.end_turn = self._turns.values, self._turns.end
+        self.notice = calls.notice
+        self.contended = calls.contended
+        self.cancelled = calls.driver.cancelled
+        self.know_map = calls.know_map
+        self.driver = calls.driver
+        self.get = calls.get
+        self.page = calls.page
+        self.pause = calls.pause
+        self.now = calls.driver.now
+        self.process_mark = calls.driver.process_mark
+
+    @property
+    def ordinary(self) -> "Steps":
+        """The client's ordinary calls."""
+        return Steps(self._client)
+
+    def group_of(self, key: bytes) -> int:
+        """Return the group that owns a key."""
+        return self._calls.router.group_of(key)
+
+    def pieces(self, start: bytes, end: bytes) -> list[tuple[int, bytes, bytes | None]]:
+        """Divide a range among the groups that own it. See `Router.pieces`."""
+        return self._calls.router.pieces(start, None, end)
+
+    async def peek(self, key: bytes) -> bytes | None:
+        """Return the value of a key, which may be old if another replica leads already: check it later.
+
+        The leader does not ask the others, which would take about as long as the rest of this call.
+        """
+        calls = self._calls
+        connection = calls.at_hand(calls.router.group_of(key))
+        if connection is not None and calls.is_unbroken(connection):
+            try:
+                fields = field(b"key", key) + field(b"unchecked", b"True")
+                return codec.take_value(await connection.call(codec.GET, fields))
+            except calls.retryable:
+                pass
+        return await calls.get(key)
+
+    async def write(self, kind: int, key: bytes, value: bytes) -> Any:
+        """Make a write. If this coroutine is cancelled, give up the write."""
+        # First come the renewals, and then the locks for which a lease exists already.
+        turns, turn = self._turns.numbers, 0
+        if turns:
+            group = self.group_of(key)
+            turn = turns.get(group, 0)
+            self._turns.end(but=group)  # those for keys that this attempt has not used
+        return await self._calls.written(kind, key, value, turn, self._is_for_locks and kind != GRANT)
+
+    async def execute_across(self, shares: dict[int, Share], patience_seconds: int) -> Verdict:
+        """Execute a transaction with keys of several groups. See `madkv.client.coordination.two_phase`."""
+        try:
+            return await execute_across(self._calls, shares, patience_seconds, self._turns.numbers)
+        finally:
+            # Also after a conflict: if the turn in one group is over, the others would only hold back the next client.
+            self.end_turn()
+
+    def note_unfinished(self, what: str) -> None:
+        """Note what a call has done before it was cancelled."""
+        self._calls.unfinished = self._calls.unfinished or what
+
+    async def rest(self, seconds: float) -> bool:
+        """Wait, and look at the connection from time to time."""
+        connection = self._calls.at_hand(0) if self._calls.router.is_single else None
+        while connection is not None and seconds > LOOK_SECONDS:
+            await self.pause(LOOK_SECONDS)
+            seconds -= LOOK_SECONDS
+            if not connection.open:
+                return True
+        await self.pause(seconds)
+        return False
+
+    async def watch(self, start: bytes, before: bytes, position: bytes | None, seconds: int) -> bytes:
+        """Wait for a change of a range, on a connection for calls whose answers take long."""
+        fields = WatchRange(start, before, position, seconds).request()
+        return await self._client.for_watches.read(codec.WATCH, start, fields, _position_in)
+
+    async def within(self, seconds: float, work: Coroutine[Any, Any, T]) -> T:
+        """Run a coroutine for a limited time."""
+        driver, impatient = self._calls.driver, self._calls.impatient
+        running = Shared(driver, lambda: work)
+        is_late = False
+
+        def give_up() -> None:
+            nonlocal is_late
+            is_late = True
+            driver.start(running.cancel(), ended)
+
+        stops = [
+            driver.call_later(seconds, lambda: impatient.setdefault(give_up)),
+            driver.call_later(max(seconds + 1, LOCK_TRY_SECONDS), give_up),
+        ]
+        try:
+            result: T = await running.wait()
+            return result
+        except Abandoned:
+            if is_late:
+                waited_for = self._calls.last_wait
+                raise TimedOut(f"no answer in time from {waited_for}" if waited_for else "no answer in time") from None
+            raise
+        finally:
+            for stop in stops:
+                stop()
+            impatient.pop(give_up, None)
+            await running.cancel()
+
+    def begin(self, work: Background) -> Callable[[], object]:
+        """Run `work` in the background."""
+        return self._calls.driver.start(work(self), ended).cancel
+
+    async def finish(self, works: list[Background], seconds_max: float) -> None:
+        """Run all of `works` in the background, and wait for them for at most `seconds_max`."""
+        driver = self._calls.driver
+        is_done = driver.waiter()
+        left = len(works)
+
+        def one_ended(*_: object) -> None:
+            nonlocal left
+            left -= 1
+            if not left:
+                driver.succeed(is_done, None)
+
+        stop = driver.call_later(seconds_max, lambda: driver.succeed(is_done, None))
+        for work in works:
+            driver.start(work(self), one_ended)
+        try:
+            await is_done
+        finally:
+            stop()
+
+    def random(self) -> float:
+        """Return a random number."""
+        return self._calls.driver.new_client_id()[0] / 255
+
+
+def _position_in(answer: Box) -> bytes:
+    return codec.take_answer_field(answer, b"position")
+
+
+Ahead = dict[bytes, tuple[int | None, bytes | None]]
+"""Values that were read ahead, each with the number of its call. The values of one call are from the same moment.
+
+The number is None if the leader has not asked the other replicas whether it still leads. Such a value may be old, and
+must be checked.
+"""
+
+
+class Turn:
+    """The turn of one transaction, through all its attempts."""
+
+    def __init__(self, steps: Steps) -> None:
+        self._steps = steps
+        self._ranges: list[Range] = []
+
+    async def expect(self, first: Range) -> Ahead:
+        """Take a turn if there was a conflict lately about what an attempt reads first."""
+        until, ranges = self._steps.contended.get(first, (0.0, []))
+        if until <= self._steps.now():
+            return {}
+        self._ranges = ranges
+        ahead = await self._read([start or b"\0" for start, _ in ranges], ranges)
+        if until <= self._steps.now():  # the turn came late, so others want the same keys
+            self._remember(ranges)
+        return ahead
+
+    async def after_conflict(self, about: list[Range], keys: list[bytes], needs_turn: bool) -> Ahead:
+        """Read the keys of the last attempt, in a turn for the ranges `about` if it is needed."""
+        if not needs_turn:
+            return await self._read(keys or [about[0][0]], [])
+        self._ranges = [*self._ranges, *[each for each in about if each not in self._ranges]][-TURN_RANGES_MAX:]
+        ahead = await self._read(keys, self._ranges)
+        self._remember(about)
+        return ahead
+
+    def _remember(self, ranges: list[Range]) -> None:
+        """Let the client's next transactions that begin with one of these ranges take a turn for all of them."""
+        contended = self._steps.contended
+        if len(contended) >= CONTENDED_MAX:
+            contended.clear()
+        contended.update(dict.fromkeys(ranges, (self._steps.now() + CONTENDED_SECONDS, ranges)))
+
+    async def _read(self, keys: list[bytes], ranges: list[Range]) -> Ahead:
+        """Read keys, and take a turn for the ranges in their groups."""
+        group_of = self._steps.group_of
+        by_group: defaultdict[int, tuple[list[bytes], list[Range]]] = defaultdict(lambda: ([], []))
+        for each in ranges:
+            by_group[group_of(each[0])][1].append(each)
+        for key in sorted(keys, key=lambda key: key_range(key) not in ranges):  # only the first call has the turn
+            by_group[group_of(key)][0].append(key)
+        ahead: Ahead = {}
+        for _, (own, held) in sorted(by_group.items()):
+            own = own or [held[0][0]]
+            for at in range(0, len(own), GETS_TOGETHER_MAX):
+                values = await self._steps.values(own[at : at + GETS_TOGETHER_MAX], [] if at else held)
+                moment = None if held and not at else len(ahead)
+                ahead.update({key: (moment, value) for key, value in values.items()})
+        return ahead

@@ -1,0 +1,1 @@
+"""Routing, sessions and retries, shared by all clients. No I/O."""

@@ -1,0 +1,426 @@
+"""The calls of one client, and how it ends. All clients share this module, and many calls can be in flight.
+
+Pure: a `Driver` runs these coroutines. groups.py, writer.py, session.py and router.py contain the rules.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+from madkv.arguments import check_key, check_keys, check_scan, check_value
+from madkv.client.core.groups import Groups
+from madkv.client.core.router import Router, pace_of
+from madkv.client.core.scan import Part, Piece, keys_by_group, read_at_one_point
+from madkv.client.core.writer import MAY_STILL_HAPPEN, Write, Writer
+from madkv.errors import MadKVError, WrongPartition
+from madkv.limits import CLOSE_SECONDS_MAX, GETS_TOGETHER_MAX
+from madkv.wire import codec
+from madkv.wire.boxes import Box, blob, field
+from madkv.wire.keys import encode_keys
+from madkv.wire.outcomes import ASK_AGAIN, decode_outcomes
+from madkv.wire.writes import REVOKE
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:  # the line client loads this module when it starts, and `typing` would double the time for it
+    from collections.abc import Callable, Coroutine, Iterable
+    from typing import Any, TypeVar
+
+    from madkv.addresses import Address
+    from madkv.client.core.driver import Driver
+    from madkv.client.core.groups import Failed
+    from madkv.client.core.session import Session
+    from madkv.wire.pages import PageRange
+    from madkv.wire.pending_calls import Caller
+    from madkv.wire.turns import Range
+
+    T = TypeVar("T")
+    Get = tuple[bytes, Any]
+    """A key, and the waiter that gets its value."""
+
+Place = tuple[int, int]
+"""A group, and the number of one of its replicas."""
+
+
+class Gets:
+    """The gets of one client on one connection. Each gets its value, or the first error; nothing is retried here."""
+
+    def __init__(self, groups: Groups, caller: Caller) -> None:
+        self.caller = caller
+        self._groups = groups
+        self._queue: list[Get] = []
+
+    def add(self, key: bytes) -> Any:
+        """Send a get in the next iteration of the event loop, with others that are made until then. Return its waiter.
+
+        A get that was given up is answered in vain. This costs less than looking for it.
+        """
+        waiter = self._groups.driver.waiter()
+        if not self._queue:
+            self._groups.driver.soon(self._send_queue)
+        self._queue.append((key, waiter))
+        return waiter
+
+    @property
+    def is_due(self) -> bool:
+        """Whether gets will be sent in the next iteration of the event loop."""
+        return bool(self._queue)
+
+    def _send_queue(self) -> None:
+        if self._groups.is_copied():
+            return  # the parent process made these gets before a fork, and sends them
+        queue, self._queue = self._queue, []
+        self._send(queue, GETS_TOGETHER_MAX)
+
+    def _send(self, gets: list[Get], together: int) -> None:
+        """Send gets, so many in each message."""
+        for at in range(0, len(gets), together):
+            message = gets[at : at + together]
+            fields = blob(b"keys", encode_keys([key for key, _ in message]))
+            self.caller.post(codec.READ, fields, partial(self._answered, message))
+
+    def _answered(self, gets: list[Get], answer: Box | Exception) -> None:
+        driver = self._groups.driver
+        self._groups.works.one_ended()
+        try:
+            answer = codec.raise_if_error(answer, codec.READ)
+            outcomes = decode_outcomes(codec.take_answer_blob(answer, b"outcomes"), len(gets))
+        except Exception as error:
+            for _, waiter in gets:
+                driver.fail(waiter, error)
+            return
+        left: list[Get] = []
+        for get, outcome in zip(gets, outcomes, strict=True):
+            if outcome is ASK_AGAIN:
+                left.append(get)
+            elif isinstance(outcome, MadKVError):
+                driver.fail(get[1], outcome)
+            else:
+                driver.succeed(get[1], outcome)
+        if left:
+            # Send them apart from new gets, with as many in each message as were answered in this one. A large value
+            # behind new gets in each message would never get its turn.
+            self._send(left, max(1, len(gets) - len(left)))
+
+
+class CallsInFlight(Groups):
+    """The calls, sessions and connections of one client in one process and one event loop."""
+
+    def __init__(
+        self,
+        driver: Driver,
+        server: str | Address | None,
+        managers: str | Iterable[str | Address] | None,
+        notice: Callable[[str], object],
+    ) -> None:
+        """`notice` gets one line each time that calls begin to wait for a group."""
+        super().__init__(driver, Router(server, managers), notice)
+        self.router.pace = pace_of(driver.new_client_id())
+        self._errors: tuple[type[Exception], ...] = (MadKVError, *driver.unreachable)
+        self._writers: dict[int, Writer] = {}
+        self._gets: dict[int, Gets] = {}
+        self._homeless: dict[Write, None] = {}  # writes that wait for the map
+        self._apart: dict[str, CallsInFlight] = {}
+        self.at_close: dict[Callable[[], Callable[[float], Coroutine[Any, Any, None]] | None], None] = {}
+        """Weak references to coroutine functions that release the locks when the user closes the client."""
+        self.contended: dict[Range, tuple[float, list[Range]]] = {}
+        """See `madkv.client.coordination.steps.Steps`."""
+        self.across: Any = None
+        """What the transactions across groups share. See `madkv.client.coordination.two_phase`."""
+
+    def renewed(self, driver: Driver) -> CallsInFlight:
+        """Return calls of the same client that replace these, after an exception has interrupted them at any line."""
+        new = CallsInFlight(driver, *self.router.store, self.notice)
+        new.router = self.router
+        new.patience, new.late = self.patience, self.late
+        for group, writer in list(self._writers.items()):
+            new.writer(group).session = writer.session.renewed()
+        return new
+
+    # --- Operations ---------------------------------------------------------------------------------------------------
+
+    def write(self, kind: int, key: bytes, value: bytes = b"", is_urgent: bool = False) -> Write:
+        """Make a write, and return it. Await its `waiter`, or call its `give_up`. Raises InvalidArgument.
+
+        Urgent writes are sent before the others that wait.
+        """
+        check_key(key)
+        check_value(value)
+        write = Write(kind, key, value, is_urgent)
+        write.waiter = self.driver.waiter(write.give_up)
+        if (self.closed and kind != REVOKE) or self._is_over():
+            self.driver.fail(write.waiter, self._abandoned())
+        else:
+            self.place(write)
+        return write
+
+    async def written(self, kind: int, key: bytes, value: bytes = b"", turn: int = 0, is_urgent: bool = False) -> Any:
+        """Make a write, and return its outcome. If this coroutine is cancelled, give up the write."""
+        write = self.write(kind, key, value, is_urgent)
+        write.turn = turn
+        try:
+            return await write.waiter
+        except self.driver.cancelled:
+            self.give_up(write)
+            raise
+
+    def give_up(self, write: Write) -> None:
+        """Give up a write because its caller no longer waits. Note in `unfinished` if it may have been executed."""
+        if write.sent_in is not None and write.writer is not None:
+            self.unfinished = MAY_STILL_HAPPEN
+            write.writer.note_late()
+        write.give_up()
+
+    def place(self, write: Write) -> None:
+        """Pass a write to the partition that owns its key, once the map is known."""
+        if self.router.map is not None:
+            self.writer(self.router.group_of(write.key)).add(write)
+            return
+        write.queue = self._homeless
+        self._homeless[write] = None
+        if len(self._homeless) == 1:
+            self.works.start(self._place_all())
+
+    async def _place_all(self) -> None:
+        try:
+            await self._learning.wait()
+        except (Exception, self.driver.cancelled) as error:
+            self._abandon(self._homeless, self.final(error))
+            if not isinstance(error, (*self._errors, self.driver.cancelled)):
+                raise  # of a signal handler, or a fault in this code
+            return
+        homeless = list(self._homeless)
+        self._homeless.clear()
+        for write in homeless:
+            self.place(write)
+
+    def ask(self, key: bytes) -> tuple[Place, Any] | None:
+        """Ask for the value of a key at once, together with others that are asked for now.
+
+        Return the replica that is asked, and a waiter that gets the value or an error. After one of the `retryable`
+        errors, call `get_again`. Return None if the client has to learn the map or to connect first: then call `get`.
+        Raises InvalidArgument.
+        """
+        check_key(key)
+        if self.router.map is None:
+            return None
+        group = self.router.group_of(key)
+        caller = self.at_hand(group)
+        if caller is None or caller.takes_writes < codec.WRITES_VERSION:
+            return None
+        gets = self._gets.get(group)
+        if gets is None or gets.caller is not caller:
+            gets = self._gets[group] = Gets(self, caller)
+        return (group, self.router.first(group)), gets.add(key)
+
+    async def get_again(self, key: bytes, asked: Place, why: Exception) -> bytes | None:
+        """Return the value of a key for which this replica was asked first, but `why` was the answer."""
+        group, replica = asked
+        is_moved = self.router.group_of(key) != group  # then the failure says nothing about the present owner
+        failed = None if is_moved else (replica, why)
+        return await self.read(codec.GET, key, field(b"key", key), codec.take_value, failed)
+
+    async def get(self, key: bytes) -> bytes | None:
+        """Return the value of a key."""
+        return await self.ask_about(key, codec.GET, codec.take_value)
+
+    async def ask_about(self, key: bytes, command: bytes, answer_in: Callable[[Box], T]) -> T:
+        """Send a command whose only argument is a key. Return `answer_in(answer)`."""
+        check_key(key)
+        self._check_open()
+        return await self.read(command, key, field(b"key", key), answer_in)
+
+    async def read(
+        self, command: bytes, key: bytes, fields: bytes, answer_in: Callable[[Box], T], failed: Failed | None = None
+    ) -> T:
+        """Send a call to the group that owns `key`, and return `answer_in(answer)`. See `retried` for `failed`."""
+
+        async def attempt(connection: Caller) -> T:
+            return answer_in(await connection.call(command, fields))
+
+        with self.works:
+            while True:
+                if self.router.map is None:
+                    await self._learning.wait()
+                try:
+                    return await self.retried(self.router.group_of(key), lambda: key, attempt, failed=failed)
+                except WrongPartition:
+                    failed = None  # another group owns the key now
+
+    async def page(self, asked: PageRange) -> tuple[list[codec.Pair], PageRange | None]:
+        """Return the first pairs of a range, and the rest of the range; None at its end."""
+        self._check_open()
+        return await self.read(codec.PAGE, asked.first_key, asked.request(), asked.take)
+
+    async def scan(self, start: bytes, end: bytes) -> list[codec.Pair]:
+        """Return all pairs with start <= key <= end, as of one point in time."""
+        check_scan(start, end)
+        self._check_open()
+        if start > end:
+            return []
+        with self.works:
+            await self.know_map()
+            pieces: list[Part] = [Piece(*piece, end) for piece in self.router.pieces(start, None, end)]
+            return [pair for piece in await read_at_one_point(self, pieces) for pair in piece.pairs]
+
+    async def get_many(self, keys: Iterable[bytes]) -> dict[bytes, bytes | None]:
+        """Return the values of keys, as of one point in time."""
+        check_keys(keys)
+        values: dict[bytes, bytes | None] = dict.fromkeys(keys)
+        for key in values:
+            check_key(key)
+        self._check_open()
+        with self.works:
+            await self.know_map()
+            for part in await read_at_one_point(self, keys_by_group(self.router, values)):
+                values.update(part.pairs)
+        return values
+
+    @property
+    def for_watches(self) -> CallsInFlight:
+        """The calls of watches, which have their own connections because their answers can take long."""
+        return self._calls_apart("watches")
+
+    @property
+    def for_copies(self) -> CallsInFlight:
+        """The calls of live copies, which wait for servers without limit."""
+        calls = self._calls_apart("copies")
+        calls.patience = None
+        return calls
+
+    @property
+    def for_locks(self) -> CallsInFlight:
+        """The calls that get and renew locks and leases.
+
+        They have their own connections and sessions, because they must not wait behind thousands of other calls.
+        """
+        return self._calls_apart("locks")
+
+    def _calls_apart(self, purpose: str) -> CallsInFlight:
+        calls = self._apart.get(purpose)
+        if calls is None:
+            calls = self._apart[purpose] = CallsInFlight(self.driver, *self.router.store, self.notice)
+            calls.closed = calls.is_dropped = self.closed
+            calls.impatient = self.impatient
+            calls.patience = self.patience
+            calls.router.map, calls.router.only = self.router.map, self.router.only
+        return calls
+
+    def _check_open(self) -> None:
+        """Raise Abandoned if the user has closed the client."""
+        if self.closed or self._is_over():
+            raise self._abandoned()
+
+    def _abandon(self, queue: dict[Write, None], error: BaseException) -> None:
+        """Fail all writes of a queue."""
+        writes = list(queue)
+        queue.clear()
+        for write in writes:
+            write.queue = None
+        for write in writes:
+            self.driver.fail(write.numbered or write.waiter, error)
+
+    # --- Sessions, and the end ----------------------------------------------------------------------------------------
+
+    def writer(self, group: int) -> Writer:
+        writer = self._writers.get(group)
+        if writer is None:
+            writer = self._writers[group] = Writer(self, group, self.place)
+        return writer
+
+    def session(self, group: int) -> Session:
+        return self.writer(group).session
+
+    async def close(self, waited_seconds: float = 0.0) -> None:
+        """Release all locks, wait for the answers to all calls, and close all sessions and connections.
+
+        Calls that have no answer after CLOSE_SECONDS_MAX raise Abandoned. `waited_seconds` of these have passed.
+        """
+        self.closed = True
+        if self.is_copied():
+            return
+        stop = self.driver.call_later(max(0.0, CLOSE_SECONDS_MAX - waited_seconds), self._abort)
+        try:
+            works = [self._release_locks(), self._end_calls()]
+            if (watches := self._apart.get("watches")) is not None:
+                works.append(watches.drop())
+            await self.driver.together(works)
+        finally:
+            stop()
+            self._give_up()
+            await self.drop()
+
+    async def _release_locks(self) -> None:
+        if (calls := self._apart.get("locks")) is not None:
+            calls.closed = True  # it still revokes leases
+            for writer in calls._writers.values():
+                writer.give_up_grants(self._abandoned())
+            releases = [each() for each in list(self.at_close)]
+            await self.driver.together([release(CLOSE_SECONDS_MAX) for release in releases if release is not None])
+            await calls.close()
+
+    async def _end_calls(self) -> None:
+        """Wait for the answers to all calls. Close each session when its last write has ended."""
+        await self.works.until(lambda: not self._homeless)
+        closing = [self._close_session(*each) for each in self._writers.items()]
+        await self.driver.together([self.works.until(lambda: not self._has_calls()), *closing])
+
+    def _has_calls(self) -> bool:
+        """Return whether a call waits for its answer."""
+        connections = [link.connection for link in self._links.values()]
+        return (
+            self.works.count > 0
+            or any(writer.is_due for writer in self._writers.values())
+            or any(gets.is_due for gets in self._gets.values())
+            or any(each is not None and each.open and not each.is_idle for each in connections)
+        )
+
+    def _give_up(self) -> None:
+        """End all calls that still wait."""
+        self.is_dropped = self.works.is_given_up = True
+        for queue in (self._homeless, *(writer.queue for writer in self._writers.values())):
+            self._abandon(queue, self._abandoned())
+        for pause in list(self._pauses):
+            self.driver.succeed(pause, None)
+        for calls in self._apart.values():
+            calls._give_up()
+        self.works.one_ended()
+
+    def _abort(self) -> None:
+        """End all calls, and close the connections on which they wait."""
+        self._give_up()
+        for calls in (self, *self._apart.values()):
+            for link in calls._links.values():
+                if link.connection is not None and link.connection.open:
+                    link.connection.abort()
+
+    async def drop(self) -> None:
+        """Close all connections, unless another process uses them."""
+        self.is_dropped = True
+        if not self.is_copied():
+            # Await only what is necessary: when an event loop ends, a task may not run again.
+            if used := [link for link in self._links.values() if link.is_used]:
+                await self.driver.together([link.close() for link in used])
+            await self._learning.cancel()
+            await self._looking.cancel()
+            for calls in self._apart.values():
+                await calls.drop()
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether there is a connection or a connection attempt."""
+        return any(link.is_used for link in self._links.values()) or any(
+            calls.is_connected for calls in self._apart.values()
+        )
+
+    async def _close_session(self, group: int, writer: Writer) -> None:
+        await self.works.until(lambda: not writer.has_writes)
+        connection = self._link(group, self.router.first(group)).connection
+        index = writer.session.index
+        if self._is_over() or index is None or connection is None or not connection.open:
+            return
+        try:
+            await connection.call(codec.CLOSE_SESSION, codec.integer(b"session", index))
+        except self._errors:
+            pass  # the session will expire
+        finally:
+            self.works.one_ended()

@@ -1,0 +1,1 @@
+"""The clients' sockets and event loops."""

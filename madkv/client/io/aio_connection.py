@@ -1,0 +1,203 @@
+"""The connections of the asyncio client."""
+
+import asyncio
+import socket
+from typing import TYPE_CHECKING, Any
+
+from madkv.addresses import Address, show_address
+from madkv.errors import ProtocolError, TLSError
+from madkv.limits import CONNECT_SECONDS_MAX, NEXT_ADDRESS_SECONDS
+from madkv.tls import TLSFiles
+from madkv.wire.pending_calls import Caller
+
+if TYPE_CHECKING:
+    import ssl
+
+
+class CallLost(ConnectionError):
+    """The connection was lost while a call waited for its answer. The call may have been executed."""
+
+
+class AsyncConnection(asyncio.Protocol, Caller):
+    """A connection to a server. The answers to its calls are Futures.
+
+    It reads answers while it still has calls to send. Otherwise both sides could wait forever, because a server stops
+    reading calls while its answers are not read.
+    """
+
+    lost = CallLost
+    open = False
+    certified: frozenset[str] | None = None
+    _transport: Any
+
+    def __init__(self, try_seconds: float) -> None:
+        """See Caller."""
+        super().__init__(try_seconds)
+        loop = asyncio.get_running_loop()
+        self._now = loop.time
+        self._later = lambda seconds, do: loop.call_later(seconds, do).cancel
+        self.waiter, self.succeed, self.fail = loop.create_future, succeed, fail
+        self._why_closed = ""
+        self._is_lost = loop.create_future()
+
+    def fileno(self) -> int:
+        """Return the socket's file descriptor."""
+        descriptor: int = self._transport.get_extra_info("socket").fileno()
+        return descriptor
+
+    def abort(self) -> "asyncio.Future[None]":
+        """Close the connection. The result is done when it is closed and all calls on it have failed."""
+        self.drop("the connection was closed")
+        return asyncio.shield(self._is_lost)
+
+    def send(self, data: bytes) -> None:
+        self._transport.write(data)
+
+    def drop(self, why: str) -> None:
+        if self.open:
+            self.open = False
+            self._why_closed = why
+            self._transport.abort()
+
+    # --- Methods that asyncio calls -----------------------------------------------------------------------------------
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Open the connection for calls."""
+        self._transport = transport
+        self.open = True
+
+    def data_received(self, data: bytes) -> None:
+        """Pass the answers in this data to their calls."""
+        try:
+            self.received(data)
+        except ProtocolError as error:
+            self.drop(str(error))
+
+    def eof_received(self) -> None:
+        """Close the connection, because the server would not read any further calls."""
+        self.drop("closed by the other side")
+
+    def connection_lost(self, why: Exception | None) -> None:
+        """Fail all calls in flight."""
+        self.open = False
+        if self.certified is not None and isinstance(why, OSError):
+            from madkv.client.io.tls import why_lost
+
+            why = TLSError(why_lost(why))
+        self.fail_all(self._why_closed or str(why or "the connection was lost"))
+        self._is_lost.set_result(None)
+
+
+async def connect(address: Address, try_seconds: float, tls: TLSFiles | None = None) -> AsyncConnection:
+    """Connect to one of the addresses of a host. Raises OSError, including TimeoutError, and TLSError."""
+    try:
+        async with asyncio.timeout(CONNECT_SECONDS_MAX):
+            if tls is not None:
+                return await _connect_with_tls(address, try_seconds, tls)
+            return (await _connected(address, try_seconds))[1]
+    except TimeoutError:
+        raise TimeoutError(f"no connection to {show_address(address)} in time") from None
+
+
+async def _connected(
+    address: Address, try_seconds: float, tls: "ssl.SSLContext | None" = None
+) -> tuple[asyncio.Transport, AsyncConnection]:
+    """Connect a socket, and then create the connection on it.
+
+    `create_connection` could try several addresses itself, but uvloop lacks `happy_eyeballs_delay`, and in asyncio it
+    fails with eager tasks before Python 3.13.1.
+    """
+    loop = asyncio.get_running_loop()
+    host, port = address
+    try:
+        found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
+    except socket.gaierror:
+        found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    sock = await (_connect_socket(found[0]) if len(found) == 1 else _connect_first(found))
+    try:
+        return await loop.create_connection(
+            lambda: AsyncConnection(try_seconds), sock=sock, ssl=tls, server_hostname=None if tls is None else host
+        )
+    except BaseException:
+        sock.close()
+        raise
+
+
+async def _connect_first(found: list[Any]) -> socket.socket:
+    """Return the first socket that connects to one of the addresses of a host. Raises the first OSError.
+
+    Each attempt starts NEXT_ADDRESS_SECONDS after the one before, or as soon as that one fails.
+    """
+    attempts: set[asyncio.Task[socket.socket]] = set()
+    failures: list[OSError] = []
+    try:
+        for number, resolved in enumerate(found, 1):
+            attempts.add(asyncio.get_running_loop().create_task(_connect_socket(resolved)))
+            is_last = number == len(found)
+            while attempts:
+                seconds = None if is_last else NEXT_ADDRESS_SECONDS
+                done, _ = await asyncio.wait(attempts, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
+                for attempt in done:
+                    attempts.remove(attempt)
+                    try:
+                        return attempt.result()
+                    except OSError as error:
+                        failures.append(error)
+                if not is_last:
+                    break
+        raise failures[0]
+    finally:
+        for attempt in attempts:
+            attempt.cancel()
+            attempt.add_done_callback(_close_late)
+
+
+def _close_late(attempt: "asyncio.Task[socket.socket]") -> None:
+    """Close the socket of an attempt that succeeded before it could be cancelled."""
+    if not attempt.cancelled() and attempt.exception() is None:
+        attempt.result().close()
+
+
+async def _connect_socket(resolved: Any) -> socket.socket:
+    """Connect to one address, which is an item that `getaddrinfo` returned."""
+    family, kind, protocol, _, address = resolved
+    sock = socket.socket(family, kind, protocol)
+    try:
+        sock.setblocking(False)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        await asyncio.get_running_loop().sock_connect(sock, address)
+    except BaseException:
+        sock.close()
+        raise
+    return sock
+
+
+async def _connect_with_tls(address: Address, try_seconds: float, tls: TLSFiles) -> AsyncConnection:
+    import ssl
+
+    from madkv.client.io.tls import fresh_context, names_of, why_failed
+
+    try:
+        transport, connection = await _connected(address, try_seconds, fresh_context(tls))
+    except (ssl.SSLError, ConnectionResetError) as error:
+        raise TLSError(why_failed(error)) from None
+    try:
+        connection.certified = names_of(transport.get_extra_info("ssl_object"))
+    except TLSError:
+        await connection.abort()
+        raise
+    return connection
+
+
+def succeed(waiter: "asyncio.Future[Any]", result: object) -> None:
+    """Set the result of a Future, unless it is done. The coroutine continues in the loop's next iteration."""
+    if not waiter.done():
+        waiter.set_result(result)
+
+
+def fail(waiter: "asyncio.Future[Any]", error: BaseException) -> None:
+    """Raise the error in the coroutine that awaits `waiter`."""
+    if not waiter.done():
+        waiter.set_exception(error)
+        waiter.exception()  # marks it as retrieved: asyncio would log the error if the coroutine is cancelled just now

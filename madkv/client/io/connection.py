@@ -1,0 +1,183 @@
+"""A connection of a blocking client, on a plain socket. It has few imports, because the line client loads it."""
+
+from __future__ import annotations
+
+import socket
+import struct
+import time
+
+from madkv.client.io.event_loop import READ_BYTES, Unreachable, Waiter, is_from_system
+from madkv.client.io.system import READABLE, WRITABLE
+from madkv.errors import ProtocolError
+from madkv.wire.codec import request
+from madkv.wire.pending_calls import Caller
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
+
+    from madkv.client.io.event_loop import Loop
+    from madkv.wire.pending_calls import Answered
+
+
+AT_ONCE: int = getattr(socket, "MSG_DONTWAIT", 0)
+"""Makes one call to a socket not wait. Windows does not have it."""
+_DIRECT_WAIT = struct.pack("ll", 0, 250_000)
+"""How long `recv` waits for an answer, as a `struct timeval`. Then the event loop waits, which also notices the loss of
+the reader."""
+
+
+class Connection(Caller):
+    """A connection to a server."""
+
+    certified: frozenset[str] | None = None
+    _waits = False
+    """Whether `recv` waits for data."""
+
+    def __init__(self, loop: Loop, sock: Any, try_seconds: float) -> None:
+        """Take a connected socket. See Caller for `try_seconds`."""
+        super().__init__(try_seconds)
+        self._now, self._later = time.monotonic, loop.call_later
+        self.waiter, self.succeed, self.fail = loop.waiter, loop.succeed, loop.fail
+        self._loop = loop
+        self.socket = sock
+        self._fd: int = sock.fileno()
+        self._poll = loop.new_poll()
+        self._poll.register(self._fd, READABLE)
+        self._outgoing = b""
+        self._begun: tuple[float, bytes, int, bytes | None] = 0.0, b"", 0, None
+        loop.files[self._fd] = self
+
+    def wait_directly(self) -> None:
+        """Let `ask` wait in `recv`, which saves the poll before it, if the system can do this.
+
+        This is for programs without timeouts, and without signal handlers that return: `recv` would begin to wait again
+        after each signal.
+        """
+        try:
+            self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, _DIRECT_WAIT)
+        except OSError:
+            return
+        if AT_ONCE:
+            self.socket.setblocking(True)
+            self._waits = True
+
+    @property
+    def is_idle(self) -> bool:
+        return super().is_idle and not self._outgoing
+
+    def is_quiet(self) -> bool:
+        """Return whether the connection is as the last answer has left it, and not closed by the server.
+
+        Read what the server has told since then. No event loop runs between two calls.
+        """
+        if not self._poll.poll(0):
+            return True
+        self.happened(READABLE)
+        return self.open and not self._poll.poll(0)
+
+    def ask(self, command: bytes, fields: bytes, name: bytes) -> bytes | None:
+        """Send a call while no other is in flight. Return the field `name` of its answer, which has no other fields.
+
+        This takes the shortest way: the system takes the whole call at once, and soon returns a short answer. Return
+        None if any of this is different. Then call `resume`.
+        """
+        self._last_tag += 1
+        data = request(self._last_tag, command, fields)
+        began = time.monotonic()
+        sent, received = 0, None
+        try:
+            sent = self.socket.send(data, AT_ONCE)
+            if sent == len(data) and (
+                self._waits or self._loop.is_readable(self._fd, self._poll, began, self.try_seconds)
+            ):
+                received = self.socket.recv(READ_BYTES)
+        except OSError as error:
+            if not is_from_system(error):
+                raise
+        self._begun = began, data, sent, received
+        if received is None:
+            return None
+        tag = b"%d" % self._last_tag
+        head = b"\0\7_answer\0%c%b\0%c%b" % (len(tag), tag, len(name), name)
+        at = len(head) + 2
+        size = len(received) - at - 2
+        if received.startswith(head) and 0 <= size < READ_BYTES and received[at - 2 : at] == size.to_bytes(2):
+            return received[at:-2]
+        return None
+
+    def resume(self, command: bytes, answered: Answered) -> None:
+        """Continue the last call of `ask`, whose answer is missing or unusual. See `post` for `answered`."""
+        began, data, sent, received = self._begun
+        self._outgoing = data[sent:]
+        self.sent(began, data, command, answered)
+        if received is not None:
+            self._take(received)
+
+    def send(self, data: bytes) -> None:
+        self._outgoing += data
+        self._send()
+
+    def abort(self) -> Waiter:
+        """Close the connection."""
+        self.close(ConnectionError("the connection was closed"))
+        waiter = Waiter()
+        waiter.is_done = True
+        return waiter
+
+    def drop(self, why: str) -> None:
+        self.close(TimeoutError("no answer in time"))
+
+    def lost(self, why: str | OSError | ProtocolError) -> Unreachable:
+        return Unreachable(ConnectionError(why) if isinstance(why, str) else why)
+
+    def close(self, why: OSError | ProtocolError) -> None:
+        """Close the connection. Calls that still wait get Unreachable with this reason."""
+        if self.open:
+            self.open = False
+            self._loop.files.pop(self._fd, None)
+            self.socket.close()
+            self.fail_all(why)
+
+    # --- Methods that the loop calls ----------------------------------------------------------------------------------
+
+    @property
+    def wants(self) -> int:
+        """The events for which the connection waits."""
+        return READABLE | WRITABLE if self._outgoing else READABLE
+
+    def happened(self, events: int) -> None:
+        """Send and receive what is possible now."""
+        if self._outgoing:
+            self._send()
+        if events & ~WRITABLE:
+            try:
+                received = self.socket.recv(READ_BYTES, AT_ONCE)
+            except BlockingIOError:
+                return
+            except OSError as error:
+                if not is_from_system(error):
+                    raise
+                self.close(error)
+            except ProtocolError as error:  # of TLS
+                self.close(error)
+            else:
+                self._take(received)
+
+    def _take(self, received: bytes) -> None:
+        """Pass answers to their calls. Empty data is the end of the stream."""
+        if not received:
+            self.close(ConnectionResetError("the server closed the connection"))
+            return
+        try:
+            self.received(received)
+        except ProtocolError as error:
+            self.close(error)
+
+    def _send(self) -> None:
+        try:
+            self._outgoing = self._outgoing[self.socket.send(self._outgoing, AT_ONCE) :]
+        except OSError as error:
+            if not is_from_system(error):
+                raise
+            # If the connection is lost, `recv` will say why.

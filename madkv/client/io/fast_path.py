@@ -1,0 +1,177 @@
+"""The calls of one thread of a blocking client.
+
+The usual call takes the shortest way: one message on an idle connection, and one answer. Everything else, such as a
+retry, a new session or a key that has moved, is done by CallsInFlight, as in the other clients.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+from madkv.client.core.scan import Piece
+from madkv.client.core.writer import Write
+from madkv.errors import MadKVError, TimedOut, WriteTimedOut, WrongPartition
+from madkv.wire import codec
+from madkv.wire.boxes import blob
+from madkv.wire.writes import SWAP, encode_write
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Coroutine
+    from typing import Any, TypeVar
+
+    from madkv.client.core.inflight import CallsInFlight
+    from madkv.client.core.pairs import Pages
+    from madkv.client.io.connection import Connection
+    from madkv.client.io.event_loop import Loop
+
+    T = TypeVar("T")
+
+_FOUND = {b"\0": False, b"\1": True}
+"""The encoded outcomes of a single Put or Delete."""
+
+
+class PlainCalls:
+    """The calls, sessions and connections of one thread. Only one call may run at a time."""
+
+    def __init__(self, loop: Loop, calls: CallsInFlight) -> None:
+        """`calls` belong to this loop."""
+        self.loop = loop
+        self.calls = calls
+        self._at_hand: dict[int, Connection] = {}
+        """By partition: an idle connection to its leader. Everything but the shortest way may change that."""
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return the value of a key."""
+        calls = self.calls
+        caller = self._caller(key)
+        if caller is None:
+            return self.run(calls.get(key))
+        size = len(key)
+        value = caller.ask(codec.GET, b"\0\3key%c%c%b" % (size >> 8, size & 255, key), b"value")
+        if value is not None:
+            return value
+        self._at_hand.clear()
+        waiter = self.loop.waiter()
+        caller.resume(codec.GET, partial(caller.answer, waiter, codec.GET))
+        group = calls.router.group_of(key)
+        asked = group, calls.router.first(group)
+        try:
+            return codec.take_value(self.loop.wait(waiter))
+        except calls.retryable as why:
+            failure = why.with_traceback(None)
+        return self.run(calls.get_again(key, asked, failure))
+
+    def write(self, kind: int, key: bytes, value: bytes) -> Any:
+        """Make a write, and return its outcome."""
+        calls = self.calls
+        caller = self._caller(key)
+        if caller is not None:
+            group = calls.router.group_of(key)
+            writer = calls.writer(group)
+            session = writer.session
+            index = session.index
+            if index is not None and session.is_free and not calls.late and caller.is_quiet():
+                sequence = session.next_alone()
+                data = blob(b"writes", encode_write(index, kind, sequence, key, value))
+                outcome = caller.ask(codec.WRITE, data, b"outcomes")
+                if kind != SWAP:
+                    if outcome in _FOUND:
+                        return _FOUND[outcome]
+                elif outcome == b"\2":
+                    return None
+                elif outcome is not None and outcome[:1] == b"\3":
+                    return outcome[5:]
+                self._at_hand.clear()
+                write = Write(kind, key, value)
+                write.waiter = self.loop.waiter()
+                writer.adopt(write)
+                replica = calls.router.first(group)
+                caller.resume(codec.WRITE, partial(writer.answered, index, sequence, replica, [write]))
+                return self._outcome(write)
+        self._at_hand.clear()
+        return self._outcome(calls.write(kind, key, value))
+
+    def scan(self, start: bytes, end: bytes) -> list[codec.Pair]:
+        """Return all pairs with start <= key <= end."""
+        calls = self.calls
+        caller = self._caller(start)
+        if caller is not None and len(pieces := calls.router.pieces(start, None, end)) == 1:
+            self._at_hand.clear()
+            piece = Piece(*pieces[0], end)
+            try:
+                while not piece.done:
+                    piece.take(self.loop.wait(caller.call(*piece.request())))
+                return piece.pairs
+            except calls.retryable as why:  # begin again, and retry
+                if isinstance(why, WrongPartition) and calls.router.misplaced(why.epoch):
+                    self.run(calls.know_newer_map())  # the server says it only once
+        return self.run(calls.scan(start, end))
+
+    def read_page(self, pages: Pages) -> None:
+        """Read the next page of an iterator, if there is one."""
+        if pages.left is not None:
+            pages.add(*self.run(self.calls.page(pages.left)))
+
+    def run(self, work: Coroutine[Any, Any, T]) -> T:
+        """Run a coroutine of `calls`, and return its result."""
+        self._at_hand.clear()
+        self.calls.last_wait = self.calls.unfinished = ""
+        try:
+            return self.loop.run(work)
+        except TimedOut as why:
+            raise self._late(why) from None
+
+    def _late(self, why: TimedOut) -> TimedOut:
+        """Return the error for a call that has taken too long."""
+        calls = self.calls
+        text = f"{why} from {calls.last_wait}" if calls.last_wait else str(why)
+        return WriteTimedOut(f"{text}; {calls.unfinished}") if calls.unfinished else TimedOut(text)
+
+    def close(self, waited_seconds: float = 0.0) -> None:
+        """Close all sessions and connections. See `CallsInFlight.close`."""
+        self.loop.deadline = None
+        try:
+            self.run(self.calls.close(waited_seconds))
+        except MadKVError:
+            pass  # for example because the reader of the answers is gone; the sessions will expire
+        finally:
+            self.loop.close()
+
+    def renewed(self) -> PlainCalls:
+        """Return calls that continue after an exception of a signal handler has interrupted these at any line."""
+        self.loop.close()
+        loop = self.loop.renewed()
+        return PlainCalls(loop, self.calls.renewed(loop))
+
+    def __del__(self) -> None:
+        if (loop := self.__dict__.get("loop")) is not None:
+            loop.close()
+
+    def _caller(self, key: bytes) -> Connection | None:
+        """Return a connection for the shortest way of a call about this key."""
+        partitions = self.calls.router.map
+        if partitions is None:
+            return None
+        group = partitions.partition_of(key)
+        caller = self._at_hand.get(group)
+        if caller is None:
+            caller = self.calls.at_hand(group)
+            if (
+                caller is None
+                or caller.certified is not None
+                or not caller.is_idle
+                or caller.takes_writes < codec.WRITES_VERSION
+            ):
+                return None
+            self._at_hand[group] = caller
+        return caller
+
+    def _outcome(self, write: Write) -> Any:
+        """Wait for the outcome of a write."""
+        try:
+            return self.loop.wait(write.waiter)
+        except TimedOut as late:
+            self.calls.unfinished = ""
+            self.calls.give_up(write)
+            raise self._late(late) from None  # a variable with the error would keep this frame alive

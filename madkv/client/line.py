@@ -1,0 +1,218 @@
+"""The line interface: reads one call per line, and prints each answer before it runs the next call.
+
+    PUT <key> <value>     ->  PUT <key> found          | PUT <key> not_found
+    SWAP <key> <value>    ->  SWAP <key> <old value>   | SWAP <key> null
+    GET <key>             ->  GET <key> <value>        | GET <key> null
+    DELETE <key>          ->  DELETE <key> found       | DELETE <key> not_found
+    SCAN <start> <end>    ->  SCAN <start> <end> BEGIN, a line "  <key> <value>" for each pair, SCAN END
+    STOP                  ->  STOP, and the client exits
+
+Words are bytes, separated by any number of spaces (0x20 and nothing else). A line that begins with # is a comment. Only
+answers are written to stdout. Each line that the client cannot understand gets one line on stderr.
+"""
+
+import os
+from collections.abc import Iterator
+
+from madkv.client.io.system import READABLE, WRITABLE, has_signs_of_readers, new_poll
+from madkv.errors import InvalidArgument, OutcomeUnknown, Rejected, VersionMismatch
+from madkv.limits import LINE_BYTES_MAX
+
+STDIN, STDOUT, STDERR = 0, 1, 2
+READ_BYTES = 1 << 16
+SHOWN_BYTES = 40
+
+EXIT_OK = 0
+EXIT_FAILED = 1
+EXIT_OUTCOME_UNKNOWN = 3
+EXIT_REFUSED = 4
+
+_WORDS = {b"PUT": 2, b"SWAP": 2, b"GET": 1, b"DELETE": 1, b"SCAN": 2, b"STOP": 0}
+_USAGE = {
+    b"PUT": "PUT <key> <value>",
+    b"SWAP": "SWAP <key> <value>",
+    b"GET": "GET <key>",
+    b"DELETE": "DELETE <key>",
+    b"SCAN": "SCAN <start> <end>",
+    b"STOP": "STOP",
+}
+_UTF8_MARK = b"\xef\xbb\xbf"
+_UTF16_MARKS = b"\xff\xfe", b"\xfe\xff"
+
+
+class StdoutGone(Exception):
+    """The process that reads the answers has closed its end."""
+
+
+class ForeignText(Exception):
+    """Stdin has an encoding that this client does not read, so all further lines would be invalid, too."""
+
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:  # importing typing would take a tenth of the time to start
+    from typing import Protocol
+
+    class Store(Protocol):
+        """The client that executes the lines: a BlockingClient, or that of another store, for benchmarks."""
+
+        def put(self, key: bytes, value: bytes) -> bool: ...
+        def swap(self, key: bytes, value: bytes) -> bytes | None: ...
+        def get(self, key: bytes) -> bytes | None: ...
+        def delete(self, key: bytes) -> bool: ...
+        def scan(self, start: bytes, end: bytes) -> list[tuple[bytes, bytes]]: ...
+
+
+class LineInterface:
+    """Executes the calls on stdin with one client.
+
+    If `ends_at_refusal`, it ends at the first invalid line.
+    """
+
+    def __init__(self, client: "Store", *, ends_at_refusal: bool = False) -> None:
+        self._client = client
+        self._ends_at_refusal = ends_at_refusal
+        self._poll = new_poll()
+        self._poll.register(STDIN, READABLE)
+        if has_signs_of_readers(STDOUT):
+            self._poll.register(STDOUT, 0)
+
+    def run(self) -> int:
+        """Execute lines until STOP or the end of input. Return the exit status. Raises StdoutGone and Abandoned."""
+        for number, line in enumerate(self._lines(), 1):
+            try:
+                if line is None:
+                    raise InvalidArgument(f"more than {LINE_BYTES_MAX:,} bytes in one line")
+                answer = self._answer(line)
+            except InvalidArgument as error:
+                self._complain(f"line {number}: {error}")
+                if self._ends_at_refusal:
+                    return EXIT_REFUSED
+            except ForeignText as error:
+                self._complain(f"line {number}: {error}")
+                return EXIT_REFUSED
+            except OutcomeUnknown as error:
+                self._complain(f"line {number}: {error}")
+                return EXIT_OUTCOME_UNKNOWN
+            except (Rejected, VersionMismatch) as error:
+                self._complain(str(error))
+                return EXIT_FAILED
+            else:
+                if answer:
+                    self._print(answer)
+                    if answer == b"STOP\n":
+                        break
+        return EXIT_OK
+
+    def _answer(self, line: bytes) -> bytes:
+        """Execute one line. Return the answer to print, which is empty for a blank line or a comment."""
+        words = line.split(b" ")
+        if b"" in words:
+            words = [word for word in words if word]
+            if not words:
+                return b""
+        keyword = words[0]
+        expected = _WORDS.get(keyword)
+        if expected is None:
+            return self._answer_without_keyword(line, keyword)
+        if len(words) != expected + 1:
+            _check_number(words, expected)
+        client = self._client
+        if keyword == b"GET":
+            value = client.get(words[1])
+            return b"GET %b %b\n" % (words[1], b"null" if value is None else value)
+        if keyword == b"SWAP":
+            value = client.swap(words[1], words[2])
+            return b"SWAP %b %b\n" % (words[1], b"null" if value is None else value)
+        if keyword == b"PUT":
+            return b"PUT %b %b\n" % (words[1], b"found" if client.put(words[1], words[2]) else b"not_found")
+        if keyword == b"DELETE":
+            return b"DELETE %b %b\n" % (words[1], b"found" if client.delete(words[1]) else b"not_found")
+        if keyword == b"SCAN":
+            pairs = b"".join([b"  %b %b\n" % pair for pair in client.scan(words[1], words[2])])
+            return b"SCAN %b %b BEGIN\n%bSCAN END\n" % (words[1], words[2], pairs)
+        return b"STOP\n"
+
+    def _answer_without_keyword(self, line: bytes, first: bytes) -> bytes:
+        """Do the same as `_answer` for a line whose first word is not a keyword."""
+        if first.startswith(_UTF8_MARK) and not first.startswith(2 * _UTF8_MARK):
+            return self._answer(line.replace(_UTF8_MARK, b"", 1))
+        if first.startswith(b"#"):
+            return b""
+        if encoding := _encoding_of(line):
+            raise ForeignText(f"the input is {encoding}, but must be UTF-8 or ASCII: save it as UTF-8")
+        shown = first[:SHOWN_BYTES].decode("ascii", "backslashreplace")
+        raise InvalidArgument(f"unknown keyword {shown!r}; write PUT, SWAP, GET, DELETE, SCAN or STOP, and a space")
+
+    def _lines(self) -> Iterator[bytes | None]:
+        """Yield lines without their ends; None for a line that is too long. The last line may lack its newline."""
+        rest = b""
+        skipping = False
+        has_newline = False
+        while True:
+            for fd, _ in self._poll.poll():
+                if fd == STDOUT:
+                    raise StdoutGone
+            data = os.read(STDIN, READ_BYTES)
+            *lines, tail = data.split(b"\n")
+            if lines:
+                has_newline = True
+            for line in lines:
+                if skipping:
+                    skipping = False
+                    continue
+                line = rest + line
+                rest = b""
+                yield line[:-1] if line.endswith(b"\r") else line
+            if not data:
+                if not has_newline and any(b"\r" + keyword in rest for keyword in _WORDS):
+                    yield from rest.split(b"\r")  # all lines end with CR alone, as in old Macintosh files
+                elif rest:
+                    yield rest[:-1] if rest.endswith(b"\r") else rest
+                return
+            if not skipping:
+                rest += tail
+                if len(rest) > LINE_BYTES_MAX:
+                    rest = b""
+                    skipping = True
+                    yield None
+
+    def _print(self, answer: bytes) -> None:
+        rest = memoryview(answer)
+        while rest:
+            try:
+                rest = rest[os.write(STDOUT, rest) :]
+            except BrokenPipeError:
+                raise StdoutGone from None
+            except BlockingIOError:  # another process with the same terminal or pipe may have made it non-blocking
+                poll = new_poll()
+                poll.register(STDOUT, WRITABLE)
+                poll.poll()
+
+    def _complain(self, text: str) -> None:
+        try:
+            os.write(STDERR, f"madkv: {text}\n".encode())
+        except OSError:
+            pass  # stderr is closed, but stdout still gets the answers
+
+
+def _check_number(words: list[bytes], expected: int) -> None:
+    """Raise InvalidArgument for a line with a wrong number of words.
+
+    Further words after GET, SCAN and STOP, and a comment after DELETE, are ignored: they cannot be part of a value.
+    """
+    usage = _USAGE[words[0]]
+    if len(words) <= expected:
+        raise InvalidArgument(f"too few words; write {usage}")
+    if words[0] in (b"PUT", b"SWAP"):
+        raise InvalidArgument(f"too many words; write {usage}, without a comment or a space in the value")
+    if words[0] == b"DELETE" and not words[2].startswith(b"#"):
+        raise InvalidArgument(f"too many words; write {usage}, one key a line")
+
+
+def _encoding_of(line: bytes) -> str | None:
+    """Return the encoding of a line if a byte-order mark or zeros in every second byte show that it is not UTF-8."""
+    start = line[:8]
+    has_zeros = len(start) >= 4 and any(start) and not (any(start[::2]) and any(start[1::2]))
+    if not has_zeros and not (len(line) >= 4 and line.startswith(_UTF16_MARKS)):
+        return None
+    return "UTF-32" if b"\0\0\0" in line else "UTF-16"  # in UTF-16, no character has three zeros in a row

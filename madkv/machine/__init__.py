@@ -1,0 +1,1 @@
+"""`madkv start`."""

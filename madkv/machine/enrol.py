@@ -1,0 +1,99 @@
+"""How a new machine or program uses an invitation, and gets its certificate."""
+
+import argparse
+import datetime
+import time
+from pathlib import Path
+
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.serialization import Encoding
+from cryptography.x509.oid import NameOID
+
+from madkv.addresses import Address, parse_addresses, show_address
+from madkv.client.blocking import connector
+from madkv.client.certificates import DIRECTORY_VARIABLE
+from madkv.client.io.event_loop import Loop, Unreachable
+from madkv.console import fail, say
+from madkv.errors import InvalidArgument, MadKVError, Rejected
+from madkv.limits import TRY_SECONDS_MAX
+from madkv.machine.join import wait_for
+from madkv.pki.authority import CA, USUAL_CLIENT, files
+from madkv.pki.invitations import Secret, fingerprint
+from madkv.pki.machine_certificates import begin, own_key
+from madkv.rpc.tls_context import last_shown
+from madkv.storage.directory import write_durably
+from madkv.tls import TLSFiles
+from madkv.wire import codec
+from madkv.wire.boxes import Box
+
+_ONE_DAY = datetime.timedelta(days=1)
+
+
+def accept(directory: Path, machines: str, secret: str, *, is_machine: bool) -> None:
+    """Make a directory of certificates with an invitation by the first of these machines.
+
+    A machine gets the key of the CA, and a program its certificate. Until that is complete, the files are in another
+    directory. If this is repeated, the key is the same, so the invitation is still valid for it.
+    Raises MadKVError and OSError.
+    """
+    invitation, address = Secret.read(secret), parse_addresses(machines)[0]
+    if directory.exists():
+        raise Rejected(f"{directory} exists already, and nothing is overwritten: choose another directory")
+    new = begin(directory)
+    mine = files(new, USUAL_CLIENT)
+    introduce_itself(new)
+    wait_for([address])
+    authority = last_shown(address, mine)
+    if fingerprint(authority) != invitation.authority:
+        raise Rejected(
+            f"{show_address(address)} does not belong to the store of this invitation, so the secret was not sent"
+        )
+    write_durably(new / f"{CA}.pem", authority.public_bytes(Encoding.PEM).decode())
+    answer = _ask(address, mine, codec.fields(password=invitation.password, machine=is_machine))
+    path = new / (f"{CA}.key" if is_machine else f"{USUAL_CLIENT}.pem")
+    write_durably(path, codec.take_answer_field(answer, b"pem").decode())
+    path.chmod(0o600)
+    new.rename(directory)
+
+
+def run(options: argparse.Namespace) -> int:
+    """Get the certificate of a program from a machine of a store. Return the exit status."""
+    try:
+        if not options.secret:
+            raise InvalidArgument("--join goes with --secret: copy the whole line of `madkv invite`")
+        accept(options.dir, options.join, options.secret, is_machine=False)
+    except (MadKVError, OSError) as error:
+        return fail("certificates", error, 1)
+    say(f"the certificate is in {options.dir}; programs find it by {DIRECTORY_VARIABLE}={options.dir.absolute()}")
+    return 0
+
+
+def introduce_itself(directory: Path) -> None:
+    """Write a certificate for the key of this newcomer that it has signed itself."""
+    key, now = own_key(directory), datetime.datetime.now(datetime.UTC)
+    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "a newcomer")])
+    certificate = (
+        x509.CertificateBuilder(name, name, key.public_key(), x509.random_serial_number())
+        .not_valid_before(now - _ONE_DAY)
+        .not_valid_after(now + _ONE_DAY)
+        .sign(key, hashes.SHA256())
+    )
+    write_durably(directory / f"{USUAL_CLIENT}.pem", certificate.public_bytes(Encoding.PEM).decode())
+
+
+def _ask(address: Address, mine: TLSFiles, fields: bytes) -> Box:
+    """Send a request to the machine that has made the invitation. Its certificate must be of the CA."""
+    loop = Loop(connector(mine))
+    loop.deadline = time.monotonic() + 2 * TRY_SECONDS_MAX
+
+    async def work() -> Box:
+        connection = await loop.connect(address, TRY_SECONDS_MAX)
+        return await connection.call(codec.CERTIFY, fields)
+
+    try:
+        return loop.run(work())
+    except Unreachable as error:
+        raise error.why from None
+    finally:
+        loop.close()

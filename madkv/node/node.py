@@ -1,0 +1,538 @@
+"""A node of any kind: how it starts, runs and ends. Managers and servers add what runs next to the replica.
+
+A node opens its directory and its ports. If the directory has a store, the replica starts at once. On an empty
+directory it waits for the group's `first` configuration, on which all stores of the group must agree.
+"""
+
+import errno
+import random
+import socket
+from collections.abc import Callable, Collection, Mapping
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import attrs
+from twisted.application.service import Service
+from twisted.internet.defer import Deferred, maybeDeferred, succeed
+from twisted.internet.error import CannotListenError
+from twisted.internet.interfaces import IListeningPort, IReactorSocket
+from twisted.internet.threads import deferToThread
+from twisted.logger import Logger
+
+from madkv.addresses import Address, is_loopback, show_address
+from madkv.errors import MadKVError, Rejected
+from madkv.limits import TRANSFER_LAG_ENTRIES_MAX
+from madkv.monitor.daemon import Inside
+from madkv.node.address_cache import Hints
+from madkv.node.options import Setup
+from madkv.node.peer_port import Introduce, PeerFactory
+from madkv.node.peers import PeerLinks
+from madkv.node.process import STOP_SECONDS_MAX, Process, is_in_background
+from madkv.os_errors import holder_of_port
+from madkv.raft.bounds import QUIET_HEARTBEAT_TICKS, STALLED_TICKS
+from madkv.raft.configuration import Configuration, Member
+from madkv.raft.core import RaftCore
+from madkv.raft.progress import Flow
+from madkv.raft.replacement import next_step
+from madkv.replica.disk import Disk, DiskThread
+from madkv.replica.group_level import GroupLevel
+from madkv.replica.interfaces import TICK_SECONDS, Machine, Tuning
+from madkv.replica.replica import Replica
+from madkv.rpc.log_throttle import RepeatedLine, SeldomLine
+from madkv.rpc.server import AnsweringFactory
+from madkv.storage.directory import Directory, Identity, new_disk_id
+from madkv.storage.durable import DurableStorage
+from madkv.storage.overlay import OverlaidPairs
+from madkv.tls import ROLES, name_of, roles_of
+
+if TYPE_CHECKING:  # at run time, OpenSSL is imported only with TLS
+    from madkv.rpc.tls import Credentials
+
+ALL_ROLES = frozenset(ROLES)
+EVERYWHERE = "0.0.0.0"
+EVERYWHERE_ON_IPV6 = "::"
+LISTEN_BACKLOG = 1024
+NO_MEMBERS = Configuration(frozenset())
+"""Takes the place of the first configuration if the store knows it."""
+SILENT_TICKS = 2 * QUIET_HEARTBEAT_TICKS
+"""A learner that has not answered for so long gets no vote. A second voter is needed for each write from then on."""
+HAND_OVER_SECONDS_MAX = 1.5
+"""How long a leader waits for another one to take over."""
+
+
+@attrs.frozen
+class Parts:
+    """The parts of a replica that touch the outside world."""
+
+    storage: Any
+    """A DurableStorage, or its equivalent in memory."""
+    pairs: Any
+    """OverlaidPairs on it, or the MemoryStore."""
+    disk: Disk
+    draw: Callable[[int], int]
+    tuning: Tuning
+    links: Callable[..., Any] = PeerLinks
+    """Makes the PeerLinks."""
+    close_disk: Callable[[], Deferred[None]] = lambda: succeed(None)
+
+
+def _out_of_step(draw: Callable[[int], int]) -> Tuning:
+    """Return the usual tuning, with slightly different limits for each replica on how many writes wait for a flush.
+
+    Flushing applied writes to the tables takes a tenth of a second or more, and the log has to wait. If all replicas
+    did it at the same index, the whole group would wait.
+    """
+    percent = 75 + draw(51)
+    usual = Tuning()
+    return attrs.evolve(
+        usual,
+        flush_writes=usual.flush_writes * percent // 100,
+        flush_bytes=usual.flush_bytes * percent // 100,
+        flush_rows=usual.flush_rows * percent // 100,
+        replay_bytes=usual.replay_bytes * percent // 100,
+    )
+
+
+class ReplicaHost:
+    """The running replica of a node. It keeps its store open until `stop`."""
+
+    log = Logger()
+
+    def __init__(self, node: "Node", identity: Identity, parts: Parts) -> None:
+        """Prepare the replica on the disk of this identity. Raises MadKVError."""
+        setup, failed = node.setup, node.process.fail
+        reactor = self._reactor = node.reactor
+        group = self.group = setup.group
+        self._cluster = identity.cluster
+        self._change_heard = node.leadership_changed
+        self._waiting_for_change: list[Deferred[None]] = []
+        self._leader_changed = reactor.seconds()
+        line = "group {group} has had no leader for {seconds:.0f} s, as far as this replica knows"
+        self._without_leader = RepeatedLine(reactor, self.log, line, group=group)
+        self._transfers = SeldomLine(reactor, self.log)
+        self.member = Member(setup.number, identity.disk)
+        self.storage = parts.storage
+        self.pairs = parts.pairs
+        self.machine = node.machine_on(parts.pairs)
+        self._close_disk = parts.close_disk
+        self.links = parts.links(
+            reactor,
+            identity.cluster,
+            group,
+            self.member,
+            setup.p2p_port or 0,
+            setup.peers,
+            lambda message: self.replica.receive(message),
+            lambda why: failed(Rejected(why)),
+            node.tls,
+            lambda: self.machine.level,
+            node.hints,
+        )
+        self.replica: Replica = Replica(
+            self.member,
+            self.storage,
+            self.pairs,
+            parts.disk,
+            reactor,
+            self.links.send,
+            parts.draw,
+            failed,
+            parts.tuning,
+            machine=self.machine,
+            leadership_changed=self._leadership_changed,
+            members_changed=node.members_changed,
+        )
+        self.level = GroupLevel(self.replica, group, self.links.known_level, reactor)
+        self.links.noted = lambda what, replica: self.replica.events.add(what, peer=replica)
+
+    def start(self) -> None:
+        """Connect to the peers, and start the replica."""
+        for member in self.replica.core.configuration.members:
+            self.links.expect(member.replica)
+        self.links.start()
+        self._without_leader.begin()
+        self.replica.start()
+
+    async def stop(self) -> None:
+        """Transfer the leadership if another replica can take it. Then stop, close all connections and the store."""
+        if self.replica.transfer_leadership():
+            await self._until(lambda: not self.leads)
+        self.replica.stop()
+        self._without_leader.end()
+        await self.links.stop()
+        await self._close_disk()
+        self.storage.close()
+
+    async def _until(self, holds: Callable[[], bool]) -> None:
+        """Wait until `holds` is true after a change of the leader, or for HAND_OVER_SECONDS_MAX."""
+        ends = self._reactor.seconds() + HAND_OVER_SECONDS_MAX
+        while not holds() and (seconds_left := ends - self._reactor.seconds()) > 0:
+            change: Deferred[None] = Deferred()
+            self._waiting_for_change.append(change)
+            change.addTimeout(seconds_left, self._reactor, lambda result, seconds: None)
+            await change
+
+    async def transfer_leader(self, number: int) -> int:
+        """Transfer the leadership to the replica of that number. Return the term in which it leads.
+
+        Raises NotLeader if this replica does not lead. Raises Rejected, with one line, if the other one has no vote,
+        does not answer, is behind by more than TRANSFER_LAG_ENTRIES_MAX, or does not take over in time.
+        """
+        replica, group, core = self.replica, self.group, self.replica.core
+        if not self.leads:
+            raise replica.not_leader()
+        to = next((member for member in sorted(core.configuration.members) if member.replica == number), None)
+        if to is None:
+            numbers = ", ".join(str(member.replica) for member in sorted(core.configuration.members))
+            raise Rejected(f"group {group} has no replica {number}: its replicas are {numbers}")
+        if to == self.member:
+            return core.term
+        if to not in core.configuration.voters:
+            raise Rejected(f"replica {number} of group {group} has no vote yet: it is catching up on a new disk")
+        progress = core.progress[to]
+        lag = core.log.last_index - progress.match_index
+        if progress.flow is Flow.SNAPSHOT or lag > TRANSFER_LAG_ENTRIES_MAX:
+            raise Rejected(f"replica {number} of group {group} is {lag:,} entries behind: wait until it has caught up")
+        if not replica.transfer_leadership(to):
+            raise Rejected(f"replica {number} of group {group} does not answer its leader")
+        self._transfers.say(f"asked to transfer the leadership of group {group} to replica {number}")
+        await self._until(lambda: core.leader not in (None, self.member))
+        if replica.leads:
+            raise Rejected(f"replica {number} of group {group} has not taken over in time: this replica still leads")
+        if core.leader != to:
+            raise replica.not_leader()
+        return core.term
+
+    @property
+    def leads(self) -> bool:
+        """Return whether this replica leads its group, as far as it knows."""
+        return self.replica.leads
+
+    def status(self) -> dict[str, Any]:
+        """Return the state of the replica for Status. Numbers are log indexes, bytes or seconds."""
+        core = self.replica.core
+        return {
+            "group": self.group,
+            "replica": self.member.replica,
+            "disk": self.member.disk.hex(),
+            "role": core.role.value,
+            "term": core.term,
+            "level": self.machine.level,
+            "leader": None if core.leader is None else core.leader.replica,
+            "leaderless_seconds": 0 if core.leader else int(self._reactor.seconds() - self._leader_changed),
+            "commit": core.commit_index,
+            "applied": self.machine.last_applied,
+            "last": core.log.last_index,
+            "first": core.log.first_index,
+            "durable_applied": self.storage.applied_index,
+            "forgotten": core.forgotten_index,
+            "voters": sorted(str(member) for member in core.configuration.voters),
+            "learners": sorted(str(member) for member in core.configuration.learners),
+            "match": {str(member): progress.match_index for member, progress in core.progress.items()},
+            "data_bytes": self.storage.file.used_bytes,
+            "log_bytes": self.storage.log_bytes,
+            "stalled_seconds": int(core.stalled_ticks * TICK_SECONDS) if core.stalled_ticks >= STALLED_TICKS else 0,
+            "events": self.replica.events.told(),
+        }
+
+    def _leadership_changed(self) -> None:
+        core = self.replica.core
+        self._leader_changed = self._reactor.seconds()
+        if core.leader is None:
+            self._without_leader.begin()
+        else:
+            self._without_leader.end()
+        if core.leader is not None and self._cluster:  # a server in memory always leads
+            self.log.info(
+                "replica {leader} leads group {group} in term {term}{here}",
+                leader=core.leader.replica,
+                group=self.group,
+                term=core.term,
+                here=" (this one)" if core.leader == self.member else "",
+            )
+        waiting, self._waiting_for_change = self._waiting_for_change, []
+        for change in waiting:
+            if not change.called:  # its time-out may have fired it already
+                change.callback(None)
+        self._change_heard()
+
+
+class Node(Service):
+    """Base of all nodes. Subclasses provide the state machine, and start and stop what runs next to the replica."""
+
+    log = Logger()
+    process: Process
+    """Where it runs. It ends the process if it cannot continue."""
+
+    def __init__(
+        self, setup: Setup, service: AnsweringFactory, reactor: Any, introduce: Introduce | None = None
+    ) -> None:
+        """Prepare the node. `service` answers on its port, and `introduce` answers Introduce on the p2p port."""
+        self.setup = setup
+        self.shown = setup.node
+        """Its name in messages."""
+        self.reactor = reactor
+        self.tls: Credentials | None = None
+        self._service = service
+        self.front: Any = service
+        """What answers on the port for clients: the service, or a Door to several. None if another node has that
+        Door."""
+        self.peer_service = PeerFactory(reactor, introduce, setup.node)
+        self._ports: list[IListeningPort] = []
+        self._is_warned = False
+        self._directory: Any = None
+        """A Directory or its equivalent in memory; None before the start."""
+        self.hints = Hints()
+        self.arguments = ""
+        """The addresses of other nodes in the arguments of this one."""
+        self._host: ReplicaHost | None = None
+        self._targets: dict[Member, tuple[int, int]] = {}  # of learners: (term, index), see `_has_caught_up`
+        self._wanted = NO_MEMBERS  # the members that this node has last approached
+        self._left: Collection[int] = ()
+
+    # --- For subclasses -----------------------------------------------------------------------------------------------
+
+    def machine_on(self, pairs: Any) -> Machine:
+        """Return the state machine that the group replicates."""
+        raise AssertionError("subclasses return their state machine")
+
+    def attach(self, host: ReplicaHost) -> None:
+        """Use the replica, which is about to start."""
+        raise AssertionError("subclasses use their replica")
+
+    def leadership_changed(self) -> None:
+        """Handle a change or loss of the group's leader. This is called within the replica's step."""
+
+    def reached(self) -> tuple[tuple[str, ...], tuple[str, ...]]:
+        """Return the addresses of the managers and of the servers, as far as this node knows them without asking."""
+        return (), ()
+
+    async def close(self) -> None:
+        """Transfer the leadership, and close the store, the ports and every connection."""
+        if self._host is not None:
+            await self._host.stop()
+        elif self._directory is not None:
+            self._directory.close()
+        # In the same turn of the reactor: the answer to a Status would otherwise read a closed store.
+        closing = [maybeDeferred(port.stopListening) for port in self._ports]
+        self._service.close_connections()
+        for port_closed in closing:
+            await port_closed
+
+    # Servers in memory and simulations replace these.
+
+    def open_directory(self) -> Any:
+        """Open and lock the directory. Raises MadKVError."""
+        return Directory(self.setup.backer, None, self.setup.node, self.setup.new_disk or new_disk_id())
+
+    def parts_of(self, first: Configuration) -> Parts:
+        """Open the store, or create it with the group's `first` configuration. Raises MadKVError."""
+        disk = DiskThread(self.reactor.callFromThread)
+        draw = random.SystemRandom().randrange
+        storage = DurableStorage(self._directory, first)
+        close_disk = partial(deferToThread, disk.close)
+        return Parts(storage, OverlaidPairs(storage), disk, draw, _out_of_step(draw), close_disk=close_disk)
+
+    # --- Life ---------------------------------------------------------------------------------------------------------
+
+    def startService(self) -> None:
+        """Open the directory and the ports. Start the replica if there is a store."""
+        super().startService()
+        try:
+            self._directory = self.open_directory()
+        except MadKVError as error:
+            self.process.refuse(str(error))
+        self.hints = Hints(self._directory.path, self.arguments)
+        self.tls_files = self.process.tls_files
+        self.tls = self._service.credentials = self.process.tls
+        self._service.admission.connections_max = self.process.connections_max
+        self.open_ports()
+        if not self._directory.is_new:
+            self._start_replica(NO_MEMBERS)
+
+    def stopService(self) -> Deferred[None]:
+        """Close everything, in STOP_SECONDS_MAX at most."""
+        super().stopService()
+        closing: Deferred[None] = Deferred.fromCoroutine(self.close())
+        closing.addTimeout(STOP_SECONDS_MAX, self.reactor, self._give_up_closing)
+        closing.addErrback(lambda failure: self.log.failure("the shutdown failed", failure))
+        return closing
+
+    def _give_up_closing(self, result: object, seconds: float) -> None:
+        self.log.warn("the shutdown was not complete after {seconds:g} seconds", seconds=seconds)
+
+    def inside(self) -> Inside:
+        """Return the parts of this node that exist by now."""
+        if (host := self._host) is None:
+            return Inside(self._service, None, None, None, *self.reached())
+        return Inside(self._service, host.replica, host.storage, host.links, *self.reached())
+
+    def learn(self, addresses: Mapping[str, Address], left: Collection[int] = ()) -> None:
+        """Note where other nodes may be, by their names. Those of this node's group count as its members from now on.
+
+        When the node begins, the addresses are on disk when this returns, except those of peers that were found
+        elsewhere. Later a thread writes them. `left` has the numbers of machines that have left: forget them as soon as
+        they are no members any more.
+        """
+        peers = {name: address for name, address in addresses.items() if name.startswith(f"{self.setup.group}.")}
+        self.hints.note({name: addresses[name] for name in addresses if name not in peers or name not in self.hints})
+        if self._host is not None:
+            for name, address in peers.items():
+                self._host.links.expect(int(name.partition(".")[2]), address)
+            members = {member.replica for member in self._host.replica.core.configuration.members}
+            for number in set(left) - members:
+                self._host.links.forget(number)
+                self.hints.forget(f"{self.setup.group}.{number}", f"m.{number}")
+
+    def _join(self, cluster: str, first: Configuration) -> None:
+        """Join a cluster with the empty directory, and start the replica."""
+        assert self._directory.is_new
+        try:
+            self._directory.join(cluster)
+        except Exception as error:
+            self.process.fail(error)
+        else:
+            self._start_replica(first)
+
+    def _start_replica(self, first: Configuration) -> None:
+        try:
+            host = self._host = ReplicaHost(self, self._directory.identity, self.parts_of(first))
+            self._service.cluster = self._directory.identity.cluster.encode()
+            host.links.source = self.setup.bind
+            self.attach(host)
+            self.peer_service.attach(host.links)
+            host.start()
+            self.hints.run = lambda write: self.reactor.callInThread(write)  # a slow disk must not hold up the replica
+        except Exception as error:  # of any kind: a node without its replica is useless
+            self.process.fail(error)
+
+    # --- Ports --------------------------------------------------------------------------------------------------------
+
+    def open_ports(self) -> None:
+        """Listen for clients and for the other replicas."""
+        setup = self.setup
+        if self.front is not None:
+            self._listen_on(setup.port, self.front)
+        if setup.p2p_port not in (None, setup.port):  # a Door leads to both services
+            self._listen_on(setup.p2p_port, self.peer_service, roles_of([name_of(setup.node)]))
+        where = f" of {setup.bind}" if setup.bind else ""
+        self.log.info("{node} serves on port {port}{where}", node=setup.node, port=setup.port, where=where)
+
+    def listen(self, address: Address, factory: Any, roles: frozenset[str] | None = ALL_ROLES) -> IListeningPort:
+        """Listen at `address`, or end the process with one line.
+
+        With TLS, the port accepts only certificates of these `roles`. None stands for a port that never uses TLS, as
+        the operator knows who opens it.
+        """
+        host, port = address
+        if roles is None:
+            pass
+        elif self.tls is not None:
+            factory = self.tls.listening(factory, self.reactor, roles)
+        elif not is_loopback(host):
+            self._service.is_exposed = True
+            self._warn()
+        try:
+            listening: IListeningPort = self.reactor.listenTCP(port, factory, LISTEN_BACKLOG, host)
+        except CannotListenError as error:
+            if is_in_background():
+                raise  # in the background, twistd reports the error to the process that started it, and exits with 1
+            why: Any = error.socketError
+            holder = f" by {holder_of_port(port)}" if why.errno == errno.EADDRINUSE else ""
+            self.process.refuse(f"cannot listen on {show_address(address)}: {why.strerror}{holder}")
+        return listening
+
+    def _warn(self) -> None:
+        if not self._is_warned:
+            self._is_warned = True
+            self.log.warn(
+                "{node} accepts connections from other machines without TLS, so anyone who can reach it has access: "
+                "see --tls-ca, --tls-cert and --tls-key",
+                node=self.shown,
+            )
+
+    def _listen_on(self, port: int, factory: Any, roles: frozenset[str] = ALL_ROLES) -> None:
+        """Listen on the address of --bind, or else on all IPv4 addresses, and all IPv6 ones if the system has IPv6."""
+        listening: Any = self.listen((self.setup.bind or EVERYWHERE, port), factory, roles)
+        self._ports.append(listening)
+        if self.setup.bind or not IReactorSocket.providedBy(self.reactor):
+            return
+        # IPv6 gets its own socket. One for both would show IPv4 addresses as ::ffff:192.0.2.5, and not all systems
+        # support it.
+        try:
+            also = socket.create_server((EVERYWHERE_ON_IPV6, port), family=socket.AF_INET6, backlog=LISTEN_BACKLOG)
+        except OSError as error:
+            if error.errno == errno.EADDRINUSE:
+                self.log.warn(
+                    "{node} listens on port {port} only by IPv4: another process uses that port by IPv6",
+                    node=self.shown,
+                    port=port,
+                )
+            return
+        with also:
+            also.setblocking(False)
+            self._ports.append(self.reactor.adoptStreamPort(also.fileno(), socket.AF_INET6, listening.factory))
+
+    # --- Members of the group -----------------------------------------------------------------------------------------
+
+    def _step_towards(self, wanted: Configuration, left: Collection[int]) -> bool:
+        """As the leader, make the next change of members towards the wanted disks. Return whether there was one.
+
+        `left` has the numbers of machines that have left.
+        """
+        assert self._host is not None
+        self._wanted, self._left = wanted, left
+        replica = self._host.replica
+        core = replica.core
+        if core.leading is not None and core.member in core.configuration.voters & wanted.learners:
+            # It gives back its vote. The next leader takes over first, so that no call waits for an election.
+            heirs = sorted(core.configuration.voters & wanted.voters)  # Some may be dead.
+            heir = next((voter for voter in heirs if self._has_caught_up(core, voter)), None)
+            if heir is None or core.leading.successor is not None:
+                return False
+            return replica.transfer_leadership(heir)
+        step = next_step(core.configuration, wanted, lambda member: self._has_caught_up(core, member), left)
+        if step is not None:
+            replica.change_members(step)
+        return step is not None
+
+    def members_changed(self) -> None:
+        """Make the next change of members at once: a group may have an even number of votes now."""
+        self._step_towards(self._wanted, self._left)
+
+    def _ready(self) -> dict[str, Configuration]:
+        """As the leader, return what the managers need to know of the members. Return nothing as a follower.
+
+        `ready` has the voters, and as learners, the standbys that have caught up. There are no voters while their
+        configuration is not committed. `silent` has the standbys that do not answer.
+        """
+        if self._host is None or not self._host.leads:
+            return {}
+        core = self._host.replica.core
+        standbys = sorted(self._wanted.learners & core.configuration.learners)
+        voters = core.configuration.voters if core.commit_index >= core.last_configuration_index else frozenset()
+        able = frozenset(each for each in standbys if self._has_caught_up(core, each))
+        silent = frozenset(each for each in standbys if _is_silent(core, each))
+        return {"ready": Configuration(voters, able), "silent": Configuration(frozenset(), silent)}
+
+    def _has_caught_up(self, core: RaftCore, learner: Member) -> bool:
+        """Return whether a learner answers, and has all entries that were committed at the last look.
+
+        This follows the rounds in section 4.2.1 of the Raft dissertation. To require all entries that are committed now
+        would be too strict: under steady writes a learner is always a little behind.
+        """
+        progress = core.progress.get(learner)
+        if progress is None or _is_silent(core, learner):
+            return False
+        term, target = self._targets.get(learner, (0, 0))
+        if term == core.term and progress.match_index >= target:
+            # It may have been away since then.
+            return core.commit_index - progress.match_index <= TRANSFER_LAG_ENTRIES_MAX
+        self._targets[learner] = core.term, core.commit_index
+        return progress.match_index >= core.commit_index
+
+
+def _is_silent(core: RaftCore, member: Member) -> bool:
+    """Return whether the leader has not heard from another member lately."""
+    progress = core.progress.get(member)
+    return progress is not None and core.ticks - progress.heard_tick > SILENT_TICKS

@@ -1,0 +1,154 @@
+"""The commands that change a running cluster: `move`, `transfer-leader`, `replace-disk` and `finish-upgrade`.
+
+Each looks at the cluster, and then calls the leader of the managers or of another group.
+"""
+
+from collections.abc import Sequence
+
+from madkv.addresses import parse_address, show_address
+from madkv.console import run
+from madkv.errors import InvalidArgument, MadKVError, NotSeen
+from madkv.levels import LATEST
+from madkv.node_id import Node, is_node, parse_node
+from madkv.operate.groups import AnswerLost, Groups
+from madkv.partitions import MANAGERS, group_name
+from madkv.status.health import group_of, leading_manager, levels_of, listed, why_needed
+from madkv.status.query import known_level
+from madkv.status.survey import Look
+from madkv.wire import codec
+from madkv.wire.boxes import field
+
+# --- madkv move -------------------------------------------------------------------------------------------------------
+
+
+def move(moves: Sequence[str], managers: str) -> int:
+    """Change the addresses at which clients reach nodes; each of `moves` is NODE=HOST:PORT. Return the exit status."""
+
+    def work() -> str:
+        tidy = list(map(_tidy, moves))
+        Groups(managers, by_most=True).call(MANAGERS, codec.MOVE, field(b"nodes", ",".join(tidy).encode()))
+        return "\n".join(f"clients find {each.replace('=', ' at ')}" for each in tidy)
+
+    return run("move", work)
+
+
+def _tidy(text: str) -> str:
+    """Return NODE=HOST:PORT without spaces. Raises InvalidArgument."""
+    node, equals, address = text.partition("=")
+    if not equals:
+        raise InvalidArgument(f"{text!r} is not NODE=HOST:PORT, such as s0.1=192.0.2.5:3777")
+    return f"{parse_node(node.strip())}={show_address(parse_address(address))}"
+
+
+# --- madkv transfer-leader --------------------------------------------------------------------------------------------
+
+
+def transfer_leader(name: str, group: str | None, managers: str) -> int:
+    """Make a replica the leader of its group, and wait until it leads. Return the exit status."""
+
+    def work() -> str:
+        node = _node(name, group)
+        return f"{node} leads group {node.group} in term {transfer_to(node, Groups(managers))}"
+
+    return run("transfer-leader", work)
+
+
+def _node(name: str, group: str | None) -> Node:
+    """Return the node with this id, or with this number in the given group."""
+    if group is not None:
+        named = parse_node(group)
+        if named.replica is not None:
+            raise InvalidArgument(f"--group {group}: a group is m, s0, s1 and so on")
+        if name.isascii() and name.isdigit() and len(name) < 5:
+            return named._replace(replica=int(name))
+    node = parse_node(name)
+    if group is not None and node.group != group:
+        raise InvalidArgument(f"{name} belongs to group {node.group}, not {group}")
+    return node
+
+
+def transfer_to(node: Node, groups: Groups) -> int:
+    """Make the leader of a node's group transfer the leadership to that node. Return the new term.
+
+    Repeating the call does no harm. Raises MadKVError if the transfer fails, or if there is no such group.
+    """
+    members = group_of(groups.look.statuses, node.group)
+    if not members:
+        raise MadKVError(f"there is no group {node.group}")
+    if node.replica is None and len(members) > 1:
+        raise InvalidArgument(f"{node.group} has {len(members)} replicas: name one of them, such as {node.group}.1")
+    group = MANAGERS if node.partition is None else node.partition
+    answer = groups.call(group, codec.TRANSFER_LEADER, codec.integer(b"replica", node.replica or 0))
+    return codec.take_answer_integer(answer, b"term")
+
+
+# --- madkv replace-disk -----------------------------------------------------------------------------------------------
+
+
+def replace_disk(node: str, managers: str) -> int:
+    """Tell the managers that a node's disk is lost for good. Return the exit status: 2 if the outcome is unknown."""
+
+    def work() -> str:
+        groups = Groups(managers, by_most=True)
+        if is_node(node) and (why := why_not(parse_node(node), groups.look)):
+            raise MadKVError(why)
+        fields = field(b"node", node.encode(errors="surrogateescape"))
+        # If the answer is lost, a repeated call might give up the new disk, too.
+        groups.call(MANAGERS, codec.REPLACE_DISK, fields, repeats=False)
+        return f"the disk of {node} is given up: start {node} on an empty directory"
+
+    return run("replace-disk", work, AnswerLost)
+
+
+def why_not(node: Node, look: Look) -> str | None:
+    """Return why a node's disk must not be given up: its group needs it, or it is in use.
+
+    Return None if it may be given up, and also where the managers themselves refuse: there is no such node, it is the
+    only replica, or not all nodes have registered yet. Raises NotSeen if the state of the group is not known.
+    """
+    if not any(status and "nodes" in status for status in look.statuses.values()):
+        raise NotSeen("no manager has reported the cluster's nodes: try again")
+    if node.partition is not None and look.partition_map is None:
+        if leading_manager(look.statuses).get("waiting"):
+            return None
+        raise NotSeen("no manager has a partition map: try again")
+    group = group_of(look.statuses, node.group)
+    if node not in group or len(group) == 1:
+        return None
+    if (needed := why_needed(node, group)) is not None:
+        return f"group {node.group} needs {node}: {needed}"
+    if (group[node] or {}).get("role", "starting") != "starting":  # for example because the command was given twice
+        return f"{node} is running on its disk: if that disk is lost nevertheless, stop {node} first"
+    return None
+
+
+# --- madkv finish-upgrade ---------------------------------------------------------------------------------------------
+
+
+def finish_upgrade(managers: str) -> int:
+    """Raise the format level of every group, when all nodes run the new version. Return the exit status.
+
+    The groups follow one after another. If that is interrupted, the others keep their level until the next run.
+    """
+
+    def work() -> str:
+        groups = Groups(managers, at_all=True)
+        statuses = groups.look.statuses
+        done = f"all groups have format level {LATEST}; older versions of MadKV refuse their directories from now on"
+        if min(levels_of(statuses).values()) >= LATEST:
+            return done
+        silent = [node for node, status in statuses.items() if status is None]
+        old = [node for node, status in statuses.items() if status is not None and known_level(status) < LATEST]
+        problems = [f"upgrade {listed(old)} first"] if old else []
+        problems += [f"start {listed(silent)}: every node has to answer"] if silent else []
+        if problems:
+            raise MadKVError(f"nothing was changed: {'; '.join(problems)}")
+        for group in (*range(len(groups.map.replicas)), MANAGERS):  # then all servers understand the managers' answers
+            try:
+                groups.call(group, codec.RAISE_LEVEL, codec.integer(b"level", LATEST))
+            except MadKVError as error:
+                name = group_name(group)
+                raise MadKVError(f"group {name} keeps its format level: {error}. Run this again") from None
+        return done
+
+    return run("finish-upgrade", work)

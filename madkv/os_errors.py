@@ -1,0 +1,88 @@
+"""Details for messages about OS errors: who owns a file, and which process holds a lock or a port.
+
+Only Linux reveals the process, and only if it belongs to the same user.
+"""
+
+import errno
+import os
+import pwd
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+UNKNOWN = "another process"
+_PROC = Path("/proc")
+_LISTENING = "0A"
+
+
+def explain(error: OSError) -> str:
+    """Return an error as text: the path, if there is one, and the reason."""
+    if error.errno is None or not isinstance(error.filename, (str, os.PathLike)):
+        return str(error)
+    return f"{error.filename}: {reason(error, error.filename)}"
+
+
+def reason(error: OSError, path: str | os.PathLike[str]) -> str:
+    """Return why `path` cannot be used, such as `Permission denied: it belongs to root, and this process runs as me`.
+
+    The owner that counts is that of the path or, if it does not exist, of the nearest directory above it. A daemon
+    that was started once by another user leaves such files.
+    """
+    text = error.strerror or str(error)
+    if error.errno not in (errno.EACCES, errno.EPERM):
+        return text
+    refused = asked = Path(path).absolute()
+    while not _is_seen(refused):
+        refused = refused.parent
+    owner, user = refused.stat().st_uid, os.geteuid()
+    if owner == user:
+        return text
+    what = "it" if refused == asked else refused
+    return f"{text}: {what} belongs to {_name(owner)}, and this process runs as {_name(user)}"
+
+
+def _is_seen(path: Path) -> bool:
+    try:
+        path.stat()
+    except OSError:
+        return path == path.parent
+    return True
+
+
+def _name(user: int) -> str:
+    try:
+        return pwd.getpwuid(user).pw_name
+    except KeyError:
+        return f"user {user}"
+
+
+def holder_of_lock(file: int) -> str:
+    """Return the process that has locked an open file or directory, such as `process 42 (madkv)`."""
+    inode = str(os.fstat(file).st_ino)
+    for lock in _rows("locks"):
+        if lock[1] == "FLOCK" and lock[5].rpartition(":")[2] == inode:
+            return _shown(lock[4])
+    return UNKNOWN
+
+
+def holder_of_port(port: int) -> str:
+    """Return the process that listens on a TCP port, as `holder_of_lock` does."""
+    rows = [row for table in ("net/tcp", "net/tcp6") for row in _rows(table) if row[3] == _LISTENING]
+    sockets = {f"socket:[{row[9]}]" for row in rows if int(row[1].rpartition(":")[2], 16) == port}
+    for process in _PROC.glob("[0-9]*") if sockets else ():
+        with suppress(OSError):  # it has ended, or belongs to another user
+            if any(os.readlink(file) in sockets for file in (process / "fd").iterdir()):
+                return _shown(process.name)
+    return UNKNOWN
+
+
+def _rows(table: str) -> Iterator[list[str]]:
+    with suppress(OSError):
+        yield from (row.split() for row in (_PROC / table).read_text().splitlines())
+
+
+def _shown(process: str) -> str:
+    try:
+        return f"process {process} ({(_PROC / process / 'comm').read_text().strip()})"
+    except OSError:  # it is in another container, for example
+        return UNKNOWN

@@ -1,0 +1,300 @@
+"""`madkv certificates`: a CA, and certificates for the nodes and clients of a cluster.
+
+A directory of certificates has `ca.pem` and `ca.key`, and `NAME.pem` and `NAME.key` for each node, each client and an
+operator. Files are never overwritten.
+"""
+
+import argparse
+import datetime
+import ipaddress
+import os
+import tempfile
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
+from cryptography.hazmat.primitives.serialization import (
+    Encoding,
+    NoEncryption,
+    PrivateFormat,
+    load_pem_private_key,
+)
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+from madkv.addresses import parse_address
+from madkv.console import fail, say
+from madkv.errors import MadKVError
+from madkv.tls import CA_DAYS, CLIENT, DAYS, OPERATOR, SCHEME, VARIABLES, TLSFiles, name_of
+from madkv.topology import Shape, addresses
+
+DIRECTORY = "tls"
+"""The usual directory of certificates, also in that of a local cluster."""
+VARIABLE = "MADKV_TLS"
+"""The environment variable that names a directory of certificates for the recipes of a checkout."""
+CA = "ca"
+USUAL_CLIENT = "client"
+SOLO = "s0"
+STORE = "m.0", "s0.0"
+"""The nodes of `madkv start`, for which the certificate of a single server is, too."""
+NAME_CHARACTERS_MAX = 50
+COMMON_NAME_MAX = 64
+"""X.509's limit for the name that people read."""
+ONE_DAY = datetime.timedelta(days=1)
+
+
+class CertificatesError(MadKVError):
+    """Certificates cannot be made or used. The text is one line."""
+
+
+class Authority:
+    """A CA in a directory."""
+
+    def __init__(self, directory: Path) -> None:
+        """Read the CA in a directory. Raises CertificatesError if that is not possible."""
+        try:
+            self.certificate = x509.load_pem_x509_certificate((directory / f"{CA}.pem").read_bytes())
+            key = load_pem_private_key((directory / f"{CA}.key").read_bytes(), None)
+            extensions = self.certificate.extensions
+        except (OSError, ValueError, TypeError) as error:
+            raise CertificatesError(f"{directory} has no CA to use: {error}") from None
+        if not isinstance(key, (ec.EllipticCurvePrivateKey, rsa.RSAPrivateKey, ed25519.Ed25519PrivateKey)):
+            raise CertificatesError(f"{directory / CA}.key is not an EC, RSA or Ed25519 key")
+        if key.public_key() != self.certificate.public_key():
+            raise CertificatesError(f"{directory / CA}.key is not the key of {CA}.pem")
+        self._key = key
+        try:  # Other tools may compute the key identifier differently than `from_issuer_public_key`.
+            known = extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
+            self._key_id = x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(known)
+        except x509.ExtensionNotFound:
+            self._key_id = x509.AuthorityKeyIdentifier.from_issuer_public_key(key.public_key())
+
+    @classmethod
+    def make(cls, directory: Path, days: int = CA_DAYS) -> "Authority":
+        """Make a new CA."""
+        key = ec.generate_private_key(ec.SECP256R1())
+        name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "MadKV CA")])
+        certificate = (
+            _builder(name, name, key.public_key(), days)
+            .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
+            .add_extension(_usage(signs=True), critical=True)
+            .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
+            .sign(key, hashes.SHA256())
+        )
+        write(directory, CA, [certificate], key)
+        return cls(directory)
+
+    def issue(
+        self,
+        directory: Path,
+        file: str,
+        uri: str,
+        hosts: Iterable[str] = (),
+        days: int = DAYS,
+        is_node: bool = True,
+        age_days: int = 1,
+        also: Iterable[str] = (),
+    ) -> None:
+        """Make a certificate and its key, as `file`.pem and `file`.key. `certify` describes the rest."""
+        key = ec.generate_private_key(ec.SECP256R1())
+        certificate = self.certify(key.public_key(), [uri, *also], hosts, days, is_node=is_node, age_days=age_days)
+        write(directory, file, [certificate], key)
+
+    def certify(
+        self,
+        key: ec.EllipticCurvePublicKey,
+        uris: Sequence[str],
+        hosts: Iterable[str] = (),
+        days: int = DAYS,
+        *,
+        is_node: bool = True,
+        age_days: int = 1,
+    ) -> x509.Certificate:
+        """Return a certificate for a key.
+
+        It is valid from `age_days` ago, since clocks may differ, until `days` from now. Less than 1 makes one that has
+        expired.
+        """
+        uses = [ExtendedKeyUsageOID.CLIENT_AUTH]
+        if is_node:
+            uses.append(ExtendedKeyUsageOID.SERVER_AUTH)
+        subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, uris[0].removeprefix(SCHEME)[:COMMON_NAME_MAX])])
+        names = [*map(x509.UniformResourceIdentifier, uris), *map(_general_name, _with_aliases(hosts))]
+        return (
+            _builder(subject, self.certificate.subject, key, days, age_days)
+            .add_extension(x509.SubjectAlternativeName(names), critical=False)
+            .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
+            .add_extension(_usage(signs=False), critical=True)
+            .add_extension(x509.ExtendedKeyUsage(uses), critical=False)
+            .add_extension(self._key_id, critical=False)
+            .sign(self._key, None if isinstance(self._key, ed25519.Ed25519PrivateKey) else hashes.SHA256())
+        )
+
+
+def _builder(
+    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey, days: int, age_days: int = 1
+) -> x509.CertificateBuilder:
+    now = datetime.datetime.now(datetime.UTC)
+    begins = min(now - age_days * ONE_DAY, now + (days - 1) * ONE_DAY)
+    return (
+        x509.CertificateBuilder()
+        .subject_name(subject)
+        .issuer_name(issuer)
+        .public_key(key)
+        .serial_number(x509.random_serial_number())
+        .not_valid_before(begins)
+        .not_valid_after(now + days * ONE_DAY)
+    )
+
+
+def _usage(signs: bool) -> x509.KeyUsage:
+    return x509.KeyUsage(
+        digital_signature=not signs,
+        content_commitment=False,
+        key_encipherment=False,
+        data_encipherment=False,
+        key_agreement=False,
+        key_cert_sign=signs,
+        crl_sign=signs,
+        encipher_only=False,
+        decipher_only=False,
+    )
+
+
+def _general_name(host: str) -> x509.GeneralName:
+    try:
+        return x509.IPAddress(ipaddress.ip_address(host))
+    except ValueError:
+        return x509.DNSName(host.encode("idna").decode())
+
+
+def _with_aliases(hosts: Iterable[str]) -> list[str]:
+    """Return the hosts; loopback has three names."""
+    loopback = ("127.0.0.1", "::1", "localhost")
+    every = [each for host in hosts for each in (loopback if host in loopback else (host,))]
+    return list(dict.fromkeys(every))
+
+
+def write(
+    directory: Path, file: str, certificates: Iterable[x509.Certificate], key: ec.EllipticCurvePrivateKey
+) -> None:
+    """Write both files; only the owner can read the key. Raises CertificatesError if one exists."""
+    pem = b"".join(certificate.public_bytes(Encoding.PEM) for certificate in certificates)
+    for name, data, mode in ((f"{file}.key", private_pem(key), 0o600), (f"{file}.pem", pem, 0o644)):
+        path = directory / name
+        try:
+            written = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
+        except FileExistsError:
+            raise CertificatesError(f"{path} exists already, and nothing is overwritten") from None
+        with open(written, "wb") as opened:
+            opened.write(data)
+            opened.flush()
+            os.fsync(written)
+
+
+def private_pem(key: ec.EllipticCurvePrivateKey) -> bytes:
+    """Return the text of a file with a key."""
+    return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+
+
+def files(directory: Path, name: str) -> TLSFiles:
+    """Return the files of a node or client in a directory."""
+    return TLSFiles(*(str(directory / each) for each in (f"{CA}.pem", f"{name}.pem", f"{name}.key")))
+
+
+def words(files: TLSFiles) -> list[str]:
+    """Return the options for a command line."""
+    return ["--tls-ca", files.ca, "--tls-cert", files.certificate, "--tls-key", files.key]
+
+
+def options_of(directory: Path, name: str) -> list[str]:
+    """Return the same for a node or client in a directory."""
+    return words(files(directory, name))
+
+
+def environment(directory: Path) -> dict[str, str]:
+    """Return the variables by which recipes, and the clients of this process and its children, find their
+    certificates."""
+    these = files(directory.absolute(), USUAL_CLIENT)
+    paths = (these.ca, these.certificate, these.key)
+    return {VARIABLE: str(directory.absolute()), **dict(zip(VARIABLES, paths, strict=True))}
+
+
+def hosts_of(shape: Shape) -> dict[str, list[str]]:
+    """Return the hosts of each node of a cluster."""
+    hosts: dict[str, list[str]] = {}
+    for node in shape.nodes():
+        hosts[str(node)] = list(dict.fromkeys(parse_address(each)[0] for each in shape.addresses(node)))
+    return hosts
+
+
+def make(
+    directory: Path,
+    hosts: Mapping[str, Iterable[str]],
+    clients: Iterable[str],
+    days: int = DAYS,
+    ca: Path | None = None,
+) -> None:
+    """Make a directory with certificates for nodes at their hosts, for clients, and for an `operator`.
+
+    `ca` is a directory with the CA to use. Its certificate is copied, its key is not. Raises CertificatesError,
+    OSError.
+    """
+    authority = None if ca is None else Authority(ca)
+    if directory.exists():
+        raise CertificatesError(f"{directory} exists already, and nothing is overwritten: choose another directory")
+    directory.parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=directory.parent, prefix=f".{directory.name}-") as scratch:
+        whole_directory = Path(scratch) / directory.name
+        whole_directory.mkdir(mode=0o700)
+        if authority is None:
+            authority = Authority.make(whole_directory)
+        else:
+            (whole_directory / f"{CA}.pem").write_bytes(authority.certificate.public_bytes(Encoding.PEM))
+        for node, where in hosts.items():
+            also = map(name_of, STORE) if [*hosts] == [SOLO] else ()
+            authority.issue(whole_directory, node, name_of(node), where, days, also=also)
+        for client in clients:
+            authority.issue(whole_directory, client, f"{SCHEME}{CLIENT}/{client}", days=days, is_node=False)
+        authority.issue(whole_directory, OPERATOR, f"{SCHEME}{OPERATOR}/{OPERATOR}", days=days, is_node=False)
+        whole_directory.rename(directory)
+
+
+def run(options: argparse.Namespace) -> int:
+    """Make the certificates that `madkv certificates` asks for. Return the exit status."""
+    try:
+        hosts = _hosts(options)
+        clients = [each.strip() for each in options.clients.split(",") if each.strip()]
+        _check_clients(clients, taken=[CA, OPERATOR, *hosts])
+        make(options.dir, hosts, clients, options.days, options.ca)
+    except (MadKVError, OSError) as error:
+        return fail("certificates", error, 1)
+    advice = "" if options.ca else f"; keep {CA}.key secret"  # the key of another directory's CA is not copied
+    say(f"certificates of {', '.join((*hosts, *clients, OPERATOR))} are in {options.dir}{advice}")
+    return 0
+
+
+def _hosts(options: argparse.Namespace) -> dict[str, list[str]]:
+    """Return the nodes that the options name, with their hosts. Raises MadKVError."""
+    if options.managers is None and options.servers is None:
+        if not (hosts := [parse_address(each)[0] for each in addresses("server", options.server)]):
+            raise CertificatesError("server: an address is needed")
+        return {SOLO: hosts}
+    managers, servers = options.managers or "", options.servers or ""
+    if options.server_rf == "0":
+        return hosts_of(Shape.project_2(managers, servers))
+    manager_p2ps, server_p2ps = options.manager_p2ps or managers, options.server_p2ps or servers
+    return hosts_of(Shape.project_3(managers, manager_p2ps, options.server_rf, servers, server_p2ps))
+
+
+def _check_clients(names: Iterable[str], taken: list[str]) -> None:
+    for name in names:
+        if not (name.isascii() and name.isidentifier()) or len(name) > NAME_CHARACTERS_MAX:
+            raise CertificatesError(
+                f"{name[:NAME_CHARACTERS_MAX]!r} is not a name for a client: use up to {NAME_CHARACTERS_MAX} ASCII "
+                "letters, digits and _"
+            )
+        if name in taken:
+            raise CertificatesError(f"the name {name} is taken: give each client another one")
+        taken.append(name)

@@ -1,0 +1,144 @@
+"""Invitations to a store: `madkv invite` makes one, and one machine or program uses it within an hour.
+
+The machine that made an invitation answers the newcomer. Its directory `tls/invitations` has a file for each, with the
+hash of the password as its name. So an invitation needs no agreement among machines, and stays used after a crash. The
+same newcomer can ask again, since the answer may have been lost: the file has the hash of its key.
+"""
+
+import argparse
+import json
+import os
+import re
+import secrets
+import socket
+import time
+from base64 import urlsafe_b64decode, urlsafe_b64encode
+from hashlib import sha256
+from pathlib import Path
+
+import attrs
+from cryptography import x509
+from cryptography.hazmat.primitives.hashes import SHA256
+
+from madkv.addresses import WILDCARDS, parse_address, show_address
+from madkv.client.certificates import PLACES
+from madkv.console import fail, say, tell
+from madkv.errors import InvalidArgument, MadKVError, Rejected
+from madkv.pki.authority import CA, DIRECTORY, NAME_CHARACTERS_MAX
+from madkv.storage.directory import ADDRESSES_FILE, write_durably
+
+SECONDS_MAX = 3600
+"""How long an invitation is valid."""
+KEPT_SECONDS = 7 * 86_400
+"""How long its file stays, to say why it is refused."""
+INVITATIONS = "invitations"
+_PASSWORD_BYTES = 16
+_SECRET = re.compile(r"1([\w-]{64})", re.ASCII)
+"""The version, and the password with the fingerprint of the CA."""
+_NEW = "`madkv invite` prints a new one"
+
+
+@attrs.frozen
+class Secret:
+    """What the line of `madkv invite` has for --secret."""
+
+    password: bytes
+    authority: bytes
+    """The fingerprint of the CA."""
+
+    def __str__(self) -> str:
+        """Return it as text that `read` reads."""
+        return "1" + urlsafe_b64encode(self.password + self.authority).decode()
+
+    @classmethod
+    def read(cls, text: str) -> "Secret":
+        """Read the text. Raises InvalidArgument."""
+        match = _SECRET.fullmatch(text)
+        if match is None:
+            raise InvalidArgument("--secret is not complete: copy the whole line of `madkv invite`")
+        both = urlsafe_b64decode(match[1])
+        return cls(both[:_PASSWORD_BYTES], both[_PASSWORD_BYTES:])
+
+
+@attrs.frozen
+class Invitation:
+    """The file of an invitation."""
+
+    ends: float
+    """Until when it is valid, in seconds since 1970."""
+    program: str
+    """The name of the program that it is for; empty for a machine."""
+    key: str = ""
+    """The hash of the key of the newcomer that has used it."""
+
+    def write(self, path: Path) -> None:
+        """Write the file. It is on disk when this returns."""
+        write_durably(path, json.dumps(attrs.asdict(self)) + "\n")
+
+
+def fingerprint(authority: x509.Certificate) -> bytes:
+    """Return the fingerprint of a CA."""
+    return authority.fingerprint(SHA256())
+
+
+def invite(certificates: Path, program: str = "") -> Secret:
+    """Make an invitation, for a machine if there is no name of a program. `certificates` is the directory `tls`."""
+    authority = x509.load_pem_x509_certificate((certificates / f"{CA}.pem").read_bytes())
+    directory, now = certificates / INVITATIONS, time.time()
+    directory.mkdir(exist_ok=True)
+    for old in directory.iterdir():
+        if old.stat().st_mtime < now - KEPT_SECONDS:
+            old.unlink(missing_ok=True)
+    secret = Secret(secrets.token_bytes(_PASSWORD_BYTES), fingerprint(authority))
+    Invitation(now + SECONDS_MAX, program).write(_path(certificates, secret.password))
+    return secret
+
+
+def use(certificates: Path, password: bytes, key: bytes, *, is_machine: bool) -> Invitation:
+    """Return the invitation with this password for a newcomer with this public key, and note that it is used.
+
+    Raises Rejected.
+    """
+    path = _path(certificates, password)
+    try:
+        invitation = Invitation(**json.loads(path.read_text()))
+    except FileNotFoundError:
+        raise Rejected(f"this machine has not made this invitation: {_NEW}") from None
+    newcomer = sha256(key).hexdigest()
+    if invitation.key not in ("", newcomer):
+        raise Rejected(f"this invitation was used already: {_NEW}")
+    if invitation.ends < time.time():
+        raise Rejected(f"this invitation has expired: {_NEW}")
+    if is_machine is bool(invitation.program):
+        raise Rejected(f"this invitation is for {'a program' if is_machine else 'a machine'}: copy the line as it is")
+    if not invitation.key:
+        attrs.evolve(invitation, key=newcomer).write(path)
+    return invitation
+
+
+def _path(certificates: Path, password: bytes) -> Path:
+    return certificates / INVITATIONS / sha256(password).hexdigest()
+
+
+def run(options: argparse.Namespace) -> int:
+    """Print the line that lets a machine or a program in. Return the exit status."""
+    places = [options.dir] if options.dir else [Path(place) for place in PLACES]
+    root = next((place for place in places if (place / ADDRESSES_FILE).exists()), places[0])
+    try:
+        if options.program and (not options.program.isidentifier() or len(options.program) > NAME_CHARACTERS_MAX):
+            raise InvalidArgument(f"{options.program!r} is not a name for a program: use letters, digits and _")
+        if not (root / ADDRESSES_FILE).exists():
+            raise Rejected(f"there is no store in {root}: run this on a machine of the store, and name its --dir")
+        if not (root / DIRECTORY).exists():
+            raise Rejected(f"the store in {root} has no certificates of its own: see docs/tls.md")
+        if (root / DIRECTORY).stat().st_uid != os.geteuid():
+            raise Rejected(f"{root} belongs to another user: run this as the user of the store")
+        host, port = parse_address((root / ADDRESSES_FILE).read_text())
+        secret = invite(root / DIRECTORY, options.program)
+    except (MadKVError, OSError) as error:
+        return fail("invite", error, 1)
+    here = show_address((socket.gethostname() if host in WILDCARDS else host, port))
+    what = "certificates" if options.program else "start ADDRESS"
+    tell(f"valid for an hour, for one {'program' if options.program else 'machine, at its own ADDRESS'}:")
+    say(f"madkv {what} --join {here} --secret {secret}")
+    return 0

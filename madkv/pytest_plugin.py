@@ -1,0 +1,49 @@
+"""Fixtures of pytest for programs that use MadKV. Installing MadKV makes them available in every test."""
+
+import subprocess
+import sys
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+import pytest
+
+if TYPE_CHECKING:  # each run of pytest loads this module, also for programs that do not use MadKV
+    from madkv.client.blocking import BlockingClient
+
+START_SECONDS_MAX = 30.0
+SERVER = """
+import os, sys, threading
+from twisted.scripts.twistd import run
+threading.Thread(target=lambda: (sys.stdin.read(), os._exit(0)), daemon=True).start()
+run()
+"""
+"""Runs `twistd` until its input ends. So it ends with the test run, even if that one is killed."""
+
+
+@pytest.fixture(scope="session")
+def _madkv_server() -> Iterator[str]:
+    from madkv.client.blocking import BlockingClient
+    from madkv.local.ports import free_ports
+
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    command = [sys.executable, "-c", SERVER, "-n", "--pidfile=", "madkv-server", "--listen", address]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL):
+        with BlockingClient(address, timeout=START_SECONDS_MAX, notice=lambda line: None) as store:
+            store.get(b"started")
+        yield address
+
+
+@pytest.fixture
+def madkv_store(_madkv_server: str) -> "Iterator[BlockingClient]":
+    """A client of a MadKV server whose store is empty. All tests share the server, which keeps its pairs in memory."""
+    from madkv.client.blocking import BlockingClient
+
+    with BlockingClient(_madkv_server) as store:
+        store.delete_range(prefix=b"")
+        yield store
+
+
+@pytest.fixture
+def madkv_address(madkv_store: "BlockingClient", _madkv_server: str) -> str:
+    """The address of the server of `madkv_store`, as HOST:PORT, for programs with clients of their own."""
+    return _madkv_server

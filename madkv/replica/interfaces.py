@@ -1,0 +1,119 @@
+"""The parts of a replica as it sees them: the store, the pairs and the state machine; and how often it acts."""
+
+from collections.abc import Iterable
+from typing import Any, Protocol
+
+import attrs
+
+from madkv.errors import WrongPartition
+from madkv.limits import (
+    FLUSH_BYTES,
+    FLUSH_ROWS,
+    FLUSH_WRITES,
+    LOG_BYTES_HELD_MAX,
+    LOG_BYTES_KEPT,
+    LOG_ENTRIES_KEPT,
+    REPLAY_BYTES,
+    UNCOMMITTED_BYTES_MAX,
+)
+from madkv.raft.bounds import USUAL, Bounds
+from madkv.raft.configuration import Configuration
+from madkv.raft.log import LogReader
+from madkv.raft.messages import HardState
+from madkv.state.executor import Pairs
+from madkv.state.operations import Operation, Outcome, Result
+from madkv.storage.batch import Batch, Table
+from madkv.storage.snapshot import PIECE_BYTES, SnapshotHead, SnapshotReader
+from madkv.wire.writes import Writes
+
+TICK_SECONDS = 0.06
+"""An election time-out is 10 to 19 ticks, which is about 0.6 to 1.1 s."""
+RESTART_TICKS = 10_000
+"""How long a leader keeps the log for a silent peer: ten minutes, in which a machine can restart or be upgraded."""
+PATIENCE_SECONDS = 0.02
+"""How long the quickest peers may take to confirm a batch before all peers get it."""
+APPLIED_PER_SLICE = 256
+APPLIED_SLICE_SECONDS = 0.005
+"""How many writes are applied, and for how long, before other work continues. One entry may exceed both."""
+UNAPPLIED_ENTRIES = 10_000
+"""If more committed entries than this wait to be applied, a turn applies several slices."""
+READS_SLICE_SECONDS = 0.005
+"""How long reads are answered before other work continues. A single one, like a page of a scan, may take 1 or 2 ms."""
+
+
+class Storage(LogReader, Protocol):
+    """The store under a replica: DurableStorage, which describes each method, or its twin in memory."""
+
+    hard_state: HardState
+    has_long_values: bool
+
+    @property
+    def applied_index(self) -> int: ...
+    @property
+    def data_bytes(self) -> int: ...
+    @property
+    def configurations(self) -> list[tuple[int, Configuration]]: ...
+    def sessions(self) -> list[tuple[bytes, bytes]]: ...
+    def cut(self, entries_kept: int, bytes_kept: int) -> int: ...
+    def compaction_target(self, wanted: int) -> int | None: ...
+    def end_turn(self) -> None: ...
+    def write(self, batch: Batch) -> None: ...
+    def written(self, batch: Batch) -> None: ...
+    def stage(self, head: SnapshotHead, offset: int, piece: bytes) -> int: ...
+    def install(self, head: SnapshotHead) -> list[tuple[bytes, bytes]]: ...
+    def installed(self, head: SnapshotHead) -> None: ...
+    def open_snapshot(self, piece_bytes: int | None = None) -> SnapshotReader: ...
+    def close(self) -> None: ...
+
+
+class AppliedPairs(Pairs, Protocol):
+    """The pairs as of the last applied entry: `storage.overlay.OverlaidPairs`, or a MemoryStore."""
+
+    @property
+    def waiting_bytes(self) -> int: ...
+    @property
+    def waiting_pairs(self) -> int: ...
+    def freeze(self) -> Table: ...
+    def thaw(self) -> None: ...
+    def forget(self) -> None: ...
+
+
+class Machine(Protocol):
+    """What a group replicates: StateMachine, which describes each method, or the managers' state machine."""
+
+    last_applied: int
+    time_ms: int
+    level: int
+
+    @property
+    def tick_due_ms(self) -> int | None: ...
+    def apply(self, index: int, time_ms: int, operation: Operation) -> Result: ...
+    def skip(self, index: int) -> None: ...
+    def misplaced(self, key: bytes) -> WrongPartition | None: ...
+    def recorded(self, writes: Writes) -> list[Outcome] | None: ...
+    def take_changes(self) -> dict[bytes, bytes | None]: ...
+    def has_changed(self, rows: int, size_bytes: int) -> bool: ...
+    def decode_rows(self, rows: Iterable[tuple[bytes, bytes]]) -> Any: ...
+    def restore(self, decoded: Any, last_applied: int) -> None: ...
+
+
+@attrs.frozen
+class Tuning:
+    """How often regular work happens. Simulations do it more often."""
+
+    tick_seconds: float = TICK_SECONDS
+    patience_seconds: float = PATIENCE_SECONDS
+    flush_bytes: int = FLUSH_BYTES
+    flush_writes: int = FLUSH_WRITES
+    flush_rows: int = FLUSH_ROWS
+    replay_bytes: int = REPLAY_BYTES
+    log_bytes_kept: int = LOG_BYTES_KEPT
+    log_entries_kept: int = LOG_ENTRIES_KEPT
+    log_bytes_held_max: int = LOG_BYTES_HELD_MAX
+    restart_ticks: int = RESTART_TICKS
+    applied_per_slice: int = APPLIED_PER_SLICE
+    unapplied_entries: int = UNAPPLIED_ENTRIES
+    reads_slice_seconds: float = READS_SLICE_SECONDS
+    uncommitted_bytes_max: int = UNCOMMITTED_BYTES_MAX
+    piece_bytes: int = PIECE_BYTES
+    bounds: Bounds = USUAL

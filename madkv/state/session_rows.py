@@ -1,0 +1,89 @@
+"""Sessions as rows of a table, for commits, snapshots and the start of a replica.
+
+A session has a row `s`, index -> client id, floor, time of the last write, whether there was a write. Each record has a
+row `r`, index, sequence number -> answer and key. Three more rows contain the group's time, the ranges that it owns,
+and its format level (`madkv.levels`).
+"""
+
+import struct
+
+from madkv.limits import CLIENT_ID_BYTES
+from madkv.state.operations import Outcome
+
+TIME_KEY = b"t"
+OWNERSHIP_KEY = b"o"
+_SESSION_KEY = struct.Struct(">cQ")
+_RECORD_KEY = struct.Struct(">cQQ")
+_SESSION = struct.Struct(f">{CLIENT_ID_BYTES}sQQ?")
+_RECORD = struct.Struct(">BH")  # kind of the answer, length of the key
+_TIME = struct.Struct(">Q")
+_FALSE, _TRUE, _NONE, _BYTES = range(4)
+
+
+def session_key(index: int) -> bytes:
+    """Return the key of a session's row."""
+    return _SESSION_KEY.pack(b"s", index)
+
+
+def record_key(index: int, sequence: int) -> bytes:
+    """Return the key of a record's row."""
+    return _RECORD_KEY.pack(b"r", index, sequence)
+
+
+def split_key(key: bytes) -> tuple[int, int | None]:
+    """Return the session index and the sequence number in a key. A session's row has None as the latter.
+
+    Raises ValueError.
+    """
+    if key[:1] == b"s" and len(key) == _SESSION_KEY.size:
+        return int(_SESSION_KEY.unpack(key)[1]), None
+    if key[:1] == b"r" and len(key) == _RECORD_KEY.size:
+        _, index, sequence = _RECORD_KEY.unpack(key)
+        return int(index), int(sequence)
+    raise ValueError(f"a row of sessions has the invalid key {key!r}")
+
+
+def encode_session(client_id: bytes, floor: int, last_write_ms: int, is_used: bool) -> bytes:
+    """Encode a session's row. `is_used`: whether the session has ever had a write."""
+    return _SESSION.pack(client_id, floor, last_write_ms, is_used)
+
+
+def decode_session(row: bytes) -> tuple[bytes, int, int, bool]:
+    """Return client id, floor, time of the last write, and whether there was one. Raises ValueError."""
+    if len(row) != _SESSION.size or row[-1] > 1:
+        raise ValueError("a session's row is invalid")
+    client_id, floor, last_write_ms, is_used = _SESSION.unpack(row)
+    return client_id, floor, last_write_ms, is_used
+
+
+def encode_record(key: bytes, outcome: Outcome) -> bytes:
+    """Encode a record's row. Refusals are never recorded, and neither are answers to opening or closing a session."""
+    if isinstance(outcome, bytes):
+        return _RECORD.pack(_BYTES, len(key)) + key + outcome
+    assert outcome is None or isinstance(outcome, bool)
+    kind = _NONE if outcome is None else _TRUE if outcome else _FALSE
+    return _RECORD.pack(kind, len(key)) + key
+
+
+def decode_record(row: bytes) -> tuple[bytes, Outcome]:
+    """Return the key and the answer. Raises ValueError."""
+    if len(row) < _RECORD.size:
+        raise ValueError("a record's row is cut short")
+    kind, key_length = _RECORD.unpack_from(row)
+    key, rest = row[_RECORD.size : _RECORD.size + key_length], row[_RECORD.size + key_length :]
+    if len(key) != key_length or kind > _BYTES or (rest and kind != _BYTES):
+        raise ValueError("a record's row is invalid")
+    outcomes: tuple[Outcome, ...] = (False, True, None, rest)
+    return key, outcomes[kind]
+
+
+def encode_time(time_ms: int) -> bytes:
+    """Encode the row with the group's time."""
+    return _TIME.pack(time_ms)
+
+
+def decode_time(row: bytes) -> int:
+    """Decode what `encode_time` returned. Raises ValueError."""
+    if len(row) != _TIME.size:
+        raise ValueError("the row with the group's time has a wrong length")
+    return int(_TIME.unpack(row)[0])

@@ -1,0 +1,1 @@
+"""Queries the nodes of a cluster, and judges its health."""

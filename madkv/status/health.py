@@ -1,0 +1,396 @@
+"""The state of a cluster, by the statuses of its nodes: a table, what is wrong, and warnings."""
+
+from collections.abc import Collection, Iterable, Mapping
+from typing import Any
+
+from madkv.limits import CERTIFICATE_DAYS_MIN, TRANSFER_LAG_ENTRIES_MAX
+from madkv.node_id import Node, is_node, parse_node
+from madkv.partitions import PartitionMap
+from madkv.status.query import Status, known_level
+from madkv.tls import DAY_SECONDS, span
+
+LEADERLESS_SECONDS = 3
+"""An election takes less."""
+OPEN_SECONDS = 10
+"""For so long, a transaction across partitions is open only if one of them does not answer."""
+COLUMNS = ("node", "role", "term", "leader", "commit", "applied", "lag", "size")
+AT_ADDRESSES_OF = "at_addresses_of"
+"""In the status of a server: a tuple of those at whose addresses it answered too, or instead of at its own."""
+LEFT_ALIGNED = ("node", "role", "leader", "version")
+RANGES_SHOWN = 3
+"""A new cluster may have dozens of ranges; `madkv status --json` lists all."""
+
+Statuses = Mapping[Node, Status | None]
+"""The status that each node reports; None for those that do not answer. Managers come first."""
+
+
+class Seen(dict[Node, Status | None]):
+    """Statuses, and why some of them are missing."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.faults: dict[Node, str] = {}
+        """What is wrong with nodes whose status is None, such as "its certificate has expired". Nodes that just do not
+        answer are not in it."""
+
+    def add(self, node: Node, said: Status | str | None) -> None:
+        """Add a node's status, or its fault as `ask_status` returns it."""
+        self[node] = said if isinstance(said, dict) else None
+        self.faults.pop(node, None)
+        if isinstance(said, str) and said:
+            self.faults[node] = said
+
+
+def leader_of(statuses: Statuses) -> Node | None:
+    """Return the leader of a group. A replica that was cut off may still claim to lead, in an earlier term."""
+    leaders = [(status["term"], node) for node, status in statuses.items() if status and status.get("role") == "leader"]
+    return max(leaders)[1] if leaders else None
+
+
+def table(statuses: Statuses, pids: Mapping[Node, int | None] | None = None) -> list[str]:
+    """Return a heading and a line for each node, with its process id if `pids` are given, or else its version.
+
+    Lag counts log entries behind the group's leader. `-` stands for an unknown value.
+    """
+    columns = (*COLUMNS, "version" if pids is None else "pid")
+    rows = [dict(zip(columns, columns, strict=True))]
+    for node, status in statuses.items():
+        rows.append(_row(node, status, group_of(statuses, node.group)))
+        if status is not None and slot_state(statuses, node) == "standby":
+            lag = lag_of(status, group_of(statuses, node.group))
+            rows[-1]["role"] = "joining" if lag is None or lag > TRANSFER_LAG_ENTRIES_MAX else "standby"
+        if pids is not None:
+            rows[-1]["pid"] = str(pids.get(node) or "-")
+            if status is None and pids.get(node) is None:
+                rows[-1]["role"] = "down"
+    widths = {name: max(len(row[name]) for row in rows) for name in columns}
+    return [
+        "  ".join(
+            row[name].ljust(widths[name]) if name in LEFT_ALIGNED else row[name].rjust(widths[name]) for name in columns
+        ).rstrip()
+        for row in rows
+    ]
+
+
+def group_of(statuses: Statuses, group: str) -> dict[Node, Status | None]:
+    """Return the statuses of one group."""
+    return {node: status for node, status in statuses.items() if node.group == group}
+
+
+def _row(node: Node, status: Status | None, group: dict[Node, Status | None]) -> dict[str, str]:
+    row = dict.fromkeys((*COLUMNS, "version"), "-") | {"node": str(node)}
+    if status is None:
+        return row | {"role": "silent"}
+    for name in ("role", "term", "commit", "applied", "version"):
+        if name in status:
+            row[name] = str(status[name])
+    if (known := known_leader(node, status)) is not None:
+        row["leader"] = "itself" if known == node else str(known)
+    if (lag := lag_of(status, group)) is not None:
+        row["lag"] = str(lag)
+    if "data_bytes" in status:
+        row["size"] = size(status["data_bytes"])
+    return row
+
+
+def known_leader(node: Node, status: Status) -> Node | None:
+    """Return the leader of the group, as far as this node knows it."""
+    leader = status.get("leader")
+    return None if leader is None else Node(node.partition, None if node.replica is None else leader)
+
+
+def facts_of(node: Node, statuses: Statuses, names: Iterable[str]) -> dict[str, Any]:
+    """Return what programs and the page get to know of a node. `names` are values that are copied from its status."""
+    status = statuses[node]
+    said = status or {}
+    leader = known_leader(node, said)
+    return {
+        "node": str(node),
+        "answers": status is not None,
+        "leader": None if leader is None else str(leader),
+        "lag": lag_of(said, group_of(statuses, node.group)),
+        **{name: said.get(name) for name in names},
+    }
+
+
+def lag_of(status: Status, group: Statuses) -> int | None:
+    """Return how many entries a node is behind the leader of its group; None without a leader."""
+    leader = leader_of(group)
+    committed = ((group[leader] if leader else None) or {}).get("commit")
+    return None if committed is None or "applied" not in status else max(0, committed - status["applied"])
+
+
+def size(count: int) -> str:
+    """Return a number of bytes as text with a unit, such as `1.5 MiB`."""
+    for unit in ("B", "KiB", "MiB"):
+        if count < 1024:
+            return f"{count} {unit}" if unit == "B" else f"{count:.1f} {unit}"
+        count /= 1024  # type: ignore[assignment]
+    return f"{count:.1f} GiB"
+
+
+def slot_state(statuses: Statuses, node: Node) -> str | None:
+    """Return the state of a node's disk, `registered`, `vacant` or `catching up`, by the leading manager; None without
+    one."""
+    for name, slot in slots_of(statuses).items():
+        if parse_node(name).place == node.place:
+            return str(slot["state"])
+    return None
+
+
+def ailments(statuses: Statuses, partition_map: PartitionMap | None) -> list[str]:
+    """Return what is wrong, a line each. The list is empty if all nodes answer, each on its disk, every group has a
+    leader, and there is a partition map."""
+    faults = statuses.faults if isinstance(statuses, Seen) else {}
+    taken = [node for status in statuses.values() for node in _stands_for(status or {})]
+    down = [node for node, status in statuses.items() if status is None and node not in faults and node not in taken]
+    found = [f"{listed(down)} {'do' if len(down) > 1 else 'does'} not answer"] if down else []
+    for fault in dict.fromkeys(faults.values()):
+        found.append(f"{listed([node for node in statuses if faults.get(node) == fault])}: {fault}")
+    for group in dict.fromkeys(node.group for node in statuses):
+        members = group_of(statuses, group)
+        if leader_of(members) is None:
+            found.append(_leaderless(group, len(members), len([node for node in members if node in down])))
+    for node, status in statuses.items():
+        found += [f"{node} {fault}" for fault in _faults(status or {}, group_of(statuses, node.group))]
+    for name, slot in slots_of(statuses).items():
+        if slot["state"] == "catching up":
+            found.append(f"{name} is catching up on an empty disk")
+        elif slot["state"] == "vacant":
+            found.append(f"the disk of {name} was given up: start {name} on an empty directory")
+    if waiting := leading_manager(statuses).get("waiting"):
+        found.append(waiting if waiting.startswith("waiting") else f"waiting {waiting}")
+    if partition_map is None:
+        found.append("no manager has a partition map")
+    return found
+
+
+def listed(nodes: Iterable[Node]) -> str:
+    """Return the names of nodes for a line."""
+    return ", ".join(map(str, nodes))
+
+
+def survival(statuses: Statuses) -> list[str]:
+    """Return where the machines are, and how many of them may fail. Clusters that no machine has joined have no such
+    lines."""
+    slots = {parse_node(name): slot["address"] for name, slot in slots_of(statuses).items()}
+    machines = [f"{node.replica or 0} at {address}" for node, address in slots.items() if address and node.group == "m"]
+    if not machines:
+        return []
+    told = [f"machines: {', '.join(machines)}"]
+    if (count := spare_machines(statuses)) is None:
+        return told
+    if count > 0:
+        return [*told, f"survives the loss of {count} machine{'s' * (count > 1)}"]
+    return [*told, f"survives no loss of a machine{': add one' * (len(machines) == 2)}"]
+
+
+def spare_machines(statuses: Statuses) -> int | None:
+    """Return how many machines may fail while all groups go on; None if a group has no leader."""
+    spare = []
+    for group in dict.fromkeys(node.group for node in statuses):
+        members = group_of(statuses, group)
+        leader = leader_of(members)
+        if leader is None:
+            return None
+        voters = {int(member.partition("/")[0]) for member in (members[leader] or {}).get("voters", ())}
+        able = [node for node, status in members.items() if status is not None and (node.replica or 0) in voters]
+        spare.append(len(able) - len(voters) // 2 - 1)
+    return min(spare)
+
+
+def _leaderless(group: str, replicas: int, down: int) -> str:
+    """Return the line about a group without a leader."""
+    effect = "no node can register" if group == "m" else "its keys can be neither read nor written"
+    if down < replicas - replicas // 2:  # those that are left can elect one
+        return f"group {group} has no leader: {effect}"
+    which = "its only replica is" if replicas == 1 else f"{down} of its {replicas} replicas are"
+    return f"group {group} has no leader: {which} down, so {effect}"
+
+
+def warnings(statuses: Statuses) -> list[str]:
+    """Return what will go wrong unless the operator acts, a line each. A cluster with warnings alone is well."""
+    found = []
+    if exposed := [node for node, status in statuses.items() if status and status.get("exposed")]:
+        found.append(
+            f"without TLS, everyone who can reach {listed(exposed)} has access to all data: see --tls-ca, --tls-cert "
+            "and --tls-key, or --bind"
+        )
+    expiring = {node: status for node, status in statuses.items() if status and _expires_soon(status)}
+    if expiring:
+        first = span(min(map(_certificate_seconds, expiring.values())))
+        found.append(
+            f"the certificate of {listed(expiring)} expires in {first}"
+            if len(expiring) == 1
+            else f"{len(expiring)} certificates expire soon, the first in {first}: those of {listed(expiring)}"
+        )
+    for node, status in statuses.items():
+        if status and (seconds := status.get("transaction_seconds", 0)) >= OPEN_SECONDS:
+            count, calls = status.get("transactions", 0), status.get("transaction_waits", 0)
+            why = f": no answer from {groups}" if (groups := status.get("transaction_groups")) else ""
+            found.append(
+                f"{node.group} has {count} open transaction{'s' * (count != 1)} across partitions, the oldest for "
+                f"{seconds} s, and {calls} waiting call{'s' * (calls != 1)}{why}"
+            )
+    return found
+
+
+def _certificate_seconds(status: Status) -> int:
+    """Return for how long a node's certificate is still valid. Earlier versions report whole days alone."""
+    return int(status.get("certificate_seconds", status.get("certificate_days", 0) * DAY_SECONDS))
+
+
+def _expires_soon(status: Status) -> bool:
+    days = status.get("certificate_days")
+    return days is not None and days >= 0 and bool(status.get("certificate_due", days < CERTIFICATE_DAYS_MIN))
+
+
+def _faults(status: Status, group: Statuses) -> list[str]:
+    """Return what is wrong with a node that answers; each text follows the node's name."""
+    faults = [
+        f"answers at the address of {other}: see the order of the managers' --servers" for other in _stands_for(status)
+    ]
+    level = max((int(each.get("level", 1)) for each in group.values() if each), default=1)
+    if status and known_level(status) < level:
+        faults.append(f"runs a version of MadKV that does not know format level {level}: upgrade it")
+    if status.get("role") == "starting" and leader_of(group) is not None:
+        faults.append("is still starting, and its group has a leader: see its log")
+    if (seconds := status.get("leaderless_seconds", 0)) >= LEADERLESS_SECONDS and leader_of(group) is not None:
+        faults.append(f"has not heard from its group's leader for {seconds} s: see its log")
+    elif forgotten := status.get("forgotten"):
+        faults.append(
+            f"has lost entries that it had acknowledged, up to {forgotten:,}: an old copy of its directory may have "
+            "been restored. Replace its disk"
+        )
+    elif (lag := lag_of(status, group) or 0) > TRANSFER_LAG_ENTRIES_MAX:
+        faults.append(f"is {lag:,} entries behind")
+    if seconds := status.get("stalled_seconds"):
+        faults.append(f"waits for its disk, which has done nothing for {seconds} s")
+    if status.get("certificate_days", 0) < 0:
+        faults.append("has a certificate that has expired")
+    return faults
+
+
+def why_needed(node: Node, group: Statuses) -> str | None:
+    """Return why a group needs a node, by the statuses of its members; None if the others suffice."""
+    others = [each for each in group if each != node]
+    if not others:
+        return "there is no other replica to get its data from"
+    leader = leader_of(group)
+    if leader is None:
+        return "the group has no leader"
+    voters = {int(member.partition("/")[0]) for member in (group[leader] or {}).get("voters", ())}
+    if voters == {node.replica or 0}:
+        return "it has the only vote. Let a third machine join first"
+    # A member without a leader is cut off or has just started, and a learner has no vote.
+    able = [
+        each
+        for each in others
+        if each.replica in voters and (status := group[each]) is not None and status.get("leader") is not None
+    ]
+    needed = len(voters) // 2 + 1
+    if len(able) < needed:
+        others_text = f"only {listed(able)}" if able else "none"
+        return f"{needed} replicas must be able to vote, and without it {others_text} can"
+    return None
+
+
+def name_in(status: Status, cluster: str) -> Node | None:
+    """Return which node a status is from; None if it belongs to another cluster, as far as both are known."""
+    is_ours = not cluster or status.get("cluster", "") in ("", cluster)
+    return parse_node(name) if is_ours and is_node(name := str(status.get("node"))) else None
+
+
+def by_who_answered(places: Collection[tuple[Node, Status | str]], cluster: str) -> Seen:
+    """Return the statuses of nodes, given the answer from each address at which a node should be.
+
+    The managers' --servers may have been in a wrong order since the founding. Then a server answers at the address of
+    another, and its status says so.
+    """
+    nodes = {node.place: node for node, _ in places}
+    answers: dict[tuple[int, int], Status | str] = {}
+    for node, answer in places:
+        other = None if isinstance(answer, str) else name_in(answer, cluster)
+        if isinstance(answer, str) or other is None:
+            answers.setdefault(node.place, answer if isinstance(answer, str) else "")
+        elif other.place in nodes and (other.partition is None) == (node.partition is None):
+            nodes[other.place] = other
+            known = answers.get(other.place)
+            answers[other.place] = status = known if isinstance(known, dict) else answer
+            if other.place != node.place:
+                answers[other.place] = status | {AT_ADDRESSES_OF: (*_stands_for(status), node)}
+    seen = Seen()
+    for place, node in sorted(nodes.items()):
+        seen.add(node, answers.get(place))
+    return seen
+
+
+def _stands_for(status: Status) -> tuple[Node, ...]:
+    """Return the servers at whose addresses this one answered."""
+    others = status.get(AT_ADDRESSES_OF)
+    return others if isinstance(others, tuple) else ()  # a list would come from the node's own status
+
+
+def leading_manager(statuses: Statuses) -> Status:
+    """Return the status of the manager that leads; empty without one."""
+    managers = group_of(statuses, "m")
+    leader = leader_of(managers)
+    return (managers[leader] if leader else None) or {}
+
+
+def slots_of(statuses: Statuses) -> dict[str, dict[str, str]]:
+    """Return the disk, the state and the address of each node by its name, as the leading manager knows them."""
+    slots: dict[str, dict[str, str]] = leading_manager(statuses).get("nodes", {})
+    return slots
+
+
+def levels_of(statuses: Statuses) -> dict[str, int]:
+    """Return the level of each group; 0 if none of its nodes answers."""
+    found: dict[str, int] = {}
+    for node, status in statuses.items():
+        level = 0 if status is None else int(status.get("level", 1))
+        found[node.group] = max(level, found.get(node.group, 0))
+    return found
+
+
+def level_lines(statuses: Statuses) -> list[str]:
+    """Return the lines about format levels for `madkv status`."""
+    answering = {node: status for node, status in statuses.items() if status is not None}
+    groups: dict[int, list[str]] = {}
+    for group, level in levels_of(answering).items():
+        groups.setdefault(level, []).append(group)
+    if not groups:
+        return []
+    told = ", ".join(f"{level} in {' '.join(names)}" for level, names in sorted(groups.items()))
+    found = [f"format level {told if len(groups) > 1 else next(iter(groups))}"]
+    newest = max(map(known_level, answering.values()))
+    if min(groups) < newest:
+        knowing = [node for node, status in answering.items() if known_level(status) >= newest]
+        rest = [node for node in statuses if node not in knowing]
+        found.append(
+            f"level {newest} is known to {listed(knowing)}, not yet to {listed(rest)}"
+            if rest
+            else f"level {newest} is known to all nodes: `madkv finish-upgrade` raises it"
+        )
+    return found
+
+
+def owners(partition_map: PartitionMap | None, *, in_short: bool = True) -> list[str]:
+    """Return a line for each partition with the keys that it owns. `in_short` only counts them if they are many."""
+    if partition_map is None:
+        return []
+    told = []
+    for partition, ranges in enumerate(partition_map.ranges()):
+        if in_short and len(ranges) > RANGES_SHOWN:
+            told.append(f"s{partition} owns {len(ranges)} ranges of keys")
+            continue
+        named = " and ".join(_shown(start, end) for start, end in ranges)
+        told.append(f"s{partition} owns {named or 'no keys'}")
+    return told
+
+
+def _shown(start: bytes, end: bytes | None) -> str:
+    first, last = (repr(key or b"")[1:] for key in (start, end))
+    if end is None:
+        return f"keys from {first} on" if start else "all keys"
+    return f"keys from {first} to before {last}" if start else f"keys before {last}"

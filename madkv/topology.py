@@ -1,0 +1,170 @@
+"""The shape of a cluster: its nodes by their ids, their addresses, and the command line of each. Pure.
+
+Node ids: `m` and `s0`, `s1`, … in project 2, whose servers have no replicas; `m.0`, … and `s<partition>.<replica>`,
+such as `s1.0`, in project 3. Lists of servers count first by partition, then by replica.
+"""
+
+from collections.abc import Sequence
+from typing import Self
+
+import attrs
+
+from madkv.addresses import parse_address, parse_addresses, show_address
+from madkv.errors import InvalidArgument
+from madkv.limits import PARTITIONS_MAX
+from madkv.node_id import Node
+from madkv.settings import Settings, about, check_group_size
+
+NONE = "none"
+"""Stands for a list without addresses."""
+
+
+def addresses(name: str, text: str) -> tuple[str, ...]:
+    """Read a list of addresses, or `none`. Raises InvalidArgument if one is malformed or comes twice."""
+    if text.strip() in ("", NONE):
+        return ()
+    with about(name):
+        return tuple(map(show_address, parse_addresses(text)))
+
+
+@attrs.frozen
+class Shape:
+    """The settings that all nodes of a cluster share. Raises InvalidArgument if they contradict each other."""
+
+    managers: tuple[str, ...]
+    manager_p2ps: tuple[str, ...]
+    """Ports of their own for the replicas of a group. Empty if they use those for clients, and so are the servers'."""
+    rf: int | None
+    """Replicas of each partition; None in project 2, whose nodes have no replica numbers."""
+    servers: tuple[str, ...]
+    server_p2ps: tuple[str, ...]
+    http: tuple[str, ...] = ()
+    """The address of each node's status page, in the order of `nodes`; empty without status pages."""
+
+    def __attrs_post_init__(self) -> None:
+        if self.rf is None and len(self.managers) != 1:
+            raise InvalidArgument(f"manager: one address is needed, not {len(self.managers)}")
+        with about("managers"):
+            check_group_size(len(self.managers))
+        with about("servers"):
+            Settings(1 if self.rf is None else self.rf, tuple(map(parse_address, self.servers)))
+        for name, p2ps, of in (
+            ("manager_p2ps", self.manager_p2ps, self.managers),
+            ("server_p2ps", self.server_p2ps, self.servers),
+        ):
+            if p2ps and len(p2ps) != len(of):
+                raise InvalidArgument(f"{name}: {len(p2ps)} addresses for {len(of)} processes")
+
+    @classmethod
+    def project_2(cls, manager: str, servers: str) -> Self:
+        """Return a cluster with one manager, and one server for each partition."""
+        return cls(addresses("manager", manager), (), None, addresses("servers", servers), ())
+
+    @classmethod
+    def project_3(cls, managers: str, manager_p2ps: str, server_rf: str, servers: str, server_p2ps: str) -> Self:
+        """Return a cluster with replicated managers and servers."""
+        if not (server_rf.isascii() and server_rf.isdigit() and len(server_rf) < 4):
+            raise InvalidArgument(f"server_rf: {server_rf!r} is not an integer")
+        return cls(
+            addresses("managers", managers),
+            addresses("manager_p2ps", manager_p2ps),
+            int(server_rf),
+            addresses("servers", servers),
+            addresses("server_p2ps", server_p2ps),
+        )
+
+    @classmethod
+    def local(
+        cls, ports: Sequence[int], partitions: int, rf: int | None, managers: int = 1, *, p2p: bool = False
+    ) -> Self:
+        """Return a cluster on this machine, with the first `ports_needed` of these ports.
+
+        Others are for status pages. With `p2p`, replicas have a second port for each other, as in the first versions.
+        """
+        left = iter(f"127.0.0.1:{port}" for port in ports)
+
+        def take(count: int) -> tuple[str, ...]:
+            return tuple(next(left) for _ in range(count))
+
+        servers = partitions * (rf or 1)
+        seconds = int(p2p and rf is not None)
+        return cls(take(managers), take(seconds * managers), rf, take(servers), take(seconds * servers), tuple(left))
+
+    @staticmethod
+    def ports_needed(
+        partitions: int, rf: int | None, managers: int = 1, *, http: bool = False, p2p: bool = False
+    ) -> int:
+        """Return how many ports `local` needs. Raises InvalidArgument if there is no such cluster."""
+        if not 1 <= partitions <= PARTITIONS_MAX:
+            raise InvalidArgument(f"partitions: {partitions} is not from 1 to {PARTITIONS_MAX}")
+        for name, size in (("rf", 1 if rf is None else rf), ("managers", managers)):
+            with about(name):
+                check_group_size(size)
+        ports_of_each = 1 + (p2p and rf is not None) + http
+        return ports_of_each * (managers + partitions * (rf or 1))
+
+    def pages(self) -> dict[Node, str]:
+        """Return the URLs of the nodes' status pages; empty without status pages."""
+        return dict(zip(self.nodes(), (f"http://{address}/" for address in self.http), strict=False))
+
+    @property
+    def partitions(self) -> int:
+        """Return the number of partitions."""
+        return len(self.servers) // (self.rf or 1)
+
+    @property
+    def groups(self) -> list[str]:
+        """Return all Raft groups: the managers', then each partition's."""
+        return ["m", *(f"s{partition}" for partition in range(self.partitions))]
+
+    def nodes(self, group: str | None = None) -> list[Node]:
+        """Return all nodes, managers first, or those of one group."""
+        if self.rf is None:
+            every = [Node(None, None), *(Node(partition, None) for partition in range(self.partitions))]
+        else:
+            every = [Node(None, replica) for replica in range(len(self.managers))]
+            every += [Node(partition, replica) for partition in range(self.partitions) for replica in range(self.rf)]
+        return [node for node in every if group in (None, node.group)]
+
+    def node(self, text: str) -> Node:
+        """Return the node with this id. Raises InvalidArgument if there is none."""
+        nodes = {str(node): node for node in self.nodes()}
+        if text not in nodes:
+            every = list(nodes)
+            known = ", ".join(every if len(every) <= 12 else [*every[:11], "…", every[-1]])
+            raise InvalidArgument(f"there is no {text} in this cluster; its nodes are {known}")
+        return nodes[text]
+
+    def address(self, node: Node) -> str:
+        """Return a node's address for clients and tools."""
+        return self.addresses(node)[0]
+
+    def addresses(self, node: Node) -> list[str]:
+        """Return a node's address for clients and tools, then that for the other replicas, if it has one."""
+        place = self.nodes().index(node)
+        lists = (*self.managers, *self.servers), (*self.manager_p2ps, *self.server_p2ps)
+        return [address for each in lists for address in each[place : place + 1]]
+
+    def command(self, node: Node, directory: str) -> list[str]:
+        """Return twistd's plugin and its options for the node, whose durable files are in `directory`."""
+        shown = ["--http", self.http[self.nodes().index(node)]] if self.http else []
+        is_manager = node.partition is None
+        port = _port(self.address(node))
+        if is_manager:
+            options = ["madkv-manager", "--man-port", port, "--servers", ",".join(self.servers)]
+        else:
+            managers = ",".join(self.managers)
+            options = ["madkv-server", "--partition", str(node.partition), "--managers", managers, "--api-port", port]
+        if node.replica is not None:
+            options += ["--replica", str(node.replica)]
+            if self.manager_p2ps:
+                p2ps = {each: self.addresses(each)[1] for each in self.nodes(node.group)}
+                options += ["--p2p-port", _port(p2ps.pop(node)), "--peers", ",".join(p2ps.values()) or NONE]
+            elif is_manager and len(self.managers) > 1:
+                options += ["--peers", ",".join(self.managers)]
+            options += ["--server-rf", str(self.rf)] if is_manager else []
+        return [*options, "--backer", directory, *shown]
+
+
+def _port(address: str) -> str:
+    return str(parse_address(address)[1])

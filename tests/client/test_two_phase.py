@@ -1,0 +1,345 @@
+"""Transactions of all clients with keys of several partitions, with real state machines."""
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import pytest
+import pytest_twisted  # type: ignore[import-untyped]
+from twisted.internet.defer import Deferred, gatherResults
+
+from madkv.client.aio import LoopDriver
+from madkv.client.coordination.two_phase import Across
+from madkv.errors import Abandoned, Busy, InvalidArgument, LockLost, NotLeader, Rejected
+from madkv.limits import SESSION_CALLS_MAX
+from madkv.server.txn import lock_waits
+from madkv.state.operations import Settle
+from madkv.wire.transactions import Change, Checks
+from madkv.wire.two_phase import END_COMMITTED, Part, TransactionId, encode_prepare
+from madkv.wire.writes import COMMIT, PREPARE, PUT, Writes, single
+from tests.client.cluster_in_process import (
+    FACES,
+    IN_FLIGHT,
+    THREE,
+    ClientOf,
+    Cluster,
+    Group,
+    failure_of,
+    network,
+    turn,
+)
+
+ACCOUNTS = [b"a", b"q"]
+
+
+def moving(face: str, one: bytes = b"a", other: bytes = b"q") -> Callable[[Any], Any]:
+    """Return a function for `transact` that moves 1 from an account to another one."""
+
+    def move(txn: Any) -> int:
+        balances = [int(txn.get(key) or b"0") for key in (one, other)]
+        txn.put(one, b"%d" % (balances[0] - 1))
+        txn.put(other, b"%d" % (balances[1] + 1))
+        return balances[1] + 1
+
+    async def move_later(txn: Any) -> int:
+        balances = [int(await txn.get(key) or b"0") for key in (one, other)]
+        txn.put(one, b"%d" % (balances[0] - 1))
+        txn.put(other, b"%d" % (balances[1] + 1))
+        return balances[1] + 1
+
+    return move if face == "blocking" else move_later
+
+
+async def settled(cluster: Cluster) -> None:
+    """Wait until no part of a transaction is left. These groups have no server that ends them by itself."""
+    while any(group.machine.pending.parts for group in cluster.groups):
+        await turn()
+
+
+def on_write(group: Group, kind: int, do: Callable[[], object]) -> list[int]:
+    """Call `do` when the group gets its next write of this kind. Return a list that has an item from then on.
+
+    If `do` returns an error, the write is refused. If it returns True, the write is lost.
+    """
+    replica: Any = group.replica
+    original = replica.propose
+    happened: list[int] = []
+
+    def propose(operation: Any, answered: Callable[[Any], None]) -> None:
+        if not isinstance(operation, Writes) or operation.writes[0][0] != kind or happened:
+            original(operation, answered)
+            return
+        happened.append(kind)
+        result = do()
+        if result is None:
+            original(operation, answered)
+        elif isinstance(result, Exception):
+            answered(result)
+
+    replica.propose = propose
+    return happened
+
+
+def put(group: Group, key: bytes, value: bytes) -> None:
+    """Change a key, as another client would."""
+    group.replica.propose(single(PUT, key, value), lambda outcome: None)
+
+
+@FACES
+@pytest_twisted.ensureDeferred
+async def test_all_keys_change_or_none(face: str) -> None:
+    async with Cluster(*THREE, replicas=3) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
+        assert [await store.transact(moving(face)) for _ in range(3)] == [1, 2, 3]
+        assert await store.get_many(ACCOUNTS) == {b"a": b"-3", b"q": b"3"}
+        assert await store.transact(moving(face, b"i", b"a")) == -2
+        await settled(cluster)
+        assert await store.scan(b"", b"z") == [(b"a", b"-2"), (b"i", b"-1"), (b"q", b"3")]
+
+
+@FACES
+@pytest_twisted.ensureDeferred
+async def test_within_one_partition_there_is_one_entry(face: str) -> None:
+    async with Cluster(*THREE) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
+        await store.put(b"a", b"0")
+        group = cluster.groups[0]
+        entries = group.replica.last_applied
+        assert await store.transact(moving(face, b"a", b"b")) == 1
+        assert group.replica.last_applied == entries + 1
+        times = group.servers[0].factory.times
+        assert [sum(times[name].counts) for name in ("transact", "prepare", "commit")] == [1, 0, 0]
+
+
+@FACES
+@pytest.mark.parametrize("kind", [PREPARE, COMMIT])
+@pytest_twisted.ensureDeferred
+async def test_a_lost_answer_does_not_count_a_transfer_twice(face: str, kind: int) -> None:
+    """The group has executed the write, but the client only hears that it was interrupted."""
+    async with Cluster(*THREE) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
+        await store.transact(moving(face))
+        await settled(cluster)
+        group = cluster.groups[0 if kind == COMMIT else 2]
+        seat: Any = group.servers[0].factory.replica
+        original = seat.propose
+
+        def propose(operation: Any, answered: Callable[[Any], None]) -> None:
+            if isinstance(operation, Writes) and operation.writes[0][0] == kind:
+                seat.propose, group.interrupts = original, 1
+            original(operation, answered)
+
+        seat.propose = propose
+        assert await store.transact(moving(face)) == 2
+        assert seat.propose == original
+        await settled(cluster)
+        assert await store.get_many(ACCOUNTS) == {b"a": b"-2", b"q": b"2"}
+
+
+@FACES
+@pytest.mark.parametrize("kind", [PREPARE, COMMIT])
+@pytest_twisted.ensureDeferred
+async def test_a_refused_attempt_is_made_again(face: str, kind: int) -> None:
+    async with Cluster(*THREE) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
+        on_write(cluster.groups[0 if kind == COMMIT else 2], kind, lambda: Busy("full"))
+        assert await store.transact(moving(face)) == 1
+        await settled(cluster)
+        assert await store.get_many(ACCOUNTS) == {b"a": b"-1", b"q": b"1"}
+
+
+@FACES
+@pytest_twisted.ensureDeferred
+async def test_a_change_before_the_end_is_a_conflict(face: str) -> None:
+    """Another client changes what was read, once in each group."""
+    async with Cluster(*THREE) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
+        for number, key, kind, expected in ((2, b"q", PREPARE, 6), (0, b"a", COMMIT, 7)):
+            happened = on_write(cluster.groups[number], kind, partial(put, cluster.groups[number], key, b"5"))
+            assert await store.transact(moving(face)) == expected
+            assert happened == [kind]
+        await settled(cluster)
+        assert await store.get_many(ACCOUNTS) == {b"a": b"4", b"q": b"7"}
+
+
+@IN_FLIGHT
+@pytest_twisted.ensureDeferred
+async def test_writes_to_a_locked_key_do_not_keep_those_to_other_keys_waiting(
+    face: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """They share a message, and then there are more than a session can have in flight."""
+    monkeypatch.setattr(lock_waits, "WAIT_SECONDS", 0.0)
+    async with Cluster(*THREE) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
+        await store.put(b"b", b"0")
+        group, transaction = cluster.groups[0], TransactionId(2, 1, 1)
+        part = encode_prepare(Part(transaction, 1, Checks(), [Change(b"a", b"10")]))
+        group.replica.propose(single(PREPARE, b"a", part), lambda outcome: None)
+        waiting = store.add(b"a")
+        others = [store.add(b"b") for _ in range(2 * SESSION_CALLS_MAX)]
+        await gatherResults(others).addTimeout(30, network)
+        group.replica.propose(Settle(((END_COMMITTED, transaction),)), lambda outcome: None)
+        assert (await waiting, await store.get(b"b")) == (11, b"%d" % len(others))
+
+
+@IN_FLIGHT
+@pytest_twisted.ensureDeferred
+async def test_a_cancelled_transaction_leaves_no_locks(face: str) -> None:
+    """One group does not answer. The other one has locked its key already."""
+    async with Cluster(*THREE) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
+        await store.transact(moving(face))
+        await settled(cluster)
+        on_write(cluster.groups[2], PREPARE, lambda: True)
+
+        async def three(txn: Any) -> None:
+            for key in (b"a", b"i", b"q"):
+                txn.put(key, b"never")
+
+        running = store.transact(three)
+        while not cluster.groups[1].machine.pending.parts:
+            await turn()
+        running.cancel()
+        await failure_of(running)
+        await settled(cluster)
+        assert await store.get_many([b"a", b"i", b"q"]) == {b"a": b"-1", b"i": None, b"q": b"1"}
+
+
+@IN_FLIGHT
+@pytest_twisted.ensureDeferred
+async def test_a_closed_client_gives_up_its_transaction(face: str) -> None:
+    async with Cluster(*THREE) as cluster:
+
+        def fail() -> bool:
+            cluster.groups[2].leader = None
+            return True
+
+        async with ClientOf(face, managers=cluster.managers_text) as store:
+            happened = on_write(cluster.groups[2], PREPARE, fail)
+            error = failure_of(store.transact(moving(face)))
+            while not happened:
+                await turn()
+        assert isinstance(await error, Abandoned)
+        assert [group.machine.pending.decided for group in cluster.groups] == [{}, {}, {}]
+
+
+@FACES
+@pytest_twisted.ensureDeferred
+async def test_a_lock_in_another_partition(face: str) -> None:
+    """The transaction checks it, and writes elsewhere."""
+
+    def save(txn: Any) -> None:
+        if txn.get(b"lock") is None:
+            raise LockLost("another client has the lock")
+        txn.put(b"text", b"saved")
+
+    async def save_later(txn: Any) -> None:
+        if await txn.get(b"lock") is None:
+            raise LockLost("another client has the lock")
+        txn.put(b"text", b"saved")
+
+    async with Cluster([b"", b"n"], [0, 1]) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
+        await store.put(b"lock", b"me")
+        await store.transact(save if face == "blocking" else save_later)
+        assert await store.get(b"text") == b"saved"
+        await store.delete(b"lock")
+        assert isinstance(await failure_of(store.transact(save if face == "blocking" else save_later)), LockLost)
+
+
+@FACES
+@pytest_twisted.ensureDeferred
+async def test_a_partition_of_an_older_level(face: str) -> None:
+    class OldLevel:
+        level = 3
+
+        def __init__(self, leads: bool) -> None:
+            self.leads = leads
+
+        def is_missing(self, level: int) -> bool:
+            return level > self.level
+
+        async def require(self, level: int, what: str, seconds_max: float = 0) -> None:
+            if not self.leads:
+                raise NotLeader("replica 0 leads", 0)
+            if level > self.level:
+                raise Rejected(f"{what} needs format level {level}: run `madkv finish-upgrade`")
+
+    for old, replicas in ((0, 1), (2, 1), (0, 3), (2, 3)):
+        async with (
+            Cluster(*THREE, replicas=replicas) as cluster,
+            ClientOf(face, managers=cluster.managers_text) as store,
+        ):
+            for number, server in enumerate(cluster.groups[old].servers):
+                server.factory.level = OldLevel(leads=number == 0)
+            error = await failure_of(store.transact(moving(face)).addTimeout(30, network))
+            assert isinstance(error, InvalidArgument)
+            assert "a transaction needs keys of one partition: s0 owns a, and s2 owns q; " in str(error)
+            assert "run `madkv finish-upgrade`" in str(error)
+            assert await store.transact(moving(face, b"a", b"b")) == 1
+            await settled(cluster)
+
+
+@pytest_twisted.ensureDeferred
+async def test_a_conflict_ends_the_turns_in_all_partitions() -> None:
+    """The client asks for new ones. If it kept one while it waits for the other, all clients would wait for it."""
+    async with Cluster(*THREE) as cluster, ClientOf("deferred", managers=cluster.managers_text) as store:
+        first, _, last = cluster.groups
+        turns: list[list[object]] = []
+        move = moving("deferred")
+
+        async def look(txn: Any) -> int:
+            turns.append([each for group in (first, last) for _, each in group.servers[0].factory.gate.turns])
+            return int(await move(txn))
+
+        on_write(last, PREPARE, partial(put, last, b"q", b"5"))
+        on_write(first, COMMIT, partial(put, first, b"a", b"5"))
+        assert await store.transact(look) == 6
+        assert list(map(len, turns)) == [0, 2, 2]
+        assert not set(turns[1]) & set(turns[2])
+
+
+def test_a_client_has_few_transactions_on_their_way(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Those that are cancelled while they wait, or just then get a place, leave it to others."""
+
+    async def use() -> None:
+        across = Across(LoopDriver())
+        await across.enter()
+        first, second, third, last = [asyncio.create_task(across.enter()) for _ in range(4)]
+        await asyncio.sleep(0)
+        first.cancel()
+        await asyncio.sleep(0)
+        across.leave()
+        second.cancel()
+        await third
+        assert not last.done()
+        across.leave()
+        await last
+        across.leave()
+        await across.enter()
+
+    monkeypatch.setattr("madkv.client.coordination.two_phase.TOGETHER_MAX", 1)
+    asyncio.run(use())
+
+
+@pytest_twisted.ensureDeferred
+async def test_many_clients_move_money_between_two_accounts() -> None:
+    """They take turns, so each needs few attempts."""
+    async with Cluster(*THREE) as cluster:
+        clients = [ClientOf("deferred", managers=cluster.managers_text) for _ in range(20)]
+        stores = [await client.__aenter__() for client in clients]
+        tries = 0
+
+        def counted(function: Callable[[Any], Any]) -> Callable[[Any], Any]:
+            def count(txn: Any) -> Any:
+                nonlocal tries
+                tries += 1
+                return function(txn)
+
+            return count
+
+        async def work(store: Any, number: int) -> None:
+            accounts = ACCOUNTS if number % 2 else ACCOUNTS[::-1]
+            for _ in range(5):
+                await store.transact(counted(moving("deferred", *accounts)))
+
+        await gatherResults([Deferred.fromCoroutine(work(store, at)) for at, store in enumerate(stores)])
+        found = await stores[0].get_many(ACCOUNTS)
+        assert found == {b"a": b"0", b"q": b"0"}
+        assert tries < 400
+        await settled(cluster)
+        for client in clients:
+            await client.__aexit__(None)

@@ -1,0 +1,138 @@
+"""`madkv start --alone`: a copy becomes a new store, whatever fails meanwhile, and the old one does not come back."""
+
+import signal
+from collections.abc import Callable
+from contextlib import ExitStack
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from madkv.client.blocking import BlockingClient
+from madkv.errors import Rejected
+from madkv.machine import force_new_cluster
+from madkv.machine.force_new_cluster import ALONE, go_alone
+from madkv.node.process import EXIT_REMOVED
+from madkv.partitions import MANAGERS
+from madkv.raft.configuration import Configuration, Member
+from madkv.storage import durable
+from madkv.storage.directory import Directory
+from madkv.storage.durable import DurableStorage
+from tests.processes import StoreProcess, madkv_refusal, wait_until_it_survives
+from tests.released.directories import JOINED
+from tests.released.test_directories import unpack
+
+NOBODY = Configuration(frozenset())
+
+
+class Killed(Exception):
+    """The process ends here."""
+
+
+def opened(place: Path) -> DurableStorage:
+    return DurableStorage(Directory(place, None, place.name, b""), NOBODY)
+
+
+def test_the_copy_is_a_new_store_after_a_crash_at_any_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    steps = 0
+
+    def killed_at(last: int, do: Callable[..., Any]) -> Callable[..., Any]:
+        """The same, but the process is killed right before or after the step with this number."""
+
+        def work(*arguments: Any) -> Any:
+            nonlocal steps
+            steps += 2
+            after = steps
+            if after - 1 == last:
+                raise Killed
+            result = do(*arguments)
+            if after == last:
+                raise Killed
+            return result
+
+        return work
+
+    for last in count(1):
+        root, steps = tmp_path / str(last), 0
+        root.mkdir()
+        unpack(JOINED, root)
+        store = opened(root / "m.0")
+        before = store.identity.cluster
+        store.close()
+        with monkeypatch.context() as patch:
+            patch.setattr(force_new_cluster, "write_durably", killed_at(last, force_new_cluster.write_durably))
+            patch.setattr(durable, "write_durably", killed_at(last, durable.write_durably))
+            patch.setattr(DurableStorage, "write", killed_at(last, DurableStorage.write))
+            patch.setattr(DurableStorage, "change_identity", killed_at(last, DurableStorage.change_identity))
+            try:
+                go_alone(root, 0)
+                break
+            except Killed:
+                pass
+        go_alone(root, 0)
+        check(root, before)
+    assert last > 12, "it has that many steps"
+    check(root, before)
+
+
+def check(root: Path, before: str) -> None:
+    stores = [opened(root / name) for name in ("m.0", "s0.0")]
+    identities = {(store.identity.cluster, store.identity.disk) for store in stores}
+    ((cluster, disk),) = identities
+    me = Configuration(frozenset((Member(0, disk),)))
+    assert [store.configurations[-1][1] for store in stores] == [me, me]
+    machine = force_new_cluster._state_in(stores[0])
+    assert (machine.cluster, machine.former) == (cluster, {before})
+    assert cluster != before
+    assert machine.slots.keys() == {(0, 0), (MANAGERS, 0)}
+    assert machine.wanted(0) == machine.firsts[0] == me
+    assert not (root / ALONE).exists()
+    for store in stores:
+        store.close()
+
+
+def test_a_machine_that_was_still_joining_has_no_copy(tmp_path: Path) -> None:
+    unpack(JOINED, tmp_path)
+    (tmp_path / "s0.0" / "IDENTITY").unlink()
+    (tmp_path / "s0.0" / "CREATING").touch()
+    with pytest.raises(Rejected, match="was still joining"):
+        go_alone(tmp_path, 0)
+    assert not (tmp_path / ALONE).exists()
+
+
+def test_one_machine_goes_on_and_the_others_do_not_come_back(tmp_path: Path) -> None:
+    with ExitStack() as stack:
+
+        def start(number: int, *words: str) -> StoreProcess:
+            return stack.enter_context(StoreProcess(tmp_path / str(number), *words))
+
+        first = start(0)
+        second, third = (start(number, "--join", first.address) for number in (1, 2))
+        wait_until_it_survives(first.address)
+        third.signal(signal.SIGKILL)
+        third.wait()
+        with BlockingClient(first.address) as client:  # the two others must have these writes
+            client.put(b"k", b"v")
+            with client.lock(b"lock") as lock:
+                token = lock.token
+        second.signal(signal.SIGKILL)
+        second.wait()
+        words = "start", "--dir", tmp_path / "1"
+        line = madkv_refusal(1, *words, "--alone")
+        assert f"this machine is not alone: {first.address} answers" in line
+        first.signal(signal.SIGKILL)
+        first.wait()
+        again = start(1, "--alone")
+        again.wait_for("alone in new cluster")
+        assert again.cluster != first.cluster
+        with BlockingClient(again.address) as client:
+            assert client.get(b"k") == b"v"
+            with client.lock(b"lock") as lock:
+                assert lock.token > token
+        line = madkv_refusal(EXIT_REMOVED, "start", "--dir", tmp_path / "0")
+        assert f"the machine at {again.address} has gone on alone, as cluster {again.cluster}" in line
+        # It continues in the usual way, and others can join.
+        assert again.stop() == 0
+        again = start(1)
+        assert start(3, "--join", again.address).cluster == again.cluster

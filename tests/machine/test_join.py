@@ -1,0 +1,52 @@
+"""The disk id with which a machine joins."""
+
+import socket
+from pathlib import Path
+
+import pytest
+
+from madkv.addresses import parse_address
+from madkv.errors import Rejected
+from madkv.machine import join as joining
+from madkv.machine.join import JOINING, disk_of, join, wait_for
+from tests.processes import free_address
+
+
+def test_a_machine_keeps_its_disk_id_until_it_has_joined(tmp_path: Path) -> None:
+    first = disk_of(tmp_path / "one")
+    assert disk_of(tmp_path / "one") == first
+    (tmp_path / "one" / JOINING).unlink()
+    assert first != disk_of(tmp_path / "one") != disk_of(tmp_path / "other")
+
+
+def test_an_id_that_was_not_written_completely_was_never_sent(tmp_path: Path) -> None:
+    (tmp_path / JOINING).write_text("ab" * 16)  # without the end of the line
+    disk = disk_of(tmp_path)
+    assert disk != b"\xab" * 16
+    assert disk_of(tmp_path) == disk
+
+
+def test_a_machine_that_could_not_ask_leaves_its_directory_as_it_was(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(joining, "STARTING_SECONDS_MAX", 0.0)
+    root = tmp_path / "store"
+    for exists in (False, True):
+        with pytest.raises(Rejected, match="nothing answers at"):
+            join(root, parse_address(free_address()), "127.0.0.1", free_address(), None)
+        assert root.exists() == exists
+        root.mkdir(exist_ok=True)
+    assert not list(root.iterdir())
+    disk = disk_of(root)  # An earlier attempt may have got a number for it.
+    with pytest.raises(Rejected, match="nothing answers at"):
+        join(root, parse_address(free_address()), "127.0.0.1", free_address(), None)
+    assert disk_of(root) == disk
+
+
+def test_a_machine_waits_for_one_that_was_started_just_now(monkeypatch: pytest.MonkeyPatch) -> None:
+    """`systemctl enable --now` ends before the store listens, and the next command may join it."""
+    address, started = parse_address(free_address()), []
+    monkeypatch.setattr("madkv.machine.join.time.sleep", lambda _: started.append(socket.create_server(address)))
+    wait_for([parse_address(free_address()), address])
+    started.pop().close()
+    assert started == []

@@ -1,0 +1,280 @@
+"""The reactor of our daemons: what it does in a round, and in which order."""
+
+import re
+import socket
+import subprocess
+import sys
+import threading
+import time
+from pathlib import Path
+from typing import Any
+
+import pytest
+from twisted.internet.epollreactor import EPollReactor
+from twisted.internet.interfaces import IReadDescriptor
+from twisted.python.failure import Failure
+from twisted.trial.unittest import SynchronousTestCase
+from zope.interface import implementer
+
+if sys.platform != "linux":
+    pytest.skip("epoll is Linux's", allow_module_level=True)
+
+from madkv.client.blocking import BlockingClient
+from madkv.node import epoll as daemon_reactor
+from madkv.node.epoll import DaemonReactor
+from tests.processes import ROOT, Process
+
+SECONDS_MAX = 10.0
+
+
+@implementer(IReadDescriptor)
+class Reader:
+    """Something with bytes to read, until they are read."""
+
+    def __init__(self, case: "DaemonReactorTest", what: str, error: Exception | None = None) -> None:
+        self._socket, self._other = socket.socketpair()
+        case.addCleanup(self._socket.close)
+        case.addCleanup(self._other.close)
+        self.again()
+        self._case, self.what, self._error = case, what, error
+        self.is_urgent = False
+        case.reactor.addReader(self)
+        case.addCleanup(case.reactor.removeReader, self)
+
+    def again(self) -> None:
+        """Have one more byte to read."""
+        self._other.send(b"x")
+
+    def fileno(self) -> int:
+        return self._socket.fileno()
+
+    def logPrefix(self) -> str:
+        return "a test"
+
+    def doRead(self) -> None:
+        self._socket.recv(1)
+        self._case.done.append(self.what)
+        if self._error is not None:
+            raise self._error
+
+    def connectionLost(self, reason: Failure) -> None:
+        self._case.done.append(f"{self.what} is lost: {reason.getErrorMessage()}")
+
+
+class DaemonReactorTest(SynchronousTestCase):
+    def setUp(self) -> None:
+        self.patch(daemon_reactor, "ROUND_SECONDS", SECONDS_MAX)  # also on a busy machine, a round has time for all
+        self.reactor: Any = DaemonReactor()
+        self.done: list[str] = []
+        self.addCleanup(self._close)
+
+    def _close(self) -> None:
+        self.reactor.removeAll()
+        for waker in self.reactor._internalReaders:
+            waker.connectionLost(None)
+        self.reactor._poller.close()
+
+    def test_what_is_wanted_soon_comes_after_the_sockets(self) -> None:
+        """So that all that came by them can be done together."""
+        self.reactor.soon(lambda: self.done.append("soon"))
+        Reader(self, "one")
+        Reader(self, "other")
+        self.reactor.doIteration(SECONDS_MAX)
+        self.assertEqual(sorted(self.done[:2]), ["one", "other"])
+        self.assertEqual(self.done[2:], ["soon"])
+
+    def test_timers_have_their_turn_before_all_sockets_had_theirs(self) -> None:
+        """Heartbeats are due however many clients have something to say; and none of these is passed over."""
+        self.patch(daemon_reactor, "ROUND_SECONDS", 0.0)
+        readers = [Reader(self, what) for what in "abcd"]
+        for number in range(1, 9):
+            self.reactor.callLater(0, self.done.append, "timer")
+            self.reactor.doIteration(0)
+            self.reactor.runUntilCurrent()
+            self.assertEqual((len(self.done), self.done[-1]), (2 * number, "timer"))
+            next(reader for reader in readers if reader.what == self.done[-2]).again()
+        self.assertEqual(sorted(self.done[:8:2]), ["a", "b", "c", "d"])
+        self.assertEqual(self.done[8::2], self.done[:8:2])
+
+    def test_a_cancelled_timer_does_not_wake_the_process(self) -> None:
+        waits: list[float] = []
+
+        def poll(seconds: float) -> None:
+            """Cancel the first timer while the reactor waits, and end the second time."""
+            waits.append(seconds)
+            if first.active():
+                first.cancel()
+            else:
+                self.reactor._started = False
+
+        first, second, third = (self.reactor.callLater(seconds, self.fail) for seconds in (1000, 2000, 3000))
+        self.reactor._insertNewDelayedCalls()
+        second.cancel()
+        self.patch(self.reactor, "doPoll", poll)
+        self.reactor._started = self.reactor.running = True
+        self.reactor.mainLoop()
+        self.assertEqual([round(seconds, -2) for seconds in waits], [1000, 3000])
+        third.cancel()
+
+    def test_other_replicas_wait_for_no_client(self) -> None:
+        self.patch(daemon_reactor, "ROUND_SECONDS", 0.0)
+        readers = {what: Reader(self, what) for what in "abcd"}
+        readers["d"].is_urgent = True
+        self.reactor.doIteration(0)
+        self.patch(daemon_reactor, "ROUND_SECONDS", SECONDS_MAX)
+        self.reactor.doIteration(0)
+        self.assertEqual(self.done, ["a", "b", "d", "c"])
+
+    def test_nobody_waits_for_other_replicas_for_ever(self) -> None:
+        self.patch(daemon_reactor, "ROUND_SECONDS", 0.0)
+        for what in "ab":
+            Reader(self, what)
+        urgent = [Reader(self, what) for what in "xy"]
+        for reader in urgent:
+            reader.is_urgent = True
+        for _ in range(6):
+            self.reactor.doIteration(0)
+            for reader in urgent:
+                reader.again()
+        self.assertLessEqual({"a", "b"}, set(self.done))
+
+    def test_it_does_not_wait_then(self) -> None:
+        self.reactor.soon(lambda: self.done.append("soon"))
+        began = time.monotonic()
+        self.reactor.doIteration(None)
+        self.assertLess(time.monotonic() - began, SECONDS_MAX)
+        self.assertEqual(self.done, ["soon"])
+
+    def test_what_is_wanted_meanwhile_is_a_round_later(self) -> None:
+        """Others on this reactor have their turn first."""
+
+        def again() -> None:
+            self.done.append("once")
+            self.reactor.soon(lambda: self.done.append("twice"))
+
+        self.reactor.soon(again)
+        self.reactor.doIteration(0)
+        self.assertEqual(self.done, ["once"])
+        Reader(self, "one")
+        self.reactor.doIteration(0)
+        self.assertEqual(self.done, ["once", "one", "twice"])
+
+    def test_a_call_that_fails_costs_no_other(self) -> None:
+        def fail() -> None:
+            raise RuntimeError("on purpose")
+
+        self.reactor.soon(fail)
+        self.reactor.soon(lambda: self.done.append("soon"))
+        self.reactor.doIteration(0)
+        self.assertEqual(self.done, ["soon"])
+        self.assertEqual(len(self.flushLoggedErrors(RuntimeError)), 1)
+
+    def test_a_reader_that_fails_is_let_go_of_alone(self) -> None:
+        bad, good = Reader(self, "bad", RuntimeError("on purpose")), Reader(self, "good")
+        self.reactor.doIteration(0)
+        self.assertEqual(sorted(self.done), ["bad", "bad is lost: on purpose", "good"])
+        self.assertEqual(len(self.flushLoggedErrors(RuntimeError)), 1)
+        self.assertIn(good, self.reactor.getReaders())
+        self.assertNotIn(bad, self.reactor.getReaders())
+
+    def test_a_thread_wakes_it(self) -> None:
+        thread = threading.Thread(target=self.reactor.callFromThread, args=(self.done.append, "from the thread"))
+        self.reactor.callWhenRunning(thread.start)
+        self.reactor.startRunning(installSignalHandlers=False)
+        began = time.monotonic()
+        while not self.done:
+            self.reactor.doIteration(SECONDS_MAX)
+            self.reactor.runUntilCurrent()
+        thread.join()
+        self.assertLess(time.monotonic() - began, SECONDS_MAX)
+        self.assertEqual(self.done, ["from the thread"])
+
+    def test_a_thread_need_not_wake_it_while_it_works(self) -> None:
+        def work() -> None:
+            thread = threading.Thread(target=self.reactor.callFromThread, args=(self.done.append, "from the thread"))
+            thread.start()
+            thread.join()
+
+        self.patch(self.reactor, "wakeUp", lambda: self.done.append("woken"))
+        self.reactor.soon(work)
+        began = time.monotonic()
+        for _ in range(2):
+            self.reactor.doIteration(SECONDS_MAX)
+        self.assertLess(time.monotonic() - began, SECONDS_MAX)
+        self.assertEqual(self.done, ["from the thread"])
+
+    def test_its_loop_notices_timers_that_an_event_moves_or_begins(self) -> None:
+        reactor, began = self.reactor, time.monotonic()
+
+        def moved() -> None:
+            self.done.append("moved")
+            reactor.soon(lambda: reactor.callLater(0, begun))
+
+        def begun() -> None:
+            self.done.append("begun")
+            reactor.soon(reactor.stop)
+
+        timer = reactor.callLater(SECONDS_MAX, moved)
+        reactor.callLater(0, reactor.soon, lambda: timer.reset(0))
+        reactor.run(installSignalHandlers=False)
+        self.assertLess(time.monotonic() - began, SECONDS_MAX)
+        self.assertEqual(self.done, ["moved", "begun"])
+
+    def test_its_clock_is_the_one_that_nobody_sets(self) -> None:
+        self.assertIs(self.reactor.seconds, time.monotonic)
+
+
+def test_a_daemon_without_tls_loads_no_openssl() -> None:
+    """Twisted would load it, where it is installed: a fifth of a daemon's start."""
+    script = (
+        "import sys, madkv.server.tap, madkv.manager.tap; print(*sys.modules);"
+        "from madkv.node.reactor import installed_reactor; installed_reactor();"
+        "import madkv.rpc.tls; from twisted.internet import ssl; print(ssl.SSL.__name__)"
+    )
+    done = subprocess.run([sys.executable, "-c", script], cwd=ROOT, capture_output=True, text=True, check=True)
+    loaded, available = done.stdout.splitlines()
+    assert "madkv.node.reactor" in loaded.split()
+    assert not {"OpenSSL", "cryptography", "service_identity"} & set(loaded.split())
+    assert available == "OpenSSL.SSL"
+
+
+def test_every_private_name_of_twisted_is_looked_for() -> None:
+    used = set(re.findall(r"\bself\.(_\w+)", Path(daemon_reactor.__file__).read_text()))
+    assert {name for name in used if hasattr(EPollReactor(), name)} == set(daemon_reactor.PRIVATE)
+
+
+OTHER_TWISTED = """
+import importlib.util, sys
+from pathlib import Path
+
+# As if the name were another one in this release of Twisted.
+package, module, name = "twisted.internet", {module!r}, {name!r}
+spec = importlib.util.find_spec(f"{{package}}.{{module}}")
+other = importlib.util.module_from_spec(spec)
+source = Path(spec.origin).read_text()
+assert name in source
+sys.modules[spec.name] = other
+exec(compile(source.replace(name, "other" + name), spec.origin, "exec"), other.__dict__)
+setattr(sys.modules[package], module, other)
+import twisted
+twisted.version.major += {years}
+from twisted.scripts.twistd import run
+sys.argv = ["twistd", "-n", "--pidfile=", "madkv-server", "--listen", "127.0.0.1:0"]
+run()
+"""
+
+
+@pytest.mark.parametrize(
+    ("module", "name", "years"),
+    [("base", "_newTimedCalls", 0), ("epollreactor", "_selectables", 0), ("base", "_topHandler", 1)],
+)
+def test_a_daemon_serves_with_a_twisted_that_it_does_not_know(module: str, name: str, years: int) -> None:
+    script = OTHER_TWISTED.format(module=module, name=name, years=years)
+    with Process([sys.executable, "-c", script]) as server:
+        address = server.wait_for(r"serving clients on (\S+)")[1]
+        with BlockingClient(address) as client:
+            client.put(b"k", b"v")
+            assert client.get(b"k") == b"v"
+        assert server.stop() == 0
+        assert "reactor class: twisted.internet.epollreactor.EPollReactor" in server.output
+        assert "was not made for Twisted" in server.output

@@ -1,0 +1,162 @@
+"""On which addresses the nodes of a cluster listen, and options of a server that have no effect."""
+
+import errno
+import os
+import socket
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import pytest_twisted
+from twisted.internet import reactor as installed
+from twisted.internet.protocol import Factory, Protocol
+from twisted.logger import formatEvent, globalLogPublisher
+from twisted.python import usage
+
+from madkv.addresses import show_address
+from madkv.local.ports import free_ports
+from madkv.manager.tap import Manager
+from madkv.manager.tap import Options as ManagerOptions
+from madkv.node import node
+from madkv.node.options import Setup
+from madkv.partitions import MANAGERS
+from madkv.server.tap import Options
+from madkv.settings import Settings
+from madkv.status.query import ask_status
+from tests.processes import TWISTD, Process
+
+reactor: Any = installed
+CLUSTER = ["--managers", "h:1", "--backer", "d"]
+
+
+def reached(port: int) -> list[str]:
+    """On which loopback addresses something listens on a port."""
+    found = []
+    for host in ("127.0.0.1", "::1"):
+        try:
+            socket.create_connection((host, port), timeout=10).close()
+        except ConnectionRefusedError:
+            continue
+        found.append(host)
+    return found
+
+
+@pytest.mark.parametrize(
+    ("bind", "where", "hosts", "is_warned"),
+    [([], "", ["127.0.0.1", "::1"], True), (["--bind=[::1]"], " of ::1", ["::1"], False)],
+)
+def test_a_node_listens_everywhere_or_on_one_address(
+    bind: list[str], where: str, hosts: list[str], is_warned: bool, tmp_path: Path
+) -> None:
+    man_port, p2p_port = free_ports(2)
+    words = [sys.executable, str(TWISTD), "-n", "--pidfile=", "madkv-manager", "--servers", "h:1"]
+    words += ["--backer", str(tmp_path / "m"), "--man-port", str(man_port), "--replica=0", "--p2p-port", str(p2p_port)]
+    with Process([*words, *bind]) as manager:
+        manager.wait_for(rf"m\.0 serves on port {man_port}{where}$")
+        assert reached(man_port) == reached(p2p_port) == hosts
+        said = ask_status(show_address((hosts[0], man_port)))
+        assert isinstance(said, dict) and said.get("exposed", False) == is_warned
+        assert manager.stop() == 0
+        assert ("without TLS" in manager.output) == is_warned
+
+
+class Listening:
+    """The ports of a manager that has not been started."""
+
+    def __init__(self, directory: Path) -> None:
+        (self.port,) = free_ports(1)
+        settings = Settings(1, (("h", 1),))
+        self._manager: Any = Manager(Setup(MANAGERS, None, self.port, backer=directory), settings, reactor)
+
+    def listen(self) -> list[Any]:
+        self._manager._listen_on(self.port, Factory.forProtocol(Protocol))
+        ports: list[Any] = self._manager._ports
+        return ports
+
+    async def close(self) -> None:
+        for port in self._manager._ports:
+            await port.stopListening()
+
+
+@pytest_twisted.ensureDeferred
+async def test_without_ipv6_a_node_listens_on_ipv4(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(*_: object, **__: object) -> None:
+        raise OSError(errno.EAFNOSUPPORT, os.strerror(errno.EAFNOSUPPORT))
+
+    listening = Listening(tmp_path)
+    monkeypatch.setattr(node.socket, "create_server", refuse)
+    try:
+        assert [port.getHost().host for port in listening.listen()] == ["0.0.0.0"]
+        assert reached(listening.port) == ["127.0.0.1"]
+    finally:
+        await listening.close()
+
+
+@pytest.fixture
+def warnings() -> Iterator[list[str]]:
+    """What nodes warn of."""
+    said: list[str] = []
+
+    def observe(event: Any) -> None:
+        if event["log_level"].name == "warn":
+            said.append(formatEvent(event))
+
+    globalLogPublisher.addObserver(observe)
+    yield said
+    globalLogPublisher.removeObserver(observe)
+
+
+@pytest_twisted.ensureDeferred
+async def test_a_port_that_another_process_has_on_ipv6(tmp_path: Path, warnings: list[str]) -> None:
+    listening = Listening(tmp_path)
+    with socket.create_server(("::", listening.port), family=socket.AF_INET6):
+        try:
+            assert len(listening.listen()) == 1
+        finally:
+            await listening.close()
+    assert warnings[-1] == f"m listens on port {listening.port} only by IPv4: another process uses that port by IPv6"
+
+
+# --- Options ----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("words", "line"),
+    [
+        ([], ""),
+        (["--listen", "[::1]:1", "--peers", "none", "--partition", "0"], ""),
+        (
+            ["--listen", "h:1", "--api-port", "5", "--partition", "2"],
+            "ignored without --managers: --api-port, --partition; clients reach this server at --listen h:1",
+        ),
+        ([*CLUSTER, "--api-port", "5", "--partition", "2"], ""),
+        (
+            [*CLUSTER, "--listen", "h:1"],
+            "ignored with --managers: --listen; clients reach this server on --api-port 3777, see --bind",
+        ),
+    ],
+)
+def test_options_without_effect_are_named(words: list[str], line: str) -> None:
+    options = Options()
+    options.parseOptions(words)
+    assert options["ignored"] == line
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [(Options, CLUSTER), (ManagerOptions, ["--servers", "h:1", "--backer", "d"])],
+    ids=["server", "manager"],
+)
+def test_one_address_to_listen_on(options: Any, words: list[str]) -> None:
+    with pytest.raises(usage.UsageError, match="--bind: 'localhost' is not an IP address, such as "):
+        options().parseOptions([*words, "--bind", "localhost"])
+    parsed = options()
+    parsed.parseOptions([*words, "--bind", "0:0::1"])
+    assert parsed["setup"].bind == "::1"
+
+
+def test_a_server_in_memory_has_no_bind() -> None:
+    with pytest.raises(usage.UsageError, match="--bind goes with --managers"):
+        Options().parseOptions(["--bind", "::1"])

@@ -1,0 +1,146 @@
+"""What a leading node makes of what its group should be."""
+
+from collections.abc import Callable
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+from twisted.internet.task import Clock
+
+from madkv.errors import NotLeader
+from madkv.manager.tap import Manager
+from madkv.node.address_cache import Hints
+from madkv.node.node import NO_MEMBERS, SILENT_TICKS
+from madkv.node.options import Setup
+from madkv.raft.configuration import Configuration, Member
+from madkv.raft.progress import Progress
+from madkv.ranges import NOTHING
+from madkv.server.clustered import ClusteredServer
+from madkv.server.registration import Assignment
+from madkv.state.state_machine import StateMachine
+from madkv.storage.memory import MemoryStore
+
+A, B, NEW = (Member(number, bytes([number]) * 16) for number in range(3))
+
+
+class Leading:
+    """A server that leads a group with a learner, as far as the question of its vote goes."""
+
+    def __init__(self) -> None:
+        self.progress = Progress(next_index=1)
+        self.core: Any = SimpleNamespace(
+            configuration=Configuration(frozenset((A, B)), frozenset((NEW,))),
+            progress={NEW: self.progress},
+            term=1,
+            commit_index=0,
+            ticks=0,
+            leading=None,
+        )
+        self.steps: list[Configuration] = []
+        machine = StateMachine(MemoryStore(), first_ownership=NOTHING)
+        replica = SimpleNamespace(core=self.core, change_members=self.steps.append)
+        self.server: Any = ClusteredServer.__new__(ClusteredServer)
+        self.server._targets, self.server._reported = {}, NO_MEMBERS
+        self.server._host = SimpleNamespace(leads=True, machine=machine, replica=replica)
+        wanted = Configuration(frozenset((A, B, NEW)))
+        self.server._assignment = SimpleNamespace(ownership=NOTHING, wanted=wanted, left=(), missed="", found=())
+        self.server._findable = SimpleNamespace(answered=lambda missed, found: None)
+        self.server._registration = SimpleNamespace(hurry=False)
+
+    def look(self, committed: int, matched: int) -> bool:
+        """As each registration does; whether the learner gets its vote now."""
+        self.core.commit_index, self.progress.match_index = committed, matched
+        self.server._update_group()
+        return bool(self.steps)
+
+
+def test_a_learner_that_follows_closely_gets_its_vote_while_calls_keep_coming() -> None:
+    leading = Leading()
+    assert not leading.look(2000, 1998)
+    assert leading.server._registration.hurry, "one look should follow the other soon"
+    assert leading.look(2300, 2298)
+    assert leading.steps == [Configuration(frozenset((A, B, NEW)))]
+
+
+def test_one_that_holds_everything_gets_it_at_once() -> None:
+    assert Leading().look(2000, 2000)
+
+
+def test_one_that_falls_behind_does_not() -> None:
+    leading = Leading()
+    assert not any(leading.look(1000 * number, 400 * number) for number in range(1, 10))
+
+
+def test_one_that_has_been_silent_since_it_caught_up_does_not() -> None:
+    leading = Leading()
+    assert not leading.look(2000, 1998)
+    leading.core.ticks = SILENT_TICKS + 1
+    assert not leading.look(2000, 2000)
+    leading.progress.heard_tick = 1
+    assert not leading.look(4000, 2000), "it answers, and lacks too much by now"
+    assert leading.look(4000, 3990)
+
+
+def test_what_another_leadership_knew_does_not_count() -> None:
+    leading = Leading()
+    assert not leading.look(2000, 100)
+    leading.core.term = 2
+    assert not leading.look(5000, 2500)
+    assert leading.look(5100, 5000)
+
+
+def test_a_leader_whose_disk_was_given_up_lets_another_one_lead() -> None:
+    """It may have been silent when the operator gave up the disk. The managers do not tell it who has replaced it."""
+    server, gave_way = Leading().server, []
+    server._is_known = True
+    server._host.links = SimpleNamespace(replicas={2, 0})
+    server._findable = SimpleNamespace(give_way=gave_way.append)
+    server._rejected("these managers are those of another cluster", True)
+    assert gave_way == []
+    server._rejected("this disk of s0.1 was replaced by another one", False)
+    assert gave_way == [(0, 2)]
+    server._host.leads = False
+    server._rejected("this disk of s0.1 was replaced by another one", False)
+    assert gave_way == [(0, 2)]
+
+
+def test_a_server_knows_where_its_peers_are_before_it_can_vote(tmp_path: Path) -> None:
+    """Otherwise it could be a voter that finds nobody after a crash, while no manager answers."""
+    server: Any = ClusteredServer(Setup(0, 0, 3777, 3777), [("a", 3666)], Clock())
+    server.hints = Hints(tmp_path)
+    server._directory = SimpleNamespace(is_new=True, identity=SimpleNamespace(disk=A.disk))
+    server._update_group = lambda: None
+    stored: list[Hints] = []
+    server._join = lambda cluster, first: stored.append(Hints(tmp_path))
+    peers = {"s0.1": ("b", 3777), "s0.2": ("c", 3777)}
+    first = Configuration(frozenset((A, B, NEW)))
+    server._accepted(Assignment("c", NOTHING, first, first, addresses=peers))
+    assert stored == [peers]
+
+
+def test_a_manager_changes_nothing_by_a_state_that_it_has_not_caught_up_with() -> None:
+    """What it has seen to, such as a disk that was replaced, may wait to be applied when it comes to lead."""
+    read: list[Callable[[object], None]] = []
+    steps: list[Configuration] = []
+    machine = SimpleNamespace(
+        founded=1, wanted=lambda partition: Configuration(frozenset((A, B, NEW))), numbers_left=lambda partition: ()
+    )
+    core = SimpleNamespace(
+        configuration=Configuration(frozenset((A, B))), progress={}, term=1, commit_index=0, leading=None
+    )
+    replica = SimpleNamespace(core=core, change_members=steps.append, read=lambda key, released: read.append(released))
+    manager: Any = Manager.__new__(Manager)
+    manager.reactor, manager._machine = Clock(), machine
+    manager._host = SimpleNamespace(leads=True, replica=replica, member=A)
+    manager._first = lambda: Configuration(frozenset((A, B)))
+    manager.setup = SimpleNamespace(ports=(1, 2))
+    manager._settings = SimpleNamespace(difference=lambda other, **_: None)
+    manager._has_warned = True
+    machine.settings, machine.addresses = None, {}
+    manager.learn = lambda addresses, left: None
+    manager._look()
+    assert (len(read), steps) == (1, [])
+    read[0](NotLeader("another one leads by now"))
+    assert steps == []
+    read[0](object())
+    assert steps == [Configuration(frozenset((A, B)), frozenset((NEW,)))]

@@ -1,0 +1,70 @@
+"""Daemons on systems that lack what Linux has, such as macOS."""
+
+import resource
+import sys
+from pathlib import Path
+
+import pytest
+
+from madkv.client.blocking import BlockingClient
+from madkv.local.ports import free_ports
+from madkv.node.process import raise_file_limit
+from tests.node.portable import OPEN_FILES_MAX
+from tests.processes import Process
+
+TWISTD = (sys.executable, "-m", "tests.node.portable", "-n", "--pidfile=")
+
+
+def test_a_server_in_memory_without_what_only_linux_has() -> None:
+    with Process([*TWISTD, "madkv-server", "--listen", "127.0.0.1:0"]) as server:
+        server.wait_for("PollReactor")
+        server.wait_for(f"{OPEN_FILES_MAX:,} open files allow 9,664 connections of clients")
+        with BlockingClient(server.wait_for(r"serving clients on (\S+)")[1]) as client:
+            assert client.put(b"k", b"1") is False
+            assert client.swap(b"k", b"2") == b"1"
+            assert client.scan(b"", b"z") == [(b"k", b"2")]
+        assert server.stop() == 0
+
+
+@pytest.mark.full
+def test_a_cluster_without_what_only_linux_has(tmp_path: Path) -> None:
+    """One manager and one server, each with its own disk; the server is stopped and started again on it."""
+    api_port, manager_port = free_ports(2)
+    managers = f"127.0.0.1:{manager_port}"
+    place = ("--servers", f"127.0.0.1:{api_port}", "--man-port", str(manager_port), "--backer", str(tmp_path / "m"))
+    server = [*TWISTD, "madkv-server", "--managers", managers, "--api-port", str(api_port)]
+    server += ["--backer", str(tmp_path / "s0")]
+    with Process([*TWISTD, "madkv-manager", *place]):
+        with Process(server) as first, BlockingClient(managers=managers) as client:
+            assert client.put(b"k", b"1") is False
+            assert first.stop() == 0
+        with Process(server), BlockingClient(managers=managers) as client:
+            assert client.get(b"k") == b"1"
+
+
+@pytest.mark.parametrize(
+    ("soft", "most", "allowed"),
+    [
+        (256, 100_000, 12_576),
+        (256, 12_000, 10_240),
+        (20_000, 12_000, 20_000),
+        (11_000, 12_000, 11_000),
+        (256, 100, 256),
+    ],
+)
+def test_a_limit_of_files_that_is_called_infinite(
+    monkeypatch: pytest.MonkeyPatch, soft: int, most: int, allowed: int
+) -> None:
+    """macOS says so of each process; `most` is what it really accepts."""
+    limit = soft, resource.RLIM_INFINITY
+
+    def setrlimit(which: int, limits: tuple[int, int]) -> None:
+        nonlocal limit
+        if not 0 <= limits[0] <= most:
+            raise ValueError("current limit exceeds maximum limit")
+        limit = limits
+
+    monkeypatch.setattr(resource, "getrlimit", lambda which: limit)
+    monkeypatch.setattr(resource, "setrlimit", setrlimit)
+    assert raise_file_limit(12_576) == allowed
+    assert limit == (allowed, resource.RLIM_INFINITY)

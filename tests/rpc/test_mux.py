@@ -1,0 +1,147 @@
+"""One port for several nodes: whose connection it is, and that nothing of it is lost."""
+
+from typing import Any
+
+from twisted.internet.protocol import Factory, Protocol
+from twisted.internet.task import Clock
+from twisted.internet.testing import StringTransport
+from twisted.trial.unittest import SynchronousTestCase
+
+from madkv.limits import HANDSHAKE_SECONDS_MAX, STRANGERS_MAX, SWEEP_SECONDS
+from madkv.rpc.admission import Admission
+from madkv.rpc.mux import FIRST_BYTES_MAX, Door
+from madkv.wire import codec
+from madkv.wire.boxes import blob, field
+from tools.fixtures.peers import hello_fields
+
+HELLO = codec.request(1, codec.HELLO, codec.hello_fields())
+GET = codec.request(2, codec.GET, field(b"key", b"k"))
+
+CONNECTIONS = 3
+
+
+class Node(Factory):
+    """Keeps what it gets, or refuses each connection."""
+
+    def __init__(self, clock: Clock) -> None:
+        self.admission = Admission(clock, CONNECTIONS)
+        self.got: list[bytes] = []
+        self.refuses = False
+
+    def buildProtocol(self, addr: Any) -> Any:
+        if self.refuses or not self.admission.admits(""):
+            return None
+        connection: Any = Protocol()
+        connection.dataReceived = self.got.append
+        return connection
+
+
+class DoorTests(SynchronousTestCase):
+    def setUp(self) -> None:
+        self.clock = Clock()
+        self.nodes = {group: Node(self.clock) for group in (b"s0", b"s1", b"m")}
+        self.peers = {group: Node(self.clock) for group in self.nodes}
+        self.door = Door(self.clock, self.nodes, self.peers)
+
+    def connect(self) -> Any:
+        transport: Any = StringTransport()
+        transport.protocol = self.door.buildProtocol(None)
+        transport.protocol.makeConnection(transport)
+        return transport
+
+    def got(self) -> dict[bytes, bytes]:
+        return {group: b"".join(node.got) for group, node in self.nodes.items() if node.got}
+
+    def test_the_first_message_says_for_whom_a_connection_is(self) -> None:
+        for command, fields, group in (
+            (codec.HELLO, codec.hello_fields("s1"), b"s1"),
+            (codec.HELLO, codec.hello_fields("m"), b"m"),
+            (codec.HELLO, codec.hello_fields(), b"s0"),
+            (codec.HELLO, codec.hello_fields("s7"), b"s0"),
+            (codec.STATUS, field(b"to", b"s1"), b"s1"),
+            (codec.STATUS, b"", b"s0"),
+            (codec.PUT, field(b"key", b"to") + blob(b"value", b"m"), b"s0"),
+        ):
+            self.setUp()
+            message = codec.request(1, command, fields)
+            self.connect().protocol.dataReceived(message)
+            self.assertEqual(self.got(), {group: message})
+
+    def test_no_byte_is_lost_however_they_arrive(self) -> None:
+        hello = codec.request(1, codec.HELLO, codec.hello_fields("s1"))
+        sent = hello + GET + GET[:5]
+        for size in (1, 7, len(hello), len(hello) + 3, len(sent)):
+            self.setUp()
+            transport = self.connect()
+            for at in range(0, len(sent), size):
+                transport.protocol.dataReceived(sent[at : at + size])
+            self.assertEqual(self.got(), {b"s1": sent})
+            self.assertEqual(self.door.admission.count, 0)
+
+    def test_a_long_first_message_does_not_wait_here(self) -> None:
+        put = codec.request(1, codec.PUT, field(b"key", b"k") + blob(b"value", bytes(2 * FIRST_BYTES_MAX)))
+        transport = self.connect()
+        transport.protocol.dataReceived(put[: FIRST_BYTES_MAX - 1])
+        self.assertEqual(self.got(), {})
+        transport.protocol.dataReceived(put[FIRST_BYTES_MAX - 1 : FIRST_BYTES_MAX])
+        self.assertEqual(self.got(), {b"s0": put[:FIRST_BYTES_MAX]})
+
+    def test_garbage_is_for_the_first_node_to_refuse(self) -> None:
+        self.connect().protocol.dataReceived(b"GET / HTTP/1.1\r\n")
+        self.assertEqual(self.got(), {b"s0": b"GET / HTTP/1.1\r\n"})
+
+    def test_a_node_that_takes_no_more_connections_leaves_those_of_others(self) -> None:
+        self.nodes[b"s0"].refuses = True
+        refused = self.connect()
+        refused.protocol.dataReceived(HELLO)
+        self.assertTrue(refused.disconnected)
+        self.connect().protocol.dataReceived(codec.request(1, codec.HELLO, codec.hello_fields("m")))
+        self.assertEqual(list(self.got()), [b"m"])
+
+    def test_all_nodes_share_the_limit_of_connections(self) -> None:
+        self.assertEqual(len({id(node.admission) for node in self.nodes.values()}), 1)
+        last = [self.connect() for _ in range(CONNECTIONS)][-1]
+        last.protocol.dataReceived(HELLO)
+        self.assertEqual(self.got(), {b"s0": HELLO})
+
+    def test_a_flood_of_clients_keeps_no_replica_out(self) -> None:
+        for _ in range(CONNECTIONS):
+            self.connect()
+        late = [self.connect() for _ in range(STRANGERS_MAX)]
+        replica = self.connect()
+        self.assertEqual([each.disconnected for each in late], [True] + [False] * (STRANGERS_MAX - 1))
+        replica.protocol.dataReceived(codec.request(1, codec.PEER_HELLO, hello_fields(group="s1")))
+        self.assertEqual(len(self.peers[b"s1"].got), 1)
+        self.assertFalse(replica.disconnected)
+        self.assertEqual((self.door.admission.count, len(self.door.late)), (CONNECTIONS, STRANGERS_MAX - 1))
+        for each in late:
+            each.protocol.connectionLost()
+        self.assertEqual(len(self.door.late), 0)
+
+    def test_replicas_are_known_by_their_first_command(self) -> None:
+        long = codec.fields(settings=bytes(2 * FIRST_BYTES_MAX))
+        for command, fields, group in (
+            (codec.PEER_HELLO, hello_fields(group="s1", to=0), b"s1"),
+            (codec.PEER_HELLO, hello_fields(group="s7"), b"s0"),
+            (codec.KNOWN_LEVEL, codec.fields(group="s1"), b"s1"),
+            (codec.INTRODUCE, codec.fields(replica=1), b"m"),
+            (codec.INTRODUCE, long, b"m"),
+        ):
+            self.setUp()
+            message = codec.request(1, command, fields)
+            self.connect().protocol.dataReceived(message[:FIRST_BYTES_MAX])
+            self.assertEqual(self.got(), {})
+            self.assertEqual(
+                {of: each.got for of, each in self.peers.items() if each.got}, {group: [message[:FIRST_BYTES_MAX]]}
+            )
+
+    def test_silent_connections_are_closed(self) -> None:
+        """Those beyond the limit, too."""
+        transports = [self.connect() for _ in range(CONNECTIONS + 1)]
+        for each in transports:
+            each.protocol.dataReceived(HELLO[:5])
+        self.clock.pump([SWEEP_SECONDS] * int(HANDSHAKE_SECONDS_MAX / SWEEP_SECONDS + 1))
+        for each in transports:
+            self.assertTrue(each.disconnected)
+            each.protocol.connectionLost()
+        self.assertEqual((self.clock.getDelayedCalls(), self.door.late), ([], {}))

@@ -1,0 +1,147 @@
+"""Transactions across partitions whose clients have stopped: the servers end them."""
+
+from typing import Any
+
+import pytest
+from twisted.internet.defer import Deferred
+from twisted.internet.task import Clock
+
+from madkv.errors import Interrupted
+from madkv.server.txn.recovery import DECISION_SECONDS, LOOK_SECONDS, Settling
+from madkv.state.operations import OpenSession
+from madkv.storage.memory import MemoryStore
+from madkv.wire.transactions import Change, Checks
+from madkv.wire.two_phase import (
+    ASK,
+    END_COMMITTED,
+    Part,
+    Step,
+    TransactionId,
+    encode_commit,
+    encode_prepare,
+)
+from madkv.wire.writes import COMMIT, PREPARE, single
+from tools.fixtures.replicas import started_replica
+
+
+class Others:
+    """Other partitions, which answer when the test says so."""
+
+    def __init__(self) -> None:
+        self.asked: list[tuple[int, list[Step], Deferred[bytes]]] = []
+        self.is_closed = False
+
+    async def settle(self, partition: int, steps: list[Step]) -> bytes:
+        answered: Deferred[bytes] = Deferred()
+        self.asked.append((partition, steps, answered))
+        return await answered
+
+    async def close(self) -> None:
+        self.is_closed = True
+
+
+class Group:
+    """A group whose leader settles."""
+
+    def __init__(self) -> None:
+        self.clock = Clock()
+        self.store = MemoryStore()
+        self.replica: Any = started_replica(self.store, self.clock)
+        self.pending = self.replica.state_machine.pending
+        self.others = Others()
+        self.settling = Settling(self.clock, self.replica, self.pending, 3, self.others)  # type: ignore[arg-type]
+        self.session = self.done(OpenSession(b"c" * 16))
+        self.number = 0
+
+    def done(self, operation: Any) -> Any:
+        results: list[Any] = []
+        self.replica.propose(operation, results.append)
+        return results[0]
+
+    def call(self, kind: int, value: bytes) -> None:
+        self.number += 1
+        self.done(single(kind, b"k", value, self.session, self.number, 1))
+
+    def prepare(self, transaction: TransactionId, patience: int = 1) -> None:
+        key = b"%d" % transaction.sequence
+        self.call(PREPARE, encode_prepare(Part(transaction, patience, Checks(), [Change(key, b"new")])))
+
+    def commit(self, *partitions: int) -> TransactionId:
+        self.call(COMMIT, encode_commit(partitions, Checks(), [Change(b"k", b"v")]))
+        return TransactionId(3, self.session, self.number)
+
+    def answer(self, partition: int, steps: list[Step], answers: bytes) -> None:
+        """Answer the oldest question, which must be this one."""
+        asked = self.others.asked.pop(0)
+        assert asked[:2] == (partition, steps)
+        asked[2].callback(answers)
+
+
+@pytest.fixture(name="group")
+def running_group() -> Any:
+    group = Group()
+    yield group
+    Deferred.fromCoroutine(group.settling.stop())
+    assert group.others.is_closed
+    group.replica.stop()
+    assert group.clock.getDelayedCalls() == []
+
+
+def test_an_old_part_ends_as_its_transaction_did(group: Group) -> None:
+    one, two, three = (TransactionId(partition, 9, number) for number, partition in ((1, 0), (2, 0), (3, 1)))
+    for each in (one, two, three):
+        group.prepare(each)
+    group.clock.advance(LOOK_SECONDS)
+    assert not group.others.asked, "its client may still live"
+    group.clock.advance(LOOK_SECONDS)
+    group.answer(0, [(ASK, one), (ASK, two)], b"\1\0")
+    group.answer(1, [(ASK, three)], b"\1")
+    assert dict(group.store.pairs(b"", None)) == {b"1": b"new", b"3": b"new"}
+    assert not group.pending.parts
+
+
+def test_a_later_attempt_has_more_time(group: Group) -> None:
+    """Otherwise slow disks would let the servers end every attempt."""
+    one = TransactionId(0, 9, 1)
+    group.prepare(one, patience=4)
+    group.clock.pump([LOOK_SECONDS] * 4)
+    assert not group.others.asked
+    group.clock.advance(LOOK_SECONDS)
+    group.answer(0, [(ASK, one)], b"\0")
+
+
+def test_a_partition_that_does_not_answer_delays_no_other(group: Group) -> None:
+    one, two = TransactionId(0, 9, 1), TransactionId(1, 9, 2)
+    group.prepare(one)
+    group.clock.pump([LOOK_SECONDS] * 9)
+    assert len(group.others.asked) == 1, "it is asked once at a time"
+    assert (group.settling.oldest_seconds, group.settling.awaited) == (8, [0])
+    group.prepare(two)
+    group.clock.pump([LOOK_SECONDS] * 2)
+    assert group.others.asked[1][0] == 1
+    group.others.asked.pop(0)[2].errback(Interrupted("it has failed"))
+    group.answer(1, [(ASK, two)], b"\1")
+    group.clock.advance(LOOK_SECONDS)
+    group.answer(0, [(ASK, one)], b"\1")
+    assert not group.pending.parts
+    assert (group.settling.oldest_seconds, group.settling.awaited) == (0, [])
+
+
+def test_a_decision_is_forgotten_when_all_parts_have_ended(group: Group) -> None:
+    one = group.commit(0, 1)
+    two = group.commit(1)
+    group.clock.pump([LOOK_SECONDS] * int(DECISION_SECONDS / LOOK_SECONDS + 1))
+    group.answer(0, [(END_COMMITTED, one)], b"\0")
+    assert len(group.pending.decided) == 2
+    group.answer(1, [(END_COMMITTED, one), (END_COMMITTED, two)], b"\0\0")
+    assert not group.pending.decided
+
+
+def test_a_server_without_transactions_has_nothing_to_do(group: Group) -> None:
+    """An idle process must not wake up for nothing."""
+    one = group.commit(0)
+    group.pending.forget(one[1:])
+    group.clock.advance(LOOK_SECONDS)
+    calls = len(group.clock.getDelayedCalls())
+    group.prepare(TransactionId(0, 9, 1))
+    assert len(group.clock.getDelayedCalls()) == calls + 1

@@ -1,0 +1,341 @@
+"""Turns of transactions: what the leader holds back for them, and for how long."""
+
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+
+from twisted.internet.task import Clock
+from twisted.trial.unittest import SynchronousTestCase
+
+from madkv.errors import NotLeader
+from madkv.limits import TURN_RANGES_MAX, TURN_SECONDS_MAX, TURN_WAIT_SECONDS, TURNS_MAX, TURNS_TOGETHER_SECONDS
+from madkv.server.service import ServerFactory
+from madkv.server.txn import turns
+from madkv.wire import codec
+from madkv.wire.boxes import blob, field
+from madkv.wire.outcomes import ASK_AGAIN, decode_outcomes
+from madkv.wire.transactions import Change, Checks, decode_verdict, encode_range_delete, encode_transaction
+from madkv.wire.turns import Range, key_range, read_request
+from madkv.wire.two_phase import Part, TransactionId, encode_prepare
+from madkv.wire.writes import ADD, DELETE_RANGE, PREPARE, PUT, TRANSACT, Write, encode_writes, level_of, turns_field
+from tests.server.test_service import LaterReplica
+from tools.fixtures.connections import Client
+
+N = [key_range(b"n")]
+
+
+class Competitor(Client):
+    """A client that adds to the counter `n`."""
+
+    def __init__(self, factory: ServerFactory, number: int) -> None:
+        super().__init__(factory)
+        self.replica: Any = factory.replica
+        self.send(codec.OPEN_SESSION, field(b"client_id", b"%16d" % number))
+        self.replica.go_on()
+        self.session = int(self.answers()[0][b"session"])
+        self.sequence = 0
+
+    def ask(self, turn: int = 1, ranges: list[Range] = N, key: bytes = b"n") -> None:
+        request = read_request(codec.TURN_VERSION, [key], turn, ranges)
+        assert request is not None
+        self.send(*request)
+
+    def write(self, *writes: tuple[int, bytes, bytes], turn: int = 0) -> None:
+        """Send writes in one message, the first of them in this turn."""
+        numbered: list[Write] = []
+        for kind, key, value in writes:
+            self.sequence += 1
+            numbered.append((kind, self.sequence, key, value))
+        turns = turns_field([(numbered[0][1], turn)]) if turn else b""
+        self.send(codec.WRITE, blob(b"writes", encode_writes(self.session, 1, numbered)) + turns)
+
+    def put(self, key: bytes, value: bytes = b"") -> None:
+        self.write((PUT, key, value))
+
+    def add(self, read: bytes | None, turn: int = 1) -> None:
+        """Send the transaction of a client that has read this value."""
+        checks = Checks()
+        checks.value_check(b"n", read)
+        value = encode_transaction(checks, [Change(b"n", b"%d" % (int(read or b"0") + 1))])
+        self.write((TRANSACT, b"n", value), turn=turn)
+
+    def outcomes(self, count: int = 1) -> list[Any]:
+        """Return the outcomes in the only answer that has come."""
+        (answer,) = self.answers()
+        return decode_outcomes(codec.take_answer_blob(answer, b"outcomes"), count)
+
+    def conflict(self) -> bytes | None:
+        return decode_verdict(self.outcomes()[0]).conflict
+
+
+class GateTest(SynchronousTestCase):
+    """The replica answers when `go_on` is called, as one with slow disks would."""
+
+    def setUp(self) -> None:
+        self.clock = Clock()
+        self.replica = LaterReplica()
+        self.factory = ServerFactory(self.clock, self.replica, b"s0", b"boot")
+        self.gate = self.factory.gate
+        self.one, self.two, self.three = [Competitor(self.factory, number) for number in range(3)]
+
+    def tearDown(self) -> None:
+        while self.replica.waiting:
+            self.replica.go_on()
+        for connection in list(self.factory.connections):
+            connection.connectionLost()
+        while self.replica.waiting:
+            self.replica.go_on()
+        self.assertEqual(self.clock.getDelayedCalls(), [])
+        self.assertEqual((self.gate.turns, self.gate.in_flight, self.factory.in_flight.count), ({}, {}, 0))
+
+    def test_turns_come_in_order_and_share_an_entry(self) -> None:
+        """Each client gets the value that the counter will have, although nothing is applied yet."""
+        everyone = [self.one, self.two, self.three]
+        for each in everyone:
+            each.ask()
+        for number, each in enumerate(everyone):
+            self.assertEqual([other.transport.value() for other in everyone[number + 1 :]], [b""] * (2 - number))
+            (value,) = each.outcomes()
+            self.assertEqual(value, b"%d" % number if number else None)
+            each.add(value)
+        self.assertEqual(len(self.replica.waiting), 3)
+        self.replica.go_on(3)
+        self.assertEqual([each.conflict() for each in everyone], [None] * 3)
+        self.assertEqual(self.replica.store.get(b"n"), b"3")
+
+    def test_other_writes_wait_for_one_turn(self) -> None:
+        self.one.ask()
+        self.two.ask()
+        self.three.put(b"n", b"7")
+        self.three.put(b"other")
+        self.assertEqual(len(self.replica.waiting), 1, "only the write to another key has passed")
+        self.replica.go_on()
+        self.assertEqual(self.three.outcomes(), [False])
+        self.one.add(self.one.outcomes()[0])
+        self.assertEqual(self.two.outcomes(), [b"7"], "the held write comes before the next turn")
+        self.replica.go_on(2)
+        self.assertEqual((self.one.conflict(), self.three.outcomes()), (None, [True]))
+
+    def test_a_turn_begins_when_a_counter_is_known(self) -> None:
+        """Only the replica knows its next value."""
+        self.one.ask()
+        self.two.ask()
+        self.three.write((ADD, b"n", b"5"))
+        self.assertEqual(len(self.replica.waiting), 0)
+        self.one.add(self.one.outcomes()[0])
+        self.replica.go_on()
+        self.assertEqual(self.two.answers(), [])
+        self.replica.go_on()
+        self.assertEqual((self.one.conflict(), self.three.outcomes()), (None, [b"6"]))
+        self.two.add(self.two.outcomes()[0])
+        self.replica.go_on()
+        self.assertEqual((self.two.conflict(), self.replica.store.get(b"n")), (None, b"7"))
+
+    def test_writes_in_the_same_message_do_not_wait(self) -> None:
+        """The client sends the other one again."""
+        self.one.ask()
+        self.three.write((PUT, b"n", b"7"), (PUT, b"other", b""))
+        self.replica.go_on()
+        self.assertEqual(self.three.outcomes(2), [ASK_AGAIN, False])
+
+    def test_writes_without_an_answer_wait_together(self) -> None:
+        """Their client could not send them again."""
+        self.one.ask()
+        writes = encode_writes(self.three.session, 1, [(PUT, 1, b"other", b""), (PUT, 2, b"n", b"7")])
+        self.three.protocol.dataReceived(field(b"_command", codec.WRITE) + blob(b"writes", writes) + b"\0\0")
+        self.assertEqual(len(self.replica.waiting), 0)
+        self.clock.advance(TURN_SECONDS_MAX)
+        self.replica.go_on()
+        self.assertEqual(self.replica.store.get(b"n"), b"7")
+
+    def test_parts_of_a_transaction_across_partitions(self) -> None:
+        """Its turn goes on until the client ends it. Parts of others do not wait, since they have locks elsewhere."""
+        part = partial(Part, checks=Checks(), changes=[Change(b"n", b"1")], patience_seconds=1)
+        self.one.ask()
+        self.one.answers()
+        self.two.write((PREPARE, b"n", encode_prepare(part(TransactionId(1, 1, 1)))))
+        self.assertEqual(self.two.conflict(), b"n")
+        self.one.write((PREPARE, b"n", encode_prepare(part(TransactionId(1, 1, 2)))), turn=1)
+        self.replica.go_on()
+        self.assertIsNone(self.one.conflict())
+        self.two.ask()
+        self.three.put(b"n")
+        self.assertEqual((self.two.answers(), len(self.replica.waiting)), ([], 0))
+        self.one.send(codec.TURN, codec.integer(b"turn", 1))
+        self.replica.go_on()
+        self.assertEqual(len(self.two.answers()), 1, "the next turn begins at once")
+
+    def test_a_range(self) -> None:
+        """A turn for a range begins when nothing is in flight, since a scan shows only what was applied."""
+        self.one.ask()
+        self.two.ask(ranges=[(b"m", b"o")], key=b"m")
+        self.one.add(self.one.outcomes()[0])
+        self.assertEqual(self.two.answers(), [])
+        self.replica.go_on()
+        self.assertEqual(self.two.outcomes(), [None])
+        self.three.write((DELETE_RANGE, b"a", encode_range_delete(b"m\0")))
+        self.three.write((DELETE_RANGE, b"o", encode_range_delete(None)))
+        self.three.put(b"mm")
+        self.assertEqual(len(self.replica.waiting), 1, "only the second one is outside")
+
+    def test_a_turn_lasts_as_long_when_the_disks_are_slow(self) -> None:
+        """Or transactions that scan would never get one."""
+        self.one.ask()
+        self.two.ask(ranges=[(b"m", b"o")], key=b"m")
+        self.one.add(self.one.outcomes()[0])
+        for _ in range(3):
+            self.clock.advance(TURN_WAIT_SECONDS)
+            self.assertNotIn(b"outcomes", self.two.answers()[0])
+            self.two.ask(ranges=[(b"m", b"o")], key=b"m")
+        self.three.put(b"n")
+        self.replica.go_on()
+        self.two.outcomes()
+        self.assertEqual(len(self.replica.waiting), 0)
+        self.clock.advance(TURN_SECONDS_MAX)
+        self.assertEqual(len(self.replica.waiting), 1)
+
+    def test_clients_that_do_nothing_hold_writes_back_for_half_of_the_time(self) -> None:
+        held = passed = 0
+        for turn in range(1, 200):
+            self.one.ask(turn)
+            self.two.put(b"n")
+            if self.replica.waiting:
+                passed += 1
+            else:
+                held += 1
+                self.clock.advance(TURN_SECONDS_MAX)
+                self.assertEqual(len(self.replica.waiting), 1, "no write waits for longer")
+            self.replica.go_on()
+            self.clock.advance(TURN_SECONDS_MAX / 10)
+        self.assertGreater(held, 5)
+        self.assertGreater(passed, 8 * held)
+
+    def test_turns_leave_time_for_transactions_without_one(self) -> None:
+        """A program may use compare_and_swap in a loop, or an older version of the client."""
+        self.one.ask()
+        self.two.ask()
+        self.clock.advance(TURNS_TOGETHER_SECONDS)
+        self.one.add(self.one.outcomes()[0])
+        self.replica.go_on()
+        self.assertEqual(self.two.answers(), [])
+        self.three.add(b"1", turn=0)
+        self.clock.advance(TURNS_TOGETHER_SECONDS / 4)
+        self.assertEqual(self.two.answers(), [], "it waits for the transaction, since its outcome is not known")
+        self.replica.go_on()
+        self.assertEqual((self.three.conflict(), self.two.outcomes()), (None, [b"2"]))
+
+    def test_a_client_that_waits_for_long_keeps_its_place(self) -> None:
+        """The others do nothing in their turns."""
+        late = Competitor(self.factory, 4)
+        for each in (self.one, self.two, self.three):
+            for turn in range(2):
+                each.ask(turn)
+        late.ask()
+        self.clock.advance(TURN_WAIT_SECONDS)
+        (answer,) = late.answers()
+        self.assertNotIn(b"outcomes", answer)
+        late.ask()
+        self.one.answers()
+        self.one.ask(9)
+        while not (come := late.answers()) or b"outcomes" not in come[0]:
+            if come:
+                late.ask()
+            self.clock.advance(TURN_WAIT_SECONDS / 10)
+        self.assertFalse(any(b"outcomes" in each for each in self.one.answers()))
+
+    def test_a_turn_ends_with_its_connection_or_when_the_client_says_so(self) -> None:
+        for each in (self.one, self.two, self.three):
+            each.ask()
+        self.one.protocol.connectionLost()
+        self.two.outcomes()
+        self.two.send(codec.TURN, codec.integer(b"turn", 1))
+        self.three.outcomes()
+        self.assertEqual(len(self.two.answers()), 1)
+
+    def test_all_turns_end_when_the_leadership_is_lost(self) -> None:
+        """Clients that wait find out together, and not one after another."""
+        waiting = [self.two, *[Competitor(self.factory, number) for number in range(10, 20)]]
+        for each in (self.one, *waiting):
+            each.ask()
+        self.three.put(b"n")
+        self.replica.peek = lambda key, released: released(NotLeader("another replica leads"))  # type: ignore[method-assign]
+        self.clock.advance(TURN_SECONDS_MAX)
+        self.assertEqual(len(self.replica.waiting), 1, "the held write")
+        self.replica.go_on()
+        self.clock.advance(TURN_SECONDS_MAX)
+        self.assertEqual([each.answers()[0][b"_error_code"] for each in waiting], [b"NOT_LEADER"] * len(waiting))
+        self.assertEqual(self.gate.turns, {})
+
+    def test_a_held_write_is_made_once_when_the_leadership_is_lost(self) -> None:
+        """Its turn is over then, but its keys stay open for a moment."""
+        self.one.ask()
+        self.three.put(b"n")
+        self.clock.advance(TURN_SECONDS_MAX)
+        self.replica.peek = lambda key, released: released(NotLeader("another replica leads"))  # type: ignore[method-assign]
+        self.two.ask(ranges=[key_range(b"other")])
+        self.assertEqual(len(self.replica.waiting), 1)
+
+    def test_a_group_without_transactions_has_no_turns(self) -> None:
+        """A server that has lost the lead accepts them, and may lead again when the turn is over."""
+        level: Any = SimpleNamespace(level=level_of(TRANSACT) - 1, is_missing=lambda level: False)
+        self.factory.level = level
+        self.two.ask()
+        self.one.add(None, turn=0)
+        self.assertEqual(len(self.replica.waiting), 1, "the replica has to refuse it now")
+
+    def test_each_call_is_answered_once(self) -> None:
+        """Even if a client asks for the same turn before it has the last answer."""
+        self.one.ask()
+        self.two.ask()
+        self.two.ask()
+        self.assertNotIn(b"outcomes", self.two.answers()[0])
+        self.one.add(self.one.outcomes()[0])
+        self.two.outcomes()
+
+    def test_a_client_that_does_not_read_gets_no_values(self) -> None:
+        """Each answer may have a mebibyte, and a thousand turns can begin at the same moment."""
+        self.one.ask()
+        self.two.put(b"other")
+        self.two.ask(1, [key_range(b"a")])
+        self.two.protocol.pauseProducing()
+        self.replica.go_on()
+        answer, _ = self.two.answers()
+        self.assertNotIn(b"outcomes", answer)
+        self.two.protocol.resumeProducing()
+        self.two.ask(1, [key_range(b"a")])
+        self.two.outcomes()
+
+    def test_turns_for_other_keys_cost_a_write_nothing(self) -> None:
+        compared = []
+        self.patch(turns, "_overlap", lambda one, other: compared.append(other))
+        for turn in range(10):
+            self.one.ask(turn, [key_range(b"%d" % turn)])
+        self.one.ask(10, [(b"a", b"b")])
+        compared.clear()
+        self.two.put(b"n")
+        self.assertEqual(compared, [(b"a", b"b")])
+
+    def test_beyond_the_limit_there_are_no_turns(self) -> None:
+        """The keys of all turns count, since each new turn is compared with them, and ranges with each write, too."""
+        count = TURNS_MAX // TURN_RANGES_MAX
+        for turn in range(count // 2):
+            self.one.ask(turn, [key_range(b"%d %d" % (turn, number)) for number in range(TURN_RANGES_MAX)])
+        for turn in range(count // 2, count):
+            self.one.ask(turn, [(b"%d" % turn, b"%d!" % turn)])
+        self.assertEqual(len(self.one.answers()), count)
+        self.two.ask()
+        self.assertEqual(self.two.outcomes(), [None])
+        self.three.put(b"n")
+        self.assertEqual(len(self.replica.waiting), 1)
+
+    def test_malformed_turns(self) -> None:
+        many = [key_range(b"%d" % number) for number in range(TURN_RANGES_MAX + 1)]
+        for ranges in ([], many, [(b"b", b"a")], [(b"a", b"b" * 513)]):
+            request = read_request(codec.TURN_VERSION, [b"n"], 1, ranges or [(b"", b"")])
+            assert request is not None
+            self.assertEqual(self.one.call(*request)[b"_error_code"], b"INVALID_ARGUMENT")
+        writes = blob(b"writes", encode_writes(self.one.session, 1, [(PUT, 1, b"n", b"")]))
+        for listed in (b"", b"1", b"1:2:3", b"a:b"):
+            answer = self.one.call(codec.WRITE, writes + field(b"turns", listed))
+            self.assertEqual(answer[b"_error_code"], b"INVALID_ARGUMENT")
+        self.assertEqual(self.gate.turns, {})

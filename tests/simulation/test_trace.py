@@ -1,0 +1,193 @@
+"""A recorded run is the run of its seed, and its story tells what happened in it."""
+
+import json
+import re
+
+import pytest
+
+from madkv.raft.core import Role
+from madkv.raft.messages import PreVote, Vote
+from madkv.wire.transactions import (
+    KEPT,
+    Change,
+    Checks,
+    encode_addition,
+    encode_expiring,
+    encode_number,
+    encode_range_delete,
+    encode_transaction,
+)
+from madkv.wire.two_phase import Part, TransactionId, encode_commit, encode_prepare
+from madkv.wire.writes import ADD, COMMIT, DELETE_RANGE, KINDS, PREPARE, PUT_FOR, TRANSACT
+from tests.raft.group import Group
+from tools.fixtures.writes import entry
+from tools.linearizability.checker import check
+from tools.linearizability.explain import shortest
+from tools.linearizability.history import Operation
+from tools.sim.group_simulation import Storm
+from tools.trace.calls import page_of_violation
+from tools.trace.events import Kind, Lane, Story
+from tools.trace.page import page_of
+from tools.trace.recorder import Recorder
+from tools.trace.text import lines_of
+from tools.trace.wording import objection, operation_text, shown
+
+SEED = 9
+
+
+@pytest.fixture(scope="module")
+def run():
+    """A run, and its story."""
+    storm = Storm(SEED)
+    recorder = Recorder(storm)
+    storm.run(SEED)
+    return storm, recorder.end()
+
+
+def test_recording_changes_nothing(run):
+    storm, _ = run
+    alone = Storm(SEED)
+    alone.run(SEED)
+    assert storm.history == alone.history
+    assert storm.world.counts == alone.world.counts
+
+
+def test_each_election_is_told_with_its_votes(run):
+    storm, story = run
+    won = [event for event in story.events if "is the leader of term" in event.text]
+    assert len(won) == storm.world.counts[Role.LEADER.value] > 2
+    granted = {
+        (event.lane.name, *re.match(r"votes for (\w+) in term (\d+)", event.text).groups())
+        for event in story.events
+        if event.text.startswith("votes for")
+    }
+    refused = {event.kind for event in story.events if event.text.startswith(("refuses", "would not vote"))}
+    assert refused == {Kind.WAIT}
+    for event in won:
+        term, voters = re.search(r"term (\d+), with the votes of ([^;]+);", event.text).groups()
+        others = set(voters.split(", ")) - {event.lane.name}
+        assert 2 * (len(others) + 1) > len(storm.group.machines)
+        assert {(voter, event.lane.name, term) for voter in others} <= granted
+
+
+def test_states_end_as_the_replicas_do(run):
+    storm, story = run
+    for machine in storm.group.machines:
+        states = [state for state in story.states if state.lane.name == str(machine)]
+        core = machine.replica.core
+        assert (states[-1].term, states[-1].commit_index, states[-1].last_index) == (
+            core.term,
+            core.commit_index,
+            core.log.last_index,
+        )
+        pairs = {key: value for state in states for key, value in state.pairs}
+        assert {key: value for key, value in pairs.items() if value is not None} == {
+            shown(key): shown(value) for key, value in machine.pairs.pairs()
+        }
+        log = story.log_of(states[-1].lane, story.now_ns())
+        assert {index: entry.term for index, entry in log.items()} == {
+            index: core.log.term_of(index) for index in range(core.log.first_index, core.log.last_index + 1)
+        }
+
+
+def test_what_a_replica_does_precedes_what_it_says_of_it(run):
+    _, story = run
+    sent, appended = set(), 0
+    for event in story.events:
+        if found := re.match(r"AppendEntries: entr(?:y|ies) (\d+)", event.text):
+            sent.add((event.lane, int(found[1])))
+        elif event.text.startswith("appends entry"):
+            appended += 1
+            assert (event.lane, event.entries.start) not in sent or event.text.endswith("no-op")
+    assert appended
+
+
+def test_text_sums_up_routine_events_and_tells_each_message_on_request(run):
+    storm, story = run
+    short, full = (list(lines_of(story, with_messages=each)) for each in (False, True))
+    assert len(short) * 5 < len(full)
+    faults = [event.text for event in story.events if event.kind is Kind.FAULT]
+    assert faults and all(any(text in line for line in short) for text in faults)
+    assert sum(line.count("(lost)") for line in full) >= storm.world.counts["messages lost"] > 0
+
+
+def test_a_vote_against_the_rules_is_told_with_its_objection():
+    group = Group(3)
+    group.elect(1)
+    core, other = group[2].core, group[3].core
+    vote = Vote(sender=other.member, to=core.member, term=core.term, last_index=9, last_term=9)
+    assert objection(core, vote, str) == f"it follows {group[1].core.member}, the leader of that term"
+    ask = PreVote(other.member, core.member, core.term, core.term + 1, 9, 9)
+    assert "hears its leader" in objection(core, ask, str)
+    core.leader = None
+    assert objection(core, ask, str) == ""
+    shorter = PreVote(other.member, core.member, core.term, core.term + 1, 0, 0)
+    assert "its own log is newer" in objection(core, shorter, str)
+
+
+def test_every_kind_of_write_has_words():
+    number, changes = encode_number(1500), [Change(b"k", b"v", 1)]
+    values = {
+        TRANSACT: encode_transaction(Checks(), changes),
+        DELETE_RANGE: encode_range_delete(None, 5),
+        PREPARE: encode_prepare(Part(TransactionId(1, 2, 3), 1, Checks(), changes)),
+        COMMIT: encode_commit([1], Checks(), changes),
+        ADD: encode_addition(7, 0),
+        PUT_FOR: encode_expiring(b"v", 1500),
+    }
+    texts = [operation_text(entry(kind, b"k", values.get(kind, number))) for kind in KINDS]
+    assert len(set(texts)) == len(texts)
+    kept = encode_transaction(Checks(), [Change(b"k", b"v", KEPT)])
+    assert operation_text(entry(TRANSACT, b"k", kept)).startswith("PUT k v with its present lease")
+    assert {"PUT k v with lease 1", "grant a lease of 1.5 s", "renew lease 1500", "ADD k 7", "PUT k v for 1.5 s"} <= {
+        *texts
+    }
+
+
+def data_of(page):
+    """What the page's script reads."""
+    found = re.search(r'<script type="application/json" id="story">(.*?)</script>', page, re.DOTALL)
+    return json.loads(found[1])
+
+
+def test_a_page_has_the_whole_run_and_is_the_same_each_time(run):
+    storm, story = run
+    page = page_of(story, "Seed 7")
+    again = Storm(SEED)
+    recorder = Recorder(again)
+    again.run(SEED)
+    assert page == page_of(recorder.end(), "Seed 7")
+    data = data_of(page)
+    assert len(data["events"]) == len(story.events)
+    assert len(data["calls"]) == len(storm.history)
+    for sent, _, arrivals in data["arrows"]:
+        assert all(sent < arrival for arrival in arrivals)
+    assert not re.search(r"(src|href)=|https?:", page), "it works offline"
+
+
+def test_what_users_wrote_stays_text_in_a_page():
+    key = "</script><script>alert(1)</script>{script}{story}<!--"
+    story = Story(lambda: 0)
+    lane = Lane("c0")
+    story.lanes.append(lane)
+    story.add(lane, Kind.CALL, key)
+    page = page_of(story, "</title><b>")
+    assert data_of(page)["texts"] == [key]
+    assert page.count("</script>") == page.count("<script") == 2
+    assert "<b>" not in page
+
+
+def test_a_history_that_no_order_explains_has_a_page():
+    """It shows the calls that prove it, and those around them."""
+    history = [
+        Operation(1, "PUT", b"k", b"old", 1000, 2000, False),
+        Operation(1, "PUT", b"k", b"new", 3000, 4000, True),
+        Operation(2, "GET", b"k", None, 3500, 9000, b"new"),
+        Operation(3, "GET", b"k", None, 5000, 6000, b"old"),
+    ]
+    steps = check(history).broken[b"k"]
+    data = data_of(page_of_violation(shortest(b"k", steps, lambda: False), steps, 1000))
+    assert [name for name, _ in data["lanes"]] == ["c1", "c2", "c3"]
+    chain = [data["texts"][data["events"][number][3]] for number in data["broken"]["chain"]]
+    assert chain == ["PUT k new → found", "GET k → old"]
+    assert data["broken"]["reasons"][-1].endswith("what must come next is 2 (told old).")

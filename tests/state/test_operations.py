@@ -1,0 +1,154 @@
+"""Operations come out of the log as they went in, and nothing else does."""
+
+from hypothesis import example, given
+from hypothesis import strategies as st
+from twisted.trial.unittest import SynchronousTestCase
+
+from madkv.levels import LATEST
+from madkv.manager.initial_ranges import first_cut
+from madkv.raft.configuration import Configuration, Member
+from madkv.ranges import KeyRange, Ownership
+from madkv.settings import Settings
+from madkv.state.operations import (
+    Appoint,
+    CloseSession,
+    Dismiss,
+    FillManager,
+    Found,
+    GoAlone,
+    Join,
+    Move,
+    OpenSession,
+    Operation,
+    Own,
+    RaiseLevel,
+    Register,
+    Remove,
+    Settle,
+    Vacate,
+    WriteBatch,
+    decode,
+    encode,
+)
+from madkv.wire.writes import DELETE, PUT, SWAP, Writes, single
+from tests.wire.test_two_phase import STEPS
+from tests.wire.test_writes import WRITES
+
+SHORT = st.integers(0, 2**16 - 1)
+LONG = st.integers(0, 2**64 - 1)
+SIXTEEN = st.binary(min_size=16, max_size=16)
+KEYS = st.binary(max_size=511)
+MEMBERS = st.builds(Member, SHORT, SIXTEEN)
+
+
+@st.composite
+def foundings(draw: st.DrawFn) -> Found:
+    rf, partitions = draw(st.sampled_from([1, 3])), draw(st.integers(1, 50))
+    settings = Settings(rf, tuple(("host", 1000 + number) for number in range(rf * partitions)))
+    return Found(settings, Configuration(draw(st.frozensets(MEMBERS, max_size=9))), first_cut(partitions))
+
+
+OPERATIONS = st.one_of(
+    st.builds(
+        lambda *write: WriteBatch((single(*write),)),
+        st.sampled_from((PUT, SWAP, DELETE)),
+        KEYS,
+        st.binary(max_size=99),
+        LONG,
+        LONG,
+        LONG,
+    ),
+    st.builds(OpenSession, SIXTEEN),
+    st.builds(CloseSession, LONG),
+    st.builds(lambda epoch, start: Own(Ownership(epoch, (KeyRange(start),))), LONG, KEYS),
+    foundings(),
+    st.builds(Register, SHORT, SHORT, SIXTEEN, st.lists(SHORT, max_size=9).map(tuple), st.booleans()),
+    st.builds(Vacate, SHORT, SHORT),
+    st.builds(FillManager, SHORT, SIXTEEN, st.booleans()),
+    st.just(RaiseLevel(2)),
+    st.builds(lambda *place: Move(((*place, ("host", 77)),)), SHORT, SHORT),
+    st.builds(lambda disk: Join(disk, ("host", 77)), SIXTEEN),
+    st.builds(Appoint, SHORT, st.lists(SHORT, max_size=9).map(tuple)),
+    st.builds(Settle, st.lists(STEPS, max_size=3).map(tuple)),
+    st.builds(Remove, SIXTEEN),
+    st.builds(Dismiss, SHORT, SHORT),
+    st.builds(GoAlone, SHORT, SIXTEEN),
+)
+KINDS = dict(
+    zip(
+        (
+            *(OpenSession, CloseSession, Own, Found, Register, Vacate, FillManager, RaiseLevel, Move, Join, Appoint),
+            *(Settle, Remove, Dismiss, GoAlone),
+        ),
+        (*range(16, 25), *range(27, 33)),
+        strict=True,
+    )
+)
+
+
+class OperationsTest(SynchronousTestCase):
+    @given(LONG, OPERATIONS)
+    def test_they_come_back(self, time_ms: int, operation: Operation) -> None:
+        payload = encode(time_ms, operation)
+        self.assertEqual(decode(payload), (time_ms, operation))
+        kind = operation[0].writes[0][0] if isinstance(operation, WriteBatch) else KINDS[type(operation)]
+        self.assertEqual(payload[1], kind)
+
+    @given(LONG, st.lists(st.builds(Writes, LONG, LONG, WRITES), min_size=1, max_size=3))
+    def test_batches_come_back_from_level_2_on(self, time_ms: int, messages: list[Writes]) -> None:
+        batch = WriteBatch(tuple(messages))
+        payload = encode(time_ms, batch, 2)
+        self.assertEqual(decode(payload), (time_ms, batch))
+        self.assertTrue(payload.endswith(b"".join(message.data for message in messages)), "as they came")
+        for cut in range(len(payload) - len(messages[-1].data) + 1, len(payload)):
+            self.assertRaises(ValueError, decode, payload[:cut])
+
+    @given(OPERATIONS, st.data())
+    def test_a_part_of_one_is_none(self, operation: Operation, data: st.DataObject) -> None:
+        """But a write whose value is cut is a write, and a founding or a Settle may lose whole parts at its end."""
+        payload = encode(7, operation)
+        cut = data.draw(st.integers(0, len(payload) - 1))
+        try:
+            _, found = decode(payload[:cut])
+        except ValueError:
+            return
+        if isinstance(operation, Found):
+            assert isinstance(found, Found)
+            self.assertEqual(found.cut, operation.cut[: len(found.cut)])
+        elif isinstance(operation, Settle):
+            assert isinstance(found, Settle)
+            self.assertEqual(found.steps, operation.steps[: len(found.steps)])
+        else:
+            self.assertIsInstance(operation, WriteBatch)
+
+    @given(
+        OPERATIONS.filter(lambda operation: not isinstance(operation, WriteBatch)), st.binary(min_size=1, max_size=3)
+    )
+    def test_more_than_one_is_none(self, operation: Operation, more: bytes) -> None:
+        self.assertRaises(ValueError, decode, encode(7, operation) + more)
+
+    @given(st.integers(0, 29), st.binary(max_size=120))
+    @example(24, b"")
+    def test_garbage_raises_nothing_else(self, kind: int, rest: bytes) -> None:
+        payload = bytes((1, kind)) + rest
+        try:
+            time_ms, operation = decode(payload)
+        except ValueError:
+            return
+        self.assertEqual(encode(time_ms, operation, 2 if kind == 25 else 1), payload)
+
+    def test_another_version(self) -> None:
+        self.assertRaises(ValueError, decode, b"\x02" + encode(0, Vacate(0, 0))[1:])
+
+    def test_a_level_that_this_version_does_not_know(self) -> None:
+        self.assertRaises(ValueError, decode, encode(0, RaiseLevel(LATEST + 1)))
+        self.assertRaises(ValueError, decode, encode(0, RaiseLevel(1)))
+
+    def test_a_flag_is_one_or_the_other(self) -> None:
+        payload = encode(0, FillManager(1, b"d" * 16, True))
+        self.assertRaises(ValueError, decode, payload[:-1] + b"\x02")
+
+    def test_cuts_that_are_none(self) -> None:
+        settings, managers = Settings(1, (("a", 1), ("b", 2))), Configuration(frozenset())
+        for cut in ((), ((b"a", 0),), ((b"", 0), (b"b", 1), (b"a", 0)), ((b"", 0), (b"", 1)), ((b"", 2),)):
+            self.assertRaises(ValueError, decode, encode(0, Found(settings, managers, cut)))

@@ -1,0 +1,395 @@
+"""Parts of transactions across groups: what they lock, how they end, and what a group remembers."""
+
+from typing import Any
+
+import pytest
+
+from madkv.errors import Busy, Locked, StaleCall, UnknownSession, WrongPartition
+from madkv.levels import LeaseLimits, PartLimits
+from madkv.operate.rows import ServerRows
+from madkv.ranges import KeyRange, Ownership
+from madkv.state.operations import CloseSession, OpenSession, Operation, Own, Settle, Tick
+from madkv.wire.transactions import (
+    KEPT,
+    Change,
+    Checks,
+    Verdict,
+    decode_verdict,
+    encode_expiring,
+    encode_range_delete,
+    encode_transaction,
+)
+from madkv.wire.two_phase import (
+    ASK,
+    END_COMMITTED,
+    END_DROPPED,
+    FORGET,
+    Part,
+    TransactionId,
+    encode_commit,
+    encode_prepare,
+)
+from madkv.wire.writes import ADD, COMMIT, DELETE, DELETE_RANGE, PREPARE, PUT, PUT_FOR, SWAP, TRANSACT
+from tests.state.machine import Machine
+from tools.fixtures.writes import entry
+
+LIMITS = PartLimits(parts_max=3, ranges_max=2, bytes_max=500)
+
+
+class Group(Machine):
+    """A group with a session, and the keys a to d."""
+
+    def __init__(self) -> None:
+        super().__init__(part_limits=LIMITS, lease_limits=LeaseLimits(bound_keys_max=3))
+        for key in (b"a", b"b", b"c", b"d"):
+            self.apply(entry(PUT, key, b"1"))
+        self.session: int = self.apply(OpenSession(b"c" * 16))
+        self.number = 0
+
+    def call(self, kind: int, value: bytes, number: int = 0) -> Any:
+        """Make a call of the session. `number` repeats an earlier one."""
+        self.number += not number
+        outcome = self.apply(entry(kind, b"a", value, self.session, number or self.number, 1))
+        return decode_verdict(outcome) if isinstance(outcome, bytes) else outcome
+
+    def prepare(self, transaction: int, checks: Checks | None = None, *changes: Change, number: int = 0) -> Any:
+        part = Part(TransactionId(7, 1, transaction), 1, Checks() if checks is None else checks, list(changes))
+        return self.call(PREPARE, encode_prepare(part), number)
+
+    def commit(self, checks: Checks, *changes: Change, number: int = 0) -> Any:
+        return self.call(COMMIT, encode_commit([2, 7], checks, changes), number)
+
+    def settle(self, action: int, transaction: int) -> bool:
+        (answer,) = self.apply(Settle(((action, TransactionId(7, 1, transaction)),)))
+        return bool(answer)
+
+    def ask(self, number: int, session: int = 0) -> bool:
+        (answer,) = self.apply(Settle(((ASK, TransactionId(7, session or self.session, number)),)))
+        return bool(answer)
+
+
+@pytest.fixture(name="group")
+def new_group() -> Group:
+    return Group()
+
+
+def read(key: bytes, value: bytes | None = b"1") -> Checks:
+    checks = Checks()
+    checks.value_check(key, value)
+    return checks
+
+
+def read_range(start: bytes, before: bytes | None, *keys: bytes) -> Checks:
+    checks = Checks()
+    checks.range_check(start, before, [(key, b"1") for key in keys])
+    return checks
+
+
+# --- Locks ------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_what_a_part_locks(group: Group, restarts: bool) -> None:
+    """It has read `a` and all from `c` on, and will write `b`."""
+    checks = read(b"a") + read_range(b"c", None, b"c", b"d")
+    assert group.prepare(1, Checks(checks), Change(b"b", b"2")) == Verdict()
+    if restarts:
+        group.restart()
+    refused: list[Operation] = [
+        *(entry(PUT, key, b"3") for key in (b"a", b"b", b"c", b"x")),
+        entry(SWAP, b"b", b"3"),
+        entry(DELETE, b"d"),
+        entry(ADD, b"b", b"1"),
+        entry(PUT_FOR, b"a", encode_expiring(b"3", 1000)),
+        entry(TRANSACT, b"a", encode_transaction(read(b"b"), [Change(b"aa", b"3")])),
+        entry(TRANSACT, b"a", encode_transaction(read_range(b"aa", b"bb", b"b"), [Change(b"aa", b"3")])),
+        entry(TRANSACT, b"a", encode_transaction(Checks(), [Change(b"a", b"3")])),
+        entry(DELETE_RANGE, b"b", encode_range_delete(None)),
+    ]
+    for operation in refused:
+        assert isinstance(group.apply(operation), Locked)
+    assert group.pairs() == dict.fromkeys((b"a", b"b", b"c", b"d"), b"1")
+    both = Checks(read(b"a") + read_range(b"c", None, b"c", b"d"))
+    assert group.transact(both, Change(b"aa", b"3")).is_done, "others may read what it has read"
+    assert group.prepare(2, both) == Verdict()
+    assert group.prepare(3, read(b"b")) == Verdict(conflict=b"b")
+    assert group.prepare(3, Checks(), Change(b"a", None)) == Verdict(conflict=b"a")
+    assert group.commit(read(b"b")) == Verdict(conflict=b"b")
+    assert group.commit(Checks(), Change(b"cc", b"3")) == Verdict(conflict=b"cc")
+    group.settle(END_COMMITTED, 1)
+    assert group.pairs()[b"b"] == b"2"
+    assert group.apply(entry(PUT, b"b", b"3"))
+    assert isinstance(group.apply(entry(PUT, b"a", b"3")), Locked), "the other part has read it, too"
+    group.settle(END_DROPPED, 2)
+    for operation in refused:
+        assert not isinstance(group.apply(operation), Locked)
+    assert not group.machine.pending.parts and not group.machine.pending.size_bytes
+
+
+def test_a_refused_write_can_be_repeated_after_the_end(group: Group) -> None:
+    group.prepare(1, None, Change(b"a", b"2"))
+    put = entry(SWAP, b"a", b"3", group.session, 2, 1)
+    assert isinstance(group.apply(put), Locked)
+    group.settle(END_COMMITTED, 1)
+    assert group.apply(put) == b"2"
+    assert group.apply(put) == b"2"
+
+
+def test_a_range_delete_goes_on_up_to_a_lock(group: Group) -> None:
+    group.prepare(1, read(b"c"))
+    assert group.delete_range(b"a", None) == (2, b"c")
+    group.settle(END_DROPPED, 1)
+    group.prepare(2, read_range(b"cc", b"x", b"d"))
+    assert group.delete_range(b"a", None) == (1, b"cc")
+    assert group.pairs().keys() == {b"d"}
+
+
+def test_checks_that_do_not_hold_are_a_conflict(group: Group) -> None:
+    """And so is a part that is there already, which only a broken client sends again."""
+    assert group.prepare(1, read(b"a", b"2"), Change(b"a", b"3")) == Verdict(conflict=b"a")
+    assert group.prepare(1, read(b"a")) == Verdict()
+    assert group.prepare(1, read(b"a")) == Verdict(conflict=b"a")
+    assert group.prepare(1, read(b"a"), number=2) == Verdict(), "a retry gets the first answer"
+    group.settle(END_COMMITTED, 1)
+    assert group.prepare(1, read(b"a"), number=2) == Verdict()
+    assert not group.machine.pending.parts, "a late copy does not come back"
+
+
+def test_keys_of_other_groups(group: Group) -> None:
+    group.apply(Own(Ownership(1, (KeyRange(b"a", b"c"),))))
+    for checks, changes in (
+        (read(b"a"), [Change(b"c", b"2")]),
+        (read(b"c"), []),
+        (read_range(b"b", b"d", b"b", b"c"), []),
+    ):
+        assert isinstance(group.prepare(1, checks, *changes), WrongPartition)
+        assert isinstance(group.commit(checks, *changes), WrongPartition)
+    assert group.prepare(1, read_range(b"b", b"c", b"b")) == Verdict()
+
+
+def test_limits(group: Group) -> None:
+    """The answer is Busy and not recorded, so the same call can succeed later."""
+    assert group.prepare(1, read_range(b"a", b"b", b"a")).is_done
+    assert isinstance(group.prepare(2, Checks(read_range(b"a", b"b", b"a") * 2)), Busy)
+    assert group.prepare(3, read(b"a")).is_done
+    assert group.prepare(4, None, Change(b"x", b"v" * 500)).is_done
+    assert isinstance(group.prepare(5, read(b"a")), Busy)
+    group.settle(END_DROPPED, 1)
+    assert isinstance(group.prepare(5, read(b"a"), number=5), Busy), "too many bytes"
+    group.settle(END_DROPPED, 4)
+    assert group.prepare(5, read(b"a"), number=5).is_done
+
+
+# --- Leases -----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize(("locked", "free"), [(b"lock", b"lock2"), (b"lock2", b"lock")])
+def test_a_key_of_an_ended_lease_waits_for_the_part_that_has_read_it(
+    group: Group, locked: bytes, free: bytes, restarts: bool
+) -> None:
+    lease = group.grant(1)
+    group.bind(b"lock", lease)
+    token = group.bind(b"lock2", lease).token
+    assert token
+    group.prepare(1, read(locked, b"bound"), Change(b"a", b"2"))
+    group.pass_ms(2000)
+    if restarts:
+        group.restart()
+        group.pass_ms(1)
+    assert locked in group.pairs() and free not in group.pairs()
+    assert group.machine.tick_due_ms is None, "time alone does not end the wait"
+    assert not group.renew(lease), "the lease has ended all the same"
+    group.settle(END_COMMITTED, 1)
+    assert locked not in group.pairs()
+    assert not group.machine.leases
+
+
+def test_an_owner_ends_its_lease_when_no_part_locks_its_keys(group: Group) -> None:
+    """When it gets the answer, all its keys must be gone."""
+    lease = group.grant(10)
+    group.bind(b"lock", lease)
+    group.bind(b"lock2", lease)
+    group.prepare(1, read(b"lock2", b"bound"), Change(b"a", b"2"))
+    assert isinstance(group.revoke(lease), Locked)
+    assert {b"lock", b"lock2"} <= group.pairs().keys()
+    group.settle(END_COMMITTED, 1)
+    assert group.revoke(lease) is True
+    assert not {b"lock", b"lock2"} & group.pairs().keys()
+
+
+@pytest.mark.parametrize("commits", [False, True])
+@pytest.mark.parametrize("expires", [False, True])
+def test_a_part_can_replace_a_bound_key(group: Group, expires: bool, commits: bool) -> None:
+    if expires:
+        group.apply(entry(PUT_FOR, b"lock", encode_expiring(b"", 1000)))
+    else:
+        group.bind(b"lock", group.grant(1))
+    group.prepare(1, None, Change(b"lock", b"mine"))
+    group.pass_ms(2000)
+    group.settle(END_COMMITTED if commits else END_DROPPED, 1)
+    group.pass_ms(1)
+    assert group.pairs().get(b"lock") == (b"mine" if commits else None)
+    assert not group.machine.leases
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("ends", ["", "revoked", "by its time"])
+def test_a_part_binds_keys_to_a_lease(group: Group, ends: str, restarts: bool) -> None:
+    """If the lease ends before the part, the keys never appear."""
+    lease = group.grant(3)
+    assert group.prepare(1, None, Change(b"new", b"2", lease), Change(b"a", b"2", lease)).is_done
+    if ends == "revoked":
+        assert group.revoke(lease) is True
+    elif ends:
+        group.pass_ms(4000)
+    if restarts:
+        group.restart()
+    group.settle(END_COMMITTED, 1)
+    expected = {} if ends else {b"new": b"2", b"a": b"2"}
+    assert {key: value for key, value in group.pairs().items() if key in (b"new", b"a")} == expected
+    group.pass_ms(4000)
+    assert group.pairs().keys() == {b"b", b"c", b"d"}
+    assert not group.machine.leases
+
+
+def test_a_part_does_not_bind_keys_to_an_ended_lease(group: Group) -> None:
+    lease = group.grant(1)
+    group.pass_ms(2000)
+    assert group.prepare(1, None, Change(b"a", b"2", lease)) == Verdict(lost_lease=lease)
+    assert not group.machine.pending.parts
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_parts_reserve_places_for_the_keys_that_they_bind(group: Group, restarts: bool) -> None:
+    lease = group.grant()
+    group.bind(b"a", lease)
+    assert group.prepare(1, None, Change(b"b", b"2", lease), Change(b"c", b"2", lease)).is_done
+    if restarts:
+        group.restart()
+    assert isinstance(group.prepare(2, None, Change(b"d", b"2", lease)), Busy)
+    assert group.prepare(2, None, Change(b"a", b"2", lease)).is_done, "it is bound already"
+    group.settle(END_DROPPED, 1)
+    assert group.prepare(3, None, Change(b"d", b"2", lease)).is_done
+    group.settle(END_COMMITTED, 2)
+    group.settle(END_COMMITTED, 3)
+    assert len(group.machine.leases.bound) == 2
+    assert group.bind(b"x", lease).is_done
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+@pytest.mark.parametrize("expires", [False, True])
+def test_a_part_keeps_the_lease_of_a_key(group: Group, expires: bool, is_late: bool) -> None:
+    if expires:
+        group.apply(entry(PUT_FOR, b"a", encode_expiring(b"", 1000)))
+    else:
+        group.bind(b"a", group.grant(1))
+    group.prepare(1, None, Change(b"a", b"2", KEPT), Change(b"b", b"2", KEPT))
+    if is_late:
+        group.pass_ms(2000)
+        assert b"a" in group.pairs()
+    group.settle(END_COMMITTED, 1)
+    assert group.pairs().get(b"a") == (None if is_late else b"2")
+    group.pass_ms(2000)
+    assert b"a" not in group.pairs()
+    assert group.pairs()[b"b"] == b"2", "it had no lease"
+
+
+# --- Decisions --------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_commit_is_remembered_without_its_session(group: Group, restarts: bool) -> None:
+    assert group.commit(read(b"a"), Change(b"a", b"2")) == Verdict()
+    assert group.pairs()[b"a"] == b"2"
+    decision = group.session, 1
+    assert group.machine.pending.decided == {decision: [2, 7]}
+    group.apply(CloseSession(group.session))
+    if restarts:
+        group.restart()
+    assert group.ask(1)
+    group.apply(Settle(((FORGET, TransactionId(7, *decision)),)))
+    assert not group.ask(1)
+    assert not group.machine.pending.decided
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_commit_that_was_asked_about_is_a_conflict_for_ever(group: Group, restarts: bool) -> None:
+    """Whatever its key is, and even if it is the first call of its session."""
+    assert not group.ask(1)
+    assert not group.ask(1)
+    if restarts:
+        group.restart()
+    assert group.commit(Checks(), Change(b"a", b"2")) == Verdict(conflict=b"")
+    assert group.pairs()[b"a"] == b"1"
+    assert group.prepare(1, read(b"a")).is_done, "the next call of the session"
+
+
+def test_questions_about_calls_that_cannot_come(group: Group) -> None:
+    assert not group.ask(1, session=999)
+    group.apply(entry(PUT, b"a", b"2", group.session, 9, 9))
+    assert not group.ask(8)
+    assert isinstance(group.apply(entry(PUT, b"a", b"3", group.session, 8, 8)), StaleCall)
+    assert not group.ask(9), "a Put is not a COMMIT"
+    group.apply(CloseSession(group.session))
+    assert not group.ask(10)
+    assert isinstance(group.commit(Checks(), Change(b"a", b"2")), UnknownSession)
+
+
+def test_a_conflict_and_a_recorded_commit(group: Group) -> None:
+    assert not group.commit(read(b"a", b"2")).is_done
+    assert not group.ask(1)
+    assert group.commit(read(b"a")).is_done
+    group.apply(Settle(((FORGET, TransactionId(7, group.session, 2)),)))
+    assert group.ask(2), "the record still says so"
+
+
+def test_a_question_keeps_the_order_of_sessions(group: Group) -> None:
+    """Sessions expire in the order of their last writes, and a question counts as one."""
+    other = group.apply(OpenSession(b"d" * 16))
+    group.apply(entry(PUT, b"a", b"2", other, 1, 1))
+    group.now_ms += 3_000_000
+    group.apply(Tick())
+    reopened = group.apply(OpenSession(b"e" * 16))
+    assert not group.ask(1, reopened)
+    group.now_ms += 1_000_000
+    group.apply(Tick())
+    assert isinstance(group.apply(entry(PUT, b"a", b"2", other, 2, 2)), UnknownSession)
+    assert group.apply(entry(PUT, b"a", b"2", reopened, 2, 2)) is True
+
+
+# --- Rows -------------------------------------------------------------------------------------------------------------
+
+
+def test_rows_that_contradict_each_other(group: Group) -> None:
+    group.prepare(1, read(b"a"), Change(b"b", b"2"))
+    group.commit(read(b"c"))
+    group.restart()
+    rows = ServerRows()
+    for key, row in group.rows.items():
+        rows.add(key, row)
+    rows.finish(group.machine.last_applied)
+    ((key, row),) = [(key, row) for key, row in group.rows.items() if key[:1] == b"p"]
+    other = encode_prepare(Part(TransactionId(7, 1, 2), 1, Checks(), [Change(b"a", b"2")]))
+    for wrong, why in (
+        ({key: other}, "the row of another one"),
+        ({key[:-1] + b"\2": other}, "lock the same key"),
+        ({key: row[:-1]}, "cut short|wrong length"),
+        ({b"d": b"\0" * 8}, "invalid key"),
+        ({b"d" + bytes(16): b""}, "malformed"),
+    ):
+        checker = ServerRows()
+        with pytest.raises(ValueError, match=why):
+            for each in (group.rows | wrong).items():
+                checker.add(*each)
+            checker.finish(99)
+
+
+def test_steps_are_divided_by_what_they_write(group: Group) -> None:
+    """A replica does nothing else while it applies an entry."""
+    group.machine.pending.limits = PartLimits()
+    for number in range(1, 5):
+        assert group.prepare(number, None, Change(b"%d" % number, b"v" * 400_000)).is_done
+    steps = [(END_COMMITTED, TransactionId(7, 1, number)) for number in range(1, 9)]
+    assert [len(some) for some in group.machine.pending.divided(steps)] == [2, 6]
+    assert list(group.machine.pending.divided([])) == []

@@ -1,0 +1,101 @@
+"""Questions to nodes: how long one may take, and whose answer counts."""
+
+import errno
+import json
+import socket
+import ssl
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from madkv.client.blocking import BlockingClient
+from madkv.client.io import connection
+from madkv.errors import MadKVError, ProtocolError, TLSError
+from madkv.partitions import PartitionMap
+from madkv.status.query import ask, ask_map, ask_status, fault_of
+from madkv.tls import TLSFiles
+from madkv.wire import codec
+from madkv.wire.boxes import ASK, COMMAND, Box, blob, field, parse_boxes
+from tests.certified import Certificates
+from tests.hosts import port_that
+
+HALF_BOX = b"".join(field(b"value.%d" % number, b"x" * 65_535) for number in range(10))
+
+
+def test_a_peer_that_drips_is_given_up_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    """There is always another byte to receive, and never a whole box."""
+    monkeypatch.setattr(connection, "READ_BYTES", 1)
+    with port_that(lambda connection: connection.sendall(HALF_BOX)) as address, pytest.raises(TimeoutError):
+        ask(address, codec.STATUS, seconds_max=0.3)
+
+
+@contextmanager
+def posing(theirs: TLSFiles | None) -> Iterator[str]:
+    """Answer every question as manager `m` of some cluster would, with this certificate or without TLS; the address."""
+    context = None
+    if theirs is not None:
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.load_cert_chain(theirs.certificate, theirs.key)
+    facts = {"node": "m", "role": "leader", "term": 1, "applied": 1}
+    hello = field(b"node", b"m") + field(b"role", b"manager") + field(b"cluster", b"c")
+    answers = {
+        codec.HELLO: hello,
+        codec.STATUS: blob(b"status", json.dumps(facts).encode()),
+        codec.GET_MAP: blob(b"map", PartitionMap(1, "c", [b""], [0], [[("127.0.0.1", 1)]]).encode()),
+    }
+
+    def pose(connection: socket.socket) -> None:
+        with context.wrap_socket(connection, server_side=True) if context else connection as caller:
+            while received := caller.recv(1 << 16):
+                boxes: list[Box] = []
+                parse_boxes(received, boxes)
+                caller.sendall(codec.answer(boxes[0][ASK], answers.get(boxes[0][COMMAND], b"")))
+
+    with port_that(pose) as address:
+        yield address
+
+
+@pytest.mark.parametrize("name", ["m", "s0.1"])
+def test_nobody_is_taken_for_a_node_whose_certificate_it_lacks(name: str, tmp_path: Path) -> None:
+    """A server's certificate does not make managers of those who have it."""
+    certificates = Certificates(tmp_path, ["m", "s0.1"])
+    mine = certificates.of("client")
+    with posing(certificates.of(name)) as address:
+        found = [isinstance(ask_status(address, mine), dict), ask_map(address, mine) is not None]
+        for command in (codec.HELLO, codec.REPLACE_DISK):
+            try:
+                ask(address, command, files=mine)
+                found.append(True)
+            except TLSError:
+                found.append(False)
+    assert found == [name == "m"] * 4
+
+
+def test_a_certificate_that_has_expired_is_named(tmp_path: Path) -> None:
+    """By `madkv status`, the page, and clients that wait."""
+    certificates = Certificates(tmp_path, ["m"])
+    mine, expired = certificates.of("client"), certificates.issue("m-old", "madkv://manager/m", ["127.0.0.1"], days=-1)
+    with posing(expired) as address:
+        assert ask_status(address, mine) == "its certificate has expired"
+
+        def notice(line: str) -> None:
+            raise MadKVError(line)  # else the client would go on waiting
+
+        client = BlockingClient(address, tls=mine, notice=notice)
+        with pytest.raises(MadKVError, match=f"^waiting for {address}: its certificate has expired$"):
+            client.get(b"key")
+
+
+def test_what_is_wrong_with_a_silent_node() -> None:
+    """Only where that says more than that it does not answer."""
+    for error, fault in (
+        (ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused"), ""),
+        (TimeoutError("no answer in time"), ""),
+        (OSError(errno.EHOSTUNREACH, "No route to host"), ""),
+        (socket.gaierror(socket.EAI_NONAME, "Name or service not known"), "Name or service not known"),
+        (OSError(errno.EMFILE, "Too many open files"), "Too many open files"),
+        (ProtocolError("not an AMP box"), "not an AMP box"),
+    ):
+        assert fault_of(error) == fault

@@ -1,0 +1,109 @@
+"""Files that belong to another user, as after one start of a daemon by root, and disks without space."""
+
+import os
+import resource
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+from twisted.python.usage import UsageError
+
+from madkv.errors import MadKVError
+from madkv.node.logs import check_log_options
+from madkv.operate.backup_file import BackupWriter
+from madkv.os_errors import explain
+from madkv.server.tap import Options
+from madkv.storage.directory import CREATING_FILE, DATA_FILE, IDENTITY_FILE, READERS_FILE
+from madkv.tls import read_pem
+from tools.fixtures.stores import opened
+
+USER = 54_321
+"""The number of a user without a name."""
+THEIRS = "Permission denied: {} belongs to root, and this process runs as user 54321"
+
+
+@contextmanager
+def as_another_user() -> Iterator[None]:
+    os.seteuid(USER)
+    try:
+        yield
+    finally:
+        os.seteuid(0)
+
+
+@pytest.fixture
+def node(tmp_path: Path) -> Path:
+    """The directory of a node that has run as root."""
+    if os.geteuid():
+        pytest.skip("only root can leave files for another user")
+    for each in (tmp_path, *tmp_path.parents):
+        if each == Path(tempfile.gettempdir()):
+            break
+        each.chmod(0o755)
+    path = tmp_path / "node"
+    opened(str(path)).close()
+    path.chmod(0o755)
+    return path
+
+
+def refusal(act: Callable[[], object]) -> str:
+    """Return the message with which something ends for another user."""
+    with as_another_user():
+        try:
+            act()
+        except OSError as error:
+            return explain(error)
+        except (MadKVError, UsageError) as error:
+            return str(error)
+    raise AssertionError("it was not refused")
+
+
+def test_a_nodes_files_name_their_owner(node: Path) -> None:
+    """Whichever are left after the operator has changed the owner of some."""
+    (node / IDENTITY_FILE).chmod(0o600)
+    assert refusal(lambda: opened(str(node))) == f"{node / IDENTITY_FILE} cannot be read: {THEIRS.format('it')}"
+    os.chown(node / IDENTITY_FILE, USER, USER)
+    assert refusal(lambda: opened(str(node))) == f"{node / READERS_FILE} cannot be opened: {THEIRS.format('it')}"
+    os.chown(node / READERS_FILE, USER, USER)
+    assert refusal(lambda: opened(str(node))) == f"{node / DATA_FILE} cannot be opened: {THEIRS.format('it')}"
+
+
+def test_directories_name_their_owner(node: Path) -> None:
+    inside = node.parent / "other"
+    assert refusal(lambda: opened(str(inside))) == (
+        f"cannot use the directory {inside}: {THEIRS.format(inside.parent)}"
+    )
+    inside.mkdir()
+    line = f"cannot use the directory {inside}: {THEIRS.format('it')}"
+    assert refusal(lambda: opened(str(inside))) == line.replace(" it ", f" {inside} ")
+    inside.chmod(0o700)
+    assert refusal(lambda: opened(str(inside))) == line
+    assert not (inside / CREATING_FILE).exists()
+
+
+def test_other_files_name_their_owner(node: Path) -> None:
+    file = node.parent / "file"
+    file.touch(0o600)
+    assert refusal(lambda: read_pem("tls-key", str(file))) == f"--tls-key: {file}: {THEIRS.format('it')}"
+    options = Options()
+    options.parent = {"logfile": str(file)}
+    assert refusal(lambda: check_log_options(options)) == (
+        f"cannot log to {file}, see twistd's --logfile: {THEIRS.format('it')}"
+    )
+    backup = node.parent / "pairs.backup"
+    assert refusal(lambda: BackupWriter(backup, force=False)) == f"{node.parent}: {THEIRS.format('it')}"
+
+
+def test_a_backup_without_space_names_the_file(tmp_path: Path) -> None:
+    path = tmp_path / "pairs.backup"
+    before = resource.getrlimit(resource.RLIMIT_FSIZE)
+    with pytest.raises(OSError) as failed, BackupWriter(path, force=False) as writer:
+        resource.setrlimit(resource.RLIMIT_FSIZE, (1000, before[1]))
+        try:
+            writer.begin("c" * 100_000, 1, "", "")
+        finally:
+            resource.setrlimit(resource.RLIMIT_FSIZE, before)
+    assert explain(failed.value) == f"{path}: File too large"
+    assert list(tmp_path.iterdir()) == []

@@ -1,0 +1,139 @@
+"""The model of transactions across partitions: its searches, and the real state machine in step with it."""
+
+from typing import Any
+
+import pytest
+
+from madkv.errors import StaleCall, UnknownSession
+from madkv.state.operations import CloseSession, OpenSession, Settle
+from madkv.wire.transactions import Change, Checks, decode_verdict
+from madkv.wire.two_phase import (
+    ASK,
+    END_COMMITTED,
+    END_DROPPED,
+    FORGET,
+    Part,
+    TransactionId,
+    encode_commit,
+    encode_prepare,
+)
+from madkv.wire.writes import COMMIT, PREPARE, PUT
+from tests.state.machine import Machine
+from tools.fixtures.writes import entry
+from tools.model.model import MISTAKES, World
+from tools.model.search import KNOWN, SCENES, explore, first, storms, wander
+
+KEY = b"key"
+
+
+@pytest.mark.parametrize(
+    "scene",
+    [
+        "a lock checked elsewhere",
+        pytest.param("a ring of transactions", marks=pytest.mark.full),  # has ten times as many states
+        "a scan and writers",
+        "keys with leases",
+    ],
+)
+def test_small_scenes_are_sound(scene):
+    states, why, _ = explore(first(*SCENES[scene]))
+    assert states > 1000
+    assert why == ""
+
+
+@pytest.mark.parametrize("mistake", KNOWN)
+def test_each_mistake_breaks_a_promise(mistake):
+    MISTAKES.add(mistake)
+    try:
+        _, why, path = explore(first(*SCENES[KNOWN[mistake]]))
+    finally:
+        MISTAKES.clear()
+    assert why and path
+
+
+def test_random_schedules_are_sound():
+    assert storms(SCENES["three groups"], 20).endswith("are sound")
+
+
+class RealGroups:
+    """The state machines of a server, one for each group of the model. They do what the groups of the model did."""
+
+    def __init__(self, count: int) -> None:
+        self.groups = [Machine() for _ in range(count)]
+        self.leases = [group.grant() for group in self.groups]
+        self.sessions: dict[tuple[int, int], int] = {}  # by group and name in the model
+
+    def id_of(self, model_id: tuple[int, int, int, int]) -> TransactionId:
+        at, _, name, number = model_id
+        return TransactionId(at, self.sessions[at, name], number)
+
+    def settle(self, at: int, action: int, model_id: Any) -> bool:
+        (answer,) = self.groups[at].apply(Settle(((action, self.id_of(model_id)),)))
+        return bool(answer)
+
+    def do(self, kind: str, *what: Any) -> None:
+        if kind == "OPEN":
+            at, _, name = what
+            self.sessions[at, name] = self.groups[at].apply(OpenSession(b"%016d" % name))
+        elif kind == "EXPIRE":
+            at, name = what
+            self.groups[at].apply(CloseSession(self.sessions[at, name]))
+        elif kind == "PUT":
+            at, new = what
+            self.groups[at].apply(entry(PUT, KEY, b"%d" % new))
+        elif kind == "END OF LEASE":
+            self.groups[what[0]].pass_ms(11_000)
+        elif kind == "ASK":
+            model_id, has_committed = what
+            assert self.settle(model_id[0], ASK, model_id) is has_committed
+        elif kind == "END":
+            at, model_id, commits = what
+            self.settle(at, END_COMMITTED if commits else END_DROPPED, model_id)
+        else:
+            assert kind == "FORGET"
+            self.settle(what[0][0], FORGET, what[0])
+
+    def call(self, request: Any, answer: str) -> None:
+        """Make a PREPARE or COMMIT."""
+        kind, at, _, name, number, part, others = request
+        checks = Checks()
+        if part.read is not None:
+            checks.value_check(KEY, b"%d" % part.read if part.read else None)
+        changes = [] if part.new is None else [Change(KEY, b"%d" % part.new, part.binds and self.leases[at])]
+        if kind == "PREPARE":
+            write = PREPARE, KEY, encode_prepare(Part(self.id_of(part.id), 1, checks, changes))
+        else:
+            write = COMMIT, KEY, encode_commit(others, checks, changes)
+        outcome = self.groups[at].apply(entry(*write, self.sessions[at, name], number, number))
+        if answer in ("ready", "conflict"):
+            assert decode_verdict(outcome).is_done is (answer == "ready")
+        else:
+            assert isinstance(outcome, UnknownSession if answer == "unknown session" else StaleCall)
+
+    def compare(self, world: World) -> None:
+        """Check that all groups have the state of the model's."""
+        for real, group in zip(self.groups, world.groups, strict=True):
+            pending = real.machine.pending
+            assert real.pairs() == ({KEY: b"%d" % group.value} if group.value else {})
+            assert pending.parts.keys() == {self.id_of(part.id) for part in group.parts}
+            assert pending.decided == {self.id_of(each)[1:]: list(others) for each, others in group.decided}
+            assert (pending.writer_of(KEY) is None) is all(part.new is None for part in group.parts)
+            assert (pending.holder_of(KEY) is None) is (not group.parts)
+
+
+@pytest.mark.parametrize("scene", [scene for scene in SCENES if "scan" not in scene])
+def test_real_groups_do_the_same(scene):
+    """In random schedules, with every late and repeated request; some groups restart after each step."""
+    answers = set()
+    for seed in range(15):
+        groups = RealGroups(SCENES[scene][0])
+        for step in wander(SCENES[scene], seed, 120):
+            for did in step.world.did:
+                if isinstance(did[0], tuple):
+                    groups.call(*did)
+                    answers.add(did[1])
+                else:
+                    groups.do(*did)
+            groups.groups[seed % 2].restart()
+            groups.compare(step.world)
+    assert "ready" in answers

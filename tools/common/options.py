@@ -1,0 +1,122 @@
+"""Parses the options of recipes for the tools: `ops=500` means `--ops 500`."""
+
+import argparse
+import random
+import re
+import sys
+from collections.abc import Sequence
+from itertools import zip_longest
+from pathlib import Path
+from typing import Any, NoReturn
+
+from madkv.errors import InvalidArgument
+from madkv.local.options import whole
+from madkv.topology import Shape
+from tools.common.logs import log_path
+from tools.harness.fleet import CLIENTS_MAX
+
+_ASSIGNMENT = re.compile(r"([a-z][a-z0-9-]*)=(.*)", re.DOTALL)
+_SHOWN = re.compile(r"--([a-z][a-z0-9-]*) ([A-Z_]+|{[^}]*}|\[[^]]*\])(   *|$)?", re.MULTILINE)
+_BLAMED = re.compile(r"^argument (?:--)?([a-z][a-z0-9-]*): ")
+_GIVEN = re.compile(r"--([a-z][a-z0-9-]*)=")
+
+
+ADDRESSES = {
+    "p1": "127.0.0.1:3777",
+    "p2": "127.0.0.1:3666",
+    "p3": "127.0.0.1:3666,127.0.0.1:3667,127.0.0.1:3668",
+}
+"""The default addresses of the services that a module's recipes start."""
+
+
+class Parser(argparse.ArgumentParser):
+    """Accepts and shows options in the form of recipes: `root=ROOT`. It also accepts `--root ROOT`.
+
+    Abbreviated names are refused, because their meaning could change when an option is added.
+    """
+
+    def __init__(self, **settings: Any) -> None:
+        super().__init__(allow_abbrev=False, **settings)
+
+    def parse_known_args(self, args: Sequence[str] | None = None, namespace: Any = None) -> tuple[Any, list[str]]:  # type: ignore[override]
+        """Parse the words. `parse_args` also calls this."""
+        found, rest = super().parse_known_args(words(sys.argv[1:] if args is None else args), namespace)
+        if getattr(found, "address", "") is None:
+            found.address = ADDRESSES[found.module]
+        return found, rest
+
+    def error(self, message: str) -> NoReturn:
+        """Print one line about the error, and exit with status 2."""
+        message = _GIVEN.sub(r"\1=", _BLAMED.sub(r"\1: ", message))
+        self.exit(2, f"{self.prog}: error: {message} (see --help)\n")
+
+    def format_usage(self) -> str:
+        """Return the usage in one or two lines."""
+        return _SHOWN.sub(_as_recipes, super().format_usage())
+
+    def format_help(self) -> str:
+        """Return the text for `--help`."""
+        return _SHOWN.sub(_as_recipes, super().format_help())
+
+
+def _as_recipes(shown: re.Match[str]) -> str:
+    """Return an option in the form of recipes. Add spaces so that the column after it stays aligned."""
+    name, value, gap = shown.groups(default="")
+    return f"{name}={value.strip('[]')}{gap and gap + '  '}"
+
+
+def words(argv: Sequence[str]) -> list[str]:
+    """Rewrite each `name=value` to `--name=value`, because users of `just` write options in this form.
+
+    A recipe passes the word in the place of its address with `--address`. If this word is an option, the user has left
+    out the address.
+    """
+    rewritten = []
+    for word, following in zip_longest(argv, argv[1:], fillvalue=""):
+        if word == "--address" and (following.startswith("-") or "=" in following):
+            continue
+        match = _ASSIGNMENT.fullmatch(word)
+        rewritten.append(f"--{match[1]}={match[2]}" if match else word)
+    return rewritten
+
+
+JUST = Path(sys.executable).with_name("just")
+"""The `just` program in the virtual environment of the checkout."""
+SHARED: dict[str, dict[str, Any]] = {
+    "just": {"default": str(JUST) if JUST.exists() else "just", "help": "the just program (default: %(default)s)"},
+    "module": {"default": "p1", "choices": sorted(ADDRESSES), "help": "whose recipe `client` is run (default: p1)"},
+    "address": {"help": "given to the clients (default: where the module's `service` is)"},
+    "log": {"type": log_path, "help": "write what is printed here, too"},
+    "root": {"type": Path, "help": "keep the cluster's files and logs here (default: nowhere)"},
+    "tls": {"choices": ("yes", "no"), "help": "TLS on all connections (default: no)"},
+    "partitions": {"type": whole, "default": 2, "help": "default: %(default)s"},
+    "rf": {"type": whole, "default": 3, "help": "replicas of each; 0: as in project 2 (default: %(default)s)"},
+    "managers": {"type": whole, "default": 3, "help": "default: %(default)s"},
+}
+"""Options that have the same meaning for several tools."""
+
+
+def add_shared(parser: argparse.ArgumentParser, *names: str) -> None:
+    """Add some of these options to a parser."""
+    for name in names:
+        parser.add_argument(f"--{name}", **SHARED[name])
+
+
+def add_seed(parser: argparse.ArgumentParser, text: str) -> None:
+    """Add the option for a seed. Its default is random."""
+    parser.add_argument("--seed", type=whole, default=random.SystemRandom().randrange(10**6), help=text)
+
+
+def check_cluster(
+    parser: argparse.ArgumentParser, rf: int | None, partitions: int = 1, managers: int = 1, clients: int = 1
+) -> None:
+    """Exit with an error if there cannot be a cluster with these numbers, or too many clients.
+
+    Without `rf`, it is a cluster of project 2.
+    """
+    if not 1 <= clients <= CLIENTS_MAX:
+        parser.error(f"clients must be 1 to {CLIENTS_MAX}, not {clients}")
+    try:
+        Shape.ports_needed(partitions, rf, managers)
+    except InvalidArgument as error:
+        parser.error(str(error))

@@ -1,0 +1,1 @@
+"""The testcases and the fuzzer of the course project."""

@@ -1,0 +1,1 @@
+"""Clusters of real processes, for tools and tests."""

@@ -1,0 +1,99 @@
+"""A cluster of real processes under a tool or a test, which can pause its nodes, too."""
+
+import os
+import signal
+import subprocess
+from collections.abc import Callable
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Self
+
+from madkv.errors import MadKVError
+from madkv.local import cluster
+from madkv.local.interrupts import interrupt_on_terminate
+from madkv.partitions import PartitionMap
+from madkv.pki import authority
+from madkv.status.health import listed
+from madkv.status.query import ask_map
+from madkv.topology import Node
+from tools.common.entry_point import complain
+
+
+class Cluster(cluster.Cluster):
+    """A cluster that a `with` statement starts and ends. Inside, the cluster serves.
+
+    From the start of the first node until the `with` statement ends, the environment of this process names the
+    certificates of the cluster, or none if it has none. So clients in this process and in its children find them.
+    """
+
+    p2p = True
+    """As nodes of the first versions need it."""
+    _environment: dict[str, str] | None = None
+
+    def __enter__(self) -> Self:
+        try:
+            self.start_all()
+            self.wait_until_serving()
+        except BaseException:
+            self.stop()
+            raise
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.stop()
+        if self._environment is not None:
+            os.environ.clear()
+            os.environ.update(self._environment)
+
+    def __str__(self) -> str:
+        return f"A cluster of its own: {listed(self.shape.nodes())}"
+
+    def prepare(self) -> None:
+        """Prepare the start, and the environment."""
+        super().prepare()
+        self._environment = dict(os.environ)
+        names = authority.environment(self.certificates)
+        for name in names:
+            os.environ.pop(name, None)
+        if self.tls:
+            os.environ.update(names)
+
+    def start_all(self) -> None:
+        """Start all nodes that do not run."""
+        for node in self.shape.nodes():
+            if not self.is_running(node):
+                self.start(node)
+
+    def process(self, node: Node) -> subprocess.Popen[bytes]:
+        """Return the process of a node that this object has started, also after it has ended by itself."""
+        process = self._processes[node]
+        assert isinstance(process, subprocess.Popen)
+        return process
+
+    def pause(self, node: Node) -> None:
+        """Stop a node's process (SIGSTOP), which keeps its connections."""
+        self._processes[node].send_signal(signal.SIGSTOP)
+
+    def resume(self, node: Node) -> None:
+        """Continue a paused process."""
+        self._processes[node].send_signal(signal.SIGCONT)
+
+    def partition_map(self) -> PartitionMap:
+        """Return the partition map of a cluster that serves."""
+        partition_map = ask_map(self.address)
+        assert partition_map is not None, "a cluster that serves has a map"
+        return partition_map
+
+
+def measure_on_cluster(name: str, rf: int, measure: Callable[[Cluster], bool], partitions: int = 1) -> int:
+    """Measure something on a new cluster. Return the exit status: 1 if a bound is not kept."""
+    interrupt_on_terminate()
+    try:
+        with (
+            TemporaryDirectory(prefix="madkv-cluster-") as root,
+            Cluster.local(Path(root), partitions, rf, 1) as cluster,
+        ):
+            return 0 if measure(cluster) else 1
+    except MadKVError as error:
+        complain(f"{name}: {error}")
+        return 1

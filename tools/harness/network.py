@@ -1,0 +1,126 @@
+"""Gives each node of a cluster its own network, so that it can be cut off while it runs. This needs Linux and root.
+
+`enter` restarts the tool in a new network namespace, which has a bridge. Each node gets a namespace with one cable (a
+veth pair) to the bridge. Everything is removed when the tool ends. A pulled cable loses packets and neither side is
+told, as with a switch that has lost power.
+"""
+
+import shutil
+import subprocess
+from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
+
+import attrs
+
+from madkv.addresses import parse_address
+from madkv.topology import Node, Shape
+from tools.common import namespace
+from tools.harness.cluster import Cluster
+from tools.harness.service import ServiceError
+
+MARK = "MADKV_NETWORK"
+BRIDGE = "madkv"
+HUB = "10.77.0.1"
+NAMESPACES = "/run/netns"
+
+
+def is_possible() -> bool:
+    """Return whether `unshare` and `ip` are installed, and this user may create namespaces."""
+    if not (shutil.which("unshare") and shutil.which("ip")):
+        return False
+    probe = "ip link add madkv0 type veth peer name madkv1 && ip link add madkv2 type bridge"
+    done = subprocess.run(["unshare", "--net", "--mount", "sh", "-c", probe], capture_output=True, check=False)
+    return done.returncode == 0
+
+
+def is_entered() -> bool:
+    """Return whether this program runs in its own network namespace."""
+    return namespace.is_entered(MARK)
+
+
+def enter() -> None:
+    """Restart this program in a new network namespace. There, this returns at once."""
+    prepare = f"mkdir -p {NAMESPACES} && mount -t tmpfs none {NAMESPACES} && ip link set lo up"
+    namespace.enter(MARK, ["--net", "--mount"], prepare)
+
+
+class Network:
+    """The bridge with a cable to each node, in the namespace that `enter` created."""
+
+    def __init__(self, nodes: Iterable[Node]) -> None:
+        assert is_entered(), "enter() first"
+        self._numbers = {node: number for number, node in enumerate(nodes)}
+        _ip("link", "add", BRIDGE, "type", "bridge")
+        _ip("addr", "add", f"{HUB}/24", "dev", BRIDGE)
+        _ip("link", "set", BRIDGE, "up")
+        for node, number in self._numbers.items():
+            _ip("netns", "add", str(node))
+            _ip("link", "add", f"n{number}", "type", "veth", "peer", "name", "eth0", "netns", str(node))
+            _ip("link", "set", f"n{number}", "master", BRIDGE, "up")
+            _ip("-n", str(node), "addr", "add", f"{self.host(node)}/24", "dev", "eth0")
+            _ip("-n", str(node), "link", "set", "eth0", "up")
+            _ip("-n", str(node), "link", "set", "lo", "up")
+
+    def host(self, node: Node) -> str:
+        """Return the address of a node."""
+        return f"10.77.0.{self._numbers[node] + 10}"
+
+    def command(self, node: Node) -> list[str]:
+        """Return a command prefix that runs a command in the namespace of a node."""
+        return ["ip", "netns", "exec", str(node)]
+
+    def pull(self, node: Node) -> None:
+        """Cut a node off from all others, including clients."""
+        _ip("link", "set", f"n{self._numbers[node]}", "nomaster")
+
+    def plug(self, node: Node) -> None:
+        """Connect a node again after `pull`."""
+        _ip("link", "set", f"n{self._numbers[node]}", "master", BRIDGE)
+
+    def silence(self, node: Node) -> None:
+        """Lose all packets that a node sends. It still receives those of the others."""
+        for other in self._others(node):
+            _ip("-n", str(node), "route", "add", "blackhole", f"{other}/32")
+
+    def unsilence(self, node: Node) -> None:
+        """Undo `silence`."""
+        for other in self._others(node):
+            _ip("-n", str(node), "route", "del", "blackhole", f"{other}/32")
+
+    def _others(self, node: Node) -> list[str]:
+        return [HUB, *(self.host(other) for other in self._numbers if other != node)]
+
+
+def on_hosts(shape: Shape, host: Callable[[Node], str]) -> Shape:
+    """Return the same cluster with each node on the host that `host` returns."""
+
+    def moved(nodes: Sequence[Node], old: Sequence[str]) -> tuple[str, ...]:
+        return tuple(f"{host(node)}:{parse_address(each)[1]}" for node, each in zip(nodes, old, strict=False))
+
+    managers = shape.nodes("m")
+    servers = [node for node in shape.nodes() if node.partition is not None]
+    return attrs.evolve(
+        shape,
+        managers=moved(managers, shape.managers),
+        manager_p2ps=moved(managers, shape.manager_p2ps),
+        servers=moved(servers, shape.servers),
+        server_p2ps=moved(servers, shape.server_p2ps),
+    )
+
+
+class NetworkedCluster(Cluster):
+    """A cluster whose nodes run in the namespaces of a Network."""
+
+    def __init__(self, shape: Shape, root: Path, network: Network, tls: bool = False) -> None:
+        super().__init__(on_hosts(shape, network.host), root, tls)
+        self._network = network
+
+    def program(self, node: Node) -> list[str]:
+        """Return the command that runs twistd in the node's namespace."""
+        return [*self._network.command(node), *super().program(node)]
+
+
+def _ip(*words: str) -> None:
+    done = subprocess.run(["ip", *words], capture_output=True, text=True, check=False)
+    if done.returncode:
+        raise ServiceError(f"ip {' '.join(words)}: {done.stderr.strip()}")

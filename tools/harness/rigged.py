@@ -1,0 +1,86 @@
+"""A cluster whose nodes can have failing disk syncs, and a wrong system clock.
+
+Each node has `faults.c` preloaded, which reads files in `<root>/faults`. So do clients that are started within
+`for_clients`.
+"""
+
+import os
+import struct
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from madkv.topology import Node
+from tools.common import preload
+from tools.harness.cluster import Cluster
+
+SOURCE = Path(__file__).with_name("faults.c")
+CLIENTS = "clients"
+_SECONDS = struct.Struct("=q")
+
+
+class RiggedCluster(Cluster):
+    """A cluster whose nodes are started with the preloaded library after `rig`."""
+
+    _library: Path | None = None
+
+    def rig(self) -> None:
+        """Build the library, and preload it into all nodes that start from now on. Raises preload.NoCompiler."""
+        self._faults.mkdir(parents=True)
+        self._library = preload.build(SOURCE, self._faults)
+        self.set_clocks([*map(str, self.shape.nodes()), CLIENTS], 0)
+
+    def program(self, node: Node) -> list[str]:
+        """Return the command that runs twistd with the preloaded library."""
+        if self._library is None:
+            return super().program(node)
+        return [
+            "env",
+            *(f"{name}={value}" for name, value in self._variables(str(node)).items()),
+            *super().program(node),
+        ]
+
+    @contextmanager
+    def for_clients(self) -> Iterator[None]:
+        """Also preload the library into clients that this process starts within this context."""
+        before = dict(os.environ)
+        os.environ.update(self._variables(CLIENTS) if self._library else {})
+        try:
+            yield
+        finally:
+            os.environ.clear()
+            os.environ.update(before)
+
+    def set_clocks(self, names: Iterable[str], seconds: int) -> None:
+        """Set the error of the clocks of some nodes, or of CLIENTS."""
+        for name in names:
+            file = os.open(self._clock(name), os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o644)
+            try:
+                os.pwrite(file, _SECONDS.pack(seconds), 0)  # one write and no truncation, since it is mapped
+            finally:
+                os.close(file)
+
+    def fail_syncs(self, node: Node) -> None:
+        """Make all disk syncs of a node fail."""
+        self._trigger(str(node)).touch()
+
+    def let_sync(self, node: Node) -> None:
+        """Undo `fail_syncs`."""
+        self._trigger(str(node)).unlink()
+
+    @property
+    def _faults(self) -> Path:
+        return self.root.absolute() / "faults"
+
+    def _clock(self, name: str) -> Path:
+        return self._faults / f"{name}.clock"
+
+    def _trigger(self, name: str) -> Path:
+        return self._faults / f"{name}.syncs"
+
+    def _variables(self, name: str) -> dict[str, str]:
+        return {
+            "LD_PRELOAD": str(self._library),
+            "MADKV_CLOCK": str(self._clock(name)),
+            "MADKV_FAILING_SYNC": str(self._trigger(name)),
+        }

@@ -1,0 +1,261 @@
+"""The network of the model, and two searches for schedules that break a promise: all of them, and random ones.
+
+Random schedules are also judged from outside: there must be an order of all calls that explains every result and the
+last state, and keeps each call between its begin and its end.
+"""
+
+import random
+from collections import deque
+from collections.abc import Iterator
+from typing import Any
+
+from tools.model.clients import Get, Put, Scan, Step, Transact, new_value, steps_of
+from tools.model.model import (
+    MISTAKES,
+    Broken,
+    Group,
+    World,
+    answer_in,
+    ask,
+    check_end,
+    end,
+    execute,
+    lapse,
+    put,
+    set_group,
+)
+
+
+def deliver(world: World, request: tuple[Any, ...]) -> World:
+    """Execute a request, for the first time or again."""
+    if request[0] != "END":
+        return execute(world, request)[0]
+    _, at, id, commits = request
+    return end(world, at, id, commits, request)
+
+
+def steps(world: World) -> Iterator[Step]:
+    """Yield all that can happen next."""
+    for who in range(len(world.clients)):
+        yield from steps_of(world, who)
+    for request in world.net:
+        yield _by_group(world, f"{request[0]} {request[2:]} arrives at {request[1]}", deliver(world, request))
+    for at, group in enumerate(world.groups):
+        for part in group.parts:  # the group's leader asks, and will then end the part
+            asked, commits = (world, False) if "parts end by themselves" in MISTAKES else ask(world, part.id)
+            end_it = "END", at, part.id, commits
+            if end_it not in world.net:
+                yield Step(f"{at} asks about {part.id}: {commits}", asked._replace(net=asked.net | {end_it}))
+        for id, others in group.decided:  # END to all, by the client or by the group's leader, and then FORGET
+            ends = {("END", other, id, True) for other in others}
+            if not ends <= world.net and any(part.id == id for other in others for part in world.groups[other].parts):
+                yield Step(f"{at} sends END for {id}", world._replace(net=world.net | ends))
+            have_ended = not any(part.id == id for other in others for part in world.groups[other].parts)
+            if have_ended or "forgets too early" in MISTAKES:
+                later = set_group(world, at, group._replace(decided=group.decided - {(id, others)}), ("FORGET", id))
+                yield Step(f"{at} forgets {id}", later)
+        if group.lease == 1:
+            ended = set_group(world, at, group._replace(lease=2), ("END OF LEASE", at))
+            yield _by_group(world, f"the lease of {at} ends", lapse(ended, at))
+        if group.hold:
+            yield Step(f"the hold of {at} expires", set_group(world, at, group._replace(hold=0)))
+        for who, session in enumerate(group.sessions):
+            if world.expiries and session is not None:
+                lost = group._replace(sessions=put(group.sessions, who, None))
+                if "decision ends with its record" in MISTAKES:
+                    lost = lost._replace(decided=frozenset(each for each in lost.decided if each[0][1] != who))
+                later = set_group(world, at, lost, ("EXPIRE", at, session.name))._replace(expiries=world.expiries - 1)
+                yield Step(f"the session of {who} at {at} expires", later)
+
+
+def _by_group(world: World, text: str, later: World) -> Step:
+    """Return a step of a group. If it deletes the key of an ended lease, this counts as a call, for the judge."""
+    deleted = tuple((at, 0) for at, value in enumerate(later.db) if value != world.db[at] and not value)
+    is_lapse = deleted and later.committed == world.committed
+    return Step(text, later, len(world.clients), ((), deleted)) if is_lapse else Step(text, later)
+
+
+def tidy(world: World) -> World:
+    """Drop requests that cannot change anything any more. `--random` keeps them all, and so tests that this is true."""
+    kept = set()
+    for request in world.net:
+        if request[0] != "END":
+            _, at, who, name, number, *_ = request
+            session = world.groups[at].sessions[who]
+            is_possible = session is not None and session.name == name and number >= session.floor
+            if (is_possible and answer_in(session, number) is None) or "prepare without a session" in MISTAKES:
+                kept.add(request)
+    coming = {(request[1], request[5].id) for request in kept if request[0] == "PREPARE"}
+    for request in world.net:
+        if request[0] == "END":
+            _, at, id, _ = request
+            is_there = any(part.id == id for part in world.groups[at].parts)
+            if is_there or (at, id) in coming or "parts go by client" in MISTAKES:
+                kept.add(request)
+    return world._replace(net=frozenset(kept), did=())
+
+
+# --- Searches ---------------------------------------------------------------------------------------------------------
+
+BOTH, BACK = Transact((0, 1), (0, 1), tries=2), Transact((1, 0), (1, 0), tries=2)
+SCENES: dict[str, tuple[Any, ...]] = {  # groups, expiries of sessions, clients
+    "a transaction and a reader": (2, 1, BOTH._replace(tries=3), Get((1, 0, 1))),
+    "two transactions": (2, 1, BOTH, BACK._replace(tries=1)),
+    "two transactions and a reader": (2, 0, BOTH._replace(tries=1), BACK, Get((0, 1))),
+    "write skew": (2, 1, Transact((0, 1), (0,)), Transact((1, 0), (1,), tries=1)),
+    "a lock checked elsewhere": (2, 1, Transact((1, 0), (1,)), Put(0, (5, 6)), Get((1, 0))),
+    "a write without reads": (2, 1, Transact((), (0, 1)), Put(1, (5, 6)), Get((1, 0))),
+    "keys with leases": (2, 0, BOTH._replace(binds=True), Get((1, 0, 1))),
+    "two calls": (2, 1, BOTH._replace(calls=2), Put(1, (5,))),
+    "three groups": (3, 1, Transact((0, 1, 2), (0, 1, 2)), Get((2, 1, 0))),
+    "a ring of transactions": (3, 0, *(Transact((), (a, b), tries=1) for a, b in ((0, 1), (1, 2), (2, 0)))),
+    "a scan and a transaction": (2, 1, BOTH, Put(0, (7,)), Scan((1, 0))),
+    "a scan and writers": (2, 0, Put(0, (1, 0, 2)), Put(1, (1, 2)), Scan((0, 1))),
+    "a scan that holds writes back": (2, 0, BOTH._replace(tries=1), Put(0, (7,)), Scan((1, 0), 1)),
+}
+KNOWN = {  # mistakes, and the scenes in which they break something
+    "reads ignore parts": "a transaction and a reader",
+    "reads trust all parts": "a transaction and a reader",
+    "writes ignore parts": "a write without reads",
+    "checks are not locked": "write skew",
+    "commits before all are ready": "a transaction and a reader",
+    "parts end by themselves": "a transaction and a reader",
+    "ask leaves no trace": "a transaction and a reader",
+    "runs again without an answer": "a transaction and a reader",
+    "forgets too early": "a transaction and a reader",
+    "decision ends with its record": "a transaction and a reader",
+    "commit moves to a new session": "a transaction and a reader",
+    "prepare without a session": "a write without reads",
+    "parts go by client": "two calls",
+    "parts ignore the end of leases": "keys with leases",
+    "no second round": "a scan and writers",
+    "scan compares values": "a scan and writers",
+    "confirmations stay": "a scan and writers",
+    "scan ignores parts": "a scan and a transaction",
+    "holds are trusted": "a scan that holds writes back",
+}
+STORM = (
+    *(3, 2, Transact((0, 1), (0, 1), 2, 4), Transact((2, 0, 1), (2, 1), 2, 4), Transact((), (1, 2), 2, 3)),
+    *(Put(0, (7, 8)), Get((0, 1, 2, 1)), Scan((2, 0, 1))),
+)
+RARE = "drops", "asks", "expire", "waited"  # otherwise hardly any transaction would commit in random schedules
+
+
+def first(groups: int, expiries: int, *clients: Any) -> World:
+    """Return the first state of a scene."""
+    has_scan = any(isinstance(client, Scan) for client in clients)
+    has_leases = any(getattr(client, "binds", False) for client in clients)
+    group = Group(position=int(has_scan), sessions=(None,) * len(clients), lease=int(has_leases))
+    return World((group,) * groups, clients, (0,) * groups, expiries=expiries)
+
+
+def explore(world: World, states_max: int = 1_000_000) -> tuple[int, str, list[str]]:
+    """Visit every state that can be reached, nearest first. Return their number, what broke, and the steps to it."""
+    before: dict[World, tuple[World, str] | None] = {world: None}
+    queue = deque([world])
+    while queue and len(before) < states_max:
+        at = queue.popleft()
+        try:
+            check_end(at)
+            for step in steps(at):
+                new = tidy(step.world)
+                if new not in before:
+                    before[new] = at, step.text
+                    queue.append(new)
+        except Broken as why:
+            path, found = [], before[at]
+            while found is not None:
+                path.append(found[1])
+                found = before[found[0]]
+            return len(before), str(why), path[::-1]
+    return len(before), "stopped at the limit" if queue else "", []
+
+
+def wander(scene: tuple[Any, ...], seed: int, length: int) -> Iterator[Step]:
+    """Take random steps."""
+    rng, world = random.Random(seed), first(*scene)
+    for _ in range(length):
+        possible = list(steps(world))
+        if not possible:
+            return
+        weights = [0.05 if any(word in step.text for word in RARE) else 3 - 2 * (step.who is None) for step in possible]
+        step = rng.choices(possible, weights)[0]
+        yield step
+        world = step.world._replace(did=())
+
+
+def storm(scene: tuple[Any, ...], seed: int, length: int = 150) -> tuple[str, int, int]:
+    """Take random steps, and judge the results from outside. Return what is wrong, and how many calls and commits."""
+    world = first(*scene)
+    begun: dict[int, int] = {}
+    calls: list[Any] = []  # begin, end, whether it may have had no effect, reads, writes
+    for at, step in enumerate(wander(scene, seed, length)):
+        world = step.world
+        if step.who is not None:
+            begun.setdefault(step.who, at)
+            if step.result is not None:
+                began = begun.pop(step.who)
+                if step.result[0] == "unknown":
+                    calls.append((began, length, True, *step.result[1:]))
+                elif step.result[0] != "failed":
+                    calls.append((began, at, False, *step.result))
+    for who, began in begun.items():
+        client = world.clients[who]
+        if isinstance(client, Transact) and client.step == "commit":
+            writes = tuple((key, new_value(client, who, key)) for key in client.writes)
+            calls.append((began, length, True, tuple(zip(client.reads, client.values, strict=True)), writes))
+    is_right = is_explained(calls, (0,) * len(world.groups), check_end(world))
+    return "" if is_right else "no order explains the results", len(calls), len(world.committed)
+
+
+def storms(scene: tuple[Any, ...], count: int) -> str:
+    """Run random schedules until one is wrong."""
+    calls = commits = 0
+    for seed in range(count):
+        try:
+            why, made, committed = storm(scene, seed)
+        except Broken as broke:
+            why, made, committed = str(broke), 0, 0
+        calls, commits = calls + made, commits + committed
+        if why:
+            return f"schedule {seed}: {why}"
+    return f"{count:,} random schedules with {calls:,} calls and {commits:,} commits are sound"
+
+
+def scan_under_load(seed: int, length: int = 2000) -> int:
+    """Return after how many steps a scan ends while writers never pause, and are ten times as fast. 0: not at all."""
+    rng, values = random.Random(seed), tuple(range(length))
+    pairs = (0, 1), (1, 2)
+    writers = *(Transact(keys, keys, length, length) for keys in pairs), Put(0, values), Put(2, values)
+    world = first(3, 0, *writers, Scan((0, 1, 2)))
+    for at in range(1, length):
+        possible = [step for step in steps(world) if not any(word in step.text for word in RARE)]
+        weights = [0.1 if step.who == len(writers) else 1 for step in possible]
+        world = tidy(rng.choices(possible, weights)[0].world)
+        if world.clients[-1].is_done:
+            return at
+    return 0
+
+
+def is_explained(calls: list[Any], db: tuple[int, ...], last: tuple[int, ...]) -> bool:
+    """Return whether there is an order of calls that gives their results and ends with the pairs `last`."""
+    tried = set()
+
+    def search(left: frozenset[int], db: tuple[int, ...]) -> bool:
+        if db == last and all(calls[each][2] for each in left):
+            return True
+        if (left, db) in tried:
+            return False
+        tried.add((left, db))
+        until = min(calls[each][1] for each in left) if left else 0
+        for each in left:
+            began, _, _, reads, writes = calls[each]
+            if began <= until and all(db[key] == value for key, value in reads):
+                new = db
+                for key, value in writes:
+                    new = put(new, key, value)
+                if search(left - {each}, new):
+                    return True
+        return False
+
+    return search(frozenset(range(len(calls))), db)

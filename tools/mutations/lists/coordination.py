@@ -1,0 +1,56 @@
+"""Mistakes to be put by hand into counters, keys that expire, locks and semaphores."""
+
+from tools.mutations.mutation import Mistake
+
+MUTATIONS: list[Mistake] = [
+    (
+        "a counter that begins again after an overflow",
+        "state/executor.py",
+        [("            decode_integer(new)\n", "            new = new if len(new) < 19 else b'0'\n")],
+    ),
+    (
+        "a key that a put has replaced expires all the same",
+        "state/state_machine.py",
+        [
+            (
+                "            if bound and kind <= DELETE:\n",
+                "            if bound and kind <= DELETE and not leases.expires(key):\n",
+            )
+        ],
+    ),
+    (
+        "each addition begins the time of a counter again",
+        "state/executor.py",
+        [("        if old is None and life_ms and (", "        if life_ms and (")],
+    ),
+    (
+        "a client can renew the lease of keys that expire",
+        "state/leases.py",
+        [("lease is not None and lease.life_ms > 0 and ", "lease is not None and ")],
+    ),
+    (
+        "keys that expire take up the leases of locks",
+        "state/leases.py",
+        [("        return len(self._leases) - len(self._ownerless)\n", "        return len(self._leases)\n")],
+    ),
+    (
+        "a lock that the program has dropped is renewed for ever",
+        "client/coordination/locks.py",
+        [("partial(_keep, ref(self), self.seconds, grant)", "partial(_keep, lambda: self, self.seconds, grant)")],
+    ),
+    (
+        "the loss of a lock told again after it was confirmed",
+        "client/coordination/locks.py",
+        [("        self._is_to_call = False\n        self._waiters.", "        self._waiters.")],
+    ),
+    (
+        "a place in a semaphore while earlier clients wait",
+        "client/coordination/semaphores.py",
+        [("if len(earlier) >= self._count:", "if len(earlier) > self._count:")],
+    ),
+    (
+        "a client that waits for a semaphore does not renew its lease",
+        "client/coordination/semaphores.py",
+        [("        self._renew(grant)  # also while it waits\n", "")],
+    ),
+]

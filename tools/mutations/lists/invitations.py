@@ -1,0 +1,35 @@
+"""Mistakes to be put by hand into how machines and programs are let into a store."""
+
+from tools.mutations.mutation import Mistake
+
+SHOWN = "    authority = last_shown(address, mine)\n"
+SENT = """    write_durably(new / f"{CA}.pem", authority.public_bytes(Encoding.PEM).decode())
+    _ask(address, mine, codec.fields(password=invitation.password, machine=is_machine))
+"""
+PAST = "self.wrappedProtocol = self._protocol"
+
+MUTATIONS: list[Mistake] = [
+    (
+        "a replica accepted with the certificate of another one",
+        "node/peer_port.py",
+        [("    check_claim(certified, other)\n", "")],
+    ),
+    (
+        "a server registered with the certificate of another one",
+        "manager/service.py",
+        [('        self._check("registration", check_claim, *names)\n', "")],
+    ),
+    ("any certificate may join", "manager/registrar.py", [('        check(f"m.{number}")\n', "")]),
+    (
+        "an invitation that stays new",
+        "pki/invitations.py",
+        [("        attrs.evolve(invitation, key=newcomer).write(path)\n", "        pass\n")],
+    ),
+    ("an invitation without an end", "pki/invitations.py", [("if invitation.ends < time.time():", "if False:")]),
+    ("the fingerprint checked after the answer", "machine/enrol.py", [(SHOWN, SHOWN + SENT)]),
+    (
+        "newcomers reach the nodes",
+        "rpc/tls.py",
+        [("self.wrappedProtocol = self.factory.newcomers.buildProtocol(self.getPeer())", PAST)],
+    ),
+]

@@ -1,0 +1,55 @@
+"""Mistakes to be put by hand into how nodes share a process and a port, and find each other."""
+
+from tools.mutations.mutation import Mistake
+
+JOINED = """        self.learn(assignment.addresses, assignment.left)
+        self._service.meet(self.reached()[0])
+        if self._directory.is_new and assignment.first is not None:
+            self._join(assignment.cluster, assignment.first)
+            self._lacks_vote = Member(self.setup.number, self._directory.identity.disk) not in assignment.first.voters
+"""
+
+MUTATIONS: list[Mistake] = [
+    (
+        "a replica that fails only closes its port",
+        "node/node.py",
+        [("failed = node.setup, node.process.fail", "failed = node.setup, lambda why: node.front.stopFactory()")],
+    ),
+    (
+        "two nodes in one directory",
+        "machine/start.py",
+        [('root / f"{group_name(partition)}.{number}"', 'root / f"s0.{number}"')],
+    ),
+    ("the first node gets all connections", "rpc/mux.py", [('first.get(b"to", b"")', 'b""')]),
+    (
+        "a first message handed on without what follows it",
+        "rpc/mux.py",
+        [
+            (
+                "            parse_boxes(self._data, boxes)",
+                "            self._data = self._data[: parse_boxes(self._data, boxes) or None]",
+            )
+        ],
+    ),
+    (
+        "no connection beyond the limit of clients",
+        "rpc/mux.py",
+        [("            if len(late) > STRANGERS_MAX:", "            if late:")],
+    ),
+    (
+        "an address noted before its node has answered",
+        "node/peer_link.py",
+        [
+            ("        links.hints.note({self._name: address})\n", ""),
+            (
+                "        links = self._links\n",
+                "        links = self._links\n        links.hints.note({self._name: address})\n",
+            ),
+        ],
+    ),
+    (
+        "a store begun before the addresses of its peers are on disk",
+        "server/clustered.py",
+        [(JOINED, "".join(JOINED.splitlines(keepends=True)[2:] + JOINED.splitlines(keepends=True)[:2]))],
+    ),
+]

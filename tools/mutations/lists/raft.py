@@ -1,0 +1,360 @@
+"""Mistakes that can be inserted into the Raft core. Each replaces some text in one of its files."""
+
+from tools.mutations.mutation import Mistake
+
+MUTATIONS: list[Mistake] = [
+    (
+        "vote not persisted",
+        "core.py",
+        [
+            (
+                "self._persisting = Persist(hard_state, ",
+                "self._persisting = Persist(hard_state and HardState(hard_state.term, None), ",
+            ),
+            (
+                "self.saved_hard_state = persist.hard_state",
+                "self.saved_hard_state = HardState(persist.hard_state.term, self.hard_state.voted_for)",
+            ),
+        ],
+    ),
+    (
+        "vote not persisted (unless the term changed)",
+        "core.py",
+        [
+            (
+                "if self.hard_state != self.saved_hard_state else None\n        taken",
+                "if self.hard_state.term != self.saved_hard_state.term else None\n        taken",
+            ),
+        ],
+    ),
+    (
+        "term not persisted",
+        "core.py",
+        [
+            (
+                "hard_state = self.hard_state if self.hard_state != self.saved_hard_state else None\n",
+                ("hard_state = None\n        self.saved_hard_state = self.hard_state\n"),
+            ),
+        ],
+    ),
+    (
+        "vote reply before persist",
+        "core.py",
+        [
+            (
+                "self.send(VoteReply, message.sender, granted=granted)",
+                "self.now.append(VoteReply(self.member, message.sender, self.term, granted))",
+            ),
+        ],
+    ),
+    (
+        "follower acks with the write under way",
+        "core.py",
+        [
+            (
+                ("        if not may_take:\n            return None\n"),
+                ("        self._deliver(self.held)\n        if not may_take:\n            return None\n"),
+            ),
+        ],
+    ),
+    (
+        "pending reads kept over a term change",
+        "core.py",
+        [
+            ("            self._reads_refused += was_leading.take_reads()\n", "            self._kept = was_leading\n"),
+            (
+                "        self.leading = Leadership(self, self._step_down, self._release, self._last_round)\n",
+                (
+                    "        self.leading = Leadership(self, self._step_down, self._release, self._last_round)\n"
+                    '        if hasattr(self, "_kept"):\n'
+                    "            self.leading.rounds = self._kept.rounds\n"
+                    "            self.leading.reads_waiting = self._kept.reads_waiting\n"
+                ),
+            ),
+        ],
+    ),
+    (
+        "amnesiac member votes",
+        "core.py",
+        [
+            (
+                ("if message.to != self.member:\n            return"),
+                ("if message.to.replica != self.member.replica:\n            return"),
+            ),
+        ],
+    ),
+    (
+        "PreVote ignores lower terms silently",
+        "core.py",
+        [
+            (
+                (
+                    "        elif isinstance(message, PreVote):\n"
+                    "            self.send_now(PreVoteReply, message.sender, message.campaign_term, granted=False)\n"
+                ),
+                "",
+            ),
+        ],
+    ),
+    (
+        "votes that took long to save come to nothing",
+        "core.py",
+        [
+            (
+                "        if self.role is not Role.CANDIDATE:\n            self.role",
+                "        if True:\n            self.role",
+            ),
+        ],
+    ),
+    (
+        "another election while the own vote is being saved",
+        "core.py",
+        [
+            (" or (self.role is Role.CANDIDATE and self._is_voting):", ":"),
+            ("        if self._may_campaign() and not self._is_voting:\n", "        if self._may_campaign():\n"),
+        ],
+    ),
+    (
+        "another election while the others save their votes",
+        "core.py",
+        [
+            ("= 0, 3 * min(self.stalled_ticks, SLOW_TICKS_MAX)", "= 0, 0"),
+        ],
+    ),
+    (
+        "follower acks before its fsync",
+        "following.py",
+        [
+            (
+                "state.send(AppendReply, leader, match_index)",
+                "state.send_now(AppendReply, leader, match_index)",
+            ),
+        ],
+    ),
+    (
+        "follower commits beyond what was confirmed",
+        "following.py",
+        [
+            (
+                "state.commit_to(min(message.commit_index, confirmed))",
+                "state.commit_to(min(message.commit_index, log.last_index))",
+            ),
+        ],
+    ),
+    (
+        "truncation without conflict",
+        "following.py",
+        [
+            (
+                "if entry.index < log.first_index or log.term_of(entry.index) == entry.term:",
+                "if entry.index <= state.commit_index:",
+            ),
+        ],
+    ),
+    (
+        "truncation of what follows an Append",
+        "following.py",
+        [
+            (
+                ("        for entry in message.entries:\n            if entry.index <= log"),
+                (
+                    "        if confirmed >= state.commit_index and confirmed < log.last_index:\n"
+                    "            state.truncate(confirmed + 1)\n"
+                    "        for entry in message.entries:\n"
+                    "            if entry.index <= log"
+                ),
+            ),
+        ],
+    ),
+    (
+        "snapshot drops a log suffix it should keep",
+        "following.py",
+        [
+            ("self._keeps_suffix = self._state.log.term_of(last_index) == last_term", "self._keeps_suffix = False"),
+        ],
+    ),
+    (
+        "old-term entry committed by counting",
+        "leadership.py",
+        [
+            (" and state.log.term_of(index) == state.term:", ":"),
+        ],
+    ),
+    (
+        "scan for commit stopped at an old-term entry",
+        "leadership.py",
+        [
+            (
+                (
+                    "        index = quorum_value(matched)\n"
+                    "        if index > state.commit_index and state.log.term_of(index) == state.term:\n"
+                    "            state.commit_to(index)"
+                ),
+                (
+                    "        reached = quorum_value(matched)\n"
+                    "        index = state.commit_index\n"
+                    "        while index < reached and state.log.term_of(index + 1) == state.term:\n"
+                    "            index += 1\n"
+                    "        if index > state.commit_index:\n"
+                    "            state.commit_to(index)"
+                ),
+            ),
+        ],
+    ),
+    (
+        "leader counts itself before its fsync",
+        "leadership.py",
+        [
+            ("matched.append(state.log.stable_index)", "matched.append(state.log.last_index)"),
+            (
+                "        self._term_start_index = state.append_own(EntryKind.NOOP)\n",
+                (
+                    "        self._term_start_index = state.append_own(EntryKind.NOOP)\n"
+                    "        self.count_acknowledgements()\n"
+                ),
+            ),
+        ],
+    ),
+    (
+        "leader of one counts itself before its fsync",
+        "leadership.py",
+        [
+            (
+                "matched.append(state.log.stable_index)",
+                "matched.append(state.log.last_index if not self.progress else state.log.stable_index)",
+            ),
+            (
+                "        self._term_start_index = state.append_own(EntryKind.NOOP)\n",
+                (
+                    "        self._term_start_index = state.append_own(EntryKind.NOOP)\n"
+                    "        self.count_acknowledgements()\n"
+                ),
+            ),
+        ],
+    ),
+    (
+        "commit index goes back",
+        "leadership.py",
+        [
+            ("if index > state.commit_index and state.log", "if state.log"),
+            ("            state.commit_to(index)\n", "            state.commit_index = index\n"),
+        ],
+    ),
+    (
+        "heartbeat commits beyond the match index",
+        "leadership.py",
+        [
+            ("commit_index = min(state.commit_index, progress.match_index)", "commit_index = state.commit_index"),
+        ],
+    ),
+    (
+        "no no-op before ReadIndex (not waited for)",
+        "leadership.py",
+        [
+            (
+                "if not self.reads_waiting or self.rounds or commit_index < self._term_start_index:",
+                "if not self.reads_waiting or self.rounds:",
+            ),
+        ],
+    ),
+    (
+        "no no-op at election",
+        "leadership.py",
+        [
+            (
+                "self._term_start_index = state.append_own(EntryKind.NOOP)",
+                "self._term_start_index = state.log.last_index",
+            ),
+        ],
+    ),
+    (
+        "ReadIndex round id reused",
+        "leadership.py",
+        [
+            (
+                "        self.round += 1\n        self.rounds",
+                "        self.round = self.round or 1\n        self.rounds",
+            ),
+        ],
+    ),
+    (
+        "read joined to a round already sent",
+        "leadership.py",
+        [
+            (
+                "        if not self.reads_waiting or self.rounds or",
+                (
+                    "        if self.rounds:\n"
+                    "            self.rounds[-1][2].extend(self.reads_waiting)\n"
+                    "            self.reads_waiting = []\n"
+                    "            return\n"
+                    "        if not self.reads_waiting or"
+                ),
+            ),
+        ],
+    ),
+    (
+        "leader cut off never steps down",
+        "leadership.py",
+        [
+            ("if not state.configuration.is_quorum({*self._active_peers(), state.member}):", "if False:"),
+        ],
+    ),
+    (
+        "leader gives way to disks that are as slow",
+        "leadership.py",
+        [
+            ("- max(STALLED_TICKS, 2 * self._commit_ticks)", "- STALLED_TICKS"),
+        ],
+    ),
+    (
+        "leader takes followers that write for dead ones",
+        "leadership.py",
+        [
+            (
+                "if state.elapsed >= ELECTION_TICKS and not state.may_others_write:",
+                "if state.elapsed >= ELECTION_TICKS:",
+            ),
+        ],
+    ),
+    (
+        "match index goes back",
+        "progress.py",
+        [
+            (
+                ("            return False\n        self.match_index = match_index"),
+                ("            pass\n        self.match_index = match_index"),
+            ),
+        ],
+    ),
+    (
+        "persist completion by index without term",
+        "log.py",
+        [
+            (" and self.term_of(last_index) == term:", ":"),
+        ],
+    ),
+    (
+        "persist completion by index without term or taken index",
+        "log.py",
+        [
+            (
+                "if self.stable_index < last_index <= self.taken_index and self.term_of(last_index) == term:",
+                "if self.stable_index < last_index:",
+            ),
+        ],
+    ),
+    (
+        "amnesiac member counts",
+        "configuration.py",
+        [
+            (
+                "return 2 * len(self.voters.intersection(members)) > len(self.voters)",
+                (
+                    "numbers = {voter.replica for voter in self.voters}\n"
+                    "        return 2 * len(numbers & {member.replica for member in members}) > len(numbers)"
+                ),
+            ),
+        ],
+    ),
+]

@@ -1,0 +1,363 @@
+"""Mistakes to be put by hand into what lies around the Raft core, each as text to be replaced in one file of madkv/."""
+
+MUTATIONS: list[tuple[str, str, list[tuple[str, str]]]] = [
+    # Callers are told when the leadership is lost, and answered at entries of its term: one of the two would do.
+    (
+        "waiter answered by index without term",
+        "madkv/replica/replica.py",
+        [
+            (
+                "if entry.term == self._led_term:  #",
+                "if self._proposals.entries and self._proposals.entries[0].index == entry.index:  #",
+            ),
+            ("        if self._led_term is not None:\n            self._interrupt_callers()\n", ""),
+            (
+                "time_ms, operation = proposal.time_ms, proposal.operation",
+                "time_ms, operation = *decode(entry.payload),",
+            ),
+        ],
+    ),
+    (
+        "read released before apply",
+        "madkv/replica/reads.py",
+        [("while released and released[0].index <= applied:", "while released:")],
+    ),
+    (
+        "applied index without data",
+        "madkv/replica/disk_work.py",
+        [("pairs=self._pairs.freeze(),", "pairs={},"), ("            self._pairs.thaw()\n", "")],
+    ),
+    (
+        "log cut as far as it is applied, not as far as the tables go",
+        "madkv/storage/state.py",
+        [
+            ("target = min(wanted, self.applied_index)", "target = min(wanted, self.last_index)"),
+            ('"the log is cut where data covers it"', '"x"'),
+            ("<= batch.compact_to <= self.applied_index", "<= batch.compact_to <= self.last_index"),
+        ],
+    ),
+    (
+        "sessions missing from a snapshot",
+        "tools/sim/fake_storage.py",
+        [
+            (
+                "[list(table.items()) for table in disk.tables]",
+                "[list(table.items()) for table in disk.tables[:1]]",
+            )
+        ],
+    ),
+    (
+        "snapshot index taken from memory",
+        "tools/sim/fake_storage.py",
+        [
+            (
+                "        head = SnapshotHead(meta.applied_index, term, meta.applied_configuration, level=level)\n",
+                "        import attrs\n"
+                "        if disk.log:\n"
+                "            meta, term = attrs.evolve(meta, applied_index=disk.log[-1].index), disk.log[-1].term\n"
+                "        head = SnapshotHead(meta.applied_index, term, meta.applied_configuration, level=level)\n",
+            )
+        ],
+    ),
+    (
+        "overlay being committed skipped in reads",
+        "madkv/storage/overlay.py",
+        [
+            (
+                "        for overlay in (self._filling, self._frozen):\n            if key in overlay.values:",
+                "        for overlay in (self._filling,):\n            if key in overlay.values:",
+            )
+        ],
+    ),
+    (
+        "overlay being committed skipped in scans",
+        "madkv/storage/overlay.py",
+        [
+            ("overlays = self._frozen, self._filling", "overlays = (self._filling,)"),
+            ("(self._filling.values, self._frozen.values))", "(self._filling.values, ()))"),
+        ],
+    ),
+    (
+        "session check at propose instead of apply",
+        "madkv/replica/replica.py",
+        [
+            (
+                "        if isinstance(operation, (Writes, Settle)):\n",
+                "        if isinstance(operation, Writes):\n"
+                "            known = self.state_machine._sessions._find(operation.session)[0]\n"
+                "            records = [known and known.records.get(each[1]) for each in operation.writes]\n"
+                "            if all(records):\n"
+                "                answered([record.outcome for record in records])\n"
+                "                return\n"
+                "        if isinstance(operation, (Writes, Settle)):\n",
+            ),
+            (
+                "        self._storage = storage\n",
+                "        self._storage = storage\n"
+                "        apply = self.state_machine.apply\n\n"
+                "        def without_check(index, time_ms, operation):\n"
+                "            sessions = self.state_machine._sessions\n"
+                "            for message in (operation if isinstance(operation, tuple) else ()):\n"
+                "                if known := sessions._find(message.session)[0]:\n"
+                "                    numbers = {each[1] for each in message.writes} & known.records.keys()\n"
+                "                    sessions._forget(message.session, known, list(numbers))\n"
+                "            return apply(index, time_ms, operation)\n\n"
+                "        self.state_machine.apply = without_check\n",
+            ),
+        ],
+    ),
+    (
+        "unknown session executed",
+        "madkv/state/state_machine.py",
+        [("            return [session] * len(writes.writes)\n", "            session = None\n")],
+    ),
+    (
+        "number below the floor executed",
+        "madkv/state/sessions.py",
+        [("            return StaleCall(", "            return None\n            return StaleCall(")],
+    ),
+    (
+        "ownership checked only at propose",
+        "madkv/state/state_machine.py",
+        [("is_owned = self.ownership is EVERYTHING or self._owns_all(writes)", "is_owned = True")],
+    ),
+    (
+        "retry given a new sequence number",
+        "madkv/client/core/session.py",
+        [
+            (
+                "        call.uncertain = call.sent_in is not None\n",
+                "        if call.sent_in is not None:\n"
+                "            del self._waiting[call.sequence]\n"
+                "            call.sequence = self._next_sequence\n"
+                "            self._next_sequence += 1\n"
+                "            self._waiting[call.sequence] = call\n"
+                "        call.uncertain = call.sent_in is not None\n",
+            )
+        ],
+    ),
+    (
+        "amnesiac member votes",
+        "tools/sim/group.py",
+        [("        self.member = Member(self.number, bytes([self.number, generation]) * 8)\n\n", "\n")],
+    ),
+    (
+        "the oldest position of a watch off by one",
+        "madkv/state/watch_history.py",
+        [("self.reach = self._indexes[self._first]\n", "self.reach = self._indexes[self._first] - 1\n")],
+    ),
+    (
+        "a watch starts afresh behind the next change",
+        "madkv/server/watches.py",
+        [
+            (
+                'fields = blob(b"changes", b"") + field(b"position", self._position(machine.last_applied))',
+                'fields = blob(b"changes", b"") + field(b"position", self._position(machine.last_applied + 1))',
+            ),
+            (
+                "changes.reach <= index <= machine.last_applied:\n            fields",
+                "changes.reach <= index:\n            fields",
+            ),
+        ],
+    ),
+    (
+        "a watch tells again what a page has shown",
+        "madkv/client/coordination/watches.py",
+        [("return bool(self._starts) and index <= ", "return bool(self._starts) and -1 >= ")],
+    ),
+    (
+        "a replica that is behind the position answers a watch",
+        "madkv/server/watches.py",
+        [
+            (
+                "not machine.changes.reach <= index <= machine.last_applied:",
+                "not machine.changes.reach <= index:",
+            ),
+            (
+                "not changes.reach <= index <= machine.last_applied:\n            fields",
+                "not changes.reach <= index:\n            fields",
+            ),
+        ],
+    ),
+    (
+        "a replica that does not lead answers a watch",
+        "madkv/server/service.py",
+        [
+            (
+                'self._read(tag, first, partial(service.watches.answer, asked), 0, service.times["watch"])',
+                "self._answer(tag, service.watches.answer(asked, tag, first))",
+            )
+        ],
+    ),
+    (
+        "an answer to a watch ends inside an entry",
+        "madkv/state/watch_history.py",
+        [("found.append((self._indexes[at], wanted))", "found.append((self._indexes[at], wanted[:1]))")],
+    ),
+    (
+        "the level raised while a member is old",
+        "madkv/replica/group_level.py",
+        [("            if missing := await self._missing(level):\n", "            if False:\n")],
+    ),
+    (
+        "a directory keeps its layout when the level is raised",
+        "tools/sim/fake_storage.py",
+        [("        disk.layout = max(disk.layout, self._layout_for(batch))\n", "")],
+    ),
+    (
+        "a directory keeps its layout when a newer snapshot is installed",
+        "tools/sim/fake_storage.py",
+        [("        self._disk.layout = max(self._disk.layout, head.level)\n", "")],
+    ),
+    (
+        "limits of the newest level applied at level 1",
+        "madkv/state/state_machine.py",
+        [
+            ("Sessions(session_limits[1])", "Sessions(session_limits[max(session_limits)])"),
+            ("limits = self._session_limits[level]", "limits = self._session_limits[max(self._session_limits)]"),
+        ],
+    ),
+    (
+        "a transaction checked when proposed instead of when applied",
+        "madkv/replica/replica.py",
+        [
+            (
+                "            self._proposals.gather(operation, answered)\n",
+                "            from madkv.wire.transactions import Checks, decode_transaction, encode_transaction\n"
+                "            each = []\n"
+                "            for kind, sequence, key, value in operation.writes:\n"
+                "                if kind == 4:\n"
+                "                    checks, changes = decode_transaction(value)\n"
+                "                    if self.state_machine._coordination._conflict(checks) is None:\n"
+                "                        value = encode_transaction(Checks(), changes)\n"
+                "                each.append((kind, sequence, key, value))\n"
+                "            self._proposals.gather(Writes(operation.session, operation.floor, each), answered)\n",
+            )
+        ],
+    ),
+    (
+        "a later write leaves the old binding",
+        "madkv/state/state_machine.py",
+        [("            if bound and kind <= DELETE:\n", "            if False:\n")],
+    ),
+    (
+        "a later transaction leaves the old binding",
+        "madkv/state/executor.py",
+        [
+            (
+                "            if lease != KEPT:\n",
+                "            if lease not in (0, KEPT):\n",
+            )
+        ],
+    ),
+    (
+        "a leader that was stopped ends live leases",
+        "madkv/replica/group_time.py",
+        [("        if stopped_seconds > 0 and", "        if False and")],
+    ),
+    (
+        "a deposed leader ends live leases",
+        "madkv/replica/replica.py",
+        [
+            (
+                "            if self._led_term is not None:\n                self._tick_group()\n",
+                "            if self._time._since:\n"
+                "                machine = self.state_machine\n"
+                "                machine._coordination._index = 0\n"
+                "                machine._coordination.end_leases(machine._entry._replace(time_ms=self._time.now_ms()))\n"
+                "            if self._led_term is not None:\n                self._tick_group()\n",
+            )
+        ],
+    ),
+    (
+        "an election shortens leases",
+        "madkv/replica/group_time.py",
+        [
+            (
+                "        self._since = self._read = self._clock.seconds()\n",
+                "        self._read = self._clock.seconds()\n",
+            )
+        ],
+    ),
+    (
+        "an election begins the life of leases again",
+        "madkv/replica/group_time.py",
+        [("        self._base_ms = self._machine.time_ms\n", "        self._base_ms = 0\n")],
+    ),
+    (
+        "the counter of tokens goes back after a restart",
+        "madkv/state/leases.py",
+        [
+            ("            self.changed_rows[TOKEN_KEY] = _TOKEN.pack(token)\n", ""),
+            ("        if max([*leases._leases, ", "        if False and max([*leases._leases, "),
+        ],
+    ),
+    (
+        "a machine that joins votes before it has caught up",
+        "madkv/raft/replacement.py",
+        [("if new.replica not in kept and has_caught_up(new)]", "if new.replica not in kept]")],
+    ),
+    (
+        "from one vote to three in one entry",
+        "madkv/raft/replacement.py",
+        [
+            (
+                "return Configuration(voters | {ready[0]}, learners - {ready[0]})",
+                "return Configuration(voters | {*ready}, learners - {*ready})",
+            )
+        ],
+    ),
+    (
+        "one number for two machines",
+        "madkv/manager/placement.py",
+        [
+            (
+                "free = [number for number in range(REPLICAS_MAX) if number not in used]",
+                "free = [*range(1, REPLICAS_MAX)]",
+            )
+        ],
+    ),
+    (
+        "a machine that joins again keeps the id of its lost disk",
+        "madkv/machine/join.py",
+        [("disk = new_disk_id()", "disk = bytes(16)")],
+    ),
+    (
+        "the last vote is removed",
+        "madkv/manager/placement.py",
+        [("            if self.votes(partition) == 1:\n", "            if False:\n")],
+    ),
+    (
+        "a removed disk votes",
+        "madkv/manager/placement.py",
+        [
+            (
+                "        if disk in self.removed:\n            raise Removed(",
+                "        if False:\n            raise Removed(",
+            )
+        ],
+    ),
+    (
+        "a vote is given back before a dead machine has left",
+        "madkv/raft/replacement.py",
+        [
+            (
+                "    for gone in sorted(voters):\n",
+                "    for standby in sorted(voters & wanted.learners):\n"
+                "        if len(voters) > 1:\n"
+                "            return Configuration(voters - {standby}, learners | {standby})\n"
+                "    for gone in sorted(voters):\n",
+            )
+        ],
+    ),
+    (
+        "a copy that goes on alone keeps the id of its cluster",
+        "madkv/machine/force_new_cluster.py",
+        [("cluster=cluster_id(Configuration(frozenset((me,))))", "cluster=before.cluster")],
+    ),
+    (
+        "a backup without the highest token",
+        "madkv/server/backups.py",
+        [("token=token or None", "token=None")],
+    ),
+]

@@ -1,0 +1,112 @@
+"""Mistakes to be put into the storage by hand, each as text to be replaced in one of its files."""
+
+from tools.mutations.mutation import Mistake
+
+COMMITTED = """            if first_kept > self._first_stored:
+"""
+TABLES = """                self._change(txn, self._pairs_table, batch.pairs)
+                self._change(txn, self._sessions_table, batch.sessions)
+"""
+INSTALLED = """        with self.file.commit() as txn:
+            self._put_meta(txn, self._meta_with(head))
+"""
+
+MUTATIONS: list[Mistake] = [
+    ("LMDB with sync off", "data_file.py", [(" sync=sync,", " sync=False,")]),
+    ("LMDB with metasync off", "data_file.py", [("metasync=sync", "metasync=False")]),
+    (
+        "applied index written without its pairs",
+        "durable.py",
+        [("                self._change(txn, self._pairs_table, batch.pairs)\n", "")],
+    ),
+    (
+        "applied index written a commit before its pairs",
+        "durable.py",
+        [
+            (COMMITTED, "            self._put_meta(txn, meta)\n        with self.file.commit() as txn:\n" + COMMITTED),
+        ],
+    ),
+    (
+        "sessions missing from a snapshot",
+        "snapshot.py",
+        [("enumerate(tables) for", "enumerate([*tables][:1]) for")],
+    ),
+    (
+        "snapshot's index taken from memory",
+        "durable.py",
+        [
+            (
+                "        meta = decode_meta(self._sealed(txn, META_KEY))\n",
+                "        meta = self._meta\n",
+            )
+        ],
+    ),
+    (
+        "snapshot switched on before log and meta",
+        "durable.py",
+        [
+            (
+                INSTALLED,
+                "        old, new = self._meta, self._meta_with(head)\n"
+                "        half = Meta(old.snapshot_index, old.snapshot_term, old.applied_index, new.generation,\n"
+                "            old.log_generation, old.configuration, old.applied_configuration)\n"
+                "        with self.file.commit() as txn:\n"
+                "            self._put_meta(txn, half)\n" + INSTALLED,
+            )
+        ],
+    ),
+    (
+        "log switched before the snapshot's pairs",
+        "durable.py",
+        [
+            (
+                INSTALLED,
+                "        old, new = self._meta, self._meta_with(head)\n"
+                "        half = Meta(new.snapshot_index, new.snapshot_term, new.applied_index, old.generation,\n"
+                "            new.log_generation, new.configuration, new.applied_configuration)\n"
+                "        with self.file.commit() as txn:\n"
+                "            self._put_meta(txn, half)\n" + INSTALLED,
+            )
+        ],
+    ),
+    (
+        "installing empties the log although it holds the snapshot's last entry",
+        "state.py",
+        [("return self.term_of(head.last_index) == head.last_term", "return False")],
+    ),
+    (
+        "log cut beyond the durable applied index",
+        "state.py",
+        [
+            ("        target = min(wanted, self.applied_index)", "        target = min(wanted, self.last_index)"),
+            ("<= batch.compact_to <= self.applied_index", "<= batch.compact_to <= last_index"),
+        ],
+    ),
+    (
+        "the overlay being committed skipped by Get",
+        "overlay.py",
+        [
+            (
+                "        for overlay in (self._filling, self._frozen):\n            if",
+                "        for overlay in (self._filling,):\n            if",
+            )
+        ],
+    ),
+    (
+        "the overlay being committed skipped by Scan",
+        "overlay.py",
+        [("overlays = self._frozen, self._filling", "overlays = (self._filling,)")],
+    ),
+    (
+        "layout raised after the commit",
+        "durable.py",
+        [
+            ("        if (layout := self._layout_for(batch)) > 1:\n            self._raise_layout(layout)\n", ""),
+            (
+                "        self._first_stored = first_kept\n        if",
+                "        self._raise_layout(self._layout_for(batch))\n        self._first_stored = first_kept\n        if",
+            ),
+        ],
+    ),
+    ("layout not raised for a newer snapshot", "durable.py", [("        self._raise_layout(head.level)\n", "")]),
+]

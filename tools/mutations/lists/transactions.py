@@ -1,0 +1,81 @@
+"""Mistakes to be put by hand into the servers' side of transactions across partitions, as text in files of madkv/."""
+
+from tools.mutations.mutation import Mistake
+
+MUTATIONS: list[Mistake] = [
+    # --- Half a transaction -------------------------------------------------------------------------------------------
+    (
+        "a part that ends by a time-out",
+        "server/txn/recovery.py",
+        [
+            (
+                "answers = await self._others.settle(partition, [(ASK, each) for each in transactions])",
+                "answers = b'\\0'",
+            )
+        ],
+    ),
+    (
+        "a question that leaves no trace",
+        "state/sessions.py",
+        [('        self.record(index, session, sequence, b"", outcome)  # the call may have any key\n', "")],
+    ),
+    (
+        "a decision forgotten before all parts have ended",
+        "server/txn/recovery.py",
+        [("if ended.issuperset(self._pending.decided.get(decision, ())):", "if ended:")],
+    ),
+    (
+        "a decision dropped with its session",
+        "state/state_machine.py",
+        [
+            (
+                "            self._sessions.close(operation.session)\n",
+                "            self._sessions.close(operation.session)\n"
+                "            for each in [each for each in self.pending.decided if each[0] == operation.session]:\n"
+                "                self.pending.forget(each)\n",
+            )
+        ],
+    ),
+    (
+        "parts that a restart loses",
+        "state/prepared.py",
+        [("                pending._lock(part, len(row))\n", "")],
+    ),
+    # --- A lost write, or a history that is not linearizable ----------------------------------------------------------
+    (
+        "reads that ignore locks",
+        "server/txn/lock_waits.py",
+        [("            raise Blocked(transaction, ranges)\n", "            pass\n")],
+    ),
+    (
+        "writes that ignore locks",
+        "state/state_machine.py",
+        [("            if parts and kind <= DELETE and", "            if not parts and kind <= DELETE and")],
+    ),
+    (
+        "checks that are not locked",
+        "state/prepared.py",
+        [("                self._readers.setdefault(check.key, []).append(transaction)\n", "                pass\n")],
+    ),
+    (
+        "ranges that are not locked",
+        "state/prepared.py",
+        [("                self._ranges.append((check.key, check.before, transaction))\n", "                pass\n")],
+    ),
+    (
+        "parts found by their client",
+        "state/prepared.py",
+        [
+            (
+                "        part = self.parts.pop(transaction, None)\n",
+                "        transaction = next((each for each in self.parts if each[:2] == transaction[:2]), transaction)\n"
+                "        part = self.parts.pop(transaction, None)\n",
+            )
+        ],
+    ),
+    (
+        "a lock that expires while a transaction has read it",
+        "state/executor.py",
+        [("return bool(self.pending.parts) and self.pending.holder_of(key) is not None", "return False")],
+    ),
+]

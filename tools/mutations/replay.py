@@ -1,0 +1,177 @@
+"""Plant a known mistake in a copy of the project, and tell the story of a simulation that it breaks.
+
+    ./justw sim::replay [SEED] mistake=NAME [detail=messages] [page=yes]
+    ./justw sim::replay [SEED] scene=NAME [detail=messages] [page=yes]
+    ./justw sim::mistakes
+
+A scene is a short simulation that shows a mistake; with `scene=` it is run on the code as it is.
+
+Without either, `sim::replay` is `python -m tools.sim replay`.
+"""
+
+import os
+import re
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import Any
+
+from madkv.local.interrupts import interrupt_on_terminate
+from tools.common.entry_point import complain, run_tool
+from tools.common.options import Parser, whole
+from tools.common.preload import NoCompiler
+from tools.mutations.__main__ import entries
+from tools.mutations.lessons import LESSONS, TESTED, Lesson
+from tools.mutations.mutation import copy_project, mutated
+from tools.scenes import rules
+from tools.scenes.scene import Play, Scene
+from tools.scenes.stage import LEGEND as TESTED_LEGEND
+from tools.scenes.stage import TestedPlay, record_tested
+from tools.sim.__main__ import be_silent
+from tools.sim.__main__ import main as simulate
+from tools.trace.events import Story
+from tools.trace.promises import judge_rule
+from tools.trace.telling import add_options, record, tell
+from tools.trace.text import LEGEND
+
+SEEDS_TRIED = 12
+"""Not every seed shows a mistake."""
+
+
+def name_of(play: Play | TestedPlay) -> str:
+    """Return the name of a scene."""
+    return play.__name__.replace("_", "-")
+
+
+PLAYS = (*(lesson.shown_by for lesson in LESSONS.values()), *rules.PLAYS)
+SCENES = {name_of(play): play for play in PLAYS}
+"""All scenes, by name."""
+
+
+def title_of(name: str) -> str:
+    """Return what a scene is about."""
+    return " ".join(f"{name.replace('-', ' ').capitalize()}. {SCENES[name].__doc__}".split())
+
+
+def choose(words: str) -> str:
+    """Return the name of the one mistake that has these words in it. Raises LookupError if there is not just one."""
+    found = [name for name in LESSONS if words in name]
+    exact = [name for name in found if words in (name, name.partition(": ")[2])]
+    if len(exact or found) != 1:
+        names = "".join(f"\n  {name}" for name in found)
+        raise LookupError(f"{words!r} is in {len(found)} names of mistakes; `./justw sim::mistakes` lists them{names}")
+    return (exact or found)[0]
+
+
+def list_mistakes() -> None:
+    """Print all mistakes, what they do, and the sections of the paper."""
+    for name, lesson in LESSONS.items():
+        print(f"{name}\n    {lesson.text}\n    Raft paper: {lesson.section}")
+        print(f"    Scene: {name_of(lesson.shown_by)}")
+
+
+def plant(name: str, copy: Path) -> None:
+    """Make a copy of the project with a mistake in it."""
+    copy_project(copy)
+    mistakes, (_, file, changes) = entries()[name]
+    path = copy / mistakes.package / file
+    text = mutated(path.read_text(), changes)
+    if text is None:
+        raise LookupError(f"{name!r} does not fit the code any more")
+    path.write_text(text)
+
+
+def attempt(play: Play | TestedPlay, seed: int) -> tuple[Story, Exception | None]:
+    """Return the story of a play, and what ended it early."""
+    if play in TESTED:
+        return record_tested(play, seed)
+    return record(Scene(play, seed), seed)
+
+
+def legend_of(play: Play | TestedPlay) -> str:
+    """Return what precedes the story of a play."""
+    return TESTED_LEGEND if play in TESTED else LEGEND
+
+
+def find(play: Play | TestedPlay, seeds: Iterable[int]) -> tuple[int, Story | None]:
+    """Return the first seed that breaks a promise, or else one that breaks a rule of Raft, with its story."""
+    harmless: tuple[int, Story | None] = 0, None
+    for seed in seeds:
+        story, failure = attempt(play, seed)
+        if failure is not None:
+            return seed, story
+        if harmless[1] is None and any(event.breaks_rule for event in story.events):
+            judge_rule(story)
+            harmless = seed, story
+    return harmless
+
+
+def tell_planted(name: str, lesson: Lesson, options: Any) -> int:
+    """Tell the story of a mistake that is in this very code; 0 when it shows."""
+    be_silent()
+    seeds = range(1, SEEDS_TRIED + 1) if options.seed is None else [options.seed]
+    seed, story = find(lesson.shown_by, seeds)
+    if story is None:
+        print(f"{name}: seeds {', '.join(map(str, seeds))} do not show it")
+        return 1
+    print(f"This mistake is in the code that runs here, with seed {seed}:\n{lesson.text}")
+    print(f"The rule is in the Raft paper: {lesson.section}.\n")
+    file = re.sub(r"[^a-z0-9]+", "-", name.lower()).strip("-")
+    tell(story, f"{lesson.text} (seed {seed})", file, options, legend_of(lesson.shown_by))
+    return 0
+
+
+def tell_scene(name: str, options: Any) -> int:
+    """Tell the story of a scene on right code; 0 when nothing is wrong."""
+    if name not in SCENES:
+        raise LookupError(f"{name!r} is not a scene; there are: {', '.join(sorted(SCENES))}")
+    be_silent()
+    seed = 1 if options.seed is None else options.seed
+    scene = SCENES[name]
+    story, failure = attempt(scene, seed)
+    tell(story, title_of(name), name, options, legend_of(scene))
+    print("no violation" if failure is None else f"FAILED: {failure}")
+    return 0 if failure is None else 1
+
+
+def main(argv: Sequence[str]) -> int:
+    """The command; its exit status."""
+    parser = Parser(prog="./justw sim::replay", description=__doc__.splitlines()[0])
+    parser.add_argument("seed", type=whole, nargs="?", help="as `sim::run` has named it; with a mistake, another one")
+    parser.add_argument("--mistake", help="plant this mistake; `./justw sim::mistakes` lists them")
+    parser.add_argument("--scene", help="run this scene, without a mistake")
+    add_options(parser)
+    options = parser.parse_args(argv)
+    if options.mistake is options.scene is options.seed is None:
+        parser.error("name a seed, a mistake or a scene")
+    if options.mistake is options.scene is None:
+        return simulate(["replay", *argv])
+    try:
+        if options.mistake is None:
+            return tell_scene(options.scene, options)
+        name = choose(options.mistake)
+        lesson = LESSONS[name]
+        if os.environ.get(PLANTED) == name:
+            return tell_planted(name, lesson, options)
+        interrupt_on_terminate()
+        with tempfile.TemporaryDirectory(prefix="madkv-mistake-") as directory:
+            plant(name, Path(directory))
+            # -P: what is imported comes from the copy, and not from the working directory, where a page is written.
+            env = {**os.environ, "PYTHONPATH": directory, "PYTHONDONTWRITEBYTECODE": "1", PLANTED: name}
+            return subprocess.run([sys.executable, "-P", "-m", "tools.mutations.replay", *argv], env=env).returncode
+    except LookupError as error:
+        parser.error(error.args[0])
+    except NoCompiler as error:
+        complain(f"madkv: {error}")
+        return 1
+
+
+PLANTED = "MADKV_PLANTED_MISTAKE"
+"""Names the mistake to the process that runs in the copy."""
+
+if __name__ == "__main__":
+    if sys.argv[1:] == ["--list"]:
+        run_tool("madkv sim::mistakes", list_mistakes)
+    run_tool("madkv sim::replay", lambda: main(sys.argv[1:]))

@@ -1,0 +1,44 @@
+"""The recipes `cluster::…`: `madkv cluster` with options as recipes take them, on `./backer.cluster`."""
+
+import os
+from collections.abc import Sequence
+
+from madkv.console import fail
+from madkv.errors import MadKVError
+from madkv.local.commands import report, run
+from madkv.local.options import add_cluster
+from madkv.status.survey import look_by_managers
+from madkv.tls import tls_files
+from tools.common.checkout import ROOT
+from tools.common.entry_point import run_tool
+from tools.common.options import Parser, add_shared
+from tools.recipes import certificates
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Run a command, and return its exit status."""
+    parser = Parser(prog="./justw cluster", description=__doc__)
+    commands = add_cluster(parser, ROOT / "backer.cluster")
+    for name, command in commands.items():
+        command.prog = f"./justw cluster::{name}"
+    commands["status"].add_argument(
+        "--managers", help="addresses of all managers of a cluster that was started by hand"
+    )
+    add_shared(commands["status"], "tls")
+    options, unknown = parser.parse_known_args(argv)
+    if unknown:
+        commands[options.action].error(f"unrecognized arguments: {' '.join(unknown)}")
+    if options.action == "up" and certificates.are_wanted(options):
+        options.tls = "yes"
+    if options.action == "status" and options.managers is not None:
+        try:
+            certificates.take(options)
+            files = tls_files(None, None, None, os.environ)
+            return report(look_by_managers(options.managers), None, options.managers, files)
+        except MadKVError as error:
+            return fail("cluster", error, 1)
+    return run(options)
+
+
+if __name__ == "__main__":
+    run_tool("madkv cluster", main)

@@ -1,0 +1,147 @@
+"""Scenes about what a follower has: entries of a former leader, a write under way, a snapshot, or a blank disk."""
+
+from madkv.raft.bounds import Bounds
+from madkv.raft.configuration import Configuration
+from madkv.raft.core import Role
+from madkv.raft.messages import Append, AppendReply, Message, SnapshotPiece
+from madkv.replica.interfaces import PATIENCE_SECONDS
+from madkv.state.operations import OpenSession
+from madkv.wire.writes import PUT, single
+from tools.scenes.scene import CLIENT_ID, KEY, SOON_SECONDS, Scene, core_of, on_stage
+
+
+def former_leader_comes_back(scene: Scene) -> None:
+    """It has an entry that no other replica has. A later leader asks it where their logs agree."""
+    former = scene.elect()
+    scene.passes(SOON_SECONDS, scene.write(b"old", former))
+    scene.passes(SOON_SECONDS)
+    scene.cut(former)
+    scene.write(b"lost", former)
+    second = scene.elect([machine for machine in scene.machines if machine is not former])
+    network = scene.network
+    network.holds = lambda message: former.member in (message.sender, message.to) and message.sender != third.member
+    third = scene.hand_over(second, [machine for machine in scene.machines if machine is not former])
+    scene.heal()
+    scene.elect([third])
+    network.holds = lambda message: False
+    network.let_go(lambda message: (message.sender, message.to) == (former.member, third.member))
+    scene.passes(SOON_SECONDS)
+
+
+def replaced_entry_reaches_the_disk(scene: Scene) -> None:
+    """A follower's disk is busy with an entry that the next leader replaces meanwhile."""
+    leader = scene.elect()
+    scene.passes(SOON_SECONDS)
+    slow, third = (machine for machine in scene.machines if machine is not leader)
+    scene.cut(leader, third)
+    scene.hang(leader, 60.0)
+    scene.hang(slow, 60.0)
+    scene.write(b"lost", leader)
+    last = core_of(leader).log.last_index
+    assert scene.passes(SOON_SECONDS, lambda: core_of(slow).log.last_index > last), "clients make no progress"
+    scene.lose_power(leader)
+    scene.go_on(leader)
+    leader.start()
+    scene.heal()
+    successor = scene.elect([leader, third])
+    assert scene.passes(SOON_SECONDS, lambda: core_of(slow).log.last_term == core_of(successor).term)
+    scene.go_on(slow)
+    scene.passes(SOON_SECONDS)
+
+
+@on_stage(bounds=Bounds(append_entries=1))
+def message_comes_twice(scene: Scene) -> None:
+    """Two entries come in a message each. When the follower has them, the first message comes again."""
+    leader = scene.elect()
+    scene.passes(SOON_SECONDS)
+    follower, third = (machine for machine in scene.machines if machine is not leader)
+    scene.cut(third)
+    first = core_of(leader).log.last_index + 1
+    network = scene.network
+    network.holds = lambda message: (
+        follower.member in (message.sender, message.to)
+        and (isinstance(message, AppendReply) or (isinstance(message, Append) and bool(message.entries)))
+    )
+    assert leader.replica is not None
+    for value in (b"first", b"second"):
+        leader.replica.propose(single(PUT, KEY, value), lambda outcome: None)
+    scene.passes(3 * PATIENCE_SECONDS)  # The leader may first ask the other one, which is cut off.
+    network.let_go(lambda message: isinstance(message, Append))
+    assert scene.passes(SOON_SECONDS, lambda: core_of(follower).log.stable_index > first), "clients make no progress"
+    network.let_go(lambda message: isinstance(message, Append) and message.entries[0].index == first)
+    scene.passes(0.02)
+    network.holds = lambda message: False
+    network.let_go(lambda message: isinstance(message, AppendReply))
+    scene.passes(SOON_SECONDS)
+
+
+@on_stage(flush_writes=5, log_entries_kept=0, restart_ticks=0)
+def follower_needs_a_snapshot(scene: Scene) -> None:
+    """A client opens a session while a follower is away. The follower gets a snapshot, and then the client's call."""
+    leader = scene.elect()
+    follower = next(machine for machine in scene.machines if machine is not leader)
+    sessions: list[int] = []
+    scene.leave_behind(follower, leader, lambda: sessions.append(scene.propose(OpenSession(CLIENT_ID), leader)))
+    scene.network.holds = lambda message: False
+    assert scene.passes(2.0, lambda: scene.world.counts["snapshots installed"] > 0), "clients make no progress"
+    scene.passes(SOON_SECONDS, scene.write(b"new", leader, sessions[0], 1))
+    scene.passes(SOON_SECONDS)
+
+
+@on_stage(flush_writes=5, log_entries_kept=0, restart_ticks=0)
+def snapshot_comes_after_the_entries(scene: Scene) -> None:
+    """A follower needs a snapshot, and gets the entries that it lacked, and newer ones, before that arrives. Then it
+    loses power."""
+    leader = scene.elect()
+    scene.passes(SOON_SECONDS, scene.write(b"old", leader))
+    follower = next(machine for machine in scene.machines if machine is not leader)
+    scene.leave_behind(follower, leader)
+    network = scene.network
+
+    def brings(message: Message) -> type[Message] | None:
+        """What brings entries or a snapshot to the follower."""
+        is_it = isinstance(message, SnapshotPiece) or (isinstance(message, Append) and message.entries)
+        return type(message) if message.to == follower.member and is_it else None
+
+    network.holds = lambda message: isinstance(message, AppendReply) or brings(message) is not None
+    assert scene.passes(2 * SOON_SECONDS, lambda: scene.world.counts["snapshots sent"] > 0), "clients make no progress"
+    scene.passes(0.02)
+    for kind in (Append, SnapshotPiece):
+        network.let_go(lambda message, kind=kind: brings(message) is kind)
+        scene.passes(0.1)
+    network.let_go(lambda message: isinstance(message, AppendReply))
+    network.holds = lambda message: False
+    scene.lose_power(follower)
+    follower.start()
+    scene.passes(SOON_SECONDS)
+
+
+def voter_comes_back_without_its_disk(scene: Scene) -> None:
+    """It gets the log again, and has no vote yet; its former disk has. The third replica loses power."""
+    leader = scene.elect()
+    scene.passes(SOON_SECONDS, scene.write(b"old", leader))
+    blank, third = (machine for machine in scene.machines if machine is not leader)
+    scene.lose_power(blank)
+    scene.replace_disk(blank)
+    blank.start()
+    assert leader.replica is not None
+    voters = core_of(leader).configuration.voters
+    assert leader.replica.change_members(Configuration(voters, frozenset({blank.member})))
+    scene.passes(SOON_SECONDS)
+    scene.lose_power(third)
+    scene.passes(5.0, lambda: core_of(leader).role is not Role.LEADER)
+    assert core_of(leader).role is not Role.LEADER, "clients of a leader without a majority wait for ever"
+
+
+def voter_leaves(scene: Scene) -> None:
+    """An entry is on the disks of the leader and of one follower. The operator removes that follower from the group."""
+    leader = scene.elect()
+    scene.passes(SOON_SECONDS)
+    leaving, third = (machine for machine in scene.machines if machine is not leader)
+    scene.cut(third)
+    scene.passes(SOON_SECONDS, scene.write(b"new", leader))
+    assert leader.replica is not None
+    leader.replica.change_members(Configuration(core_of(leader).configuration.voters - {leaving.member}))
+    scene.passes(0.1)
+    scene.heal()
+    scene.passes(SOON_SECONDS)

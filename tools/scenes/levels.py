@@ -1,0 +1,59 @@
+"""Scenes in which a group runs two versions of MadKV, or its format level is raised."""
+
+from madkv.levels import SESSION_LIMITS
+from madkv.state.operations import OpenSession
+from tools.scenes.scene import CLIENT_ID, SOON_SECONDS, Scene, on_stage
+from tools.sim.group import Machine
+
+
+def _roll_back(scene: Scene, machine: Machine) -> None:
+    """Restart a replica with the first version, which refuses a newer directory."""
+    scene.world.note("rolled back", lambda: str(machine))
+    machine.crash()
+    machine.known_level = 1
+    newest = machine.platter.layout
+    machine.start()
+    refused = scene.world.counts["refused by an older version"]
+    assert refused == (newest > 1), "an older version opens a newer directory"
+
+
+def one_replica_is_old(scene: Scene) -> None:
+    """The operator wants to raise the level while a replica still runs the first version."""
+    leader = scene.elect()
+    _roll_back(scene, next(machine for machine in scene.machines if machine is not leader))
+    scene.passes(SOON_SECONDS)
+    scene.raise_level()
+    assert scene.world.counts["level refused"] == 1, "the level was raised while a replica ran an older version"
+
+
+def replica_is_rolled_back(scene: Scene) -> None:
+    """The level has been raised, and the operator starts a replica with the first version."""
+    leader = scene.elect()
+    scene.raise_level()
+    _roll_back(scene, next(machine for machine in scene.machines if machine is not leader))
+    scene.passes(SOON_SECONDS)
+
+
+@on_stage(flush_writes=5, log_entries_kept=0, restart_ticks=0)
+def replica_with_a_snapshot_is_rolled_back(scene: Scene) -> None:
+    """The same with a replica that got a snapshot of the new level, and not the entry that has raised it."""
+    leader = scene.elect()
+    follower = next(machine for machine in scene.machines if machine is not leader)
+    scene.leave_behind(follower, leader, scene.raise_level)
+    scene.network.holds = lambda message: False
+    assert scene.passes(2.0, lambda: scene.world.counts["snapshots installed"] > 0), "clients make no progress"
+    _roll_back(scene, follower)
+    scene.passes(SOON_SECONDS)
+
+
+def session_is_idle_in_a_mixed_group(scene: Scene) -> None:
+    """A client's session is idle for longer than newer versions allow at the next level, and not at this one."""
+    leader = scene.elect()
+    _roll_back(scene, next(machine for machine in scene.machines if machine is not leader))
+    session = scene.propose(OpenSession(CLIENT_ID), leader)
+    scene.passes(SOON_SECONDS, scene.write(b"old", leader, session, 1))
+    seconds = SESSION_LIMITS[1].life_ms // 2000
+    scene.world.note("time passes", lambda: f"{leader} {seconds // 60} minutes")
+    leader.clock.jump(seconds)
+    scene.passes(SOON_SECONDS, scene.write(b"new", leader, session, 2))
+    scene.passes(SOON_SECONDS)

@@ -1,0 +1,270 @@
+"""The stage of short simulations in which faults come at chosen moments, and what a play can do on it."""
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+import attrs
+
+from madkv.errors import MadKVError
+from madkv.levels import LATEST
+from madkv.raft.core import RaftCore, Role
+from madkv.raft.messages import Append, Message
+from madkv.replica.interfaces import Tuning
+from madkv.state.operations import Operation
+from madkv.wire.writes import PUT, SWAP, Writes, single
+from tools.linearizability.checker import Verdict, check
+from tools.linearizability.history import Operation as Recorded
+from tools.sim.group import Group, Machine
+from tools.sim.versions import Upgrades
+from tools.sim.world import Network, World
+
+KEY = b"k"
+CLIENT_ID = bytes(range(16))
+SOON_SECONDS = 0.5
+"""Long enough for an answer, and shorter than an election time-out."""
+ELECTION_SECONDS_MAX = 20.0
+
+
+class HoldingNetwork(Network):
+    """A network that keeps some messages until they are let go."""
+
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        self._later = world.later
+        self.holds: Callable[[Message], bool] = lambda message: False
+        self._held: deque[tuple[Message, Callable[[], None]]] = deque()
+
+    def send(
+        self, sender: int, to: int, arrive: Callable[[], None], size_bytes: int = 0, *, may_repeat: bool = True
+    ) -> None:
+        """As Network has it, but for what is held."""
+        arguments = arrive.args if isinstance(arrive, partial) else ()
+        message = next((each for each in arguments if isinstance(each, Message)), None)
+        if message is not None and self.holds(message):
+            self._held.append((message, arrive))
+        else:
+            super().send(sender, to, arrive, size_bytes, may_repeat=may_repeat)
+
+    def let_go(self, chosen: Callable[[Message], bool]) -> None:
+        """Deliver what was held, also where nothing gets through now: it was on its way before."""
+        for message, arrive in self._held:
+            if chosen(message):
+                self._later(0.001, arrive)
+
+
+Play = Callable[["Scene"], None]
+_STAGES: dict[Play, tuple[int, Tuning]] = {}
+
+
+def on_stage(replicas: int = 3, **tuning: Any) -> Callable[[Play], Play]:
+    """Let a play have another number of replicas than three, or have things happen more often in them."""
+
+    def add(play: Play) -> Play:
+        _STAGES[play] = replicas, Tuning(**{"applied_per_slice": 1, **tuning})
+        return play
+
+    return add
+
+
+@attrs.frozen
+class Call:
+    """A client's call; when it is called itself, it says whether the client has been answered."""
+
+    client: int
+    is_answered: Callable[[], bool]
+
+    def __call__(self) -> bool:
+        return self.is_answered()
+
+
+class Scene:
+    """A few replicas, and clients that each make one call."""
+
+    def __init__(self, play: Play, seed: int) -> None:
+        self.world = World(seed)
+        self.network = HoldingNetwork(self.world)
+        # Entries are applied one by one, so that a state between two of them can be seen.
+        replicas, tuning = _STAGES.get(play, (3, Tuning(applied_per_slice=1)))
+        self.group = Group(self.world, self.network, replicas, tuning)
+        self.groups = [self.group]
+        self.machines: Sequence[Machine] = self.group.machines
+        self.history: list[Recorded] = []
+        self._play = play
+        self._clients = 0
+        self._unanswered: dict[int, Recorded] = {}
+
+    def run(self, seed: int) -> None:
+        """Play the scene. Raises AssertionError for what does not hold."""
+        for machine in self.machines:
+            machine.start()
+        try:
+            self._play(self)
+        finally:
+            self.history += self._unanswered.values()
+        finding = check(self.history)
+        assert finding.verdict is Verdict.OK, f"the history is {finding.verdict.value}: {finding.why}"
+
+    # --- Time -------------------------------------------------------------------------------------------------------
+
+    def passes(self, seconds: float, is_so: Callable[[], bool] = lambda: False) -> bool:
+        """Let time pass, until something is so; whether it is."""
+        ends = self.world.now + seconds
+        while not is_so() and self.world.now < ends:
+            assert self.world.step()
+            self.group.check()
+            self.group.check_states()
+        return is_so()
+
+    def elect(self, among: Sequence[Machine] | None = None) -> Machine:
+        """Wait until one of these leads and has committed an entry of its term."""
+
+        def leader() -> Machine | None:
+            leading = [machine for machine in among or self.machines if machine.is_up and self.leads(machine)]
+            return max(leading, key=lambda machine: core_of(machine).term, default=None)
+
+        assert self.passes(ELECTION_SECONDS_MAX, lambda: leader() is not None), (
+            "without a leader clients make no progress"
+        )
+        found = leader()
+        assert found is not None
+        return found
+
+    def leads(self, machine: Machine) -> bool:
+        """Whether it leads, and has committed an entry of its term."""
+        core = core_of(machine)
+        return core.role is Role.LEADER and core.log.term_of(core.commit_index) == core.term
+
+    def hand_over(self, leader: Machine, among: Sequence[Machine] | None = None) -> Machine:
+        """Let another one of these replicas stand for election; which one."""
+        heir = next(machine for machine in among or self.machines if machine is not leader)
+        assert leader.replica is not None and leader.replica.transfer_leadership(heir.member)
+        assert self.passes(SOON_SECONDS, lambda: core_of(heir).role is Role.CANDIDATE), "clients make no progress"
+        return heir
+
+    def raise_level(self) -> None:
+        """Raise the format level, as an operator does; the leader may refuse it."""
+        refused = self.world.counts["level not raised"]
+        Upgrades(self.group).raise_level()
+        self.passes(3.0, lambda: self.world.counts["level raised"] > 0)
+        if self.world.counts["level not raised"] > refused:
+            self.world.note("level refused", lambda: f"to {LATEST}")
+        self.passes(SOON_SECONDS)
+
+    # --- Faults -----------------------------------------------------------------------------------------------------
+
+    def cut(self, one: Machine, *others: Machine) -> None:
+        """Let nothing through between one and others, or all."""
+        for other in others or self.machines:
+            self.network.cut |= {(one.number, other.number), (other.number, one.number)}
+        names = ", ".join(map(str, others)) or "the other replicas"
+        self.world.note("cut between", lambda: f"{one} and {names}")
+
+    def heal(self) -> None:
+        """Let everything through."""
+        self.network.cut.clear()
+        self.world.note("network mended", lambda: "")
+
+    def lose_power(self, *machines: Machine) -> None:
+        """Lose what is not on their disks."""
+        for machine in machines:
+            self.world.note("crash", lambda machine=machine: str(machine))  # type: ignore[misc]
+            machine.crash()
+        self.group.check()
+
+    def leave_behind(self, follower: Machine, leader: Machine, meanwhile: Callable[[], None] = lambda: None) -> None:
+        """Let a follower get no entries, and be silent, until the leader has cut the log that it needs.
+
+        For a stage with a snapshot after every fifth write: the last writes are not in it.
+        """
+        self.network.holds = lambda message: (
+            message.sender == follower.member
+            or (message.to == follower.member and isinstance(message, Append) and bool(message.entries))
+        )
+        self.passes(2 * SOON_SECONDS)
+        meanwhile()
+        assert leader.replica is not None
+        for count in (5, 7):
+            for number in range(count):
+                leader.replica.propose(single(SWAP, b"other", b"%d" % number), lambda outcome: None)
+            self.passes(0.1)
+
+    def replace_disk(self, machine: Machine) -> None:
+        """Put a blank disk into a machine that is down."""
+        self.world.note("blank disk", lambda: str(machine))
+        machine.wipe(1)
+
+    def hang(self, machine: Machine, seconds: float) -> None:
+        """Let a disk do nothing for a while."""
+        self.world.note("disk hangs", lambda: f"{machine} for {seconds} s")
+        machine.disk.hang(seconds)
+
+    def slow_down(self, machine: Machine, seconds: float) -> None:
+        """Let each commit take this long, or a quarter longer."""
+        self.world.note("slow disk", lambda: f"{machine} {seconds} s or more")
+        machine.disk.delay_min, machine.disk.delay_max = seconds, 1.25 * seconds
+
+    def go_on(self, machine: Machine) -> None:
+        """Let a disk that hangs do its work."""
+        self.world.note("disk goes on", lambda: str(machine))
+        machine.disk.go_on()
+
+    # --- Clients ----------------------------------------------------------------------------------------------------
+
+    def write(self, value: bytes, at: Machine, session: int = 0, sequence: int = 0, again: int | None = None) -> Call:
+        """A client writes; or client `again` makes its call again."""
+        call = single(PUT, KEY, value, session, sequence, floor=sequence)
+
+        def write(replica: Any, reply: Callable[[Any], None]) -> None:
+            def answered(outcomes: Any) -> None:
+                reply(outcomes[0] if isinstance(outcomes, list) else outcomes)
+
+            replica.propose(call, answered)
+
+        return self._ask("PUT", value, at, write, again)
+
+    def propose(self, operation: Operation | Writes, at: Machine) -> Any:
+        """Have an operation applied that is not a client's call; its outcome."""
+        outcomes: list[Any] = []
+        assert at.replica is not None
+        at.replica.propose(operation, outcomes.append)
+        assert self.passes(SOON_SECONDS, lambda: bool(outcomes)), "clients make no progress"
+        return outcomes[0]
+
+    def read(self, at: Machine, again: int | None = None) -> Call:
+        """A client reads; or client `again` makes its call again."""
+
+        def read(replica: Any, reply: Callable[[Any], None]) -> None:
+            replica.read(KEY, lambda pairs: reply(pairs if isinstance(pairs, MadKVError) else pairs.get(KEY)))
+
+        return self._ask("GET", None, at, read, again)
+
+    def _ask(
+        self, kind: Any, value: bytes | None, at: Machine, ask: Callable[..., None], again: int | None = None
+    ) -> Call:
+        self.passes(0.001)  # A call at the very time of an answer would be concurrent with it.
+        number = self._clients if again is None else again
+        if again is None:
+            self._clients += 1
+            self._unanswered[number] = Recorded(number, kind, KEY, value, self.world.now_ns, None)
+        place = -1 - number
+
+        def arrived() -> None:
+            at.touch()
+            if at.replica is not None:
+                ask(at.replica, lambda result: self.network.send(at.number, place, lambda: answered(result)))
+
+        def answered(result: Any) -> None:
+            if not isinstance(result, MadKVError) and (call := self._unanswered.pop(number, None)):
+                assert kind == "GET" or isinstance(result, bool), f"client c{number} was told {result}: not its outcome"
+                self.history.append(attrs.evolve(call, returned_ns=self.world.now_ns, result=result))
+
+        self.network.send(place, at.number, arrived, may_repeat=False)
+        return Call(number, lambda: number not in self._unanswered)
+
+
+def core_of(machine: Machine) -> RaftCore:
+    """Return the Raft core that runs there."""
+    assert machine.replica is not None
+    return machine.replica.core

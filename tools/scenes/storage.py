@@ -1,0 +1,274 @@
+"""Stories about one store: what it is told, and what it holds after a power cut.
+
+The store is the real one, on files. `power_is_cut` tells what `tools.storage.crash` tests: a process takes a store
+through a workload, and its writes and syncs are recorded. The power is cut after each of them, and nothing reaches the
+disk that was not synced.
+"""
+
+import json
+from collections.abc import Iterator
+from concurrent.futures import ProcessPoolExecutor
+from concurrent.futures.process import BrokenProcessPool
+from contextlib import suppress
+from multiprocessing import get_context
+from pathlib import Path
+from shutil import copy, rmtree
+from typing import Any
+from unittest import mock
+
+from madkv.errors import MadKVError
+from madkv.levels import LEVEL_KEY, encode_level
+from madkv.raft.log import RaftLog
+from madkv.raft.messages import Entry, EntryKind
+from madkv.state.operations import RaiseLevel, encode
+from madkv.storage.batch import Batch, Table
+from madkv.storage.directory import DATA_FILE, IDENTITY_FILE
+from madkv.storage.durable import DurableStorage
+from madkv.storage.snapshot import PAIRS, records_of
+from tools.common.entry_point import need_linux
+from tools.scenes.stage import Broken, Stage
+from tools.sim.fake_storage import TwinDisk, TwinStorage
+from tools.storage.crash import Lost, check_directory, expected_of, record
+from tools.storage.recording import Disk, build, events, write_image
+from tools.storage.workload import FIRST_CONFIGURATION, Piece, Step, Workload, take
+from tools.storage.writer import open_store
+from tools.trace.events import Kind
+from tools.trace.wording import shown, span
+
+STEPS = 80
+STEPS_FIRST = 3
+"""After how many the power is cut first."""
+STEPS_SHOWN = 8
+"""Of those before the power cut."""
+KEY = b"k"
+ENTRIES = tuple(Entry(index, 1, EntryKind.OPERATION, b"%d" % index) for index in (1, 2))
+RAISING = Entry(3, 1, EntryKind.LEVEL, encode(0, RaiseLevel(2)))
+SURVIVES = "What a replica has acknowledged survives a power cut (persistent state in Figure 2)"
+SNAPSHOT = "A snapshot names the last entry whose effects it has (last included index in Figure 13)"
+LAYOUT = "An older version never gets to see data of a newer format level"
+BELONGS = "The data on a disk is that of the entry up to which it is said to be applied (lastApplied in Figure 2)"
+OPENS = "A power cut leaves a store that can be opened"
+
+
+# --- Power cuts ------------------------------------------------------------------------------------------------------
+
+
+def power_is_cut(stage: Stage) -> None:
+    """A store goes through the life of a replica, and the power is cut after each of its writes and syncs."""
+    need_linux("./justw sim::replay", "a recorder that is loaded into the writer")
+    done = record(build(stage.path), stage.path, stage.seed, STEPS)
+    assert done.returncode == 0, done.stderr
+    reader = ProcessPoolExecutor(1, get_context("spawn"))  # A damaged file can end the process that reads it.
+    directory = stage.path / "image"
+    workload = Workload(stage.seed)
+    try:
+        for acknowledged, image, length in _cuts(stage.path / "recording"):
+            directory.mkdir()
+            copy(stage.path / "store" / IDENTITY_FILE, directory)
+            write_image(directory / DATA_FILE, image, length)
+            try:
+                wrong = reader.submit(_what_is_wrong, directory, stage.seed, acknowledged).result()
+            except BrokenProcessPool:
+                wrong = OPENS, "The process that opens it dies."
+            rmtree(directory)
+            if wrong:
+                _tell_steps(stage, workload, acknowledged)
+                raise Broken(*wrong)
+    finally:
+        reader.shutdown()
+    _tell_steps(stage, workload, STEPS)
+
+
+def _cuts(recording: Path) -> Iterator[tuple[int, bytes, int]]:
+    """Yield what was acknowledged, and the file that is left, after each sync and each acknowledgement."""
+    disk = Disk()
+    for event in events(recording):
+        disk.take(event)
+        if (disk.acknowledged or 0) >= STEPS_FIRST and (event.durable or event.type in (b"s", b"a")):
+            assert disk.acknowledged is not None
+            yield disk.acknowledged, bytes(disk.synced), disk.lengths[0]
+
+
+def _tell_steps(stage: Stage, workload: Workload, acknowledged: int) -> None:
+    """Tell the last steps before a power cut, and the one under way."""
+    for number in range(acknowledged):
+        step = workload.next()
+        workload.taken(step)
+        stage.step = number
+        if number >= acknowledged - STEPS_SHOWN:
+            stage.tell(_text_of(step))
+    if acknowledged < STEPS:
+        stage.tell(f"begins a step: {_text_of(workload.next())}")
+    stage.tell("loses power, and is opened again", Kind.FAULT)
+
+
+def _text_of(step: Step) -> str:
+    if isinstance(step, Piece):
+        return f"takes in a piece of a snapshot up to entry {step.head.last_index}"
+    if not isinstance(step, Batch):
+        return f"switches to the snapshot up to entry {step.last_index}"
+    parts = []
+    if step.hard_state is not None:
+        vote = step.hard_state.voted_for
+        parts.append(f"term {step.hard_state.term}" + (f" and the vote for r{vote.replica}" if vote else ""))
+    if step.entries:
+        first, last = step.entries[0], step.entries[-1]
+        parts.append(f"{span(first.index, last.index)} of term {last.term}")
+    if step.applied_index is not None:
+        parts.append(f"the data up to entry {step.applied_index}")
+    text = f"writes {', '.join(parts)}" if parts else "writes nothing new"
+    return text + (f"; cuts its log up to entry {step.compact_to}" if step.compact_to is not None else "")
+
+
+def _what_is_wrong(directory: Path, seed: int, acknowledged: int) -> tuple[str, ...]:
+    """Return the promise that a store breaks after a power cut, and what shows it; nothing if all is well."""
+    try:
+        check_directory(directory, expected_of(seed), acknowledged)
+    except Lost as error:
+        try:
+            store = open_store(directory, sync=False)
+        except MadKVError:
+            return OPENS, str(error)
+        try:
+            return _compared(store, *(_expected(seed, steps) for steps in (acknowledged, acknowledged + 1)))
+        finally:
+            store.close()
+    return ()
+
+
+def _expected(seed: int, steps: int) -> Any:
+    """Return a store that has taken so many steps."""
+    workload = Workload(seed)
+    for _ in range(steps):
+        workload.taken(workload.next())
+    return workload.twin
+
+
+def _compared(store: Any, expected: Any, next_one: Any) -> tuple[str, ...]:
+    """Return which promise a store breaks that should hold what one of two others does, and what shows it."""
+
+    def claims(each: Any) -> tuple[Any, ...]:
+        return each.last_index, each.applied_index, each.hard_state
+
+    if claims(store) == claims(next_one):
+        expected = next_one
+    last, applied = expected.last_index, expected.applied_index
+    if store.last_index < last:
+        return SURVIVES, f"Entry {last} was acknowledged. The log on the disk ends with entry {store.last_index}."
+    if store.hard_state != expected.hard_state:
+        return SURVIVES, f"Term {expected.hard_state.term} was acknowledged. The disk holds {store.hard_state}."
+    if store.applied_index < applied:
+        return SURVIVES, f"Data up to entry {applied} was acknowledged. The disk has it up to {store.applied_index}."
+    claim = f"The store says that its data is that of entry {store.applied_index}."
+    return BELONGS, claim, _first_difference(dict(store.walk()), dict(expected.walk()))
+
+
+def _first_difference(found: Table, wanted: Table) -> str:
+    for key in sorted({*found, *wanted}):
+        has, should = (_value_text(table.get(key)) for table in (found, wanted))
+        if has != should:
+            return f"{shown(key)} has {has} there. With that entry applied it has {should}."
+    return "Sessions or the log's beginning are others than with that entry applied."
+
+
+def _value_text(value: bytes | None) -> str:
+    return "no value" if value is None else f"the value {shown(value)}"
+
+
+# --- Other moments ---------------------------------------------------------------------------------------------------
+
+
+def snapshot_is_opened_during_a_write(stage: Stage) -> None:
+    """A write has reached the disk, and the replica has not heard of that yet. A snapshot is opened now."""
+    store = open_store(stage.path, sync=False)
+    try:
+        take(store, Batch(entries=ENTRIES, pairs={KEY: b"1"}, applied_index=1))
+        stage.tell("writes entries 1 to 2, and the data up to entry 1")
+        store.write(Batch(pairs={KEY: b"2"}, applied_index=2))
+        stage.tell("writes the data up to entry 2; the replica does not know yet that this is done")
+        reader = store.open_snapshot()
+        last = reader.head.last_index
+        pairs = {key: value for table, key, value in records_of(reader.piece) if table == PAIRS}
+        reader.close()
+        stage.tell(f"opens a snapshot up to entry {last}, in which {shown(KEY)} is {shown(pairs[KEY])}", Kind.SNAPSHOT)
+        if pairs[KEY] != b"%d" % last:
+            raise Broken(SNAPSHOT, f"Entry {last} has set {shown(KEY)} to {last}. The snapshot has that of another.")
+    finally:
+        store.close()
+
+
+def power_is_cut_when_the_level_is_raised(stage: Stage) -> None:
+    """The power is cut when the store is about to mark its directory as one of a newer format level."""
+    store = open_store(stage.path, sync=False)
+    take(store, Batch(entries=ENTRIES))
+    stage.tell("writes entries 1 to 2")
+    stage.tell("begins to write entry 3, which raises the format level to 2")
+    with mock.patch.object(DurableStorage, "_raise_layout", side_effect=_PowerCut), suppress(_PowerCut):
+        store.write(Batch(entries=(RAISING,)))
+    store.close()
+    stage.tell("loses power when it is about to mark the directory", Kind.FAULT)
+    _start_the_first_version(stage, stage.path)
+
+
+def snapshot_of_a_newer_level_is_installed(stage: Stage) -> None:
+    """A store of format level 1 installs a snapshot of level 2. The operator starts the first version on it."""
+    source = open_store(stage.path / "source", sync=False)
+    take(source, Batch(entries=(*ENTRIES, RAISING), sessions={LEVEL_KEY: encode_level(2)}, applied_index=3))
+    reader = source.open_snapshot()
+    store = open_store(stage.path / "store", sync=False)
+    take(store, Piece(reader.head, 0, reader.piece))
+    stage.tell("takes in a snapshot of format level 2", Kind.SNAPSHOT)
+    take(store, reader.head)
+    stage.tell("switches to the snapshot", Kind.SNAPSHOT)
+    reader.close()
+    source.close()
+    store.close()
+    _start_the_first_version(stage, stage.path / "store")
+
+
+def _start_the_first_version(stage: Stage, path: Path) -> None:
+    """Look whether the first version would open a directory that has newer data."""
+    layout = json.loads((path / IDENTITY_FILE).read_text())["layout"]
+    store = open_store(path, sync=False)
+    try:
+        has_entry = store.term_of(RAISING.index) is not None
+        is_newer = has_entry or any(key == LEVEL_KEY for key, _ in store.sessions())
+    finally:
+        store.close()
+    opens = "opens the directory" if layout == 1 else f"refuses the directory: it is marked with level {layout}"
+    stage.tell(f"is started with the first version, which {opens}", Kind.ROLE)
+    if is_newer and layout == 1:
+        raise Broken(LAYOUT, "The directory has data of format level 2, and is marked with level 1.")
+
+
+def two_writes_are_under_way(stage: Stage) -> None:
+    """The log of a replica gets entries of a new leader while the old ones are on their way to the disk.
+
+    Only the log is looked at. The rest of a replica has one write under way at a time, so that nothing comes of it.
+    """
+    log = RaftLog(TwinStorage(TwinDisk(), FIRST_CONFIGURATION))
+    for term in (1, 2):
+        if term == 2:
+            log.truncate(1)
+        for index in (1, 2):
+            log.append(Entry(index, term, EntryKind.NOOP, b""))
+        log.take_unpersisted(2)
+        stage.tell(f"begins to write entries 1 to 2 of term {term}" + (" in place of the others" if term == 2 else ""))
+    log.persisted(2, 1)
+    stage.tell("has written entries 1 to 2 of term 1")
+    if log.stable_index:
+        why = f"The log counts entry {log.stable_index} of term 2 as stored. The disk has those of term 1."
+        raise Broken("A replica counts only entries that are on its disk (persistent state in Figure 2)", why)
+
+
+class _PowerCut(Exception):
+    """Nothing more is done."""
+
+
+PLAYS = (
+    power_is_cut,
+    snapshot_is_opened_during_a_write,
+    power_is_cut_when_the_level_is_raised,
+    snapshot_of_a_newer_level_is_installed,
+    two_writes_are_under_way,
+)

@@ -1,0 +1,215 @@
+"""Run simulations, or repeat one and print what happens: `python -m tools.sim run N`, `... replay SEED`."""
+
+import gc
+import multiprocessing
+import os
+import random
+import signal
+import statistics
+import sys
+import time
+import traceback
+from collections import Counter
+from collections.abc import Sequence
+from concurrent.futures import ProcessPoolExecutor, as_completed
+from typing import Any
+
+from twisted.logger import globalLogBeginner
+
+from madkv.local.interrupts import interrupt_on_terminate
+from tools.common.entry_point import run_tool
+from tools.common.options import Parser, whole
+from tools.common.transcript import Progress
+from tools.sim.cluster_simulation import ClusterStorm
+from tools.sim.coordination import CoordinationStorm
+from tools.sim.group_simulation import Outcome, Storm
+from tools.sim.growth import GrowingStorm
+from tools.trace.telling import add_options, record, tell
+
+SEEDS_PER_TASK = 5
+CLUSTER_EVERY = 3
+FAILURES_SHOWN_MAX = 5
+MUST_HAPPEN = (
+    *("leader", "candidate", "crash", "all crash", "restart", "cut off", "split", "one-way cut", "bad weather"),
+    *(
+        "slow disk",
+        "all disks slow",
+        "disk hangs",
+        "long silence",
+        "left behind",
+        "slow machine",
+        "hours pass",
+        "handed over",
+    ),
+    *("ownership", "asked to end", "client killed", "dead for a while", "disconnected", "hosts cut", "probes"),
+    *(
+        "moved",
+        "upgraded",
+        "rolled back",
+        "refused by an older version",
+        "level raised",
+        "level not raised",
+        "told where it is",
+        "restarted without managers",
+        "struck before it owns",
+        "struck in a call",
+        "disk given up",
+    ),
+    *("cluster: retries", "changes watched"),
+    *("cluster: UnknownSession", "cluster: Vacate", "cluster: FillManager", "cluster: WrongPartition"),
+    *("cluster: Join", "cluster: Appoint", "cluster: Remove", "cluster: Dismiss", "ended by itself", "stopped"),
+    *(f"growth: {each} votes" for each in ("1 to 2", "2 to 3", "3 to 4", "4 to 5")),
+    *(f"growth: {each}" for each in ("joined", "machine lost", "newest machine dies", "struck after a step")),
+    *(f"growth: {each}" for each in ("machine leaves", "left by itself", "removed", "3 to 2 votes", "2 to 1 votes")),
+    *(f"coordination: {each}" for each in ("transfers", "conflicts", "counts", "locks taken", "leases seen")),
+    *(f"coordination: {each}" for each in ("LockTaken", "LeaseLost", "Rejected", "outcomes unknown", "places taken")),
+    *("disk wiped", "disk replaced", "truncations", "snapshots sent", "snapshots installed", "retries"),
+    *(
+        "commits lost",
+        "commits done, not told",
+        "commits at once",
+        "messages lost",
+        "messages repeated",
+        "sessions lost",
+    ),
+    *("outcomes unknown", "cut off while it is streamed to", "Busy", "Interrupted", "NotLeader", "WrongPartition"),
+)
+"""What must happen at least once in a long run. Otherwise the run has tested less than it claims."""
+RARE = ("answer lost",)
+"""The same for a very long run."""
+
+
+def storm_of(seed: int) -> Storm | ClusterStorm:
+    """Return the simulation for a seed.
+
+    One in three has a whole cluster. In a third of these, clients also coordinate, and in another third machines join.
+    """
+    if seed % CLUSTER_EVERY:
+        return Storm(seed)
+    return (ClusterStorm, CoordinationStorm, GrowingStorm)[seed // CLUSTER_EVERY % 3](seed)
+
+
+def attempt(seed: int) -> Outcome | tuple[int, str]:
+    """Run one seed. Return its outcome, or the seed and a description of the failure."""
+    try:
+        return storm_of(seed).run(seed)
+    except Exception as error:
+        where = traceback.extract_tb(error.__traceback__)[-1]
+        return seed, f"{type(error).__name__}: {error} ({os.path.basename(where.filename)}:{where.lineno})"
+
+
+def be_silent() -> None:
+    """Suppress log lines and warnings about generators of simulated processes that were killed.
+
+    The simulation itself observes the log for failures.
+    """
+    globalLogBeginner.beginLoggingTo([], redirectStandardIO=False, discardBuffer=True)
+
+    def unraisable(what: Any) -> None:
+        if "GeneratorExit" not in str(what.exc_value):
+            sys.__unraisablehook__(what)
+
+    sys.unraisablehook = unraisable
+
+
+def begin_work() -> None:
+    """Prepare a process of the pool. It ignores Ctrl-C, because the main process kills it."""
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    be_silent()
+    gc.freeze()  # each seed ends with a collection, which need not look at the program itself
+
+
+def attempt_all(seeds: Sequence[int]) -> list[Outcome | tuple[int, str]]:
+    """Run several seeds, one after another."""
+    return [attempt(seed) for seed in seeds]
+
+
+def run(first: int, count: int) -> int:
+    """Run seeds on all cores. Return the exit status: 0 if none has failed."""
+    began = time.monotonic()
+    progress = Progress()
+    seeds = [range(at, min(at + SEEDS_PER_TASK, first + count)) for at in range(first, first + count, SEEDS_PER_TASK)]
+    outcomes: list[Outcome] = []
+    failures: list[tuple[int, str]] = []
+    with ProcessPoolExecutor(initializer=begin_work) as pool:
+        try:
+            for future in as_completed([pool.submit(attempt_all, few) for few in seeds]):
+                for each in future.result():
+                    if isinstance(each, Outcome):
+                        outcomes.append(each)
+                    else:
+                        failures.append(each)
+                        if len(failures) <= FAILURES_SHOWN_MAX:
+                            progress.clear()
+                            print(f"seed {each[0]} FAILED: {each[1]}", flush=True)
+                            print(f"  play it again: ./justw sim::replay {each[0]}", flush=True)
+                if time.monotonic_ns() >= progress.due_ns:
+                    progress.show(f"{len(outcomes) + len(failures)} of {count} seeds, {len(failures)} failed")
+        except BaseException:
+            # An interrupt, or a closed stdout. The pool would wait until all its seeds are done.
+            for worker in multiprocessing.active_children():
+                worker.kill()
+            progress.clear()
+            raise
+    progress.clear()
+    report(outcomes, time.monotonic() - began)
+    must_happen = {*MUST_HAPPEN, *(RARE if count >= 20_000 else ())}
+    missing = sorted(must_happen - set(sum((each.counts for each in outcomes), Counter())))
+    if count >= 1000 and missing:
+        print(f"never happened: {', '.join(missing)}")
+    passed = not failures and not (count >= 1000 and missing)
+    print(f"{count} seeds from {first}: {f'{len(failures)} FAILED' if failures else 'no violation'}")
+    return 0 if passed else 1
+
+
+def report(outcomes: Sequence[Outcome], seconds: float) -> None:
+    """Print what the simulations have exercised."""
+    if not outcomes:
+        return
+    calls, faults = (statistics.median(values) for values in zip(*((o.calls, o.faults) for o in outcomes), strict=True))
+    print(f"{len(outcomes)} simulations in {seconds:.0f} s; medians: {calls:g} calls, {faults:g} faults in each")
+    total = sum((each.counts for each in outcomes), Counter[str]())
+    clusters = sum(outcome.seed % CLUSTER_EVERY == 0 for outcome in outcomes)
+    print(f"{clusters} of them of a whole cluster")
+    print("exercised: " + ", ".join(f"{number:,} {kind}" for kind, number in sorted(total.items())))
+
+
+def replay(seed: int, options: Any) -> int:
+    """Run one seed again and print its story. Return the exit status: 0 if it has not failed."""
+    be_silent()
+    storm = storm_of(seed)
+    story, failure = record(storm, seed)
+    tell(story, f"Seed {seed}", str(seed), options)
+    if failure is None:
+        print(f"seed {seed}: no violation")
+        return 0
+    traceback.print_exception(failure)
+    print(f"seed {seed} FAILED at {storm.world.now:.4f} s: {failure}")
+    return 1
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Run the command. Return its exit status."""
+    parser = Parser(prog="sim", description=__doc__)
+    commands = parser.add_subparsers(dest="command", required=True)
+    running = commands.add_parser("run", prog="./justw sim::run", help="run this many seeds on all cores")
+    running.add_argument("count", type=whole, help="how many seeds")
+    running.add_argument("--first", type=whole, help="the first seed (default: drawn at random)")
+    replaying = commands.add_parser(
+        "replay", prog="./justw sim::replay", help="run one seed again and print what happens"
+    )
+    replaying.add_argument("seed", type=whole, help="as `sim::run` has named it")
+    add_options(replaying)
+    options = parser.parse_args(argv)
+    interrupt_on_terminate()
+    if options.command == "replay":
+        return replay(options.seed, options)
+    if options.count < 1:
+        running.error(f"at least one seed, not {options.count}")
+    first = random.SystemRandom().randrange(10**9) if options.first is None else options.first
+    return run(first, options.count)
+
+
+if __name__ == "__main__":
+    run_tool("madkv sim", main)

@@ -1,0 +1,197 @@
+"""Clients of a simulated cluster. They use the production client for Deferreds, with several calls in flight."""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from twisted.internet.defer import Deferred
+from twisted.python.failure import Failure
+
+from madkv.addresses import Address
+from madkv.client.api import Client
+from madkv.client.core.router import pace_of
+from madkv.errors import OutcomeUnknown
+from tools.linearizability.history import Kind, Operation
+from tools.sim.nodes import NodeGroup
+from tools.sim.reactor import Internet, Reactor
+from tools.sim.strands import Strand
+from tools.sim.watchers import Reader, Watcher
+from tools.sim.world import LocalClock, World
+
+STRANDS = 3
+LAST_KEY = b"zzz"
+
+
+class ClientHost:
+    """The host of a client process. When the process is killed, another one starts."""
+
+    def __init__(
+        self,
+        world: World,
+        internet: Internet,
+        number: int,
+        managers: list[Address],
+        keys: list[bytes],
+        record: Callable[[Operation], None],
+        broken: list[Exception],
+        calling: Callable[["ClientHost", bytes], None],
+    ) -> None:
+        """`record` receives each finished call, and `calling` each call before it is made.
+
+        Errors that no client may get are added to `broken`.
+        """
+        self.world = world
+        self.host = f"10.3.0.{number}"
+        self.keys = keys
+        self.record = record
+        self.broken = broken
+        self.calling = calling
+        self._number = number
+        self._internet = internet
+        self._managers = managers
+        self._clock = LocalClock(world, lambda: None)
+        self._ids = 0
+        self.graves: list[Any] = []
+        """Earlier clients. They are kept, since garbage collection of them could have side effects."""
+        self.watcher: Watcher | None = None
+        self.reader: Reader | None = None
+        """Watches the store, with each of these clients in turn."""
+        self.strands: list[HostedStrand] = [Caller(self, STRANDS * number + strand) for strand in range(STRANDS)]
+        self.begin_life()
+
+    def begin_life(self) -> None:
+        """Start a client."""
+        self.reactor = Reactor(self._internet, self.host, self._clock, lambda: None)
+        self.client = Client(self.reactor, managers=self._managers)
+        self.client._driver.new_client_id = self._new_client_id
+        self.client._driver.now = self._clock.seconds
+        self.client._calls.router.pace = pace_of(bytes([40 * self._number % 256]))
+        self.graves.append(self.client)
+        if self.watcher is not None:
+            self.watcher.begin(self.client)
+        if self.reader is not None:
+            self.reader.begin(self.client)
+
+    def _new_client_id(self) -> bytes:
+        self._ids += 1
+        return b"%08d%08d" % (self._number, self._ids)
+
+    def kill(self) -> None:
+        """Kill the process, and start another one that makes the same kinds of calls."""
+        self.reactor.kill()
+        self.begin_life()
+        for strand in self.strands:
+            strand.killed()
+
+    @property
+    def has_map(self) -> bool:
+        """Return whether the client has a partition map."""
+        return self.client._calls.router.map is not None
+
+    def knows(self, partitions: list[NodeGroup]) -> bool:
+        """Return whether the client's map has the current addresses of all servers."""
+        known = self.client._calls.router.map
+        hosts = [[host for host, _ in replicas] for replicas in known.replicas] if known else []
+        return hosts == [[node.host for node in group.nodes] for group in partitions]
+
+    def partition_of(self, key: bytes) -> int:
+        """Return the partition that owns a key, by the client's map."""
+        return self.client._calls.router.group_of(key)
+
+
+class HostedStrand(Strand):
+    """Makes calls of a client one after another. A client has several strands."""
+
+    def __init__(self, host: ClientHost, number: int) -> None:
+        super().__init__(host.world, number)
+        self._host = host
+        self._call = 0  # the number of the current call, so that answers to a killed client are ignored
+        self.waits_for: str | None = None
+        """A description of the current call; None between calls."""
+
+    def killed(self) -> None:
+        """Note that the client was killed. The outcome of its current call is unknown."""
+        if self.waits_for is not None:
+            self._lost()
+
+    def _lost(self) -> None:
+        """End the current call, whose outcome is unknown."""
+        raise NotImplementedError
+
+    def _wait_for(self, what: str, key: bytes, make: Callable[[], Deferred[Any]]) -> None:
+        """Make a call about a key. `_answered` gets its result, or `_failed` its error."""
+        self._call += 1
+        self.waits_for = what
+        call = self._call
+        self._host.calling(self._host, key)
+
+        def ended(handle: Callable[[Any], None], result: Any) -> None:
+            if call == self._call:
+                handle(result)
+
+        make().addCallbacks(partial(ended, self._answered), partial(ended, self._failed))
+
+    def _answered(self, result: Any) -> None:
+        raise NotImplementedError
+
+    def _failed(self, why: Failure) -> None:
+        raise NotImplementedError
+
+    def _rest(self, calls: int = 1) -> None:
+        self._call += 1
+        self.waits_for = None
+        super()._rest(calls)
+
+
+class Caller(HostedStrand):
+    """Makes ordinary calls, and records them."""
+
+    def _begin_call(self) -> None:
+        host, chance = self._host, self._host.world.chance
+        self._kind: Kind = chance.choices(("PUT", "SWAP", "DELETE", "GET", "SCAN"), (25, 20, 10, 30, 15))[0]
+        self._key = chance.choice(host.keys)
+        self._value: bytes | None = None
+        if self._kind in ("PUT", "SWAP"):
+            self._values += 1
+            self._value = b"%d.%d" % (self.number, self._values) + b"." * chance.choice((0, 0, 40, 400))
+        elif self._kind == "SCAN":
+            self._value = LAST_KEY
+            if chance.random() < 0.5:
+                self._key, self._value = sorted((self._key, chance.choice(host.keys)))
+            elif chance.random() < 0.5:
+                self._key = b""
+        self._called_ns = host.world.now_ns
+        self._wait_for(f"{self._kind} {self._key!r}", self._key, self._made)
+
+    def _made(self) -> Deferred[Any]:
+        client, key, value = self._host.client, self._key, self._value
+        if self._kind == "GET":
+            return client.get(key)
+        if self._kind == "DELETE":
+            return client.delete(key)
+        assert value is not None
+        if self._kind == "SCAN":
+            return client.scan(key, value)
+        return client.put(key, value) if self._kind == "PUT" else client.swap(key, value)
+
+    def _answered(self, result: Any) -> None:
+        if self._kind == "SCAN":
+            # Ignore keys that other clients use to coordinate.
+            result = tuple([pair for pair in result if pair[0] in self._host.keys])
+        self._finish(result, self._world.now_ns)
+
+    def _lost(self) -> None:
+        self._finish(None, None)
+
+    def _failed(self, why: Failure) -> None:
+        if why.check(OutcomeUnknown) and self._kind in ("PUT", "SWAP", "DELETE"):
+            self._world.counts["outcomes unknown"] += 1
+            self._lost()
+        else:
+            assert isinstance(why.value, Exception)
+            self._host.broken.append(why.value)
+
+    def _finish(self, result: Any, returned_ns: int | None) -> None:
+        call = Operation(self.number, self._kind, self._key, self._value, self._called_ns, returned_ns, result)
+        self._host.record(call)
+        self._rest()

@@ -1,0 +1,542 @@
+"""A simulation of a whole cluster: managers, partitions and clients during a storm of faults."""
+
+import gc
+from collections.abc import Callable
+from itertools import combinations, pairwise
+from typing import Any
+
+from twisted.internet.defer import Deferred
+from twisted.logger import globalLogPublisher
+from twisted.python.failure import Failure
+
+from madkv.addresses import Address
+from madkv.manager.placement import ClusterMachine
+from madkv.partitions import MANAGERS
+from madkv.settings import Settings
+from tools.linearizability.checker import Verdict, check
+from tools.linearizability.history import Operation
+from tools.sim.cluster_clients import ClientHost
+from tools.sim.group import Machine
+from tools.sim.group_simulation import Faults, Outcome, draw_tuning
+from tools.sim.nodes import API_PORT, MAN_PORT, Node, NodeGroup
+from tools.sim.operator import Operator
+from tools.sim.reactor import Ended, Internet
+from tools.sim.watchers import Reader, Truth, Watcher
+from tools.sim.world import World
+
+SHAPES = ((1, 1), (1, 3), (2, 1), (2, 1), (2, 3), (2, 3), (3, 1), (3, 3), (4, 1), (1, 5))
+"""The number of partitions, and of replicas in each."""
+MANAGER_COUNTS = (1, 3, 3, 3, 5)
+CLIENTS = 3
+CALLS_MIN = 200
+CALLS_AFTER = 3
+FAULTS_MIN = 20
+ROUGH_BEGINNING_CHANCE = 0.25
+STRUCK_BEFORE_IT_OWNS_CHANCE = 0.2
+STORM_SECONDS = 25.0
+HEALED_SECONDS_MAX = 90.0
+STEPS_BETWEEN_STATE_CHECKS = 2000
+STRIKE_SECONDS_MAX = 0.012
+"""The longest time from the start of a call to a fault of the leader that executes it."""
+QUIET_SECONDS = 8.0
+"""How long it may take after the repair of a group until calls to it are as fast as usual. This includes elections and
+the clients' waits between retries."""
+PROBE_SECONDS_MAX = 7.0
+KEYS = (b"1", b"8", b"B", b"P", b"b", b"k", b"q", b"y", b"usertable_user1", b"usertable_user45", b"usertable_user8")
+
+
+class GroupFaults(Faults):
+    """The faults of one group in a cluster, and their repair."""
+
+    group: NodeGroup
+
+    def __init__(self, storm: "ClusterStorm", group: NodeGroup) -> None:
+        super().__init__(storm.world, group.network, group)
+        self._storm = storm
+        self._internet = storm.internet
+
+    def _choices(self) -> tuple[tuple[Callable[[], None], int], ...]:
+        return (
+            (self._crash_one, 6),
+            (self._crash_leader, 4),
+            (self.crash_all, 1),
+            (self._stop_one, 2),
+            (self._restart_some, 12),
+            (self._cut_one_off, 2),
+            (self._cut_leader_off, 4),
+            (self._split, 3),
+            (self._cut_one_way, 2),
+            (self._mend_network, 6),
+            (self._bad_weather, 3),
+            (self._slow_disk, 2),
+            (self._hang_disk, 2),
+            (self._long_silence, 1),
+            (self._slow_machine, 2),
+            (self._hand_over, 2),
+            (self._move_one, 5),
+            (self.wipe_a_disk, 4),
+            (self._hours_pass, 1),
+            (self.upgrades.change_version, self._mixes),
+            (self.upgrades.raise_level, self._mixes),
+        )
+
+    def _stop_one(self) -> None:
+        """Ask a process to shut down."""
+        if up := self._up():
+            machine = self.world.chance.choice(up)
+            self._struck("asked to end", str(machine))
+            machine.stop()  # type: ignore[attr-defined]
+
+    def cut_off(self, machine: Machine) -> None:
+        """Cut a machine off from its peers, and often also from all other hosts."""
+        super().cut_off(machine)
+        if self.world.chance.random() < 0.5:
+            assert isinstance(machine, Node)
+            self._internet.cut |= {frozenset((machine.host, other)) for other in self._storm.hosts}
+
+    def _mend_network(self) -> None:
+        super()._mend_network()
+        self._internet.cut.clear()
+        self._internet.loss, self._internet.delay_max = 0.0, 0.003
+
+    def _bad_weather(self) -> None:
+        super()._bad_weather()
+        self._internet.loss = self.world.chance.choice((0.0, 0.05, 0.2))
+        self._internet.delay_max = self.world.chance.choice((0.003, 0.05))
+
+    def _move_one(self) -> None:
+        """Change the address of a machine. The first manager keeps its own, so that all clients can reach it."""
+        node = self.world.chance.choice(self.group.nodes)
+        if self.group.first is None or (self.group.is_managers and node.number == 0):
+            return
+        if node.is_up:
+            node.crash()
+        node.move()
+        self._struck("moved", f"{node} to {node.host}")
+        self._storm.moved(node)
+        node.start()
+
+    def wipe_a_disk(self) -> None:
+        """Lose a disk, but only one at a time: a group that loses a majority of its disks loses data."""
+        self.look()
+        super().wipe_a_disk()
+
+    def _replace_member(self) -> None:
+        """Do nothing: the managers replace the old member."""
+
+    def look(self) -> None:
+        """Check whether the node that has lost its disk has a vote again."""
+        node = self.wiped
+        if node is not None and self._storm.is_settled(self.group):
+            self.world.note("disk replaced", lambda: str(node))
+            self.wiped = None
+
+    def heal(self) -> None:
+        """Repair all faults, and start all machines. Some nodes still need the operator before they can run."""
+        self.world.note("healed", lambda: self.group.name)
+        self._mend_network()
+        if self.upgrades.has_tried:
+            self.upgrades.upgrade_all()
+        for node in self.group.nodes:
+            node.disk.delay_max = 0.004
+            node.disk.go_on()
+            node.clock.lag_max = 0.0
+            node.goes_on = True
+            if not node.is_up:
+                node.start()
+
+    def strike_leader(self) -> None:
+        """Cause a fault of the leader while it executes a call."""
+        if self._storm.is_calm or self.group.leader is None:
+            return
+        self.world.counts["struck in a call"] += 1
+        strikes = (self._crash_leader, self._cut_leader_off, self._hand_over, self._stop_leader, self._disconnect)
+        self.world.chance.choice(strikes)()
+
+    def _stop_leader(self) -> None:
+        if leader := self.group.leader:
+            self._struck("asked to end", str(leader))
+            leader.stop()  # type: ignore[attr-defined]
+
+    def _disconnect(self) -> None:
+        leader = self.group.leader
+        assert isinstance(leader, Node)
+        self._struck("disconnected", str(leader))
+        self._internet.break_connections(leader.host)
+
+
+class ClusterStorm:
+    """A world with a cluster, its clients and their faults."""
+
+    clock_error = 0.1
+    group_type = NodeGroup
+    faults_type: Callable[[Any, NodeGroup], GroupFaults] = GroupFaults
+
+    def __init__(self, seed: int) -> None:
+        self.world = World(seed, self.clock_error)
+        chance = self.world.chance
+        self.internet = Internet(self.world)
+        partitions, rf, managers = self._shape()
+        addresses: list[Address] = [(f"10.1.0.{number}", MAN_PORT) for number in range(managers)]
+        servers = [(f"10.2.{partition}.{number}", API_PORT) for partition in range(partitions) for number in range(rf)]
+        splits = tuple(sorted(chance.sample(KEYS, partitions - 1))) if chance.random() < 0.3 else ()
+        settings = Settings(rf, tuple(servers), splits)
+
+        def group(partition: int, count: int) -> NodeGroup:
+            pairs = chance.choice((1, 2, 1000))
+            return self.group_type(
+                self.world, self.internet, count, draw_tuning(chance), partition, addresses, settings, pairs
+            )
+
+        self.managers = group(MANAGERS, managers)
+        self.partitions = [group(partition, rf) for partition in range(partitions)]
+        self.groups = [self.managers, *self.partitions]
+        self.broken: list[Exception] = []
+        self._addresses = addresses
+        operator = self._operator = Operator(self.managers, addresses)
+        for each in self.groups:
+            each.broken = self.broken
+            each.owns = self._check_owners
+            for node in each.nodes:
+                node.ended = operator.ended
+        self.history: list[Operation] = []
+        keys = sorted(chance.sample(KEYS, chance.choice((3, 5, 8))))
+        self.clients = [
+            ClientHost(
+                self.world, self.internet, number, addresses, keys, self.history.append, self.broken, self._calling
+            )
+            for number in range(CLIENTS)
+        ]
+        truth = Truth()
+        for each in self.partitions:
+            each.truth = truth
+        self.watcher = self.clients[0].watcher = Watcher(truth, self.broken)
+        self.reader = self.clients[1].reader = Reader(self.world, truth, self.broken)
+        self.strands = [strand for client in self.clients for strand in client.strands]
+        self.hosts = [address for address, _ in (*addresses, *servers)] + [client.host for client in self.clients]
+        self.faults = [self.faults_type(self, each) for each in self.groups]
+        self._count = 0
+        self._is_healed = False
+        self._steps = 0
+        self._probes = 0
+        self._is_quiet = False
+        self._waits_for_call = False
+
+    def _shape(self) -> tuple[int, int, int]:
+        """Return the number of partitions, of replicas in each, and of managers."""
+        return *self.world.chance.choice(SHAPES), self.world.chance.choice(MANAGER_COUNTS)
+
+    # --- The course of it -----------------------------------------------------------------------------------------
+
+    def run(self, seed: int) -> Outcome:
+        """Run the simulation. Raises AssertionError if a check fails."""
+        observer: Any = self._logged
+        globalLogPublisher.addObserver(observer)
+        try:
+            self._run()
+            self._bury()
+        finally:
+            globalLogPublisher.removeObserver(observer)
+        return Outcome(seed, len(self.history), self._struck_count, self.world.counts)
+
+    def _run(self) -> None:
+        world = self.world
+        for node in self._nodes():
+            world.later(world.chance.uniform(0, 1), self._start, node)
+        for strand in self.strands:
+            strand.wanted = CALLS_MIN // len(self.strands) + 1
+            world.later(world.chance.uniform(0, 3), strand.go_on)
+        world.later(1.0, lambda: self.watcher.begin(self.clients[0].client))
+        world.later(1.0, lambda: self.reader.begin(self.clients[1].client))
+        world.later(world.chance.choice((0.5, 3.0, 6.0)), self._next_fault)
+        if world.chance.random() < ROUGH_BEGINNING_CHANCE:
+            faults = world.chance.choice((self.faults[0], self.faults[0], self.faults[-1]))
+            world.later(world.chance.uniform(0.3, 3), faults.wipe_a_disk)
+            self._begin_roughly(world.chance.uniform(2, 6))
+        if world.chance.random() < STRUCK_BEFORE_IT_OWNS_CHANCE:
+            self._strike_before_it_owns(world.chance.choice(self.faults[1:]))
+        self._until(self._is_storm_over, 100 * STORM_SECONDS, lambda: "the storm does not end")
+        self._heal()
+        for strand in self.strands:
+            strand.wanted = max(strand.wanted, strand.done + CALLS_AFTER)
+            strand.go_on()
+        self._until(lambda: all(strand.is_done for strand in self.strands), HEALED_SECONDS_MAX, self._who_waits)
+        self._end_calls()
+        self._until(self._are_all_settled, HEALED_SECONDS_MAX, lambda: "after healing a blank disk does not come back")
+        self._until(self._is_even, HEALED_SECONDS_MAX, lambda: "after healing replicas do not come to the same state")
+        self._until(self._is_copied, HEALED_SECONDS_MAX, lambda: "after healing a watcher's copy is not the store")
+        self.world.counts["changes watched"] += self.watcher.changes
+        self.world.counts["looks at live copies"] += self.reader.looks
+        for group in self.groups:
+            group.check_states()
+        finding = check(self.history)
+        assert finding.verdict is Verdict.OK, f"the history is {finding.verdict.value}: {finding.why}"
+
+    def _end_calls(self) -> None:
+        """Make further checks after all clients have made their calls."""
+
+    def _until(self, is_over: Callable[[], bool], seconds_max: float, otherwise: Callable[[], str]) -> None:
+        world, groups = self.world, self.groups
+        ends = world.now + seconds_max
+        while not is_over():
+            assert world.now < ends, otherwise()
+            try:
+                assert world.step(), "nothing happens any more"
+            except Ended:
+                pass
+            if self.broken:
+                raise self.broken[0]
+            for group in groups:
+                group.check()
+            self._steps += 1
+            if not self._steps % STEPS_BETWEEN_STATE_CHECKS:
+                for group in groups:
+                    group.check_states()
+
+    def _bury(self) -> None:
+        """Free all processes. If a failed Deferred was never handled, it logs the failure when it is freed."""
+        for group in self.groups:
+            group.graves.clear()
+        for client in self.clients:
+            client.graves.clear()
+        for node in self._nodes():
+            if node.is_up:
+                node.end()
+        gc.collect()
+        if self.broken:
+            raise self.broken[0]
+
+    def _logged(self, event: Any) -> None:
+        failure = event.get("log_failure")
+        if failure is not None and not failure.check(Ended, GeneratorExit):
+            self.broken.append(AssertionError(f"logged: {event.get('log_format')}: {failure.getTraceback()}"))
+
+    def _nodes(self) -> list[Node]:
+        return [node for group in self.groups for node in group.nodes]
+
+    def moved(self, node: Node) -> None:
+        """Note the new address of a node. Processes that start from now on know the managers' current addresses."""
+        self.hosts.append(node.host)
+        if node.group.is_managers:
+            self._addresses[node.number] = node.host, MAN_PORT
+            for other in self.managers.nodes:
+                if other is not node and other.is_up and other.replica is None:
+                    # Without a cluster on its disk, it only looks for the others where they were at its start.
+                    other.crash()
+                    other.start()
+        self._operator.moved(node)
+
+    def _start(self, node: Node) -> None:
+        if not node.is_up:
+            node.start()
+
+    @property
+    def is_calm(self) -> bool:
+        """Return whether there must be no new faults now."""
+        return self._is_healed or self._is_quiet
+
+    @property
+    def _struck_count(self) -> int:
+        return self._count + sum(faults.count for faults in self.faults)
+
+    def _is_storm_over(self) -> bool:
+        if self._is_quiet or self._struck_count < FAULTS_MIN:
+            return False
+        return self.world.now >= STORM_SECONDS or all(strand.is_done for strand in self.strands)
+
+    def _who_waits(self) -> str:
+        waiting = [f"{strand.number}: {strand.waits_for}" for strand in self.strands if not strand.is_done]
+        return f"after healing clients make no progress; waiting: {', '.join(waiting)}"
+
+    def is_settled(self, group: NodeGroup) -> bool:
+        """Return whether all current disks of a group have votes, and the managers know these disks."""
+        leader, lead = group.leader, self.managers.leader
+        if leader is None or leader.replica is None or lead is None or lead.replica is None:
+            return False
+        core, members = leader.replica.core, {node.member for node in group.nodes}
+        machine = lead.replica.state_machine
+        assert isinstance(machine, ClusterMachine)
+        slots = [machine.slots.get((group.partition, node.number)) for node in group.nodes]
+        return (
+            core.configuration.voters == members
+            and not core.configuration.learners
+            and core.commit_index >= core.last_configuration_index
+            and {slot.disk for slot in slots if slot and not slot.is_vacant and not slot.is_catching_up}
+            == {member.disk for member in members}
+        )
+
+    def _are_all_settled(self) -> bool:
+        for faults in self.faults:
+            faults.look()
+        is_whole = all(faults.wiped is None for faults in self.faults) and self._operator.is_idle
+        return is_whole and all(map(self.is_settled, self.groups))
+
+    def _is_even(self) -> bool:
+        for group in self.groups:
+            present = [node.replica for node in group.nodes if not node.is_absent]
+            applied = {replica.state_machine.last_applied if replica else None for replica in present}
+            if len(applied) != 1 or None in applied:
+                return False
+        return True
+
+    def _is_copied(self) -> bool:
+        """Return whether the watcher's copy and the live copy are equal to the store."""
+        everything: dict[bytes, bytes] = {}
+        for group in self.partitions:
+            if group.nodes[0].pairs is None:
+                return False
+            everything |= dict(group.nodes[0].pairs.pairs())
+        return everything == self.watcher.pairs == self.reader.pairs
+
+    def _check_owners(self, changed: NodeGroup) -> None:
+        """Check that no key belongs to two groups in the same epoch."""
+        for epoch, ranges in changed.owned.items():
+            for other in self.partitions:
+                if other is not changed and epoch in other.owned:
+                    both = sorted((*ranges, *other.owned[epoch]))
+                    for lower, upper in pairwise(both):
+                        assert lower.end is not None and lower.end <= upper.start, (
+                            f"{changed.name} and {other.name} own the same keys in epoch {epoch}: {lower}, {upper}"
+                        )
+
+    # --- Faults ---------------------------------------------------------------------------------------------------
+
+    def _next_fault(self) -> None:
+        if self._is_healed:
+            return
+        chance = self.world.chance
+        if not self._is_quiet:
+            fault = chance.choices(
+                (self._strike_a_group, self._strike_in_a_call, self._kill_a_client, self._cut_hosts, self._one_dies),
+                (20, 10, 1, 2, 1),
+            )[0]
+            fault()
+        self.world.later(chance.choice((0.05, 0.2, 0.6, 1.5)), self._next_fault)
+
+    def _begin_roughly(self, ends: float) -> None:
+        """Cut random connections while a group starts for the first time.
+
+        So its nodes find each other step by step. A node may also hear of a disk that has been lost meanwhile.
+        """
+        chance, group = self.world.chance, self.managers if self.world.chance.random() < 0.8 else self.partitions[0]
+        self.internet.cut.clear()
+        if self.world.now < ends:
+            pairs = combinations([node.host for node in group.nodes], 2)
+            self.internet.cut |= {frozenset(pair) for pair in pairs if chance.random() < 0.5}
+            self.world.later(chance.uniform(0.05, 0.5), self._begin_roughly, ends)
+
+    def _strike_before_it_owns(self, faults: GroupFaults) -> None:
+        """Restart a group that knows its members but not yet its keys, while no manager can tell it."""
+        group = faults.group
+        if self._is_healed or group.owned:
+            return
+        has_map = any(client.has_map for client in self.clients)
+        if self._is_quiet or not has_map or any(node.replica is None for node in group.nodes):
+            self.world.later(0.01, self._strike_before_it_owns, faults)
+            return
+        self._struck("struck before it owns", group.name)
+        self.faults[0].crash_all()
+        faults.crash_all()
+        faults.heal()
+
+    def _struck(self, kind: str, text: str) -> None:
+        self._count += 1
+        self.world.note(kind, lambda: text)
+
+    def _strike_a_group(self) -> None:
+        self.world.chance.choice(self.faults).strike()
+
+    def _strike_in_a_call(self) -> None:
+        """Cause a fault of the leader that executes the next call."""
+        self._waits_for_call = True
+
+    def _calling(self, client: ClientHost, key: bytes) -> None:
+        if self._waits_for_call and not self.is_calm and client.has_map:
+            self._waits_for_call = False
+            faults = self.faults[1 + client.partition_of(key)]
+            self.world.later(self.world.chance.uniform(0, STRIKE_SECONDS_MAX), faults.strike_leader)
+
+    def _kill_a_client(self) -> None:
+        client = self.world.chance.choice(self.clients)
+        self._struck("client killed", client.host)
+        client.kill()
+
+    def _cut_hosts(self) -> None:
+        """Cut the connections between a third of all pairs of hosts."""
+        pairs = list(combinations(self.hosts, 2))
+        cut = self.world.chance.sample(pairs, len(pairs) // 3)
+        self._struck("hosts cut", f"{len(cut)} pairs")
+        self.internet.cut |= {frozenset(pair) for pair in cut}
+
+    def _one_dies(self) -> None:
+        """Crash one partition, or all managers, or both, and repair everything else.
+
+        Later, `_probe` checks that calls to the other partitions succeed.
+        """
+        if not self._operator.is_idle:
+            return
+        dead = [self.world.chance.choice(self.faults)]
+        if dead[0].group is not self.managers and self.world.chance.random() < 0.5:
+            dead.append(self.faults[0])
+        if any(each.group not in [faults.group for faults in dead] for each in self.faults[1:]):
+            self._struck("dead for a while", ", ".join(faults.group.name for faults in dead))
+            self._is_quiet = True
+            for faults in self.faults:
+                if faults in dead:
+                    faults.crash_all()
+                else:
+                    faults.heal()
+            if self.faults[0] in dead and self.world.chance.random() < 0.5:
+                # Servers that were members before can start without managers.
+                for faults in self.faults[1:]:
+                    if faults not in dead:
+                        self.world.note("restarted without managers", lambda name=faults.group.name: name)  # type: ignore[misc]
+                        faults.crash_all()
+                        faults.heal()
+            self.world.later(QUIET_SECONDS, self._probe, [each for each in self.faults[1:] if each not in dead])
+
+    def _probe(self, alive: list[GroupFaults]) -> None:
+        """Check that calls to live partitions are not delayed by dead ones."""
+        missing: set[str] = set()
+
+        def ask(client: ClientHost, key: bytes) -> None:
+            self._probes += 1
+            name, called_ns = f"{client.host} {key!r}", self.world.now_ns
+            number = 1000 + self._probes
+            missing.add(name)
+
+            def answered(value: bytes | None) -> None:
+                missing.discard(name)
+                self.history.append(Operation(number, "GET", key, None, called_ns, self.world.now_ns, value))
+
+            asked: Deferred[None] = client.client.get(key).addCallback(answered)
+            asked.addErrback(self._note_failure)
+
+        # Leave out groups that own no keys yet, because they were never complete, and groups that replace a disk.
+        well = {each.group.partition for each in alive if each.wiped is None and each.group.owned}
+        for client in self.clients:
+            for key in client.keys:
+                # Only managers can tell a client where a server has moved.
+                if client.has_map and client.partition_of(key) in well and client.knows(self.partitions):
+                    ask(client, key)
+        self.world.counts["probes"] += len(missing)
+        self.world.later(PROBE_SECONDS_MAX, self._end_quiet, missing)
+
+    def _note_failure(self, why: Failure) -> None:
+        assert isinstance(why.value, Exception)
+        self.broken.append(why.value)
+
+    def _end_quiet(self, missing: set[str]) -> None:
+        assert not missing, f"calls to live partitions are held up by a dead one: {sorted(missing)}"
+        self._is_quiet = False
+
+    def _heal(self) -> None:
+        self._is_healed = True
+        for faults in self.faults:
+            faults.heal()
+        has_tried = any(faults.upgrades.has_tried for faults in self.faults)
+        # A machine of an older version that has lost its disk is stuck in a group of a newer level.
+        levels = [node.replica.state_machine.level for node in self._nodes() if node.replica is not None]
+        if has_tried or max(levels, default=1) > 1 or not self._operator.is_idle or self.world.chance.random() < 0.5:
+            for faults in self.faults:
+                faults.upgrades.finish()

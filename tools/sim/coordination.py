@@ -1,0 +1,316 @@
+"""Transactions, leases and locks in a simulated cluster, with checks of their promises.
+
+All clients transfer money between accounts, count their transfers, share a counter, take a lock, and bind keys to
+leases. They use the methods of the production client. They must never see that
+
+* money appears or disappears, or a transfer counts twice or not at all;
+* the counter gives a number twice, or a lower one than before;
+* two clients hold the lock at the same time, or three a semaphore for two, or a later holder has a lower token;
+* a holder is not told once that it has lost the lock;
+* a key disappears while the lease that it is bound to is held, or before it expires.
+"""
+
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any
+
+from twisted.internet.defer import Deferred
+from twisted.python.failure import Failure
+
+from madkv.client.coordination.locks import CLOCK_ERROR, Lock
+from madkv.errors import LeaseLost, LockLost, LockTaken, OutcomeUnknown, Rejected
+from tools.sim.cluster_clients import ClientHost, HostedStrand
+from tools.sim.cluster_simulation import ClusterStorm
+
+if TYPE_CHECKING:
+    from madkv.client.api import Client, DeferredTransaction
+
+PREFIX = b"k~"
+"""All keys with this prefix are in the same partition, because no partition begins between them."""
+ACCOUNTS = b"1~", b"B~", PREFIX + b"0", PREFIX + b"1", b"y~"
+"""In a cluster of several partitions, they usually belong to different ones."""
+COUNTERS, LEASED, LOCK, SHARED = PREFIX + b"c", PREFIX + b"l", PREFIX + b"x", PREFIX + b"s"
+SEMAPHORE, PLACES = PREFIX + b"m", 2
+ELSEWHERE = b"1~l"
+"""Keys of leases that usually belong to another partition than LEASED."""
+LEASE_SECONDS = 1, 2, 4
+OPEN_SECONDS_MAX = 45
+"""How long a transaction may be open after all clients have ended: 30 s at most, and two elections."""
+LEFT_SECONDS_MAX = max(LEASE_SECONDS) + 2 + 4
+"""How long a key may exist after its owner has ended: the life of its lease, 2 s, and the time without a leader."""
+
+
+def balance_in(value: bytes | None) -> int:
+    """Return the balance of an account. The rest of the value makes it different from all others."""
+    return int(value.split()[0]) if value else 0
+
+
+class Ledger:
+    """Checks what all clients together know about the lock and the shared counter."""
+
+    def __init__(self) -> None:
+        self._counts_begun = 0
+        self._counted: set[int] = set()
+        self.highest = 0
+        """The highest number that the counter has given."""
+        self._holders: list[Lock] = []
+        self._places: list[Lock] = []
+        self._token = 0
+        self._token_of: Lock | None = None
+
+    async def count(self, client: "Client") -> None:
+        """Let a client add 1 to the counter, and check the number that it gets."""
+        self._counts_begun += 1
+        highest = self.highest
+        number = await client.add(SHARED)
+        assert highest < number <= self._counts_begun, f"{number} was counted after {highest}"
+        assert number not in self._counted, f"{number} was counted twice"
+        self._counted.add(number)
+        self.highest = max(self.highest, number)
+
+    def taken(self, lock: Lock) -> None:
+        """Note that a client was told that it has the lock."""
+        self._holders.append(lock)
+        self.used(lock)
+
+    def used(self, lock: Lock) -> None:
+        """Check that a client with the lock is the only one, and has the highest token."""
+        if lock.is_held:
+            held = [other for other in self._holders if other is not lock and other.is_held]
+            assert not held, f"tokens {lock.token} and {held[0].token} hold the lock at the same time"
+            assert lock.token >= self._token, f"token {lock.token} holds the lock after token {self._token}"
+            assert lock.token > self._token or self._token_of is lock, f"two holders have token {lock.token}"
+            self._token, self._token_of = lock.token, lock
+
+    def placed(self, place: Lock) -> None:
+        """Note that a client was told that it has a place in the semaphore."""
+        self._places.append(place)
+        held = [each.name for each in self._places if each.is_held]
+        assert len(held) <= PLACES, f"the semaphore has the places {held} at the same time"
+
+    def left(self, lock: Lock) -> None:
+        """Note that a client has released the lock or its place, or was killed."""
+        for held in (self._holders, self._places):
+            if lock in held:
+                held.remove(lock)
+
+
+class Worker(HostedStrand):
+    """One strand of a client that coordinates with others."""
+
+    def __init__(self, host: ClientHost, number: int, ledger: Ledger) -> None:
+        super().__init__(host, number)
+        self._ledger = ledger
+        self._names = 0
+        self._transfers = 0
+        self._leases = 0
+        self._lock: Lock | None = None
+
+    def _lost(self) -> None:
+        self._begin_counter()
+        self._rest()
+
+    def _begin_counter(self) -> None:
+        """Count transfers from 0 in another key, because the client does not know whether the last one was made."""
+        self._names += 1
+        self._transfers = 0
+
+    def _begin_call(self) -> None:
+        works = (self._transfer, self._audit, self._hold, self._bind, self._count, self._expire, self._share)
+        work: Callable[[Client], Awaitable[None]]
+        work = self._world.chance.choices(works, (8, 3, 3, 3, 3, 2, 2))[0]
+        struck = self._world.chance.choice(ACCOUNTS)
+        self._wait_for(work.__name__, struck, lambda: Deferred.fromCoroutine(work(self._host.client)))
+
+    def _answered(self, result: None) -> None:
+        self._rest()
+
+    def _failed(self, why: Failure) -> None:
+        if why.check(OutcomeUnknown):
+            self._world.counts["coordination: outcomes unknown"] += 1
+            self._begin_counter()
+        elif why.check(LockTaken, LockLost, LeaseLost, Rejected) or "finish-upgrade" in str(why.value):
+            # With Rejected or this text, a group has an older format level.
+            self._world.counts[f"coordination: {type(why.value).__name__}"] += 1
+        else:
+            assert isinstance(why.value, Exception)
+            self._host.broken.append(why.value)
+        self._rest()
+
+    def _rest(self, calls: int = 1) -> None:
+        if self._lock is not None:
+            self._ledger.left(self._lock)
+            self._lock = None
+        super()._rest(calls)
+
+    def _sleep(self, seconds_max: float) -> Deferred[None]:
+        """Wait on the clock of this client's machine. If the client is killed meanwhile, this never returns."""
+        slept: Deferred[None] = Deferred()
+        self._host.reactor.callLater(self._world.chance.uniform(0, seconds_max), slept.callback, None)
+        return slept
+
+    # --- The calls ----------------------------------------------------------------------------------------------------
+
+    async def _transfer(self, client: "Client") -> None:
+        chance = self._world.chance
+        (one, other), amount = chance.sample(ACCOUNTS, 2), chance.randrange(1, 10)
+        counter = COUNTERS + b"%d.%d" % (self.number, self._names)
+        is_slow = chance.random() < 0.3
+        tries = 0
+
+        async def move(transaction: "DeferredTransaction") -> int:
+            nonlocal tries
+            tries += 1
+            self._values += 1
+            balances = [balance_in(await transaction.get(key)) for key in (one, other)]
+            if is_slow:
+                await self._sleep(0.1)
+            transfers = int(await transaction.get(counter) or 0) + 1
+            transaction.put(one, b"%d %d.%d" % (balances[0] - amount, self.number, self._values))
+            transaction.put(other, b"%d %d.%d" % (balances[1] + amount, self.number, self._values))
+            transaction.put(counter, b"%d" % transfers)
+            return transfers
+
+        expected = self._transfers + 1
+        transfers = await client.transact(move)
+        assert transfers == expected, f"after {expected} transfers {transfers} were counted"
+        self._transfers = transfers
+        self._world.counts["coordination: transfers"] += 1
+        self._world.counts["coordination: conflicts"] += tries - 1
+
+    async def _audit(self, client: "Client") -> None:
+        """Add up all accounts: in a transaction that reads them one by one, by a scan, or by `get_many`."""
+
+        async def add(transaction: "DeferredTransaction") -> int:
+            return sum([balance_in(await transaction.get(key)) for key in ACCOUNTS])
+
+        way = self._world.chance.choice(("transaction", "scan", "get_many"))
+        if way == "transaction":
+            total = await client.transact(add)
+        elif way == "scan":
+            pairs = await client.scan(ACCOUNTS[0], ACCOUNTS[-1])
+            total = sum([balance_in(value) for key, value in pairs if key in ACCOUNTS])
+        else:
+            total = sum(map(balance_in, (await client.get_many(ACCOUNTS)).values()))
+        assert total == 0, f"a {way} has found {total} too much in all accounts"
+        self._world.counts["coordination: audits"] += 1
+
+    async def _count(self, client: "Client") -> None:
+        await self._ledger.count(client)
+        self._world.counts["coordination: counts"] += 1
+
+    async def _hold(self, client: "Client") -> None:
+        chance = self._world.chance
+        call, seconds = self._call, chance.choice(LEASE_SECONDS)
+        losses: list[None] = []
+        async with client.lock(
+            LOCK, seconds, wait=chance.choice((0, 1, 5)), on_lost=lambda: losses.append(None)
+        ) as lock:
+            if call == self._call:
+                self._lock = lock
+                self._ledger.taken(lock)
+                self._world.counts["coordination: locks taken"] += 1
+            for _ in range(chance.randrange(4)):
+                await self._sleep(1.0)
+                self._ledger.used(lock)
+            if not lock.is_held:
+                await self._sleep(0.1)
+                assert losses == [None], f"the holder of a lost lock was told {len(losses)} times"
+                self._world.counts["coordination: losses told"] += 1
+
+    async def _share(self, client: "Client") -> None:
+        chance, call = self._world.chance, self._call
+        seconds, wait = chance.choice(LEASE_SECONDS), chance.choice((0, 1, 5))
+        async with client.semaphore(SEMAPHORE, PLACES, seconds, wait=wait) as place:
+            if call == self._call:
+                self._lock = place
+                self._ledger.placed(place)
+                self._world.counts["coordination: places taken"] += 1
+            await self._sleep(3.0)
+
+    async def _bind(self, client: "Client") -> None:
+        chance = self._world.chance
+        self._leases += 1
+        key, other = [first + b"%d.%d" % (self.number, self._leases) for first in (LEASED, ELSEWHERE)]
+        async with client.lease(chance.choice(LEASE_SECONDS)) as lease:
+            value = b"0"
+
+            async def bind(transaction: "DeferredTransaction") -> None:
+                """The first transaction binds the keys, and later ones keep that."""
+                for each in (key, other):
+                    transaction.put(each, value, lease if value == b"1" else None, keep_lease=value != b"1")
+
+            await lease.put(key, value)
+            for number in range(chance.randrange(1, 5)):
+                if number:
+                    value = b"%d" % number
+                    await client.transact(bind)
+                await self._sleep(1.5)
+                values = await client.get_many((key, other))
+                lease.check()
+                expected = {key: value, other: value if number else None}
+                assert values == expected, f"before a lease has ended, its keys are {values}, not {expected}"
+                self._world.counts["coordination: leases seen"] += 1
+
+    async def _expire(self, client: "Client") -> None:
+        seconds, now = self._world.chance.choice(LEASE_SECONDS), self._host.reactor.seconds
+        self._leases += 1
+        key, ends = LEASED + b"%d.%d" % (self.number, self._leases), now() + seconds * (1 - CLOCK_ERROR)
+        await client.put(key, b"here", seconds)
+        await self._sleep(seconds)
+        value = await client.get(key)
+        if now() < ends:
+            assert value == b"here", "a key has expired too early"
+            self._world.counts["coordination: expiring keys seen"] += 1
+
+
+class CoordinationStorm(ClusterStorm):
+    """A cluster whose clients also coordinate with each other."""
+
+    clock_error = 0.0004
+    """Leases rely on clocks that run at the same rate, within `madkv.client.coordination.locks.CLOCK_ERROR`."""
+
+    def __init__(self, seed: int) -> None:
+        super().__init__(seed)
+        ledger = Ledger()
+        for number, host in enumerate(self.clients):
+            worker = Worker(host, 1000 + number, ledger)
+            host.strands.append(worker)  # So it is told when its client is killed.
+            self.strands.append(worker)
+
+    def _heal(self) -> None:
+        super()._heal()
+        for faults in self.faults:
+            faults.upgrades.finish()
+
+    def _end_calls(self) -> None:
+        """Check that no keys of leases and locks are left, and that no transaction is open.
+
+        A key that a transaction has locked disappears when that has ended.
+        """
+        for _ in range(2):
+            self._until(lambda: not self._left(), LEFT_SECONDS_MAX, lambda: f"after all calls, {self._left()} are left")
+            self._until(
+                lambda: not self._open(), OPEN_SECONDS_MAX, lambda: f"transactions are still open in {self._open()}"
+            )
+
+    def _open(self) -> list[str]:
+        """Return the partitions in which a transaction has not ended."""
+        found = []
+        for group in self.partitions:
+            replica = None if group.leader is None else group.leader.replica
+            machine: Any = None if replica is None else replica.state_machine
+            if machine is None or machine.pending.parts or machine.pending.decided:
+                found.append(group.name)
+        return found
+
+    def _left(self) -> list[bytes]:
+        """Return the keys that a lease or lock has left behind. Those that a transaction has locked do not count."""
+        left = []
+        for first in (LEASED, LOCK, SEMAPHORE, ELSEWHERE):
+            leader = self.partitions[self.clients[0].partition_of(first)].leader
+            if leader is None or leader.pairs is None or leader.replica is None:
+                return [first]
+            machine: Any = leader.replica.state_machine
+            found = [key for key, _ in leader.pairs.pairs(first, first + b"\xff")]
+            left += [key for key in found if machine.pending.holder_of(key) is None]
+        return left

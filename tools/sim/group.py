@@ -1,0 +1,302 @@
+"""The replicas of a simulated group, and the checks of their invariants after every step."""
+
+from collections.abc import Iterator, Sequence
+from functools import partial
+from typing import Any
+
+import attrs
+
+from madkv.errors import WrongPartition
+from madkv.levels import LATEST, SESSION_LIMITS
+from madkv.raft.configuration import Configuration, Member
+from madkv.raft.core import Role
+from madkv.raft.messages import Append, Message, SnapshotPiece
+from madkv.replica.interfaces import Tuning
+from madkv.replica.replica import Replica
+from madkv.state.operations import Operation, Outcome, Result, WriteBatch
+from madkv.state.state_machine import StateMachine
+from madkv.storage.overlay import OverlaidPairs
+from madkv.storage.snapshot import SnapshotHead
+from tools.sim.fake_storage import TwinDisk, TwinStorage
+from tools.sim.invariants import GroupHistory, Seen, check_progress, check_state, check_step
+from tools.sim.versions import check_disk, is_readable
+from tools.sim.world import LocalClock, Network, SimulatedDisk, World
+
+MESSAGE_BYTES = 64
+
+
+class Machine:
+    """A machine with a disk. A replica may run on it."""
+
+    def __init__(self, group: "Group", number: int) -> None:
+        self.group = group
+        self.number = number
+        self.member = Member(number, bytes([number, 0]) * 8)
+        self.platter = TwinDisk()
+        self.disk = SimulatedDisk(group.world, self.touch)
+        self.clock = LocalClock(group.world, self.touch)
+        self.known_level = LATEST
+        """The highest format level that this machine's version of MadKV knows."""
+        self.replica: Replica | None = None
+        self.pairs: OverlaidPairs | None = None
+        self._storage: TwinStorage | None = None
+        self._seen: Seen | None = None
+        self._known: tuple[Any, ...] = ()
+        self._committed = 0
+        self._role = Role.FOLLOWER
+
+    def touch(self) -> None:
+        """Note that the replica may change. It is checked after this step."""
+        self.group.touched.add(self.number)
+
+    @property
+    def is_up(self) -> bool:
+        """Return whether a replica runs."""
+        return self.replica is not None
+
+    @property
+    def staged_bytes(self) -> int:
+        """Return the size of the received part of a snapshot on the disk."""
+        return 0 if self._storage is None else self._storage._staged_bytes
+
+    def start(self) -> None:
+        """Start the replica with the data on the disk."""
+        assert self.replica is None
+        self.check_version()
+        group, world = self.group, self.group.world
+        storage = TwinStorage(self.platter, group.first_configuration)
+        self.pairs = OverlaidPairs(storage)
+        clock: Any = self.clock  # It has the part of IReactorTime that a replica uses.
+        replica = Replica(
+            self.member, storage, self.pairs, self.disk, clock, self._send, world.chance.randrange,
+            self._failed, group.tuning, group.state_machine(self.pairs, self.known_level),
+        )  # fmt: skip
+        self._begin(replica, storage)
+        replica.start()
+
+    def check_version(self) -> None:
+        """Check the directory before a start. If an older version refuses it, the operator starts the new version."""
+        if self.platter.layout > self.known_level:
+            self.group.world.note("refused by an older version", lambda: str(self))
+            self.known_level = LATEST
+        if self.known_level < LATEST:
+            check_disk(self.platter, self.known_level)
+
+    def hears(self, message: Message) -> bool:
+        """Return whether the version that runs here can read a message."""
+        return is_readable(message, self.known_level)
+
+    def _begin(self, replica: Replica, storage: TwinStorage) -> None:
+        """Observe a replica that is about to start."""
+        replica.log = _Strict()  # type: ignore[assignment]
+        self._watch(replica, storage)
+        self.replica, self._storage = replica, storage
+        self._seen, self._known, self._role = Seen.of(replica.core), (), Role.FOLLOWER
+        self._committed = replica.core.commit_index
+
+    def crash(self) -> None:
+        """Lose everything that is not on the disk."""
+        assert self.replica is not None
+        replica, self.replica, self.pairs = self.replica, None, None
+        replica.halt()
+        self.disk.crash()
+
+    def wipe(self, generation: int) -> None:
+        """Replace the disk with an empty one, which makes the machine another member."""
+        assert self.replica is None
+        self.platter = TwinDisk()
+        self.member = Member(self.number, bytes([self.number, generation]) * 8)
+
+    def check(self) -> None:
+        """Check the invariants of the replica, also against its state after the last step."""
+        if self.replica is None:
+            return
+        core, log = self.replica.core, self.replica.core.log
+        known: tuple[Any, ...] = (
+            *(core.hard_state, core.role, core.leader, core.led_term, core.configuration, core.is_voter),
+            *(core.commit_index, core.applied_index, core.forgotten_index),
+            *(log.last_index, log.last_term, log.taken_index, log.stable_index),
+        )
+        if core.leading is not None:
+            known += (*core.progress, *map(id, core.progress.values()), *map(id, core.leading.voting))
+        assert self._seen is not None
+        if known == self._known:  # at most what a leader knows of its peers has changed
+            if core.leading is not None:
+                check_progress(core, self._seen)
+            return
+        self._known = known
+        check_state(core)
+        assert not core.forgotten_index, "a sound disk is taken for one that was set back"
+        self._seen = check_step(self._seen, core)
+        if core.commit_index > self._committed:
+            first = max(self._committed + 1, core.log.first_index)
+            while first <= core.commit_index:
+                entries = core.log.entries(first, core.commit_index, 1 << 20)
+                self.group.history.check_committed(entries)
+                first += len(entries)
+            self._committed = core.commit_index
+        if core.role is not self._role:
+            self._role = core.role
+            self.group.world.note(core.role.value, lambda: f"{self} in term {core.term}")
+
+    def state(self) -> tuple[Any, ...]:
+        """Return the whole replicated state."""
+        assert self.replica is not None and self.pairs is not None
+        machine = self.replica.state_machine
+        assert isinstance(machine, StateMachine)
+        rest = machine.ownership, machine.time_ms, machine.level
+        return list(self.pairs.pairs()), _sessions_of(machine), *rest
+
+    def __str__(self) -> str:
+        return f"r{self.number}"
+
+    def _send(self, messages: Sequence[Message]) -> None:
+        group = self.group
+        for message in messages:
+            size = MESSAGE_BYTES
+            if isinstance(message, Append):
+                size += sum(entry.size_bytes for entry in message.entries)
+            elif isinstance(message, SnapshotPiece):
+                size += len(message.data)
+                group.world.counts["snapshot pieces"] += 1
+            group.network.send(self.number, message.to.replica, partial(group.deliver, message), size)
+
+    def _failed(self, error: Exception) -> None:
+        raise error
+
+    def _watch(self, replica: Replica, storage: TwinStorage) -> None:
+        """Observe each entry that the replica applies, check its outcome, and count rare events."""
+        world = self.group.world
+        installed, truncate, happened = storage.installed, replica.core.log.truncate, replica.events.add
+
+        def count_installed(head: SnapshotHead) -> None:
+            world.note("snapshots installed", lambda: f"{self}: up to {head.last_index}")
+            assert self.platter.layout >= head.level, "an older version would open a newer snapshot"
+            installed(head)
+
+        def count_truncated(first: int) -> None:
+            world.note("truncations", lambda: f"{self}: from {first} on")
+            truncate(first)
+
+        def count_begun(what: str, **facts: Any) -> None:
+            if what == "snapshot begun":
+                to = self.group.machines[facts["peer"]]
+                world.note("snapshots sent", lambda: f"{self} to {to}: up to {facts['index']}")
+            happened(what, **facts)
+
+        storage.installed = count_installed  # type: ignore[method-assign]
+        replica.core.log.truncate = count_truncated  # type: ignore[method-assign]
+        replica.events.add = count_begun  # type: ignore[method-assign]
+        machine = replica.state_machine
+        apply = machine.apply
+
+        def watched(index: int, time_ms: int, operation: Operation) -> Result:
+            time_before_ms = machine.time_ms
+            owned = machine.ownership if isinstance(machine, StateMachine) else None
+            outcome = apply(index, time_ms, operation)
+            assert machine.time_ms >= time_before_ms, "the group's time never goes back"
+            for _, _, key, of_write in each_write(operation, outcome):
+                if owned is not None and owned.range_of(key) is None:
+                    assert isinstance(of_write, WrongPartition), f"a key that is not owned was written at {index}"
+            if isinstance(operation, WriteBatch) and len(operation) > 1:
+                world.counts["messages that share an entry"] += len(operation)
+            self.group.applied(index, time_ms, operation, outcome, self.member)
+            return outcome
+
+        machine.apply = watched  # type: ignore[method-assign]
+
+
+def each_write(operation: Operation, result: Result) -> Iterator[tuple[int, int, bytes, Outcome]]:
+    """Yield the session, sequence number, key and outcome of each write in an entry."""
+    if isinstance(operation, WriteBatch):
+        assert isinstance(result, list)
+        outcomes = iter(result)
+        for writes in operation:
+            for _, sequence, key, _ in writes.writes:
+                yield writes.session, sequence, key, next(outcomes)
+        assert next(outcomes, None) is None, "an outcome for each write"
+
+
+class _Strict:
+    """A logger that raises errors again, so that a simulation fails instead of only logging them."""
+
+    def failure(self, text: str) -> None:
+        """Raise the exception that is being handled."""
+        raise
+
+
+class Group:
+    """All machines of a group, and what they have committed and applied."""
+
+    def __init__(
+        self, world: World, network: Network, count: int, tuning: Tuning, rows_expired_max: int = 1000
+    ) -> None:
+        self.world = world
+        self._rows_expired_max = rows_expired_max
+        self.network = network
+        self.tuning = tuning
+        self.machines = [self._machine(number) for number in range(count)]
+        self.first_configuration = Configuration(frozenset(machine.member for machine in self.machines))
+        self.history = GroupHistory()
+        self.touched: set[int] = set()
+        """The numbers of machines whose replicas may have changed since the last check."""
+        self._outcomes: dict[int, tuple[int, Operation, str]] = {}
+
+    def _machine(self, number: int) -> Machine:
+        return Machine(self, number)
+
+    def state_machine(self, pairs: OverlaidPairs, known_level: int) -> StateMachine:
+        """Return the state machine for a replica that starts. In simulations, levels above 1 have other limits."""
+        first = attrs.evolve(SESSION_LIMITS[1], rows_expired_max=self._rows_expired_max)
+        second = attrs.evolve(first, rows_expired_max=7, unused_ms=first.unused_ms // 4, life_ms=first.life_ms // 30)
+        limits = {1: first} | dict.fromkeys(range(2, known_level + 1), second)
+        return StateMachine(pairs, session_limits=limits)
+
+    @property
+    def leader(self) -> Machine | None:
+        """Return the leader with the highest term; None if there is no leader."""
+        leading = [each for each in self.machines if each.replica and each.replica.core.role is Role.LEADER]
+        return max(leading, key=lambda each: each.replica.core.term if each.replica else 0, default=None)
+
+    def deliver(self, message: Message) -> None:
+        """Pass a message to the replica on its machine, if one runs."""
+        machine = self.machines[message.to.replica]
+        if machine.replica is not None and machine.hears(message):
+            machine.touch()
+            machine.replica.receive(message)
+
+    def applied(self, index: int, time_ms: int, operation: Operation, outcome: Result, by: Member) -> None:
+        """Check State Machine Safety: for each index, all replicas apply the same operation with the same outcome."""
+        found = (time_ms, operation, repr(outcome))
+        known = self._outcomes.setdefault(index, found)
+        assert known == found, f"entry {index} is {found} on {by}, and {known} elsewhere"
+
+    def check(self) -> None:
+        """Check the invariants of each replica that may have changed, and those of the group."""
+        if not self.touched:
+            return
+        touched = [self.machines[number] for number in sorted(self.touched)]
+        self.touched.clear()
+        for machine in touched:
+            machine.check()
+        self.history.check(machine.replica.core for machine in touched if machine.replica)
+
+    def check_states(self) -> None:
+        """Check that replicas which have applied the log up to the same index have the same state."""
+        states: dict[int, tuple[Any, ...]] = {}
+        for machine in self.machines:
+            if machine.replica is not None:
+                state = machine.state()
+                applied = machine.replica.state_machine.last_applied
+                other = states.setdefault(applied, state)
+                assert other == state, f"two states at index {applied}"
+
+
+def _sessions_of(machine: StateMachine) -> list[tuple[Any, ...]]:
+    """Return all sessions with their records."""
+    sessions = machine._sessions
+    return sorted(
+        (index, each.client_id, each.floor, each.last_write_ms, is_used, sorted(each.records.items()))
+        for table, is_used in ((sessions._by_index, True), (sessions._unused, False))
+        for index, each in table.items()
+    )

@@ -1,0 +1,342 @@
+"""A simulated cluster that machines join and leave while clients go on, and the replicas that are needed for it fail.
+
+Each machine has one disk id for all of its nodes, which fail together or one by one. Only the nodes' addresses differ
+from those of a real machine: the operator tells the managers where each of them is.
+"""
+
+from collections.abc import Callable
+from itertools import pairwise
+from typing import Any
+
+from twisted.internet import task
+from twisted.internet.defer import Deferred
+from twisted.internet.error import ConnectError, ConnectionClosed
+from twisted.internet.protocol import Factory, Protocol
+
+from madkv.errors import Interrupted, NotLeader, ProtocolError, Refused, Rejected
+from madkv.manager.placement import VOTES_MAX, ClusterMachine
+from madkv.raft.configuration import Configuration, Member
+from madkv.state.operations import Appoint, Dismiss, Join, Operation, Remove, Result
+from madkv.wire import codec
+from tools.sim.cluster_simulation import ClusterStorm, GroupFaults
+from tools.sim.nodes import API_PORT, MAN_PORT, Node, NodeGroup
+from tools.sim.operator import PAUSE_SECONDS, _AnswerLost
+from tools.sim.reactor import Reactor
+from tools.sim.world import LocalClock
+
+GROWING_SHAPES = ((1, 1, 1), (1, 1, 1), (2, 1, 1), (1, 3, 3))
+"""The number of partitions, of replicas in each, and of managers at first."""
+NEWCOMERS = (1, 2, 2, 2, 3, 4)
+STRIKE_CHANCE = 0.4
+"""The probability that a machine fails right after a step of joining or leaving."""
+DEPARTURES = (0, 1, 1, 2)
+LEAVE_CHANCE = 0.7
+"""The probability that a machine leaves because it is not needed. Others lose their disk, and join again."""
+STRIKE_SECONDS_MAX = 0.012
+
+
+class GrowingGroup(NodeGroup):
+    """A group that new machines join. It reports each step of that."""
+
+    stepped: Callable[[], None] = staticmethod(lambda: None)
+    joined: Callable[[int, Join], None] = staticmethod(lambda number, join: None)
+    removed: Callable[[bytes], None] = staticmethod(lambda disk: None)
+    _members: Configuration | None = None
+    _learned: dict[Member, int]
+
+    def applied(self, index: int, time_ms: int, operation: Operation, outcome: Result, by: Member) -> None:
+        """Do the same as NodeGroup, and report machines that have joined."""
+        is_first = index > self._furthest
+        super().applied(index, time_ms, operation, outcome, by)
+        if is_first and isinstance(operation, (Join, Appoint, Remove, Dismiss)) and outcome is None:
+            replica = self.nodes[by.replica].replica
+            assert replica is not None and isinstance(replica.state_machine, ClusterMachine)
+            if isinstance(operation, Join):
+                number = replica.state_machine.number_of(operation.disk)
+                assert number is not None
+                self.joined(number, operation)
+            elif isinstance(operation, Remove):
+                self.removed(operation.disk)
+            self.stepped()
+
+    def check(self) -> None:
+        """Do the same as NodeGroup, and check how the leader changes the members."""
+        leader = self.leader
+        if leader is not None and leader.replica is not None and leader.number in self.touched:
+            core = leader.replica.core
+            if core.configuration != self._members:
+                self._check_members(core)
+        super().check()
+
+    def _check_members(self, core: Any) -> None:
+        before, self._members = self._members, core.configuration
+        known = core.configurations
+        for (_, one), (index, other) in pairwise(known):
+            assert one.differs_by_one_voter(other), f"two votes of {self.name} changed in one entry"
+            for member in other.voters & one.learners:
+                progress = core.progress.get(member)
+                added = next((at for at, each in known if member in each.learners), index)
+                is_own = index == core.last_configuration_index and core.log.term_of(index) == core.term
+                if progress is not None and is_own:  # A later leader does not know yet who has what.
+                    assert progress.match_index >= added - 1, f"{member} of {self.name} votes before it has caught up"
+        if before is not None and len(before.voters) != len(core.configuration.voters):
+            self.world.counts[f"growth: {len(before.voters)} to {len(core.configuration.voters)} votes"] += 1
+        self.stepped()
+
+
+class GrowingFaults(GroupFaults):
+    """The faults of one group, whose disks are only lost with their whole machine."""
+
+    _storm: "GrowingStorm"
+
+    def __init__(self, storm: "GrowingStorm", group: NodeGroup) -> None:
+        super().__init__(storm, group)
+        self._mixes = 0
+        for node in group.nodes:
+            node.known_level = 4
+
+    def wipe_a_disk(self) -> None:
+        self._storm.lose_a_machine()
+
+    def _move_one(self) -> None:
+        if self._storm.stays_as_it_is and not any(map(self._storm.has_left, self.group.nodes)):
+            super()._move_one()
+
+
+class GrowingStorm(ClusterStorm):
+    """A world in which machines join a cluster during the storm."""
+
+    group_type = GrowingGroup
+    faults_type = GrowingFaults
+
+    def __init__(self, seed: int) -> None:
+        super().__init__(seed)
+        self._newcomers = 0
+        self._wanted = self.world.chance.choice(NEWCOMERS)
+        self._joining: dict[bytes, str] = {}  # the hosts of machines that have yet to join, by their disks
+        self._lost = ""  # the host of a machine that has lost its disk
+        self._leaving: bytes | None = None  # the disk of a machine that the operator is removing
+        self._removed: set[bytes] = set()  # the disks of machines that have left
+        self._departures = self.world.chance.choice(DEPARTURES)  # how many more machines leave or lose their disk
+        for group in self.groups:
+            assert isinstance(group, GrowingGroup)
+            group.stepped, group.joined, group.removed = self._stepped, self._joined, self._note_removal
+            for node in group.nodes:
+                node.leaves = self._leaves
+
+    def _shape(self) -> tuple[int, int, int]:
+        return self.world.chance.choice(GROWING_SHAPES)
+
+    def _run(self) -> None:
+        for _ in range(self._wanted):
+            self.world.later(self.world.chance.choice((2.0, 2.0, 5.0, 9.0)), self._begin_to_join)
+        self.world.later(self.world.chance.uniform(6, 15), self._go_without_some)
+        super()._run()
+
+    # --- Joining --------------------------------------------------------------------------------------------------
+
+    def _begin_to_join(self, host: str = "") -> None:
+        """Let a machine with an empty disk join."""
+        self._newcomers += 1
+        disk = b"machine %08d" % self._newcomers
+        self._joining[disk] = host = host or f"10.5.0.{100 + self._newcomers}"
+        reactor = Reactor(self.internet, host, LocalClock(self.world, lambda: None), lambda: None)
+        silent = Factory.forProtocol(Protocol)
+        silent.noisy = False
+        reactor.listenTCP(API_PORT, silent)
+        self.hosts.append(host)
+        self.world.note("growth: machines", lambda: host)
+        Deferred.fromCoroutine(self._join(disk, host, reactor)).addErrback(self._note_failure)
+
+    async def _join(self, disk: bytes, host: str, reactor: Reactor) -> None:
+        """Ask until the managers let the machine join, as the operator does with `madkv start --join`."""
+        at, operator = 0, self._operator
+        while True:
+            where = self._manager_at(at)
+            try:
+                answer = await operator._ask(where, codec.JOIN, codec.fields(disk=disk, address=f"{host}:{API_PORT}"))
+                break
+            except Rejected as error:
+                if "`madkv remove " in str(error):
+                    await self._remove(self._disk_at(host))
+                elif "finish-upgrade" in str(error):
+                    self.faults[0].upgrades.raise_level()
+            except (_AnswerLost, Interrupted, Refused, ConnectError, ConnectionClosed, ProtocolError) as error:
+                at = self._following(at, error)
+            await task.deferLater(operator._reactor, PAUSE_SECONDS)
+        number = codec.take_answer_integer(answer, b"replica")
+        reactor.kill()
+        for node in self._of(number):
+            assert node.member.disk == disk, f"two machines have number {number}"
+            node.joins, node.is_absent = answer[b"first"], False
+            node.start()
+            if node.group is not self.partitions[0]:
+                self._operator.moved(node)
+        del self._joining[disk]
+        if self._lost == host:
+            self._lost = ""
+        self.world.note("growth: joined", lambda: f"{host} has number {number}")
+
+    def _disk_at(self, host: str) -> bytes:
+        disks = [node.member.disk for node in self.partitions[0].nodes if node.host == host]
+        return next(disk for disk in disks if disk not in self._removed)
+
+    async def _remove(self, disk: bytes) -> None:
+        """Ask until the managers have removed a machine, as the operator does with `madkv remove`."""
+        at, operator = 0, self._operator
+        while True:
+            try:
+                await operator._ask(self._manager_at(at), codec.REMOVE, codec.fields(disk=disk))
+                break
+            except (_AnswerLost, Interrupted, Refused, ConnectError, ConnectionClosed, ProtocolError) as error:
+                at = self._following(at, error)
+            await task.deferLater(operator._reactor, PAUSE_SECONDS)
+        assert disk in self._removed, "managers say that a machine is removed, and it is not"
+        self._leaving = None
+        self.world.note("growth: removed", disk.decode)
+
+    def _manager_at(self, at: int) -> tuple[str, int]:
+        present = [node.host for node in self.managers.nodes if not node.is_absent]
+        return present[at % len(present)], MAN_PORT
+
+    def _following(self, at: int, why: Exception) -> int:
+        """Return which manager to ask next, after the one at this place among those that are there."""
+        numbers = [node.number for node in self.managers.nodes if not node.is_absent]
+        leader = why.leader if isinstance(why, NotLeader) else None
+        return numbers.index(leader) if leader in numbers else at + 1
+
+    def _note_removal(self, disk: bytes) -> None:
+        for number in [node.number for node in self.partitions[0].nodes if node.member.disk == disk]:
+            self._removed |= {node.member.disk for node in self._of(number)}
+
+    def _leaves(self, left: Node) -> None:
+        """End all processes of a machine that has learnt that it was removed."""
+        if left.member.disk in self._removed:
+            for node in self._of(left.number):
+                node.is_absent = True
+                node.stop()
+            self.world.note("growth: left by itself", lambda: str(left.number))
+
+    def _joined(self, number: int, join: Join) -> None:
+        """Make the nodes of a machine that has a number now. They start when it knows that."""
+        for group in self.groups:
+            if number == len(group.machines):
+                node = Node(group, number)
+                node.ended, node.leaves = self._operator.ended, self._leaves
+                node.is_absent = True
+                group.machines.append(node)
+                if group.is_managers:
+                    self._addresses.append((node.host, MAN_PORT))
+                self.hosts.append(node.host)
+            node = group.nodes[number]
+            if node.member.disk != join.disk:
+                assert node.is_absent or node.member.disk in self._removed, f"two machines have number {number}"
+                if node.is_up:
+                    node.crash()  # It was removed, and has not learnt it yet.
+                node.is_absent = True
+                node.wipe(0)
+                node.member = Member(number, join.disk)
+                if group is self.partitions[0]:
+                    node.host = join.address[0]
+
+    def _of(self, number: int) -> list[Node]:
+        return [group.nodes[number] for group in self.groups]
+
+    # --- Faults ---------------------------------------------------------------------------------------------------
+
+    def _stepped(self) -> None:
+        """Let a machine fail right after a step, at times."""
+        if not self.is_calm and self.world.chance.random() < STRIKE_CHANCE:
+            strike = self.world.chance.choice((self._newest_dies, *(faults._crash_leader for faults in self.faults)))
+            self.world.later(self.world.chance.uniform(0, STRIKE_SECONDS_MAX), self._strike_after_step, strike)
+
+    def _strike_after_step(self, strike: Callable[[], None]) -> None:
+        if not self.is_calm:
+            self.world.counts["growth: struck after a step"] += 1
+            strike()
+
+    def _newest_dies(self) -> None:
+        number = len(self.managers.nodes) - 1
+        self._struck("growth: newest machine dies", str(number))
+        for node in self._of(number):
+            if node.is_up:
+                node.crash()
+
+    def has_left(self, node: Node) -> bool:
+        """Return whether the machine of a node is away, or does not know yet that it was removed."""
+        return node.is_absent or node.member.disk in self._removed
+
+    @property
+    def stays_as_it_is(self) -> bool:
+        """Return whether no machine joins or leaves now."""
+        return not self._lost and self._leaving is None and not self._joining
+
+    def _go_without_some(self) -> None:
+        if self._departures and self.lose_a_machine():
+            self._departures -= 1
+        if self._departures:
+            self.world.later(0.3, self._go_without_some)
+
+    def lose_a_machine(self) -> bool:
+        """Do without a machine: it has lost its disk and joins again on an empty one, or it is not needed.
+
+        Return False if that has to wait.
+        """
+        if not self.stays_as_it_is or not self._operator.is_idle:
+            return False
+        if not all(map(self.is_settled, self.groups)):
+            return False
+        founders = self.managers.founders if self.managers.founders > 1 else 0
+        numbers = [
+            number
+            for number in range(founders, len(self.managers.nodes))
+            if all(self._can_lose(group, number) for group in self.groups)
+        ]
+        if not numbers:
+            return True
+        number = self.world.chance.choice(numbers)
+        if number and self.world.chance.random() < LEAVE_CHANCE:  # clients that start know the address of the first one
+            self._struck("growth: machine leaves", str(number))
+            self._leaving = self.managers.nodes[number].member.disk
+            Deferred.fromCoroutine(self._remove(self._leaving)).addErrback(self._note_failure)
+            return True
+        self._lost = host = self.partitions[0].nodes[number].host
+        self._struck("growth: machine lost", str(number))
+        for node in self._of(number):
+            if node.is_up:
+                node.crash()
+            node.is_absent = True
+        self.internet.dark.discard(host)
+        self._begin_to_join(host)
+        return True
+
+    def _can_lose(self, group: NodeGroup, number: int) -> bool:
+        leader = group.leader
+        assert leader is not None and leader.replica is not None
+        voters = leader.replica.core.configuration.voters
+        node = group.nodes[number]
+        return not node.is_absent and (len(voters) > 1 or node.member not in voters)
+
+    # --- The end --------------------------------------------------------------------------------------------------
+
+    def is_settled(self, group: NodeGroup) -> bool:
+        """Return whether all machines are members of a group, as many as possible have votes, and managers know it."""
+        leader, lead = group.leader, self.managers.leader
+        if leader is None or leader.replica is None or lead is None or lead.replica is None:
+            return False
+        core, machine = leader.replica.core, lead.replica.state_machine
+        assert isinstance(machine, ClusterMachine)
+        votes, present = group.founders, [node for node in group.nodes if not node.is_absent]
+        while votes + 2 <= min(len(present), VOTES_MAX):
+            votes += 2
+        slots = [machine.slots.get((group.partition, node.number)) for node in present]
+        return (
+            core.configuration.members == {node.member for node in present}
+            and len(core.configuration.voters) == votes
+            and core.commit_index >= core.last_configuration_index
+            and all(slot and not slot.is_vacant and not slot.is_catching_up for slot in slots)
+            and [slot.disk for slot in slots if slot] == [node.member.disk for node in present]
+        )
+
+    def _are_all_settled(self) -> bool:
+        return not self._departures and self.stays_as_it_is and super()._are_all_settled()

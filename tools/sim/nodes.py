@@ -1,0 +1,480 @@
+"""Managers and servers of a simulated cluster: the processes that twistd runs, on simulated machines.
+
+Only the interfaces to the outside are replaced: the reactor, the directory, the disk, and the links for Raft's
+messages. These links lose, repeat and reorder messages, more than real connections do.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import Any, NoReturn
+
+from twisted.internet.defer import Deferred, fail, succeed
+
+from madkv.addresses import Address
+from madkv.client.api import ReactorDriver
+from madkv.errors import MadKVError, Rejected, WrongPartition
+from madkv.levels import LATEST
+from madkv.limits import CONNECTIONS_MAX
+from madkv.manager import tap as manager
+from madkv.manager.placement import ClusterMachine
+from madkv.node import node
+from madkv.node.options import Setup
+from madkv.partitions import MANAGERS
+from madkv.raft.configuration import Configuration, Member
+from madkv.raft.messages import Message
+from madkv.ranges import KeyRange
+from madkv.replica.disk import Done, Work
+from madkv.replica.interfaces import Tuning
+from madkv.server import clustered as server
+from madkv.settings import Settings
+from madkv.state.operations import Operation, Own, Result, WriteBatch
+from madkv.state.state_machine import StateMachine
+from madkv.storage.directory import Identity
+from madkv.storage.overlay import OverlaidPairs
+from tools.sim.fake_storage import TwinDisk, TwinStorage
+from tools.sim.group import Group, Machine, each_write
+from tools.sim.reactor import Ended, Internet, Reactor
+from tools.sim.watchers import Moment, NotedPairs, Truth
+from tools.sim.world import Network, World
+
+MAN_PORT = 3666
+API_PORT = 3777
+P2P_PORT = 3707
+CHANGES_BYTES = 2000
+"""The bytes of latest changes that a replica keeps, multiplied by the number of pairs in a page."""
+POWER_LOST_CHANCE = 0.3
+"""The probability that a crash is a loss of power. Then the other sides of its connections are not told."""
+
+
+class Node(Machine):
+    """A machine that runs a manager or a server."""
+
+    group: "NodeGroup"
+
+    def __init__(self, group: "NodeGroup", number: int) -> None:
+        super().__init__(group, number)
+        self.member = self._member_on(0)
+        self.host = f"10.{1 if group.is_managers else 2}.{0 if group.is_managers else group.partition}.{number}"
+        self._moves = 0
+        self.is_new = True
+        self.cluster = ""
+        """The id of the cluster that its directory belongs to."""
+        self.first: Configuration | None = None
+        """The first configuration of its group, as stored on its disk."""
+        self.reactor: Reactor | None = None
+        self.process: Any = None
+        self.is_ending = False
+        """Whether its process was asked to end, but still runs."""
+        self.goes_on = False
+        """Whether the process starts again after that."""
+        self.joins: bytes | None = None
+        """The first managers of the cluster that its machine has joined, encoded; None for a node of the first hour."""
+        self.is_absent = False
+        """Whether its machine has yet to join, so that the process does not start."""
+        self.ended: Callable[[Node, str], None] = lambda node, why: None
+        """Called with the reason when the process has ended by itself."""
+        self.leaves: Callable[[Node], None] = lambda node: None
+        """Called when the process shuts down because its machine was removed."""
+
+    def _member_on(self, generation: int) -> Member:
+        partition = 255 if self.group.is_managers else self.group.partition
+        return Member(self.number, bytes((partition, self.number, generation, 0)) * 4)
+
+    @property
+    def is_up(self) -> bool:
+        """Return whether its process runs."""
+        return self.reactor is not None
+
+    def start(self) -> None:
+        """Start the process with the data on the disk."""
+        assert self.reactor is None
+        if self.is_absent:
+            return
+        self.check_version()
+        self.group.internet.dark.discard(self.host)
+        reactor = self.reactor = Reactor(self.group.internet, self.host, self.clock, self.touch)
+        self.process = self.group.process(self, reactor)
+        self.group.graves.append(self.process)
+        reactor.run(self.process.startService)
+
+    def begun(self, host: node.ReplicaHost) -> None:
+        """Observe a replica that is about to start."""
+        self.pairs = host.pairs
+        self._begin(host.replica, host.storage)
+
+    def crash(self) -> None:
+        """Lose everything that is not on the disk. If the power fails, connected processes are not told."""
+        if self.group.world.chance.random() < POWER_LOST_CHANCE:
+            self.group.internet.dark.add(self.host)
+        self.end()
+
+    def end(self) -> None:
+        """Remove the process, which has ended."""
+        reactor, self.reactor, self.process = self.reactor, None, None
+        self.is_ending = False
+        assert reactor is not None
+        replica, self.replica, self.pairs = self.replica, None, None
+        if replica is not None:
+            replica.halt()
+        self.disk.crash()
+        reactor.kill()
+
+    def stop(self) -> None:
+        """Ask the process to shut down."""
+        reactor = self.reactor
+
+        def stopped(_: Any) -> None:
+            if self.reactor is reactor:
+                self.group.world.note("stopped", lambda: str(self))
+                self.end()
+                if self.goes_on:
+                    self.start()
+
+        if reactor is not None and not self.is_ending:
+            self.is_ending, self.goes_on = True, False
+            reactor.run(lambda: self.process.stopService().addBoth(stopped))
+
+    def failed(self, error: Exception) -> NoReturn:
+        """End the process, which has failed or refuses to run."""
+        if not isinstance(error, Rejected):
+            self.group.broken.append(error)
+        self.group.world.note("ended by itself", lambda: f"{self}: {error}")
+        self.end()
+        self.ended(self, str(error))
+        raise Ended
+
+    def move(self) -> None:
+        """Change the address of the machine."""
+        assert self.reactor is None
+        self._moves += 1
+        network, _, _ = self.host.rpartition(".")
+        self.host = f"{network}.{self.number + 10 * self._moves}"
+
+    def wipe(self, generation: int) -> None:
+        """Replace the disk with an empty one, which makes the machine another member."""
+        assert self.reactor is None
+        self.platter = TwinDisk()
+        self.member = self._member_on(generation)
+        self.is_new, self.cluster, self.first = True, "", None
+
+    def state(self) -> tuple[Any, ...]:
+        """Return the whole replicated state."""
+        assert self.replica is not None
+        machine = self.replica.state_machine
+        if isinstance(machine, ClusterMachine):
+            founding = machine.founded, machine.slots, machine.firsts, machine.addresses, machine.epoch
+            return *founding, machine.time_ms, machine.level
+        return super().state()
+
+    def __str__(self) -> str:
+        return f"{self.group.name}.{self.number}"
+
+
+class SimulatedDirectory:
+    """Replaces `storage.directory.Directory`. Only one process uses a simulated machine, so there is no lock."""
+
+    path = None
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self.is_new = node.is_new
+        self.identity = Identity(node.cluster, str(node), node.member.disk)
+
+    def join(self, cluster: str) -> None:
+        """Set the cluster of a new directory."""
+        assert self.is_new or cluster == self.identity.cluster
+        self.identity = Identity(cluster, self.identity.node, self.identity.disk)
+
+    def made(self) -> None:
+        """Note that the directory has a store now."""
+        self.is_new = self._node.is_new = False
+        self._node.cluster = self.identity.cluster
+
+    def close(self) -> None:
+        """Do nothing: there is no lock to release."""
+
+
+class _Links:
+    """Replaces PeerLinks, and uses the group's simulated network."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self.replicas = {other.number for other in node.group.nodes if other is not node}
+        self.send: Callable[[Sequence[Message]], None] = node._send
+
+    def start(self) -> None:
+        """Do nothing: there are no connections."""
+
+    async def stop(self) -> None:
+        """Do nothing: there are no connections."""
+
+    def expect(self, replica: int, address: Address | None = None) -> None:
+        """Do nothing: the simulated network finds every peer."""
+
+    def forget(self, replica: int) -> None:
+        """Do nothing: there are no connections."""
+
+    def known_level(self, replica: int) -> Deferred[int]:
+        """Return the highest format level that a peer knows. A peer that runs answers at once."""
+        node = self._node.group.nodes[replica]
+        if not node.is_up:
+            return fail(MadKVError("no answer"))
+        return succeed(node.known_level)
+
+
+class _Disk:
+    """The machine's disk as one process sees it."""
+
+    is_immediate = False
+
+    def __init__(self, node: Node, reactor: Reactor) -> None:
+        self._node = node
+        self._reactor = reactor
+
+    def run(self, work: Work, done: Done, *, is_short: bool = False) -> None:
+        """Do the work, as Disk does."""
+        self._node.disk.run(work, lambda result: self._reactor.run(done, result), is_short=is_short)
+
+    def close(self) -> None:
+        """Do nothing: there is nothing to close."""
+
+
+class _Process:
+    """Takes the place of a node's process, and ends the simulated machine instead."""
+
+    tls = tls_files = None
+    connections_max = CONNECTIONS_MAX
+
+    def __init__(self, place: Node) -> None:
+        self._place = place
+
+    def fail(self, error: Exception) -> NoReturn:
+        """End the process because of an error."""
+        self._place.failed(error)
+
+    def refuse(self, why: str) -> NoReturn:
+        """End the process during its start."""
+        self._place.failed(MadKVError(why))
+
+    def leave(self, why: str) -> None:
+        """End the process, because its machine was removed."""
+        self._place.group.world.later(0.0, self._place.leaves, self._place)
+
+
+class _Simulated(node.Node):
+    """Connects the code of a node to its simulated machine."""
+
+    place: Node
+
+    def open_directory(self) -> SimulatedDirectory:
+        """Return the directory of the machine."""
+        return SimulatedDirectory(self.place)
+
+    def parts_of(self, first: Configuration) -> node.Parts:
+        """Return the simulated parts of the machine."""
+        place, group = self.place, self.place.group
+        if self._directory.is_new:
+            group.begins(place, first)
+        storage = TwinStorage(place.platter, first)
+        self._directory.made()
+        disk = _Disk(place, self.reactor)
+        return node.Parts(
+            storage, OverlaidPairs(storage), disk, group.world.chance.randrange, group.tuning, lambda *_: _Links(place)
+        )
+
+    def attach(self, host: node.ReplicaHost) -> None:
+        """Observe the replica."""
+        if self.place.known_level < LATEST:
+            host.level.has_begun = lambda then: True  # type: ignore[method-assign]
+        self.place.begun(host)
+        super().attach(host)
+
+
+class SimulatedServer(_Simulated, server.ClusteredServer):
+    """A simulated server."""
+
+    def __init__(
+        self, place: Node, setup: Setup, managers: list[Address], reactor: Reactor, scan_page_pairs: int
+    ) -> None:
+        self.place = place
+        self.process: Any = _Process(place)
+        super().__init__(setup, managers, reactor)
+        self._service.scan_page_pairs = scan_page_pairs
+
+    def machine_on(self, pairs: Any) -> Any:
+        """Return a state machine whose changes are noted. It keeps few of them, so watchers often miss some."""
+        group = self.place.group
+
+        def moment() -> Moment | None:
+            index = machine.last_applied
+            if index > group.noted[0]:
+                group.noted = index, machine
+            return (group.name, index) if group.noted == (index, machine) else None
+
+        noted: Any = NotedPairs(pairs, group.truth, moment)
+        machine: Any = super().machine_on(noted)
+        machine.changes.looked_at_max = self._service.scan_page_pairs
+        machine.changes.bytes_max = CHANGES_BYTES * machine.changes.looked_at_max
+        return machine
+
+    def driver(self) -> ReactorDriver:
+        """Return the driver for calls to other partitions. It has no random numbers of its own."""
+        place, driver = self.place, super().driver()
+        replaced: Any = driver
+        replaced.new_client_id = lambda: b"%016d" % place.group.world.chance.randrange(10**16)
+        replaced.now = place.clock.seconds
+        return driver
+
+
+class SimulatedManager(_Simulated, manager.Manager):
+    """A simulated manager."""
+
+    def __init__(self, place: Node, setup: Setup, settings: Settings | None, reactor: Reactor) -> None:
+        self.place = place
+        self.process: Any = _Process(place)
+        super().__init__(setup, settings, reactor, place.joins)
+
+
+class NodeGroup(Group):
+    """The managers, or the servers of a partition."""
+
+    machines: list[Any]
+
+    def __init__(
+        self,
+        world: World,
+        internet: Internet,
+        count: int,
+        tuning: Tuning,
+        partition: int,
+        managers: list[Address],
+        settings: Settings,
+        scan_page_pairs: int = 1,
+    ) -> None:
+        """`partition` is MANAGERS for the managers."""
+        self.internet = internet
+        self.partition = partition
+        self.is_managers = partition == MANAGERS
+        self.name = "m" if self.is_managers else f"s{partition}"
+        self._managers = managers
+        self._settings = settings
+        self.founders = count
+        """How many nodes the group had at first. They know each other by their options."""
+        self._scan_page_pairs = scan_page_pairs
+        self.broken: list[Exception] = []
+        """Errors that should not have happened. The simulation fails with the first one."""
+        self.graves: list[Any] = []
+        """All processes of this simulation. They are kept, since garbage collection of them could have side effects."""
+        self.first: Configuration | None = None
+        """The first configuration of the group, from the store that was made last."""
+        self.truth = Truth()
+        self.noted: tuple[int, StateMachine | None] = 0, None
+        """The last entry whose changes were noted, and the state machine that noted them."""
+        self._disks: dict[tuple[int, int], list[bytes]] = {}
+        self._firsts: dict[int, Configuration] = {}
+        self._furthest = 0
+        self._calls: set[tuple[int, int]] = set()
+        self.owned: dict[int, tuple[KeyRange, ...]] = {}
+        """The ranges that the group has owned, by epoch."""
+        self.owns: Callable[[NodeGroup], None] = lambda group: None
+        """Called after a change of `owned`."""
+        super().__init__(world, Network(world), count, tuning)
+
+    def _machine(self, number: int) -> Machine:
+        return Node(self, number)
+
+    @property
+    def nodes(self) -> list[Node]:
+        """Return the machines, as nodes."""
+        return self.machines
+
+    def process(self, node: Node, reactor: Reactor) -> Any:
+        """Return a new process for a machine."""
+        has_joined = node.joins is not None
+        is_alone = self.founders == 1 and not has_joined
+        number = None if is_alone else node.number
+        port = None if is_alone else P2P_PORT
+        founders = [] if has_joined else self.nodes[: self.founders]
+        peers = {other.number: (other.host, P2P_PORT) for other in founders if other is not node}
+        port_for_clients = MAN_PORT if self.is_managers else API_PORT
+        setup = Setup(self.partition, number, port_for_clients, port, peers)
+        if self.is_managers:
+            return SimulatedManager(node, setup, None if has_joined else self._settings, reactor)
+        return SimulatedServer(node, setup, self._managers, reactor, self._scan_page_pairs)
+
+    def deliver(self, message: Message) -> None:
+        """Pass a message to the replica on its machine, if one runs."""
+        node = self.nodes[message.to.replica]
+        if node.replica is not None and node.reactor is not None and node.hears(message):
+            node.reactor.run(node.replica.receive, message)
+
+    def check(self) -> None:
+        """Check the invariants of each replica that may have changed."""
+        if self.touched:
+            for number in self.touched:
+                replica = self.nodes[number].replica
+                if replica is not None:
+                    numbers = [member.replica for member in replica.core.configuration.voters]
+                    assert len(numbers) == len(set(numbers)), f"two disks of one slot of {self.name} have votes"
+            super().check()
+
+    def begins(self, node: Node, first: Configuration) -> None:
+        """Note that a node makes a store with this first configuration. All existing stores must have the same one.
+
+        There is one exception. The first manager that decides on a configuration may lose its disk before any other
+        manager has decided. Since it has sent no message of Raft, the others may decide on another one.
+        """
+        known = {each.first for each in self.nodes if each.first is not None}
+        if not self.is_managers and self.first is not None:
+            known.add(self.first)
+        if known - {first}:
+            self.broken.append(AssertionError(f"{self.name} began with {known}, and {node} with {first}"))
+        self.first = node.first = first
+
+    def applied(self, index: int, time_ms: int, operation: Operation, outcome: Result, by: Member) -> None:
+        """Do the same as Group. When the first replica applies an entry, also check the state after it."""
+        super().applied(index, time_ms, operation, outcome, by)
+        if index <= self._furthest:
+            return
+        self._furthest = index
+        self._count(operation, outcome)
+        replica = self.nodes[by.replica].replica
+        if replica is None:
+            return
+        machine = replica.state_machine
+        if isinstance(machine, ClusterMachine):
+            self._check_cluster(machine)
+        elif isinstance(operation, Own):
+            assert isinstance(machine, StateMachine)
+            ownership = machine.ownership
+            known = self.owned.setdefault(ownership.epoch, ownership.ranges)
+            assert known == ownership.ranges, f"{self.name} owns this and that in epoch {ownership.epoch}"
+            self.owns(self)
+        else:
+            for _, _, key, of_write in each_write(operation, outcome):
+                assert isinstance(machine, StateMachine)
+                ranges = self.owned.get(machine.ownership.epoch, ())
+                is_owned = any(key in each for each in ranges)
+                assert is_owned or isinstance(of_write, WrongPartition), f"{self.name} took {key!r}, not its own"
+
+    def _count(self, operation: Operation, outcome: Result) -> None:
+        counts = self.world.counts
+        if isinstance(operation, WriteBatch):
+            for session, sequence, _, of_write in each_write(operation, outcome):
+                call = session, sequence
+                counts["cluster: retries"] += call in self._calls
+                self._calls.add(call)
+                if isinstance(of_write, MadKVError):
+                    counts[f"cluster: {type(of_write).__name__}"] += 1
+        elif self.is_managers:
+            kind = f"cluster: {type(operation).__name__}"
+            counts[f"{kind} refused" if isinstance(outcome, MadKVError) else kind] += 1
+
+    def _check_cluster(self, machine: ClusterMachine) -> None:
+        for partition, first in machine.firsts.items():
+            known = self._firsts.setdefault(partition, first)
+            assert known == first, f"the first configuration of {partition} was {known}, and is {first}"
+        for at, slot in machine.slots.items():
+            disks = self._disks.setdefault(at, [])
+            if not disks or disks[-1] != slot.disk:
+                assert slot.disk not in disks, f"a disk of slot {at} counts again after another came in its place"
+                disks.append(slot.disk)

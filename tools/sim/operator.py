@@ -1,0 +1,147 @@
+"""The operator of a simulated cluster.
+
+The operator gives up lost disks and tells the managers the new addresses of nodes, as `madkv replace-disk` and
+`madkv move` do.
+"""
+
+from twisted.internet import task
+from twisted.internet.defer import Deferred
+from twisted.internet.error import ConnectError, ConnectionClosed
+from twisted.python.failure import Failure
+
+from madkv.addresses import Address
+from madkv.errors import Interrupted, NotLeader, ProtocolError, Refused, Rejected
+from madkv.limits import CONNECT_SECONDS_MAX
+from madkv.manager.placement import ClusterMachine
+from madkv.manager.slot import Slot
+from madkv.rpc.client import CallerProtocol
+from madkv.rpc.endpoint import connect, endpoint_to
+from madkv.wire import codec
+from madkv.wire.boxes import Box, field
+from tools.sim.nodes import API_PORT, MAN_PORT, Node, NodeGroup
+from tools.sim.reactor import Reactor
+from tools.sim.world import LocalClock
+
+HOST = "10.4.0.0"
+PAUSE_SECONDS = 0.3
+UNKNOWN_SECONDS = 6.0
+"""How long to wait after the answer to a call was lost, before checking whether the call took effect."""
+
+
+class Operator:
+    """Handles nodes that have moved, and nodes that ended because the managers know another disk of theirs."""
+
+    def __init__(self, managers: NodeGroup, addresses: list[Address]) -> None:
+        self._managers = managers
+        self._addresses = addresses
+        self._world = managers.world
+        self._reactor = Reactor(managers.internet, HOST, LocalClock(self._world, lambda: None), lambda: None)
+        self._under_way: set[Node] = set()
+        self._moving: dict[Node, str] = {}  # nodes whose new host the managers may not know yet
+
+    @property
+    def is_idle(self) -> bool:
+        """Return whether the managers know the addresses of all nodes."""
+        return not self._moving
+
+    def moved(self, node: Node) -> None:
+        """Tell the managers the new address of a node."""
+        is_under_way = node in self._moving
+        self._moving[node] = node.host
+        if not is_under_way:
+            Deferred.fromCoroutine(self._tell_where(node)).addErrback(self._failed)
+
+    async def _tell_where(self, node: Node) -> None:
+        port = MAN_PORT if node.group.is_managers else API_PORT
+        at = 0
+        while True:
+            host = node.host
+            try:
+                await self._ask(self._addresses[at], codec.MOVE, field(b"nodes", f"{node}={host}:{port}".encode()))
+                if host == node.host:
+                    break
+            except Rejected:
+                pass  # the node is down, or the managers cannot reach it
+            except (_AnswerLost, Interrupted, Refused, ConnectError, ConnectionClosed, ProtocolError):
+                at = (at + 1) % len(self._addresses)
+            await task.deferLater(self._reactor, PAUSE_SECONDS)
+        self._world.note("told where it is", lambda: f"{node} at {host}")
+        del self._moving[node]
+
+    def ended(self, node: Node, why: str) -> None:
+        """Handle a process that has ended by itself. Anything but a missing `replace-disk` is an error."""
+        if "replace-disk" not in why or "given up" in why:
+            self._managers.broken.append(Rejected(f"{node} has ended: {why}"))
+        elif node not in self._under_way:
+            self._under_way.add(node)
+            Deferred.fromCoroutine(self._see_to(node)).addErrback(self._failed)
+
+    def _failed(self, why: Failure) -> None:
+        assert isinstance(why.value, Exception)
+        self._managers.broken.append(why.value)
+
+    async def _see_to(self, node: Node) -> None:
+        """Give up the node's old disk, and start the node when the managers accept another one."""
+        slot = (node.group.partition, node.number)
+        disk = node.member.disk
+        at = 0
+        while True:
+            machine = self._what_stands()
+            present = None if machine is None else machine.slots.get(slot)
+            if machine is not None and (present is None or present.is_vacant or present.disk == disk):
+                break
+            if machine is not None:
+                assert isinstance(present, Slot)
+                try:
+                    await self._ask(self._addresses[at], codec.REPLACE_DISK, field(b"node", str(node).encode()))
+                    self._world.note("disk given up", lambda: str(node))
+                    break
+                except (_AnswerLost, Interrupted):
+                    self._world.note("answer lost", lambda: f"to replace-disk {node}")
+                    await task.deferLater(self._reactor, UNKNOWN_SECONDS)
+                except Rejected as error:
+                    why = f"{node}: {error}"
+                    self._world.note("replace-disk refused", lambda why=why: why)  # type: ignore[misc]
+                except Refused as error:
+                    leader = error.leader if isinstance(error, NotLeader) else None
+                    at = leader if leader is not None else (at + 1) % len(self._addresses)
+                except (ConnectError, ConnectionClosed, ProtocolError):
+                    at = (at + 1) % len(self._addresses)
+            await task.deferLater(self._reactor, PAUSE_SECONDS)
+        self._under_way.discard(node)
+        if not node.is_up:
+            node.start()
+
+    async def _ask(self, address: Address, command: bytes, fields: bytes) -> Box:
+        endpoint = endpoint_to(address, self._reactor, CONNECT_SECONDS_MAX)
+        connection = await connect(endpoint, lambda: CallerProtocol(self._reactor))
+        try:
+            await connection.call(codec.HELLO, codec.integer(b"version", codec.PROTOCOL_VERSION))
+            try:
+                return await connection.call(command, fields)
+            except ConnectionClosed:
+                raise _AnswerLost from None
+        finally:
+            await connection.abort()
+
+    def _what_stands(self) -> ClusterMachine | None:
+        """Return the managers' state; None if an entry in any of their logs may still change it.
+
+        So the operator does not repeat a call that may still take effect.
+        """
+        last = 0
+        for node in self._managers.nodes:
+            if node.replica is not None:
+                last = max(last, node.replica.core.log.last_index)
+            elif node.platter.meta is not None:
+                last = max(last, node.platter.meta.snapshot_index + len(node.platter.log))
+        leader = self._managers.leader
+        if leader is None or leader.replica is None or leader.replica.state_machine.last_applied < last:
+            return None
+        machine = leader.replica.state_machine
+        assert isinstance(machine, ClusterMachine)
+        return None if machine.founded is None else machine
+
+
+class _AnswerLost(Exception):
+    """The answer to a call was lost. The call may have taken effect or not."""

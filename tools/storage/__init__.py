@@ -1,0 +1,1 @@
+"""Crash tests and measurements of the LMDB store."""

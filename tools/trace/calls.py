@@ -1,0 +1,54 @@
+"""Clients' calls in a story, and the page of a history that no order explains."""
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+
+import attrs
+
+from tools.linearizability.checker import Step
+from tools.linearizability.explain import Stretch, in_words
+from tools.linearizability.history import Operation
+from tools.trace.events import Break, Call, Event, Kind, Lane, Story
+from tools.trace.page import page_of
+from tools.trace.wording import answer_text, call_text
+
+LINEARIZABILITY = "Linearizability: each call takes effect once, between its call and its answer (8)"
+
+
+def add_calls(
+    story: Story,
+    history: Iterable[Operation],
+    lane_of: Callable[[int], Lane],
+    answering: Mapping[tuple[Lane, int], Lane | None],
+) -> None:
+    """Add what clients called and were told; `answering` has the replica that answered a client at a time."""
+    begun, ended = [], []
+    for operation in history:
+        lane, called_ns, answered_ns = lane_of(operation.client), operation.called_ns, operation.returned_ns
+        call = Call(lane, called_ns, answered_ns, call_text(operation), answer_text(operation))
+        story.calls.append(call)
+        if answered_ns is None:
+            begun.append(Event(called_ns, lane, Kind.CALL, f"calls {call.text} and never hears the outcome"))
+            continue
+        begun.append(Event(called_ns, lane, Kind.MESSAGE, f"calls {call.text}"))
+        replica = answering.get((lane, answered_ns))
+        told = f"{call.text} → {call.answer}" + (f" (from {replica.name})" if replica else "")
+        ended.append(Event(answered_ns, lane, Kind.CALL, told))
+    story.events = sorted([*begun, *story.events, *ended], key=lambda event: event.at_ns)
+
+
+def page_of_violation(stretch: Stretch, steps: Sequence[Step], origin_ns: int) -> str:
+    """Return a page with all calls of a key, and in it the shortest stretch that no order explains."""
+    shown = [step.source for step in stretch.shown() if step.source is not None]
+    history = [_since(step.source, origin_ns) for step in steps if step.source is not None]
+    lanes = {number: Lane(f"c{number}") for number in sorted({operation.client for operation in history})}
+    story = Story(lambda: 0, lanes=[*lanes.values()])
+    add_calls(story, sorted(history, key=lambda operation: operation.called_ns), lanes.__getitem__, {})
+    answers = {(lanes[each.client], (each.returned_ns or each.called_ns) - origin_ns) for each in shown}
+    chain = [event for event in story.events if event.kind is Kind.CALL and (event.lane, event.at_ns) in answers]
+    story.broken = Break(LINEARIZABILITY, in_words(stretch, origin_ns), chain)
+    return page_of(story, "Answers that no order of the calls explains")
+
+
+def _since(operation: Operation, origin_ns: int) -> Operation:
+    returned_ns = None if operation.returned_ns is None else operation.returned_ns - origin_ns
+    return attrs.evolve(operation, called_ns=operation.called_ns - origin_ns, returned_ns=returned_ns)

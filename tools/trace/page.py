@@ -1,0 +1,85 @@
+"""Writes a story as one HTML file that needs nothing else."""
+
+import html
+import json
+import re
+from collections.abc import Hashable
+from pathlib import Path
+from typing import Any
+
+from tools.trace.events import Arrow, Break, Call, Event, Kind, State, Story
+
+TEMPLATE = Path(__file__).with_name("template")
+SCRIPTS = ("data.js", "diagram.js", "moment.js", "page.js")
+
+
+def page_of(story: Story, title: str) -> str:
+    """Return the page. What users wrote is data in it: it cannot end the element that it stands in."""
+    parts = {
+        "title": html.escape(title),
+        "style": (TEMPLATE / "page.css").read_text(),
+        "script": "".join((TEMPLATE / name).read_text() for name in SCRIPTS),
+        "story": json.dumps(_data(story, title), ensure_ascii=False, separators=(",", ":")).replace("<", "\\u003c"),
+    }
+    return re.sub(r"{(title|style|script|story)}", lambda place: parts[place[1]], (TEMPLATE / "page.html").read_text())
+
+
+class _Numbers(dict[Hashable, int]):
+    """Numbers things in the order in which they come up, equal ones alike."""
+
+    def __missing__(self, key: Hashable) -> int:
+        self[key] = len(self)
+        return self[key]
+
+
+def _data(story: Story, title: str) -> dict[str, Any]:
+    """Return what data.js reads; times are in microseconds, and things refer to each other by number."""
+    lanes = {lane: number for number, lane in enumerate(story.lanes)}
+    events = {event: number for number, event in enumerate(story.events)}
+    arrows = {arrow: number for number, arrow in enumerate(story.arrows)}
+    kinds = {kind: number for number, kind in enumerate(Kind)}
+    texts, roles, entries = _Numbers(), _Numbers(), _Numbers()
+
+    def event(each: Event) -> list[int]:
+        lane = -1 if each.lane is None else lanes[each.lane]
+        source = -1 if each.source is None else arrows[each.source]
+        return [each.at_ns // 1000, lane, kinds[each.kind], texts[each.text], source]
+
+    def arrow(each: Arrow) -> list[Any]:
+        return [events[each.sent], lanes[each.to], [events[arrival] for arrival in each.arrivals]]
+
+    def state(each: State) -> list[Any]:
+        log = [entries[entry.index, entry.term, entry.text] for entry in each.log]
+        indexes = [each.commit_index, each.stable_index, each.first_index, each.last_index]
+        pairs = [[texts[key], -1 if value is None else texts[value]] for key, value in each.pairs]
+        waits = [texts[text] for text in each.waits]
+        head = [each.at_ns // 1000, lanes[each.lane], roles[each.role], each.term, each.voted_for]
+        return [*head, *indexes, log, pairs, waits]
+
+    def call(each: Call) -> list[Any]:
+        ends_ns = each.answered_ns or _next_call_ns(story, each)
+        return [lanes[each.lane], each.called_ns // 1000, ends_ns // 1000, each.answered_ns is not None, each.text]
+
+    return {
+        "title": title,
+        "lanes": [[lane.name, lane.group] for lane in story.lanes],
+        "kinds": [kind.value for kind in Kind],
+        "events": list(map(event, story.events)),
+        "arrows": list(map(arrow, story.arrows)),
+        "states": list(map(state, story.states)),
+        "calls": list(map(call, story.calls)),
+        "broken": None if story.broken is None else _broken(story.broken, events),
+        "texts": list(texts),
+        "roles": list(roles),
+        "entries": list(entries),
+    }
+
+
+def _broken(broken: Break, events: dict[Event, int]) -> dict[str, Any]:
+    return {"promise": broken.promise, "reasons": broken.reasons, "chain": [events[event] for event in broken.chain]}
+
+
+def _next_call_ns(story: Story, call: Call) -> int:
+    """Return when a client went on that never heard the outcome of a call."""
+    later = (each.called_ns for each in story.calls if each.lane is call.lane and each.called_ns > call.called_ns)
+    return min(later, default=story.events[-1].at_ns)

@@ -1,0 +1,252 @@
+"""Records a simulated run without changing it.
+
+The recorder wraps a few methods of the simulated objects. It draws no random numbers and schedules no calls, so the
+run is the same as without it. `Network.send` shows each message. The simulator calls `Group.check` after every step,
+and then the recorder compares the states of the replicas with their last ones. A run without a recorder does none of
+this work.
+"""
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, Protocol
+
+from madkv.raft.configuration import Member
+from madkv.raft.messages import AppendReply, Heartbeat, HeartbeatReply, Message, PreVote, PreVoteReply, Vote, VoteReply
+from madkv.state.operations import Operation, Result
+from tools.linearizability.history import Operation as Recorded
+from tools.sim.group import Group
+from tools.sim.world import World
+from tools.trace.calls import add_calls
+from tools.trace.events import TRAFFIC, Arrow, Event, Kind, Lane, Story
+from tools.trace.executed import Executed
+from tools.trace.replicas import Observed
+from tools.trace.rules import broken_by_message
+from tools.trace.wording import (
+    OF_A_REPLICA,
+    OF_ALL,
+    TOLD_OTHERWISE,
+    election_of,
+    message_text,
+    objection,
+)
+
+KINDS_OF_NOTES = {
+    "snapshots sent": Kind.SNAPSHOT,
+    "snapshots installed": Kind.SNAPSHOT,
+    "disk replaced": Kind.MEMBERS,
+}
+"""The kinds of events for notes that are not about faults."""
+
+
+class Observable(Protocol):
+    """The parts of a simulation that the recorder observes."""
+
+    world: World
+    history: list[Recorded]
+
+    @property
+    def groups(self) -> Sequence[Group]:
+        """All groups of replicas."""
+
+
+class Simulation(Observable, Protocol):
+    """A simulation that can be run and recorded."""
+
+    def run(self, seed: int) -> Any:
+        """Run the simulation. Raises AssertionError if a check fails."""
+
+
+class Recorder:
+    """Records one run as a story."""
+
+    def __init__(self, storm: Observable) -> None:
+        self._storm = storm
+        self._clients: dict[int, Lane] = {}
+        self.story = Story(lambda: storm.world.now_ns)
+        self._groups = [_GroupRecorder(self.story, group, self.client) for group in storm.groups]
+        storm.world.heard = self._noted
+
+    @property
+    def _replicas(self) -> dict[str, Lane]:
+        return {lane.name: lane for group in self._groups for lane in group.lanes}
+
+    def client(self, number: int) -> Lane:
+        """Return the lane of a client."""
+        return self._clients.setdefault(number, Lane(f"c{number}"))
+
+    def _noted(self, kind: str, text: str) -> None:
+        """Add an event for a note of the simulator."""
+        subject, _, rest = text.partition(" ")
+        if kind in TOLD_OTHERWISE or rest == f"to {subject}":  # A cut between a replica and itself has no effect.
+            return
+        lane = self._replicas.get(subject.rstrip(":"))
+        if kind in OF_A_REPLICA and lane is not None:
+            self.story.add(lane, KINDS_OF_NOTES.get(kind, Kind.FAULT), OF_A_REPLICA[kind].format(rest))
+        else:
+            self.story.add(None, Kind.FAULT, OF_ALL.get(kind, f"{kind}: {{}}").format(text).strip())
+
+    def end(self) -> Story:
+        """Return the story after the run has ended. Its clients' calls are those of the recorded history."""
+        story = self.story
+        answering = {(arrow.to, event.at_ns): arrow.sent.lane for arrow in story.arrows for event in arrow.arrivals}
+        add_calls(story, self._storm.history, self.client, answering)
+        story.lanes = [*self._replicas.values(), *(self._clients[number] for number in sorted(self._clients))]
+        return story
+
+
+class _GroupRecorder:
+    """Records one group."""
+
+    def __init__(self, story: Story, group: Group, client: Callable[[int], Lane]) -> None:
+        self._story = story
+        self._client = client
+        self._group = group
+        self.lanes: list[Lane] = []
+        self._replicas: list[Observed] = []
+        self._follow_growth()
+        self._objections: dict[tuple[type[Message], Member, Member], str] = {}
+        """For the last vote that a member has asked for: why the other member should refuse it."""
+        self._sent: dict[tuple[int, str], Event] = {}
+        """The messages of this step. The same message to several replicas is shown as one event."""
+        group.network.send = partial(self._send, group.network.send)  # type: ignore[method-assign]
+        group.check = partial(self._check, group.check)  # type: ignore[method-assign]
+        group.applied = partial(self._applied, group.applied, Executed())  # type: ignore[method-assign]
+
+    def _follow_growth(self) -> None:
+        """Add the replicas that the group has got since the last call."""
+        for machine in self._group.machines[len(self.lanes) :]:
+            lane = Lane(str(machine), _group_of(str(machine)))
+            self.lanes.append(lane)
+            self._replicas.append(Observed(self._story, self._group.machines, machine, lane, self.name))
+
+    def name(self, member: Member) -> str:
+        """Return the name of a member's lane. For a member whose disk was replaced, the name says so."""
+        machine = self._group.machines[member.replica]
+        return str(machine) if machine.member == member else f"{machine} (former disk)"
+
+    def _lane(self, place: int) -> Lane:
+        return self.lanes[place] if place >= 0 else self._client(-1 - place)
+
+    # --- Messages ---------------------------------------------------------------------------------------------------
+
+    def _send(
+        self,
+        send: Callable[..., None],
+        sender: int,
+        to: int,
+        arrive: Callable[[], None],
+        size_bytes: int = 0,
+        *,
+        may_repeat: bool = True,
+    ) -> None:
+        """Record a message, and send it. A message between replicas is the argument of the partial `arrive`."""
+        self._follow_growth()
+        message = arrive.args[0] if isinstance(arrive, partial) else None
+        event = self._event_of(message, sender)
+        arrow = Arrow(event, self._lane(to))
+        self._story.arrows.append(arrow)
+        send(sender, to, partial(self._arrive, arrow, message, to, arrive), size_bytes, may_repeat=may_repeat)
+
+    def _event_of(self, message: Message | None, sender: int) -> Event:
+        """Return the event for sending this. The same message to several replicas is one event."""
+        kind, text, wrong, entries, term = Kind.MESSAGE, "", "", range(0), 0
+        if message is None:
+            kind, text = Kind.REQUEST, "sends its call" if sender < 0 else "answers a client"
+        elif isinstance(message, VoteReply | PreVoteReply):
+            kind, term = Kind.VOTE if message.granted else Kind.WAIT, election_of(message)
+            text, wrong = self._vote_told(message, term)
+            if isinstance(message, PreVoteReply):
+                term = 0  # It does not decide the election.
+        else:
+            kind = Kind.HEARTBEAT if isinstance(message, Heartbeat | HeartbeatReply) else Kind.MESSAGE
+            text = message_text(message)
+            if isinstance(message, AppendReply):
+                entries = range(message.match_index, message.match_index + 1)
+        core = self._replicas[sender].core if sender >= 0 else None
+        if isinstance(message, HeartbeatReply) and core is not None and core.leader != message.to:
+            kind, text = Kind.MESSAGE, f"does not follow {self.name(message.to)}: it is in term {message.term}"
+        if message is not None and core is not None:
+            wrong = wrong or broken_by_message(self._group.machines[sender], core, message)
+        known = self._sent.get((sender, text))
+        if known is None:
+            known = self._story.add(self._lane(sender), kind, text, entries, term, wrong)
+            self._sent[sender, text] = known
+        return known
+
+    def _vote_told(self, message: VoteReply | PreVoteReply, term: int) -> tuple[str, str]:
+        """Return the text of an answer to a candidate, and if it grants a vote, why it should not have."""
+        is_pre = isinstance(message, PreVoteReply)
+        candidate = self.name(message.to)
+        why_not = self._objections.get((type(message), message.sender, message.to), "")
+        if message.granted:
+            return f"{'would vote' if is_pre else 'votes'} for {candidate} in term {term}", why_not
+        said = f"would not vote for {candidate}" if is_pre else f"refuses {candidate} its vote"
+        return f"{said} in term {term}" + (f": {why_not}" if why_not else ""), ""
+
+    def _arrive(self, arrow: Arrow, message: Message | None, to: int, arrive: Callable[[], None]) -> None:
+        """Record the arrival of a message, and deliver it. If no replica runs there, only deliver it."""
+        replica = self._replicas[to] if to >= 0 else None
+        core = replica.core if replica is not None else None
+        if replica is not None and core is None:
+            arrive()
+            return
+        event = self._story.add(arrow.to, arrow.sent.kind if arrow.sent.kind in TRAFFIC else Kind.MESSAGE, "")
+        event.source = arrow
+        arrow.arrivals.append(event)
+        if message is None or replica is None or core is None:
+            arrive()
+            return
+        replica.hears(message)
+        term = core.term
+        if isinstance(message, Vote | PreVote):
+            answer = VoteReply if isinstance(message, Vote) else PreVoteReply
+            self._objections[answer, core.member, message.sender] = objection(core, message, self.name)
+        arrive()
+        if isinstance(message, Vote) and core.term == term < message.term and core.leader is not None:
+            ignored = f"ignores that {self.name(message.sender)} asks for votes: it hears its leader"
+            self._story.add(arrow.to, Kind.WAIT, f"{ignored}, {self.name(core.leader)}")
+        if isinstance(message, Vote) and message.to != core.member:
+            text = (
+                f"does not answer {self.name(message.sender)}, which asks for the vote of the disk that it had before"
+            )
+            self._story.add(arrow.to, Kind.WAIT, text)
+
+    # --- Steps ------------------------------------------------------------------------------------------------------
+
+    def _check(self, check: Callable[[], None]) -> None:
+        """After a step of the simulation, record how the replicas have changed."""
+        touched = set(self._group.touched)
+        try:
+            check()
+        finally:
+            for replica in self._replicas:
+                if replica.machine.number in touched or replica.has_restarted:
+                    self._look(replica)
+            self._sent.clear()
+
+    def _look(self, replica: Observed) -> None:
+        """Record how a replica has changed. That was before it sent the messages of this step."""
+        first = len(self._story.events)
+        replica.look()
+        sent = next((event for event in self._sent.values() if event.lane is replica.lane), None)
+        if sent is not None and len(self._story.events) > first:
+            self._story.move_before(sent, first)
+
+    def _applied(
+        self,
+        applied: Callable[..., None],
+        executed: Executed,
+        index: int,
+        time_ms: int,
+        operation: Operation,
+        outcome: Result,
+        by: Member,
+    ) -> None:
+        """Record that an entry is not executed, and check its outcome."""
+        for text in executed.refusals(index, operation, outcome):
+            self._story.add(self.lanes[by.replica], Kind.WAIT, text, range(index, index + 1))
+        applied(index, time_ms, operation, outcome, by)
+
+
+def _group_of(name: str) -> str:
+    return name.rpartition(".")[0]

@@ -1,0 +1,47 @@
+"""Runs a simulation with a recorder, and prints its story as text or writes it as a page."""
+
+from argparse import ArgumentParser
+from pathlib import Path
+from typing import Any
+
+from tools.trace.events import Story
+from tools.trace.page import page_of
+from tools.trace.promises import judge
+from tools.trace.recorder import Recorder, Simulation
+from tools.trace.text import LEGEND, ending_of, lines_of
+
+
+def add_options(parser: ArgumentParser) -> None:
+    """Add the options that `tell` reads."""
+    parser.add_argument(
+        "--detail", choices=("story", "messages"), default="story", help="messages: print each message (default: story)"
+    )
+    parser.add_argument(
+        "--page", choices=("yes", "no"), default="no", help="write a page that shows the run (default: no)"
+    )
+
+
+def record(simulation: Simulation, seed: int) -> tuple[Story, Exception | None]:
+    """Run a simulation. Return its story, and the exception if it has failed."""
+    recorder = Recorder(simulation)
+    try:
+        simulation.run(seed)
+    except Exception as error:
+        story = recorder.end()
+        judge(story, error, simulation.history)
+        return story, error
+    return recorder.end(), None
+
+
+def tell(story: Story, title: str, name: str, options: Any, legend: str = LEGEND) -> None:
+    """Print a story, or write a page named after `name` into the working directory."""
+    if options.page == "yes":
+        path = Path(f"replay-{name}.html")
+        path.write_text(page_of(story, title), encoding="utf-8")
+        print(f"open {path.resolve()} in a browser")
+    else:
+        print(legend)
+        for line in lines_of(story, with_messages=options.detail == "messages"):
+            print(line)
+    for line in ending_of(story):
+        print(line)

@@ -1,0 +1,321 @@
+"""Describes messages, log entries, faults and clients' calls in words."""
+
+from collections.abc import Callable, Sequence
+
+from madkv.errors import MadKVError
+from madkv.raft.configuration import Configuration, Member
+from madkv.raft.core import RaftCore, Role
+from madkv.raft.messages import (
+    Append,
+    AppendRefusal,
+    AppendReply,
+    Entry,
+    EntryKind,
+    Heartbeat,
+    HeartbeatReply,
+    Message,
+    PreVote,
+    PreVoteReply,
+    SnapshotPiece,
+    SnapshotReply,
+    TimeoutNow,
+    Vote,
+    VoteReply,
+)
+from madkv.state.operations import CloseSession, OpenSession, Operation, Own, RaiseLevel, Tick, WriteBatch, decode
+from madkv.wire.transactions import (
+    KEPT,
+    Change,
+    Checks,
+    decode_addition,
+    decode_expiring,
+    decode_number,
+    decode_transaction,
+)
+from madkv.wire.two_phase import decode_commit, decode_prepare
+from madkv.wire.writes import (
+    ADD,
+    COMMIT,
+    DELETE,
+    DELETE_RANGE,
+    GRANT,
+    PREPARE,
+    PUT,
+    PUT_FOR,
+    RAISE_TOKEN,
+    RENEW,
+    REVOKE,
+    SWAP,
+    TRANSACT,
+    Writes,
+)
+from tools.linearizability.history import Operation as Recorded
+from tools.linearizability.lines import show
+
+KINDS = {PUT: "PUT", SWAP: "SWAP", DELETE: "DELETE", ADD: "ADD", PUT_FOR: "PUT"}
+OF_SESSION = " (session "
+SHOWN_BYTES = 16
+"""How much of a long key or value is shown."""
+
+NameOf = Callable[[Member], str]
+
+OF_A_REPLICA = {
+    "crash": "loses power; what is not on its disk is gone",
+    "killed": "is killed; its disk still does what it was told",
+    "timed out": "does not wait any longer for a leader",
+    "cut off": "is cut off from the other replicas",
+    "long silence": "is cut off from the other replicas for some seconds",
+    "left behind": "is going to miss some entries",
+    "one-way cut": "cannot send anything {}",
+    "slow disk": "has a slow disk: each write takes {}",
+    "disk hangs": "has a disk that does nothing {}",
+    "disk wiped": "loses its disk; it starts on a blank one as a new member without a vote",
+    "upgraded": "is restarted with the new version",
+    "rolled back": "is restarted with an older version",
+    "refused by an older version": "has a directory that the older version refuses; the new version starts",
+    "disk replaced": "has a vote again, on its new disk",
+    "slow machine": "is a busy machine: what it plans is {}",
+    "hours pass": "finds that hours have passed on its clock",
+    "blank disk": "has a blank disk in place of the one that it had",
+    "time passes": "finds that {} have passed on its clock",
+    "disk goes on": "has a disk that works again",
+    "handed over": "is told by the operator to hand its leadership over {}",
+    "snapshots sent": "starts to send a snapshot {}",
+    "snapshots installed": "has installed the snapshot {}",
+    "struck before it owns": "loses power before it has heard which keys it owns",
+    "disconnected": "loses all its connections",
+    "asked to end": "is asked to end",
+    "stopped": "has ended in good order",
+    "ended by itself": "ends: {}",
+}
+"""Texts for the simulator's notes that begin with the name of a replica."""
+OF_ALL = {
+    "all crash": "All replicas lose power {}",
+    "all disks slow": "All disks get slow: {}",
+    "split": "The network is split: {}",
+    "cut between": "Nothing gets through between {}",
+    "network mended": "The network works again {}",
+    "message lost": "A message is lost {}",
+    "message late": "A message takes longer {}",
+    "bad weather": "The network changes: {}",
+    "level raised": "The operator has raised the format level {}",
+    "level refused": "The operator may not raise the format level {}: a replica does not know it",
+    "ownership": "The group is told to own fewer keys: {}",
+    "healed": "All faults end {}",
+    "dead for a while": "These groups are down for some seconds: {}",
+    "client killed": "The client process at {} is killed",
+    "hosts cut": "Connections between hosts are cut: {}",
+}
+TOLD_OTHERWISE = {"restart", "truncations", *(role.value for role in Role)}
+"""Notes that the recorder ignores, because it observes the same events itself, with their reasons."""
+
+
+def shown(data: bytes) -> str:
+    """Return a key or a value, shortened."""
+    return show(data, SHOWN_BYTES, 0) or '""'
+
+
+def count(number: int, what: str) -> str:
+    """Return "1 entry", "2 entries"."""
+    if number == 1:
+        return f"1 {what}"
+    return f"{number:,} {what[:-1]}ies" if what.endswith("ry") else f"{number:,} {what}s"
+
+
+def span(first: int, last: int) -> str:
+    """Return "entry 5" or "entries 5 to 7"."""
+    return f"entry {last}" if first >= last else f"entries {first} to {last}"
+
+
+def _end(index: int, term: int) -> str:
+    return f"ends with entry {index} of term {term}" if index else "is empty"
+
+
+# --- Entries and calls ---------------------------------------------------------------------------------------------
+
+
+def entry_text(entry: Entry, name: NameOf) -> str:
+    """Return a description of a log entry."""
+    if entry.kind is EntryKind.NOOP:
+        return "no-op"
+    if entry.kind is EntryKind.CONFIGURATION:
+        return members_text(Configuration.decode(entry.payload), name)
+    return operation_text(decode(entry.payload)[1])
+
+
+def members_text(configuration: Configuration, name: NameOf) -> str:
+    """Return the members with a vote, and those that only receive the log."""
+    text = f"voters: {', '.join(map(name, sorted(configuration.voters)))}"
+    if configuration.learners:
+        text += f"; without a vote: {', '.join(map(name, sorted(configuration.learners)))}"
+    return text
+
+
+def operation_text(operation: Operation) -> str:
+    """Return an operation as a client would write it."""
+    if isinstance(operation, WriteBatch):
+        return ", ".join(map(_message_text, operation))
+    if isinstance(operation, OpenSession):
+        return "open a session"
+    if isinstance(operation, CloseSession):
+        return f"close session {operation.session}"
+    if isinstance(operation, Own):
+        return f"own {count(len(operation.ownership.ranges), 'key range')} (epoch {operation.ownership.epoch})"
+    if isinstance(operation, Tick):
+        return "the time"
+    if isinstance(operation, RaiseLevel):
+        return f"raise the format level to {operation.level}"
+    return type(operation).__name__
+
+
+def _message_text(message: Writes) -> str:
+    """Return the writes of a client's message, with its session and their sequence numbers."""
+    text = ", ".join(_write_text(*write) for write in message.writes)
+    if not message.session:
+        return text
+    first, last = message.writes[0][1], message.writes[-1][1]
+    return f"{text}{OF_SESSION}{message.session}, {f'call {first}' if first == last else f'calls {first} to {last}'})"
+
+
+def _write_text(kind: int, sequence: int, key: bytes, value: bytes) -> str:
+    if kind == TRANSACT:
+        return _transaction_text(*decode_transaction(value))
+    if kind == PREPARE:
+        part = decode_prepare(value)
+        return f"prepare {_transaction_text(part.checks, part.changes)}"
+    if kind == COMMIT:
+        _, checks, changes = decode_commit(value)
+        return f"commit with the prepared parts: {_transaction_text(checks, changes)}"
+    if kind == GRANT:
+        return f"grant a lease of {decode_number(value) / 1000:g} s"
+    if kind in (RENEW, REVOKE):
+        return f"{'renew' if kind == RENEW else 'revoke'} lease {decode_number(value)}"
+    if kind == RAISE_TOKEN:
+        return f"give only higher tokens than {decode_number(value)}"
+    if kind == DELETE_RANGE:
+        return f"DELETE all from {shown(key)} on"
+    life_ms = 0
+    if kind == ADD:
+        number, life_ms = decode_addition(value)
+        value = b"%d" % number
+    elif kind == PUT_FOR:
+        life_ms, value = decode_expiring(value)
+    text = f"{KINDS[kind]} {shown(key)}" + ("" if kind == DELETE else f" {shown(value)}")
+    return text + (f" for {life_ms / 1000:g} s" if life_ms else "")
+
+
+def _transaction_text(checks: Checks, changes: Sequence[Change]) -> str:
+    """Return the changes of a transaction, and their conditions."""
+    parts = []
+    for key, value, lease, _ in changes:
+        text = f"DELETE {shown(key)}" if value is None else f"PUT {shown(key)} {shown(value)}"
+        parts.append(text + (" with its present lease" if lease == KEPT else f" with lease {lease}" if lease else ""))
+    text = " and ".join(parts) or "nothing"
+    return text + (f" if {', '.join(shown(check.key) for check in checks)} is as it was read" if checks else "")
+
+
+def call_text(call: Recorded) -> str:
+    """Return a client's call."""
+    return f"{call.kind} {shown(call.key)}" + ("" if call.value is None else f" {shown(call.value)}")
+
+
+def answer_text(call: Recorded) -> str:
+    """Return the answer that the client received."""
+    result = call.result
+    if call.returned_ns is None:
+        return "outcome unknown"
+    if isinstance(result, tuple):
+        return count(len(result), "pair") + "".join(f", {shown(key)}={shown(value)}" for key, value in result)
+    if isinstance(result, bool):
+        return "found" if result else "not found"
+    return "no value" if result is None else shown(result)
+
+
+def error_text(error: MadKVError) -> str:
+    """Return an error's name and text."""
+    return f"{type(error).__name__}: {error}"
+
+
+# --- Messages ------------------------------------------------------------------------------------------------------
+
+
+def message_text(message: Message) -> str:
+    """Return a description of a message between replicas."""
+    match message:
+        case PreVote():
+            log = _end(message.last_index, message.last_term)
+            return f"PreVote: would you vote for me in term {message.campaign_term}? My log {log}"
+        case PreVoteReply():
+            return f"PreVote answer: {'yes' if message.granted else 'no'}, for term {message.campaign_term}"
+        case Vote():
+            return f"RequestVote for term {message.term}: my log {_end(message.last_index, message.last_term)}"
+        case VoteReply():
+            return f"RequestVote answer: {'yes' if message.granted else 'no'}, in term {message.term}"
+        case Append():
+            return _append_text(message)
+        case AppendReply():
+            return f"AppendEntries answer: on my disk up to entry {message.match_index}"
+        case AppendRefusal():
+            at, hint = message.previous_index, message.hint_index
+            return f"AppendEntries refused: my log does not match at entry {at}; it may at {hint}"
+        case Heartbeat():
+            known = f"committed up to {message.commit_index}" if message.commit_index else "nothing to commit"
+            return f"heartbeat {message.round} of term {message.term}: of what you have confirmed, {known}"
+        case HeartbeatReply():
+            return f"heartbeat {message.round} answered in term {message.term}"
+        case TimeoutNow():
+            return "TimeoutNow: stand for election, I hand over"
+        case SnapshotPiece():
+            part = "last piece" if message.done else f"piece at {message.offset}"
+            return f"InstallSnapshot: {part} of the state up to entry {message.last_index}"
+        case SnapshotReply():
+            return f"InstallSnapshot answer: I have what precedes {message.offset}"
+    return type(message).__name__
+
+
+def _append_text(message: Append) -> str:
+    previous = f"entry {message.previous_index} of term {message.previous_term}"
+    if not message.entries:
+        return f"AppendEntries without entries: do you have {previous}?"
+    new = span(message.entries[0].index, message.entries[-1].index)
+    after = f"after {previous}" if message.previous_index else "the first"
+    committed = f"committed up to {message.commit_index}" if message.commit_index else "I know of no commit yet"
+    return f"AppendEntries: {new}, {after}; {committed}"
+
+
+# --- Votes ---------------------------------------------------------------------------------------------------------
+
+
+def election_of(message: Vote | VoteReply | PreVote | PreVoteReply) -> int:
+    """Return the term of the election that a message is about."""
+    return message.campaign_term if isinstance(message, PreVote | PreVoteReply) else message.term
+
+
+def objection(core: RaftCore, message: Vote | PreVote, name: NameOf) -> str:
+    """Return why Raft's rules forbid this replica to vote for the sender; empty if they allow it.
+
+    This uses the state before the replica handles the message, and not the code that decides. So a story also shows
+    mistakes in that code.
+    """
+    is_pre = isinstance(message, PreVote)
+    campaign_term = election_of(message)
+    leader = core.leader
+    if message.to != core.member:
+        return "it was asked on the disk that it has lost"
+    if core.term >= campaign_term + (not is_pre):
+        return f"it is in term {core.term} already"
+    if is_pre and core._is_voting:
+        return "its disk has yet to save another vote, which may decide an election"
+    if is_pre and leader is not None and core._hears_leader():
+        return f"it hears its leader, {name(leader)}"
+    if not is_pre and core.term == campaign_term:
+        voted_for = core.hard_state.voted_for
+        if leader is not None:
+            return f"it follows {name(leader)}, the leader of that term"
+        if voted_for is not None and voted_for != message.sender:
+            return f"it has voted for {'itself' if voted_for == core.member else name(voted_for)} in that term"
+    if core.forgotten_index:
+        return "its disk was set back, and it may have forgotten what it promised"
+    if not core.log.is_up_to_date(message.last_index, message.last_term):
+        return f"its own log is newer: it {_end(core.log.last_index, core.log.last_term)}"
+    return ""
