@@ -1,3 +1,136 @@
-"""MadKV: a replicated, partitioned, durable, linearizable key-value store."""
+"""MadKV: a replicated, partitioned, durable, linearizable key-value store.
 
-__version__ = "0.1.0"
+    from madkv import BlockingClient
+
+    with BlockingClient("127.0.0.1:3777") as store:
+        store.put(b"colour", b"green")
+
+`BlockingClient`, `AsyncClient` (asyncio) and `TwistedClient` have the same methods, and their errors derive from
+`MadKVError`. The other names are the types that these methods take and return, for annotations. This module is the
+public API; each name is imported on first use, so a program loads only the client that it needs.
+"""
+
+__version__ = "0.2.0"
+
+TYPE_CHECKING = False  # importing `typing` would slow down the start of the line client
+if TYPE_CHECKING:
+    from madkv.client.aio import AsyncClient
+    from madkv.client.api import DeferredTransaction, TwistedClient
+    from madkv.client.blocking import BlockingClient
+    from madkv.client.coordination.blocking import (
+        BlockingLease,
+        BlockingLiveCopy,
+        BlockingLock,
+        BlockingSemaphore,
+        BlockingTransaction,
+        BlockingWatch,
+    )
+    from madkv.client.coordination.live_copy import AsyncLiveCopy, LiveCopy
+    from madkv.client.coordination.locks import AsyncLease, AsyncLock, Lease, Lock
+    from madkv.client.coordination.semaphores import AsyncSemaphore, Semaphore
+    from madkv.client.coordination.transactions import Transaction
+    from madkv.client.coordination.watches import Change, Watch
+    from madkv.client.core.pairs import AsyncPairs, PairsIterator
+    from madkv.errors import (
+        Abandoned,
+        Busy,
+        InternalError,
+        InUse,
+        InvalidArgument,
+        LeaseLost,
+        LockLost,
+        LockTaken,
+        LockTimedOut,
+        MadKVError,
+        OutcomeUnknown,
+        OutOfFiles,
+        ProtocolError,
+        Refused,
+        Rejected,
+        ScanExpired,
+        TimedOut,
+        TLSError,
+        TooOld,
+        VersionMismatch,
+        WriteTimedOut,
+    )
+    from madkv.tls import TLSFiles
+
+__all__ = [
+    "Abandoned",
+    "AsyncClient",
+    "AsyncLease",
+    "AsyncLiveCopy",
+    "AsyncLock",
+    "AsyncPairs",
+    "AsyncSemaphore",
+    "BlockingClient",
+    "BlockingLease",
+    "BlockingLiveCopy",
+    "BlockingLock",
+    "BlockingSemaphore",
+    "BlockingTransaction",
+    "BlockingWatch",
+    "Busy",
+    "Change",
+    "DeferredTransaction",
+    "InUse",
+    "InternalError",
+    "InvalidArgument",
+    "Lease",
+    "LeaseLost",
+    "LiveCopy",
+    "Lock",
+    "LockLost",
+    "LockTaken",
+    "LockTimedOut",
+    "MadKVError",
+    "OutOfFiles",
+    "OutcomeUnknown",
+    "PairsIterator",
+    "ProtocolError",
+    "Refused",
+    "Rejected",
+    "ScanExpired",
+    "Semaphore",
+    "TLSError",
+    "TLSFiles",
+    "TimedOut",
+    "TooOld",
+    "Transaction",
+    "TwistedClient",
+    "VersionMismatch",
+    "Watch",
+    "WriteTimedOut",
+]
+
+_MODULES = {
+    "client.aio": ("AsyncClient"),
+    "client.api": ("TwistedClient DeferredTransaction"),
+    "client.blocking": ("BlockingClient"),
+    "client.coordination.blocking": (
+        "BlockingLease BlockingLiveCopy BlockingLock BlockingSemaphore BlockingTransaction BlockingWatch"
+    ),
+    "client.coordination.live_copy": ("AsyncLiveCopy LiveCopy"),
+    "client.coordination.locks": ("AsyncLease AsyncLock Lease Lock"),
+    "client.coordination.semaphores": ("AsyncSemaphore Semaphore"),
+    "client.coordination.transactions": ("Transaction"),
+    "client.coordination.watches": ("Change Watch"),
+    "client.core.pairs": ("AsyncPairs PairsIterator"),
+    "tls": ("TLSFiles"),
+}
+"""Where the public names are defined. All others are in `madkv.errors`."""
+
+if not TYPE_CHECKING:  # otherwise type checkers would accept any misspelt name
+
+    def __getattr__(name: str) -> object:
+        if name not in __all__:
+            raise AttributeError(f"module 'madkv' has no attribute {name!r}")
+        from importlib import import_module
+
+        module = next((module for module, names in _MODULES.items() if name in names.split()), "errors")
+        found = globals()[name] = getattr(import_module(f"madkv.{module}"), name)
+        return found
+
+    def __dir__() -> list[str]:
+        return sorted({*globals(), *__all__})

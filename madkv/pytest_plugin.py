@@ -23,7 +23,7 @@ run()
 @pytest.fixture(scope="session")
 def _madkv_server() -> Iterator[str]:
     from madkv.client.blocking import BlockingClient
-    from madkv.local.ports import free_ports
+    from madkv.ports import free_ports
 
     address = f"127.0.0.1:{free_ports(1)[0]}"
     command = [sys.executable, "-c", SERVER, "-n", "--pidfile=", "madkv-server", "--listen", address]

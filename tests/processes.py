@@ -20,7 +20,7 @@ from typing import IO, Self
 import psutil
 
 from madkv.cli import main
-from madkv.local.ports import free_ports
+from madkv.ports import free_ports
 
 ROOT = Path(__file__).resolve().parents[1]
 TWISTD = Path(sys.executable).with_name("twistd")

@@ -12,7 +12,7 @@ import psutil
 import pytest
 
 from madkv.client.blocking import BlockingClient
-from madkv.local.ports import free_ports
+from madkv.ports import free_ports
 from tests.processes import ROOT, Process, StoreProcess
 from tests.released.directories import SECOND
 from tools.harness.cluster import Cluster

@@ -95,6 +95,15 @@ def test_no_tools_are_installed(wheel: Path) -> None:
     assert Path("madkv/monitor/page/index.html") in names
 
 
+def test_every_module_of_the_checkout_can_be_imported_from_the_wheel(programs: Path) -> None:
+    paths = (path.relative_to(ROOT).with_suffix("") for path in (ROOT / "madkv").rglob("*.py"))
+    names = [".".join(path.parts) for path in paths if path.parts[1] not in ("bench", "testing")]
+    script = "import importlib, sys; print(*(importlib.import_module(name).__file__ for name in sys.argv[1:]))"
+    done = subprocess.run([programs / "python", "-I", "-c", script, *names], capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    assert len(names) > 200 and done.stdout.count(str(programs.parent)) == len(names)
+
+
 def test_a_cluster_on_this_machine(run: Run) -> None:
     up = run("cluster", "up", "--partitions", "1", "--managers", "1")
     assert up.returncode == 0, up.stderr

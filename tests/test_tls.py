@@ -20,7 +20,7 @@ from twisted.internet.task import Clock, deferLater
 
 from madkv import cli
 from madkv.client.aio import AsyncClient
-from madkv.client.api import Client
+from madkv.client.api import TwistedClient
 from madkv.client.blocking import BlockingClient
 from madkv.client.io import tls as secure
 from madkv.client.io.tls import context_of
@@ -298,7 +298,7 @@ def test_a_connection_that_is_reset_before_the_handshake(
 
 @pytest_twisted.ensureDeferred
 async def test_many_deferred_calls_in_flight(server: ServerProcess, certificates: Certificates) -> None:
-    client = Client(network, server.address, tls=certificates.of("client"))
+    client = TwistedClient(network, server.address, tls=certificates.of("client"))
     try:
         puts = [client.put(b"deferred-%04d" % number, LARGE[: 100 * number]) for number in range(300)]
         large = [client.put(b"deferred-large-%d" % number, LARGE) for number in range(10)]
@@ -358,7 +358,7 @@ async def test_deferred_clients_that_are_refused(
     server: ServerProcess, certificates: Certificates, which: str, line: str
 ) -> None:
     told: list[str] = []
-    client = Client(network, server.address, notice=told.append, tls=bad(certificates, which))
+    client = TwistedClient(network, server.address, notice=told.append, tls=bad(certificates, which))
     waiting = client.get(b"key")
     waiting.addErrback(lambda failure: None)
     deadline = network.seconds() + 20

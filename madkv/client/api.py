@@ -1,6 +1,6 @@
 """The client for Twisted: its methods return Deferreds, and many calls can be in flight at the same time.
 
-    client = Client(reactor, "127.0.0.1:3777")
+    client = TwistedClient(reactor, "127.0.0.1:3777")
     existed = await client.put(b"key", b"value")
 
 You may await a Deferred or ignore it. Calls that are in flight at the same time can take effect in any order. If their
@@ -38,7 +38,7 @@ T = TypeVar("T")
 log = Logger()
 
 
-class Client(InFlightClient):
+class TwistedClient(InFlightClient):
     """A client of a single server, or of a cluster, given by its managers (a list, or text with commas).
 
     Its methods return a Deferred at once. Where their documentation says that they raise an error, the Deferred fails
@@ -80,7 +80,7 @@ class Client(InFlightClient):
     @staticmethod
     def _adapted(method: Callable[..., Coroutine[Any, Any, Any]]) -> Callable[..., Any]:
         @wraps(method)
-        def adapted(self: Client, *arguments: Any, **options: Any) -> Deferred[Any]:
+        def adapted(self: TwistedClient, *arguments: Any, **options: Any) -> Deferred[Any]:
             return self._deferred(method(self, *arguments, **options))
 
         return adapted
@@ -255,3 +255,7 @@ def _driver_of_this_process(tls: TLSFiles | None) -> ReactorDriver:
     from twisted.internet import reactor
 
     return ReactorDriver(reactor, tls)
+
+
+Client = TwistedClient
+"""The released name of `TwistedClient`."""

@@ -19,11 +19,11 @@ import attrs
 
 from madkv.addresses import parse_address
 from madkv.errors import InvalidArgument, MadKVError
-from madkv.local.ports import free_ports
 from madkv.local.processes import FoundProcess, find_nodes
 from madkv.operate.groups import Groups
 from madkv.partitions import MANAGERS
 from madkv.pki import authority
+from madkv.ports import free_ports
 from madkv.status.health import leader_of, listed
 from madkv.status.query import Status, ask_map, ask_statuses
 from madkv.storage.directory import WrongDirectory, held_for_reading

@@ -1,6 +1,6 @@
-"""What a process with certificates of its own does for them: it renews its own, and lets newcomers in.
+"""The enrolment service: it exchanges an invitation for a certificate.
 
-Newcomers show certificates that no CA has issued. They can use an invitation, and nothing else.
+Its callers present self-signed certificates. They can redeem an invitation, and do nothing else.
 """
 
 from collections.abc import Callable
@@ -9,44 +9,21 @@ from typing import Any
 
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
-from twisted.application.service import Service
-from twisted.internet.interfaces import IAddress, IDelayedCall, IReactorTime
+from twisted.internet.interfaces import IAddress, IReactorTime
 from twisted.internet.protocol import Factory
 
 from madkv.errors import MadKVError, Rejected
+from madkv.machine.certificate_renewal import Renewal
 from madkv.node.process import Process
 from madkv.pki.authority import CA, Authority
 from madkv.pki.invitations import use
 from madkv.rpc.protocol import BoxProtocol
-from madkv.tls import CLIENT, DAY_SECONDS, SCHEME
+from madkv.tls import CLIENT, SCHEME
 from madkv.wire import codec
 from madkv.wire.boxes import ASK, COMMAND, Box, field
 
 PROGRAM_DAYS = 3650
 """How long the certificate of a program is valid: nothing renews it."""
-
-
-class Renewal(Service):
-    """Signs a new certificate for the machine every day. New connections use it, without a restart."""
-
-    def __init__(self, process: Process) -> None:
-        self._process = process
-        self._next: IDelayedCall | None = None
-
-    def startService(self) -> None:
-        """Wait for the first time: the process has just signed one."""
-        super().startService()
-        self._next = self._process.reactor.callLater(DAY_SECONDS, self._renew)
-
-    def stopService(self) -> None:
-        """Stop waiting."""
-        super().stopService()
-        if self._next is not None and self._next.active():
-            self._next.cancel()
-
-    def _renew(self) -> None:
-        self._process.reload_certificates()
-        self._next = self._process.reactor.callLater(DAY_SECONDS, self._renew)
 
 
 class _Newcomer(BoxProtocol):

@@ -12,7 +12,7 @@ import lmdb
 import psutil
 import pytest
 
-from madkv.local.ports import free_ports
+from madkv.ports import free_ports
 from tools.bench import compare, load
 from tools.bench.cells import CELLS_BY_NAME, CellFailed, Settings, measure, run_pipelined
 from tools.bench.peers import framed, http2

@@ -19,7 +19,7 @@ from twisted.internet.threads import deferToThread
 
 from madkv.addresses import Address, parse_address, show_address
 from madkv.client.aio import AsyncClient
-from madkv.client.api import Client
+from madkv.client.api import TwistedClient
 from madkv.client.blocking import BlockingClient
 from madkv.errors import Busy, Interrupted, MadKVError, NotLeader
 from madkv.levels import LATEST
@@ -338,7 +338,11 @@ class ClientOf:
     """A client of one face, as FACES names them, that is closed in the end: use it in an `async with`."""
 
     def __init__(self, face: str, **given: Any) -> None:
-        make: Any = {"blocking": Threaded, "deferred": lambda **given: Client(reactor, **given), "asyncio": InLoop}
+        make: Any = {
+            "blocking": Threaded,
+            "deferred": lambda **given: TwistedClient(reactor, **given),
+            "asyncio": InLoop,
+        }
         self._client: Any = make[face](**given)
 
     async def __aenter__(self) -> Any:

@@ -27,9 +27,9 @@ def client_of(face: str, address: str) -> Any:
         return AsyncClient(**store)
     from twisted.internet import reactor
 
-    from madkv.client.api import Client
+    from madkv.client.api import TwistedClient
 
-    return Client(reactor, **store)
+    return TwistedClient(reactor, **store)
 
 
 def run(face: str, work: Callable[[], Awaitable[int]]) -> int:

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from madkv.client.aio import AsyncClient
-from madkv.client.api import Client
+from madkv.client.api import TwistedClient
 from madkv.client.base import BaseClient, for_all_clients
 from madkv.client.blocking import BlockingClient
 
@@ -14,7 +14,7 @@ METHODS = [name for name, _ in inspect.getmembers(BaseClient, inspect.isfunction
 IN_EACH_CLIENT = [name for name in METHODS if not isinstance(vars(BaseClient)[name], for_all_clients)]
 
 
-@pytest.mark.parametrize("client", [BlockingClient, AsyncClient, Client])
+@pytest.mark.parametrize("client", [BlockingClient, AsyncClient, TwistedClient])
 def test_each_method_is_defined_and_documented(client: Any) -> None:
     assert len(METHODS) > len(IN_EACH_CLIENT) > 10
     assert [name for name in IN_EACH_CLIENT if getattr(client, name) is getattr(BaseClient, name)] == []

@@ -14,7 +14,7 @@ import pytest_twisted  # type: ignore[import-untyped]
 from twisted.internet.defer import CancelledError, Deferred, gatherResults, inlineCallbacks
 from twisted.internet.threads import blockingCallFromThread, deferToThread
 
-from madkv.client.api import Client
+from madkv.client.api import TwistedClient
 from madkv.client.blocking import BlockingClient
 from madkv.client.coordination import locks, steps
 from madkv.errors import Interrupted, InvalidArgument, LockTaken, LockTimedOut, Rejected, TimedOut
@@ -220,7 +220,7 @@ async def test_a_function_may_return_a_deferred(server: Any) -> None:
         txn.put(b"coordination-d", b"%d" % value)
         return value, (yield txn.scan(b"coordination-d", b"coordination-d"))
 
-    store = Client(network, server.address)
+    store = TwistedClient(network, server.address)
     assert await store.transact(add) == (1, [(b"coordination-d", b"1")])
     assert await store.transact(add) == (2, [(b"coordination-d", b"2")])
     await store.close()
@@ -229,7 +229,7 @@ async def test_a_function_may_return_a_deferred(server: Any) -> None:
 @pytest_twisted.ensureDeferred
 async def test_a_cancelled_transaction_is_not_retried(server: Any) -> None:
     """Twisted's CancelledError is a subclass of Exception, so the client could take it for the result of a conflict."""
-    store = Client(network, server.address)
+    store = TwistedClient(network, server.address)
     waiting: Deferred[None] = Deferred()
     tries = []
 

@@ -12,7 +12,7 @@ from twisted.internet.testing import MemoryReactorClock, StringTransport
 from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 
-from madkv.client.api import Client, ReactorDriver
+from madkv.client.api import ReactorDriver, TwistedClient
 from madkv.client.core.groups import Link
 from madkv.client.core.writer import Write, Writer
 from madkv.errors import (
@@ -185,7 +185,7 @@ class OnItsOwnNetwork(SynchronousTestCase):
     def setUp(self) -> None:
         self.reactor = MemoryReactorClock()
         self.reactor.running = True
-        self.client = Client(self.reactor, "127.0.0.1:3777")
+        self.client = TwistedClient(self.reactor, "127.0.0.1:3777")
 
     def connection(self) -> tuple[CallerProtocol, StringTransport]:
         """Complete the last connection attempt, and return the connection."""
@@ -416,12 +416,12 @@ class TimeTests(OnItsOwnNetwork):
         puts = three()
         self.close()
         ended(puts)
-        self.client = Client(self.reactor, "127.0.0.1:3777")
+        self.client = TwistedClient(self.reactor, "127.0.0.1:3777")
         puts = three()
         self.reactor.advance(0)
         self.close()
         ended(puts)
-        self.client = Client(self.reactor, "127.0.0.1:3777")
+        self.client = TwistedClient(self.reactor, "127.0.0.1:3777")
         self.client.put(b"k", b"v")
         protocol, transport = self.greeted(field(b"writes", b"3"))
         protocol.dataReceived(codec.answer(self.asked(transport)[0], codec.integer(b"session", 5)))
@@ -446,7 +446,7 @@ class TimeTests(OnItsOwnNetwork):
 
     def test_a_write_that_is_refused_for_long_does_not_delay_others(self) -> None:
         """It is the oldest, and would keep the floor of the session."""
-        client = self.client = Client(self.reactor, "127.0.0.1:3777", notice=(notices := []).append)
+        client = self.client = TwistedClient(self.reactor, "127.0.0.1:3777", notice=(notices := []).append)
         held = client.put(b"held", b"")
         protocol, transport = self.greeted(field(b"writes", b"3"))
         protocol.dataReceived(codec.answer(self.asked(transport)[0], codec.integer(b"session", 5)))
@@ -543,7 +543,7 @@ class ReadsOfAClusterTests(OnItsOwnNetwork):
 
     def setUp(self) -> None:
         super().setUp()
-        self.client = Client(self.reactor, managers="127.0.0.1:3666")
+        self.client = TwistedClient(self.reactor, managers="127.0.0.1:3666")
         replicas = [("127.0.0.1", 3777 + number) for number in range(3)]
         self.map = PartitionMap(1, "c", [b""], [0], [replicas])
 

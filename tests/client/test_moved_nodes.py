@@ -6,7 +6,7 @@ from twisted.internet import reactor
 from twisted.internet.defer import Deferred, TimeoutError
 from twisted.trial.unittest import SynchronousTestCase
 
-from madkv.client.api import Client
+from madkv.client.api import TwistedClient
 from madkv.client.core import router
 from madkv.client.core.router import Tries
 from madkv.errors import NotLeader, TimedOut, WrongPartition
@@ -87,7 +87,7 @@ async def test_managers_have_moved_one_after_another(face: str) -> None:
 async def test_two_requests_for_the_map_do_not_end_each_other() -> None:
     """A waiting call asks for a new map, and at the same moment another call learns that there is one."""
     async with Cluster(*THREE) as cluster:
-        store = Client(reactor, managers=cluster.managers_text)
+        store = TwistedClient(reactor, managers=cluster.managers_text)
         await store.get(b"a")
         calls = store._calls
         link = calls._link(MANAGERS, calls.router.first(MANAGERS))

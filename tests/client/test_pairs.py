@@ -12,7 +12,7 @@ from twisted.internet.defer import Deferred, gatherResults
 from twisted.internet.threads import deferToThread
 
 from madkv.client.aio import AsyncClient
-from madkv.client.api import Client
+from madkv.client.api import TwistedClient
 from madkv.client.blocking import BlockingClient
 from madkv.client.coordination import transactions
 from madkv.client.core.pairs import AsyncPairs, Pages
@@ -160,7 +160,7 @@ async def test_a_server_that_is_too_old(face: str) -> None:
         assert await store.get(b"a") == b"1"
 
 
-@pytest.mark.parametrize("face", [BlockingClient, AsyncClient, lambda address: Client(reactor, address)])
+@pytest.mark.parametrize("face", [BlockingClient, AsyncClient, lambda address: TwistedClient(reactor, address)])
 @pytest.mark.parametrize(
     ("given", "words"),
     [

@@ -10,7 +10,7 @@ import pytest_twisted  # type: ignore[import-untyped]
 from twisted.internet import reactor
 
 from madkv.client.aio import AsyncClient
-from madkv.client.api import Client
+from madkv.client.api import TwistedClient
 from madkv.errors import InUse
 from tests.client.cluster_in_process import turn
 from tests.processes import ServerProcess
@@ -58,7 +58,7 @@ def test_one_event_loop_at_a_time(server: ServerProcess) -> None:
 @pytest_twisted.ensureDeferred
 async def test_a_client_that_is_collected_while_the_reactor_runs(server: ServerProcess) -> None:
     before = connections_to(server)
-    client: Any = Client(reactor, server.address)
+    client: Any = TwistedClient(reactor, server.address)
     assert await client.put(b"unclosed.deferred", b"1") is False
     assert connections_to(server) == before + 1
     waits = client.get(b"unclosed.deferred")

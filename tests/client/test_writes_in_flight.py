@@ -14,7 +14,7 @@ from twisted.internet.error import ConnectionLost, ConnectionRefusedError
 from twisted.internet.testing import MemoryReactorClock, StringTransport
 from twisted.python.failure import Failure
 
-from madkv.client.api import Client
+from madkv.client.api import TwistedClient
 from madkv.client.core import session, writer
 from madkv.errors import Abandoned, Busy, Interrupted, MadKVError, NotLeader, OutcomeUnknown
 from madkv.levels import SessionLimits
@@ -55,7 +55,7 @@ class Play:
         self.machine = StateMachine(self.pairs, session_limits={1: limits})
         self.reactor = MemoryReactorClock()
         self.reactor.running = True
-        self.client = Client(self.reactor, "127.0.0.1:3777", notice=lambda line: None)
+        self.client = TwistedClient(self.reactor, "127.0.0.1:3777", notice=lambda line: None)
         self.connections: dict[Any, StringTransport] = {}
         self.attempts_seen = 0
         self.late: list[Box] = []

@@ -24,7 +24,7 @@ from twisted.internet.task import react  # noqa: E402
 from twisted.internet.threads import deferToThread  # noqa: E402
 
 from madkv.client.aio import AsyncClient  # noqa: E402
-from madkv.client.api import Client  # noqa: E402
+from madkv.client.api import TwistedClient  # noqa: E402
 from madkv.client.blocking import BlockingClient  # noqa: E402
 from madkv.topology import Node, Shape  # noqa: E402
 from tools.harness.cluster import Cluster  # noqa: E402
@@ -69,7 +69,7 @@ def line_client(managers: str, key: bytes, value: bytes) -> bytes | None:
 async def call_and_fail_over(cluster: Cluster, reactor: Any) -> None:
     """Calls by all clients, before and after the leader of the partition is killed."""
     managers = cluster.address
-    deferred, aio, blocking = Client(reactor, managers=managers), AsyncClient(managers=managers), None
+    deferred, aio, blocking = TwistedClient(reactor, managers=managers), AsyncClient(managers=managers), None
     blocking = BlockingClient(managers=managers)
     clients: dict[str, Swap] = {
         "line": partial(deferToThread, line_client, managers),

@@ -9,10 +9,10 @@ import attrs
 import pytest
 
 from madkv.client.blocking import BlockingClient
-from madkv.local.ports import free_ports
 from madkv.node_id import Node
 from madkv.operate.admin import move, transfer_to
 from madkv.operate.groups import Groups
+from madkv.ports import free_ports
 from madkv.topology import Shape
 from tools.harness.cluster import Cluster
 

@@ -13,7 +13,7 @@ import pytest
 
 from madkv.addresses import parse_address
 from madkv.client.blocking import BlockingClient
-from madkv.local.ports import free_ports
+from madkv.ports import free_ports
 from madkv.status.survey import look_by_managers
 from tests.e2e.clusters import REFUSED_SECONDS_MAX, client_refusal, command, out_of_the_way, refusal
 from tests.processes import ROOT, TWISTD, Process, ServerProcess, madkv

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from madkv.local import ports
+from madkv import ports
 from madkv.local.cluster import ClusterError
-from madkv.local.ports import OUTGOING_PORTS, free_ports
 from madkv.node_id import parse_node
 from madkv.partitions import PartitionMap
+from madkv.ports import OUTGOING_PORTS, free_ports
 from madkv.status import health, survey
 from madkv.status.health import Seen, leader_of, table
 from madkv.status.query import Status, ask_map, ask_status
@@ -228,7 +228,7 @@ def test_free_ports_are_none_that_the_kernel_gives_away() -> None:
 
 def test_free_ports_are_not_given_to_two_tools(monkeypatch: pytest.MonkeyPatch) -> None:
     """A node that was killed leaves its port free for a while; its clients must not find another cluster's there."""
-    script = "from madkv.local.ports import free_ports\nprint(*free_ports(3), flush=True)\ninput()"
+    script = "from madkv.ports import free_ports\nprint(*free_ports(3), flush=True)\ninput()"
     command = [sys.executable, "-c", script]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as other:
         assert other.stdout is not None

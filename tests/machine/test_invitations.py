@@ -20,8 +20,8 @@ from madkv.client import certificates as places
 from madkv.client.blocking import BlockingClient
 from madkv.client.certificates import usual_files
 from madkv.errors import InvalidArgument, MadKVError, Rejected
+from madkv.machine.certificate_renewal import Renewal
 from madkv.machine.enrol import introduce_itself
-from madkv.machine.enrol_service import Renewal
 from madkv.node.process import EXIT_REMOVED
 from madkv.pki.authority import Authority, files, options_of
 from madkv.pki.invitations import Invitation, Secret, invite, use

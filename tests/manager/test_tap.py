@@ -19,9 +19,9 @@ from twisted.python import usage
 from madkv.addresses import show_address
 from madkv.errors import InternalError, Interrupted, MadKVError
 from madkv.local.cluster import twistd
-from madkv.local.ports import free_ports
 from madkv.manager.tap import Options
 from madkv.partitions import PartitionMap
+from madkv.ports import free_ports
 from madkv.settings import Settings
 from madkv.status.query import ask
 from madkv.wire import codec

@@ -16,12 +16,12 @@ from twisted.logger import formatEvent, globalLogPublisher
 from twisted.python import usage
 
 from madkv.addresses import show_address
-from madkv.local.ports import free_ports
 from madkv.manager.tap import Manager
 from madkv.manager.tap import Options as ManagerOptions
 from madkv.node import node
 from madkv.node.options import Setup
 from madkv.partitions import MANAGERS
+from madkv.ports import free_ports
 from madkv.server.tap import Options
 from madkv.settings import Settings
 from madkv.status.query import ask_status

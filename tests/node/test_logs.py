@@ -255,7 +255,7 @@ def test_what_is_wrong_is_a_warning(tmp_path: Path) -> None:
 
 
 def _free_port() -> int:
-    from madkv.local.ports import free_ports
+    from madkv.ports import free_ports
 
     return free_ports(1)[0]
 

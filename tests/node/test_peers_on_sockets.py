@@ -18,9 +18,9 @@ from madkv.limits import (
     PEER_UNACKNOWLEDGED_SECONDS_MAX,
     VALUE_BYTES_MAX,
 )
-from madkv.local.ports import free_ports
 from madkv.node.peer_port import PeerFactory
 from madkv.node.peers import PeerLinks
+from madkv.ports import free_ports
 from madkv.raft.bounds import USUAL
 from madkv.raft.messages import ENTRY_OVERHEAD_BYTES, Append, Entry, EntryKind, Heartbeat, Message
 from madkv.rpc.tls import Credentials

@@ -21,8 +21,7 @@ from tools.bench.disk import add_data
 from tools.bench.machine import machine_facts
 from tools.bench.systems import BY_NAME, DEFAULTS, System, chosen, why_no_tls
 from tools.common.entry_point import complain, run_tool
-from tools.common.options import Parser, add_shared, whole
-from tools.harness.fleet import CLIENTS_MAX
+from tools.common.options import CLIENTS_MAX, Parser, add_shared, whole
 from tools.recipes import certificates
 
 SECONDS, QUICK_SECONDS = 20.0, 2.0

@@ -16,7 +16,7 @@ from typing import Any, Protocol
 from twisted.internet import selectreactor, task
 from twisted.internet.defer import Deferred, gatherResults
 
-from madkv.client.api import Client
+from madkv.client.api import TwistedClient
 from tools.bench.pipeline import Figures, Pipeline
 from tools.bench.workload import VALUE_CHARACTERS
 from tools.common.entry_point import complain, run_tool
@@ -47,7 +47,7 @@ class Target(Protocol):
     def close(self) -> Deferred[None]: ...
 
 
-class MadKV(Client):
+class MadKV(TwistedClient):
     """MadKV's own client, as it is."""
 
     def __init__(self, reactor: Any, managers: str) -> None:

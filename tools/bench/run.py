@@ -26,9 +26,9 @@ from tools.bench.results import Phase, format_results
 from tools.bench.workload import DEFAULTS, Call, CoreWorkload, WorkloadError, fault, read_properties, workload_text
 from tools.common.checkout import origin
 from tools.common.entry_point import complain, run_tool
-from tools.common.options import Parser, add_shared, whole
+from tools.common.options import CLIENTS_MAX, Parser, add_shared, whole
 from tools.common.transcript import Progress, print_result
-from tools.harness.fleet import CLIENTS_MAX, Completion, Fleet
+from tools.harness.fleet import Completion, Fleet
 from tools.recipes import certificates
 
 READY = Call("READ", b"GET madkv-bench-ready", b"madkv-bench-ready", False, -1, [])

@@ -13,7 +13,9 @@ from madkv.errors import InvalidArgument
 from madkv.local.options import whole
 from madkv.topology import Shape
 from tools.common.logs import log_path
-from tools.harness.fleet import CLIENTS_MAX
+
+CLIENTS_MAX = 100
+"""The limit of clients in one run. Each is a process, with three pipes to this one."""
 
 _ASSIGNMENT = re.compile(r"([a-z][a-z0-9-]*)=(.*)", re.DOTALL)
 _SHOWN = re.compile(r"--([a-z][a-z0-9-]*) ([A-Z_]+|{[^}]*}|\[[^]]*\])(   *|$)?", re.MULTILINE)

@@ -26,11 +26,11 @@ from madkv.status.query import ask, ask_map
 from madkv.wire import codec
 from tools.common.checkout import origin
 from tools.common.entry_point import complain, run_tool
-from tools.common.options import Parser, add_seed, add_shared, whole, words
+from tools.common.options import CLIENTS_MAX, Parser, add_seed, add_shared, whole, words
 from tools.common.transcript import Transcript
 from tools.common.verdict import end_in_verdict
 from tools.course.calls import Plan, sample
-from tools.harness.fleet import CLIENTS_MAX, STOP_SECONDS, Fleet
+from tools.harness.fleet import STOP_SECONDS, Fleet
 from tools.linearizability.checker import Finding, Verdict, check
 from tools.linearizability.explain import in_words, shortest
 from tools.linearizability.history import KINDS, Operation, Ours, read_history, write_history

@@ -18,8 +18,6 @@ from tools.common.entry_point import complain
 from tools.common.transcript import Progress
 from tools.linearizability.lines import show
 
-CLIENTS_MAX = 100
-"""The limit of clients in one run. Each is a process, with three pipes to this one."""
 STOP_SECONDS = 10.0
 """How long a client may take to answer STOP, and again to exit."""
 READ_BYTES = 1 << 16

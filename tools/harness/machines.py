@@ -5,8 +5,8 @@ import sys
 from pathlib import Path
 
 from madkv.local.cluster import LOOPBACK, ClusterError
-from madkv.local.ports import free_ports
 from madkv.pki import authority as certificates
+from madkv.ports import free_ports
 from madkv.status.health import group_of, leader_of, slots_of, spare_machines
 from madkv.status.query import Status, ask_map
 from madkv.status.survey import look_by_managers

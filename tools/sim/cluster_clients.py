@@ -8,7 +8,7 @@ from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
 from madkv.addresses import Address
-from madkv.client.api import Client
+from madkv.client.api import TwistedClient
 from madkv.client.core.router import pace_of
 from madkv.errors import OutcomeUnknown
 from tools.linearizability.history import Kind, Operation
@@ -62,7 +62,7 @@ class ClientHost:
     def begin_life(self) -> None:
         """Start a client."""
         self.reactor = Reactor(self._internet, self.host, self._clock, lambda: None)
-        self.client = Client(self.reactor, managers=self._managers)
+        self.client = TwistedClient(self.reactor, managers=self._managers)
         self.client._driver.new_client_id = self._new_client_id
         self.client._driver.now = self._clock.seconds
         self.client._calls.router.pace = pace_of(bytes([40 * self._number % 256]))

@@ -22,7 +22,7 @@ from tools.sim.cluster_clients import ClientHost, HostedStrand
 from tools.sim.cluster_simulation import ClusterStorm
 
 if TYPE_CHECKING:
-    from madkv.client.api import Client, DeferredTransaction
+    from madkv.client.api import DeferredTransaction, TwistedClient
 
 PREFIX = b"k~"
 """All keys with this prefix are in the same partition, because no partition begins between them."""
@@ -57,7 +57,7 @@ class Ledger:
         self._token = 0
         self._token_of: Lock | None = None
 
-    async def count(self, client: "Client") -> None:
+    async def count(self, client: "TwistedClient") -> None:
         """Let a client add 1 to the counter, and check the number that it gets."""
         self._counts_begun += 1
         highest = self.highest
@@ -116,7 +116,7 @@ class Worker(HostedStrand):
 
     def _begin_call(self) -> None:
         works = (self._transfer, self._audit, self._hold, self._bind, self._count, self._expire, self._share)
-        work: Callable[[Client], Awaitable[None]]
+        work: Callable[[TwistedClient], Awaitable[None]]
         work = self._world.chance.choices(works, (8, 3, 3, 3, 3, 2, 2))[0]
         struck = self._world.chance.choice(ACCOUNTS)
         self._wait_for(work.__name__, struck, lambda: Deferred.fromCoroutine(work(self._host.client)))
@@ -150,7 +150,7 @@ class Worker(HostedStrand):
 
     # --- The calls ----------------------------------------------------------------------------------------------------
 
-    async def _transfer(self, client: "Client") -> None:
+    async def _transfer(self, client: "TwistedClient") -> None:
         chance = self._world.chance
         (one, other), amount = chance.sample(ACCOUNTS, 2), chance.randrange(1, 10)
         counter = COUNTERS + b"%d.%d" % (self.number, self._names)
@@ -177,7 +177,7 @@ class Worker(HostedStrand):
         self._world.counts["coordination: transfers"] += 1
         self._world.counts["coordination: conflicts"] += tries - 1
 
-    async def _audit(self, client: "Client") -> None:
+    async def _audit(self, client: "TwistedClient") -> None:
         """Add up all accounts: in a transaction that reads them one by one, by a scan, or by `get_many`."""
 
         async def add(transaction: "DeferredTransaction") -> int:
@@ -194,11 +194,11 @@ class Worker(HostedStrand):
         assert total == 0, f"a {way} has found {total} too much in all accounts"
         self._world.counts["coordination: audits"] += 1
 
-    async def _count(self, client: "Client") -> None:
+    async def _count(self, client: "TwistedClient") -> None:
         await self._ledger.count(client)
         self._world.counts["coordination: counts"] += 1
 
-    async def _hold(self, client: "Client") -> None:
+    async def _hold(self, client: "TwistedClient") -> None:
         chance = self._world.chance
         call, seconds = self._call, chance.choice(LEASE_SECONDS)
         losses: list[None] = []
@@ -217,7 +217,7 @@ class Worker(HostedStrand):
                 assert losses == [None], f"the holder of a lost lock was told {len(losses)} times"
                 self._world.counts["coordination: losses told"] += 1
 
-    async def _share(self, client: "Client") -> None:
+    async def _share(self, client: "TwistedClient") -> None:
         chance, call = self._world.chance, self._call
         seconds, wait = chance.choice(LEASE_SECONDS), chance.choice((0, 1, 5))
         async with client.semaphore(SEMAPHORE, PLACES, seconds, wait=wait) as place:
@@ -227,7 +227,7 @@ class Worker(HostedStrand):
                 self._world.counts["coordination: places taken"] += 1
             await self._sleep(3.0)
 
-    async def _bind(self, client: "Client") -> None:
+    async def _bind(self, client: "TwistedClient") -> None:
         chance = self._world.chance
         self._leases += 1
         key, other = [first + b"%d.%d" % (self.number, self._leases) for first in (LEASED, ELSEWHERE)]
@@ -251,7 +251,7 @@ class Worker(HostedStrand):
                 assert values == expected, f"before a lease has ended, its keys are {values}, not {expected}"
                 self._world.counts["coordination: leases seen"] += 1
 
-    async def _expire(self, client: "Client") -> None:
+    async def _expire(self, client: "TwistedClient") -> None:
         seconds, now = self._world.chance.choice(LEASE_SECONDS), self._host.reactor.seconds
         self._leases += 1
         key, ends = LEASED + b"%d.%d" % (self.number, self._leases), now() + seconds * (1 - CLOCK_ERROR)

@@ -7,7 +7,7 @@ from typing import Any
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
-from madkv.client.api import Client
+from madkv.client.api import TwistedClient
 from madkv.client.coordination.live_copy import AsyncLiveCopy
 from madkv.client.coordination.watches import Change
 from madkv.storage.overlay import OverlaidPairs
@@ -86,7 +86,7 @@ class Watcher:
     def __init__(self, truth: Truth, broken: list[Exception]) -> None:
         self._truth = truth
         self._broken = broken
-        self._client: Client | None = None
+        self._client: TwistedClient | None = None
         self._latest: Latest = {}
         self._told: set[bytes] = set()  # since the last start
         self.pairs: dict[bytes, bytes] = {}
@@ -94,7 +94,7 @@ class Watcher:
         self.starts = 0
         self.changes = 0
 
-    def begin(self, client: Client) -> None:
+    def begin(self, client: TwistedClient) -> None:
         """Watch with this client, unless it watches already. The client before it was killed."""
         if client is self._client:
             return  # it was started in place of one that was killed before the first start was due
@@ -102,7 +102,7 @@ class Watcher:
         self._latest = {}
         Deferred.fromCoroutine(self._follow(client)).addErrback(self._failed, client)
 
-    async def _follow(self, client: Client) -> None:
+    async def _follow(self, client: TwistedClient) -> None:
         async for changes in client.watch().together():
             if client is not self._client:
                 return
@@ -110,7 +110,7 @@ class Watcher:
                 self._take(change)
             self._check_moments()
 
-    def _failed(self, why: Failure, client: Client) -> None:
+    def _failed(self, why: Failure, client: TwistedClient) -> None:
         if client is self._client and isinstance(why.value, Exception):
             self._broken.append(why.value)
 
@@ -159,12 +159,12 @@ class Reader:
         self._world = world
         self._truth = truth
         self._broken = broken
-        self._client: Client | None = None
+        self._client: TwistedClient | None = None
         self._copy: AsyncLiveCopy | None = None
         self._since: dict[str, float] = {}  # by partition: the first entry after which it could have these pairs
         self.looks = 0
 
-    def begin(self, client: Client) -> None:
+    def begin(self, client: TwistedClient) -> None:
         """Make a copy with this client, unless it has one already. The client before it was killed."""
         if client is self._client:
             return

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import attrs
 
-from madkv.local.ports import free_ports
+from madkv.ports import free_ports
 from tools.harness.service import START_SECONDS_MAX, Service, ServiceError, is_listening
 
 HOST = "127.0.0.1"

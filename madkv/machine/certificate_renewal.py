@@ -1,0 +1,30 @@
+"""Renews the certificate of a machine of `madkv start`."""
+
+from twisted.application.service import Service
+from twisted.internet.interfaces import IDelayedCall
+
+from madkv.node.process import Process
+from madkv.tls import DAY_SECONDS
+
+
+class Renewal(Service):
+    """Signs a new certificate for the machine every day. New connections use it, without a restart."""
+
+    def __init__(self, process: Process) -> None:
+        self._process = process
+        self._next: IDelayedCall | None = None
+
+    def startService(self) -> None:
+        """Wait for the first time: the process has just signed one."""
+        super().startService()
+        self._next = self._process.reactor.callLater(DAY_SECONDS, self._renew)
+
+    def stopService(self) -> None:
+        """Stop waiting."""
+        super().stopService()
+        if self._next is not None and self._next.active():
+            self._next.cancel()
+
+    def _renew(self) -> None:
+        self._process.reload_certificates()
+        self._next = self._process.reactor.callLater(DAY_SECONDS, self._renew)
