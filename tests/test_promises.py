@@ -16,8 +16,8 @@ from madkv.errors import Busy, UnknownSession
 from madkv.levels import LATEST
 from madkv.limits import FIRST_TRY_SECONDS, MIB
 from madkv.rpc.admission import Admission
-from madkv.rpc.backpressure import LargeCalls, NotNow
-from madkv.rpc.client import CallerProtocol
+from madkv.rpc.backpressure import LargeRequestThrottle, Throttled
+from madkv.rpc.client import RPCClientProtocol
 from madkv.server.watches import Watches
 from madkv.state.operations import OpenSession
 from madkv.storage import data_file
@@ -99,7 +99,7 @@ def test_a_lock_is_not_held_too_long_if_the_clock_of_its_client_is_slow():
 def test_a_watch_leaves_a_dead_machine_after_about_twelve_seconds():
     """But a server may wait for ten seconds before it answers that nothing has changed."""
     clock = Clock()
-    connection = CallerProtocol(clock, FIRST_TRY_SECONDS)
+    connection = RPCClientProtocol(clock, FIRST_TRY_SECONDS)
     connection.makeConnection(StringTransport())
     connection.call(codec.WATCH, b"").addErrback(lambda _: None)
     clock.advance(11)
@@ -136,7 +136,7 @@ def test_16_384_watches_wait_for_a_change():
 def test_the_pause_after_a_large_call(took, others, pause):
     """As long as the call took, for each small call of others, up to four; but half a second at most."""
     clock = Clock()
-    calls = LargeCalls(clock)
+    calls = LargeRequestThrottle(clock)
     released = []
 
     class Connection:
@@ -147,7 +147,7 @@ def test_the_pause_after_a_large_call(took, others, pause):
     waiting = Connection()
     calls.begin(Connection(), others)
     clock.advance(took)
-    with pytest.raises(NotNow):
+    with pytest.raises(Throttled):
         calls.begin(waiting, others)
     calls.end(others)
     clock.pump([0.01] * 100)

@@ -27,7 +27,7 @@ from madkv.client.core.inflight import CallsInFlight, Place
 from madkv.client.io.system import check_files, is_quiet, new_client_id, process_mark, seconds_passed
 from madkv.errors import Abandoned, InvalidArgument, TLSError
 from madkv.limits import CONNECT_SECONDS_MAX
-from madkv.rpc.client import CallerProtocol
+from madkv.rpc.client import RPCClientProtocol
 from madkv.rpc.endpoint import connect, endpoint_to
 from madkv.tls import TLSFiles, tls_files
 from madkv.wire.writes import DELETE, PUT, SWAP
@@ -192,7 +192,7 @@ class ReactorDriver(Driver):
         if (call := getattr(self._reactor, "callFromThread", None)) is not None:
             call(lambda: Deferred.fromCoroutine(work()))
 
-    def is_quiet(self, connection: CallerProtocol) -> bool:
+    def is_quiet(self, connection: RPCClientProtocol) -> bool:
         descriptor = connection.fileno()
         return descriptor is None or is_quiet(descriptor)
 
@@ -225,7 +225,7 @@ class ReactorDriver(Driver):
     def soon(self, do: Callable[[], None]) -> None:
         self._reactor.callLater(0, do)
 
-    async def connect(self, address: Address, try_seconds: float) -> CallerProtocol:
+    async def connect(self, address: Address, try_seconds: float) -> RPCClientProtocol:
         """Wait until the reactor runs, and connect to one of the addresses of a host.
 
         Processes that are forked before the reactor runs would share a socket that exists already.
@@ -247,7 +247,7 @@ class ReactorDriver(Driver):
                 endpoint = Credentials(self._tls).connecting(endpoint, self._reactor, address)
             except InvalidArgument as error:
                 raise TLSError(str(error)) from None
-        return await connect(endpoint, lambda: CallerProtocol(self._reactor, try_seconds))
+        return await connect(endpoint, lambda: RPCClientProtocol(self._reactor, try_seconds))
 
 
 def _driver_of_this_process(tls: TLSFiles | None) -> ReactorDriver:

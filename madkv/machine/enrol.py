@@ -21,7 +21,7 @@ from madkv.machine.join import wait_for
 from madkv.pki.authority import CA, USUAL_CLIENT, files
 from madkv.pki.invitations import Secret, fingerprint
 from madkv.pki.machine_certificates import begin, own_key
-from madkv.rpc.tls_context import last_shown
+from madkv.rpc.tls_context import fetch_last_certificate
 from madkv.storage.directory import write_durably
 from madkv.tls import TLSFiles
 from madkv.wire import codec
@@ -44,7 +44,7 @@ def accept(directory: Path, machines: str, secret: str, *, is_machine: bool) -> 
     mine = files(new, USUAL_CLIENT)
     introduce_itself(new)
     wait_for([address])
-    authority = last_shown(address, mine)
+    authority = fetch_last_certificate(address, mine)
     if fingerprint(authority) != invitation.authority:
         raise Rejected(
             f"{show_address(address)} does not belong to the store of this invitation, so the secret was not sent"

@@ -67,7 +67,7 @@ class _Newcomer(BoxProtocol):
 
 def serve_newcomers(process: Process, certificates: Path, sign: Callable[[], None]) -> None:
     """Let a process use its own certificates, which `sign` renews, and answer newcomers."""
-    process.newcomers, process.sign = Newcomers(process.reactor, certificates), sign
+    process.enrol_factory, process.sign = Newcomers(process.reactor, certificates), sign
     Renewal(process).setServiceParent(process)
 
 

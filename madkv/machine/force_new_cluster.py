@@ -14,8 +14,8 @@ import attrs
 from madkv.addresses import show_address
 from madkv.errors import Rejected, Removed
 from madkv.levels import LATEST
-from madkv.manager.placement import ClusterMachine, cluster_id
-from madkv.node.address_cache import Hints
+from madkv.manager.placement import ClusterFSM, cluster_id
+from madkv.node.address_cache import AddressCache
 from madkv.raft.configuration import Configuration, Member
 from madkv.raft.messages import Entry, EntryKind, HardState
 from madkv.state.operations import GoAlone, Operation, WriteBatch, decode, encode
@@ -62,7 +62,7 @@ def check_others(manager: Path, files: TLSFiles | None, *, alone: bool) -> None:
 
     Raises Removed if one of them has gone on alone. If this one should do that, raises Rejected if another one answers.
     """
-    known, ours = Hints(manager), Identity.from_json((manager / IDENTITY_FILE).read_text()).cluster
+    known, ours = AddressCache(manager), Identity.from_json((manager / IDENTITY_FILE).read_text()).cluster
     addresses = [show_address(known[name]) for name in sorted(known) if name.startswith("m.")]
     if alone and not addresses:
         raise Rejected("no other machine belongs to this store: start it without --alone")
@@ -125,9 +125,9 @@ def _identity_of(me: Member, before: Identity) -> Identity:
     return attrs.evolve(before, cluster=cluster_id(Configuration(frozenset((me,)))), disk=me.disk)
 
 
-def _state_in(store: DurableStorage) -> ClusterMachine:
+def _state_in(store: DurableStorage) -> ClusterFSM:
     """Return the managers' state as of the last entry in the log."""
-    machine = ClusterMachine()
+    machine = ClusterFSM()
     machine.restore(store.sessions(), store.applied_index)
     while machine.last_applied < store.last_index:
         for entry in store.entries(machine.last_applied + 1, store.last_index, READ_BYTES):

@@ -32,7 +32,7 @@ from madkv.node.process import EXIT_REMOVED, Process
 from madkv.node.reactor import installed_reactor
 from madkv.os_errors import explain, reason
 from madkv.partitions import MANAGERS, group_name
-from madkv.rpc.mux import Door
+from madkv.rpc.mux import Mux
 from madkv.server.clustered import ClusteredServer
 from madkv.settings import Settings
 from madkv.storage.directory import IDENTITY_FILE, LOST_AND_FOUND, write_durably
@@ -89,12 +89,12 @@ def run(options: argparse.Namespace) -> int:
     manager = Manager(setup(MANAGERS), settings, reactor, None if joined is None else joined.first)
     # The servers come first: if the port is taken, no cluster is founded.
     nodes: list[Node] = [*servers, manager]
-    services: dict[bytes, Any] = {node.setup.group.encode(): node.front for node in nodes}
+    services: dict[bytes, Any] = {node.setup.group.encode(): node.client_factory for node in nodes}
     peers = {node.setup.group.encode(): node.peer_service for node in nodes}
     for node in nodes:
-        node.front = None
+        node.client_factory = None
     server = servers[0]
-    server.front = Door(reactor, services, peers)
+    server.client_factory = Mux(reactor, services, peers)
     process = Process("madkv start", nodes, files)
     if own is not None:
         from madkv.machine.enrol_service import serve_newcomers

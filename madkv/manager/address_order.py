@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Mapping
 
 from madkv.addresses import Address, show_address
 from madkv.errors import Rejected
-from madkv.manager.placement import ClusterMachine
+from madkv.manager.placement import ClusterFSM
 
 Place = tuple[int, int]
 """A node's partition (or MANAGERS) and replica number."""
@@ -24,7 +24,7 @@ SLOW = "it accepts connections, but does not answer in time"
 
 
 async def check_order(
-    machine: ClusterMachine, addresses: Mapping[Place, Address], place: Place, who_answers: WhoAnswers
+    machine: ClusterFSM, addresses: Mapping[Place, Address], place: Place, who_answers: WhoAnswers
 ) -> None:
     """Raise Rejected if the order of --servers is wrong, as far as the server at this place shows it.
 

@@ -30,7 +30,7 @@ from twisted.python.failure import Failure
 from madkv.errors import Busy, InvalidArgument, MadKVError, ProtocolError, Rejected
 from madkv.manager.placement import cluster_id
 from madkv.raft.configuration import DISK_ID_BYTES, Configuration, Member
-from madkv.rpc.log_throttle import Trouble
+from madkv.rpc.log_throttle import TransientFailureLog
 from madkv.settings import Settings, check_ports
 from madkv.wire import codec
 from madkv.wire.boxes import Box
@@ -45,7 +45,7 @@ _EXPECTED = (
 
 
 @attrs.frozen
-class Introducing:
+class IntroduceRequest:
     """The arguments of Introduce: how a manager on an empty directory describes itself."""
 
     member: Member
@@ -60,7 +60,7 @@ class Introducing:
         return codec.fields(**self.member._asdict(), ports=self.ports, age=self.age_ms, settings=self.settings)
 
     @classmethod
-    def read(cls, box: Box) -> "Introducing":
+    def read(cls, box: Box) -> "IntroduceRequest":
         """Read the arguments. Raises InvalidArgument."""
         disk = codec.take_bytes(box, b"disk")
         if len(disk) != DISK_ID_BYTES:
@@ -91,7 +91,7 @@ class Introducing:
 
 
 @attrs.frozen
-class Introduced:
+class IntroduceResponse:
     """A manager's answer to Introduce."""
 
     member: Member
@@ -106,7 +106,7 @@ class Introduced:
         return codec.fields(**self.member._asdict(), seen=self.seen, cluster=cluster, first=self.first)
 
     @classmethod
-    def read(cls, box: Box) -> "Introduced":
+    def read(cls, box: Box) -> "IntroduceResponse":
         """Read the answer. Raises ProtocolError."""
         try:
             first = box.get(b"first")
@@ -120,7 +120,7 @@ class Introduced:
 
 
 @attrs.define(eq=False, slots=False)
-class Introduction:
+class Bootstrap:
     """Looks for the other managers until they have agreed, or until `stop`. An only manager decides at once."""
 
     log = Logger()
@@ -130,21 +130,21 @@ class Introduction:
     _settings: Settings
     _ports: tuple[int, ...]
     """As in Introducing."""
-    _ask: Callable[[int, Introducing], Deferred[Introduced]]
+    _ask: Callable[[int, IntroduceRequest], Deferred[IntroduceResponse]]
     """Sends Introduce to a manager, with a time limit."""
     _decided: Callable[[Configuration], None]
     """Is called in the end with the first configuration of the group, unless the next one is called."""
     _failed: Callable[[str], None]
     """Is called with a line that says why this manager cannot be one of the group."""
     _is_over: bool = attrs.field(init=False, default=False)
-    _heard: dict[int, Introduced] = attrs.field(init=False, factory=dict)
+    _heard: dict[int, IntroduceResponse] = attrs.field(init=False, factory=dict)
     _asked: dict[int, Deferred[None]] = attrs.field(init=False, factory=dict)
     _timers: dict[int, IDelayedCall] = attrs.field(init=False, factory=dict)
 
     def __attrs_post_init__(self) -> None:
         self._peers = frozenset(range(len(self._ports))) - {self._me.replica}
         self._began = self._clock.seconds()
-        self._trouble = Trouble(self._clock, self.log)
+        self._trouble = TransientFailureLog(self._clock, self.log)
 
     def start(self) -> None:
         """Begin to ask the others."""
@@ -164,7 +164,7 @@ class Introduction:
 
     # --- Questions from others ----------------------------------------------------------------------------------------
 
-    def answer(self, claim: Introducing) -> Introduced:
+    def answer(self, claim: IntroduceRequest) -> IntroduceResponse:
         """Answer another manager while this one is empty. Raises Rejected, or Busy if this one has to end."""
         here = f"m.{self._me.replica}"
         try:
@@ -176,14 +176,16 @@ class Introduction:
                 self._fail(f"m.{claim.member.replica}, which was started earlier, has other settings: {refusal}")
                 raise Busy(f"{here} was started with other settings, and ends") from None
             if claim.member.replica in self._peers:  # Any other number would need an entry of its own.
-                self._trouble.say(claim.member.replica, f"m.{claim.member.replica}: refused another manager: {refusal}")
+                self._trouble.emit(
+                    claim.member.replica, f"m.{claim.member.replica}: refused another manager: {refusal}"
+                )
             raise
-        return Introduced(self._me, self._seen())
+        return IntroduceResponse(self._me, self._seen())
 
     @property
-    def claim(self) -> Introducing:
+    def claim(self) -> IntroduceRequest:
         """Return this manager's own arguments of Introduce."""
-        return Introducing(self._me, self._ports, self._age_ms, self._settings)
+        return IntroduceRequest(self._me, self._ports, self._age_ms, self._settings)
 
     @property
     def _age_ms(self) -> int:
@@ -203,7 +205,7 @@ class Introduction:
         if not self._is_over:
             self._timers[peer] = self._clock.callLater(ASK_SECONDS, self._ask_peer, peer)
 
-    def _answered(self, peer: int, answer: Introduced) -> None:
+    def _answered(self, peer: int, answer: IntroduceResponse) -> None:
         if self._is_over:
             return
         if answer.member.replica != peer:
@@ -212,7 +214,7 @@ class Introduction:
             self._decide(answer.first)
             return
         self._heard[peer] = answer
-        self._trouble.say(peer, f"m.{peer}: found, and its directory is empty, too")
+        self._trouble.emit(peer, f"m.{peer}: found, and its directory is empty, too")
         self._decide_if_possible()
 
     def _not_answered(self, peer: int, failure: Failure) -> None:
@@ -221,7 +223,7 @@ class Introduction:
         elif failure.check(Rejected):
             self._fail(failure.getErrorMessage())
         elif failure.check(*_EXPECTED):
-            self._trouble.say(peer, f"m.{peer}: waiting for it: {failure.getErrorMessage()}")
+            self._trouble.emit(peer, f"m.{peer}: waiting for it: {failure.getErrorMessage()}")
         else:
             self.log.failure("asking m.{peer} failed unexpectedly", failure, peer=peer)
 

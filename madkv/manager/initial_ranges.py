@@ -66,7 +66,7 @@ FAMILIES = (
 """A family with a prefix lies within one without, and must come after it in this list."""
 
 
-def first_cut(partitions: int, splits: tuple[bytes, ...] = ()) -> tuple[tuple[bytes, int], ...]:
+def initial_ranges(partitions: int, splits: tuple[bytes, ...] = ()) -> tuple[tuple[bytes, int], ...]:
     """Return the ranges as (start, partition), from the empty key on.
 
     With `splits`, partition i owns the keys between two of them. Otherwise each partition owns a part of each family.

@@ -1,6 +1,6 @@
 """The state that the managers replicate: the settings, the disk of every node, and which partition owns which keys.
 
-`ClusterMachine` is for the managers' group what `StateMachine` is for a group of servers: only entries of the log
+`ClusterFSM` is for the managers' group what `StateMachine` is for a group of servers: only entries of the log
 change it, in the same way on every manager. It consists of *slots*. A slot belongs to one replica number of a
 partition, or of the managers (`MANAGERS`), and has these states:
 
@@ -57,7 +57,7 @@ from madkv.state.operations import (
 from madkv.state.session_rows import TIME_KEY, decode_time, encode_time
 
 NAMES_SHOWN = 8
-VOTES_MAX = 5
+VOTERS_MAX = 5
 """Standbys get no votes beyond this: more votes make writes slower, and five survive the loss of two machines."""
 
 _FOUND_KEY = b"f"
@@ -73,7 +73,7 @@ def cluster_id(managers: Configuration) -> str:
     return sha256(managers.encode()).hexdigest()[:16]
 
 
-class ClusterMachine:
+class ClusterFSM:
     """The managers' state. Only `apply` changes it."""
 
     tick_due_ms = None
@@ -84,7 +84,7 @@ class ClusterMachine:
         """The entry that founded the cluster; None before that."""
         self.slots: dict[tuple[int, int], Slot] = {}
         """By partition (or MANAGERS) and replica. Slots that were never used are not in it."""
-        self.firsts: dict[int, Configuration] = {}
+        self.first_configurations: dict[int, Configuration] = {}
         """First configurations, by partition or MANAGERS, of the groups that have one."""
         self.addresses: dict[tuple[int, int], Address] = {}
         """The addresses for clients of all servers, and of the managers that have moved since the founding."""
@@ -168,7 +168,7 @@ class ClusterMachine:
     def restore(self, rows: Rows, last_applied: int) -> None:
         """Replace the state by that of these rows. Raises ValueError if one is malformed."""
         self.founded, self.epoch, self.time_ms, self.level = None, 0, 0, 1
-        self.slots, self.firsts, self.addresses, self._changed = {}, {}, {}, {}
+        self.slots, self.first_configurations, self.addresses, self._changed = {}, {}, {}, {}
         self.left, self.removed, self.former = set(), set(), set()
         moved: dict[tuple[int, int], Address] = {}
         for key, row in rows:
@@ -186,7 +186,7 @@ class ClusterMachine:
                 _, partition, replica = _SLOT_KEY.unpack(key)
                 self.slots[partition, replica] = Slot.decode(row)
             elif key[:1] == b"c" and len(key) == _FIRST_KEY.size:
-                self.firsts[_FIRST_KEY.unpack(key)[1]] = Configuration.decode(row)
+                self.first_configurations[_FIRST_KEY.unpack(key)[1]] = Configuration.decode(row)
             elif key[:1] == b"a" and len(key) == _SLOT_KEY.size and len(row) >= _EPOCH.size:
                 _, partition, replica = _SLOT_KEY.unpack(key)
                 if len(row) > _EPOCH.size:
@@ -272,7 +272,7 @@ class ClusterMachine:
             return Dismiss(partition, max(slots.keys() - standbys, key=lambda each: (slots[each].is_catching_up, each)))
         if any(slot.is_vacant or slot.is_catching_up for slot in slots.values()):
             return None  # one change at a time
-        return Appoint(partition, tuple(able[:2])) if len(able) > 1 and votes + 2 <= VOTES_MAX else None
+        return Appoint(partition, tuple(able[:2])) if len(able) > 1 and votes + 2 <= VOTERS_MAX else None
 
     def numbers_left(self, partition: int) -> tuple[int, ...]:
         """Return the free numbers of machines that have left. Their replicas must not be members of the group."""
@@ -314,7 +314,7 @@ class ClusterMachine:
         """Return the names of the servers that have never registered."""
         return [self.name_of(*place) for place in self.addresses if place not in self.slots]
 
-    def waiting_line(self) -> str | None:
+    def waiting_message(self) -> str | None:
         """Return a line that names the missing servers; None if all have registered."""
         missing, count = self.missing(), sum(partition != MANAGERS for partition, _ in self.addresses)
         if not missing:
@@ -336,7 +336,7 @@ class ClusterMachine:
             )
         if replica not in self.replicas(partition):
             raise Rejected(f"there is no replica {replica}: the managers' --server-rf is {size}")
-        if self.level >= SINCE[Join] and partition in self.firsts:
+        if self.level >= SINCE[Join] and partition in self.first_configurations:
             return  # The group may have grown since its replicas were started, and they may have moved.
         self.check_peers(claim, size)
         for other in range(size):
@@ -414,7 +414,7 @@ class ClusterMachine:
 
         Raises Rejected.
         """
-        if waiting := self.waiting_line():
+        if waiting := self.waiting_message():
             raise Rejected(waiting)
         self.check_disk(join.disk)
         known = self.number_of(join.disk)
@@ -456,7 +456,7 @@ class ClusterMachine:
         partition = claim.partition
         self._set_slot(partition, claim.replica, self.slot_after(claim))
         wanted = self.wanted(partition)
-        if partition not in self.firsts and len(wanted.voters) == self.group_size(partition):
+        if partition not in self.first_configurations and len(wanted.voters) == self.group_size(partition):
             self._set_first(partition, wanted)
 
     def _vacate(self, partition: int, replica: int) -> None:
@@ -468,7 +468,7 @@ class ClusterMachine:
             raise Rejected(f"{name} has no other replica to get its data from: its disk cannot be replaced")
         if slot is None:
             raise Rejected(f"{name} has never registered: it needs no replacement, just start it")
-        if partition not in self.firsts:
+        if partition not in self.first_configurations:
             # The group has not begun, so that disk has no data that another one would need.
             del self.slots[partition, replica]
             self._changed[_SLOT_KEY.pack(b"s", partition, replica)] = None
@@ -590,7 +590,7 @@ class ClusterMachine:
         self._changed[_SLOT_KEY.pack(b"s", partition, replica)] = slot.encode()
 
     def _set_first(self, partition: int, first: Configuration) -> None:
-        self.firsts[partition] = first
+        self.first_configurations[partition] = first
         self._changed[_FIRST_KEY.pack(b"c", partition)] = first.encode()
 
 

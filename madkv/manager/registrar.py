@@ -24,8 +24,8 @@ from madkv.addresses import (
 from madkv.errors import Busy, InvalidArgument, Rejected, shown
 from madkv.limits import REPLICAS_MAX
 from madkv.manager.address_order import SLOW, Place, WhoAnswers, check_order
-from madkv.manager.bootstrap import Introduced, Introducing
-from madkv.manager.placement import ClusterMachine
+from madkv.manager.bootstrap import IntroduceRequest, IntroduceResponse
+from madkv.manager.placement import ClusterFSM
 from madkv.manager.slot import Slot
 from madkv.node_id import parse_node
 from madkv.partitions import MANAGERS, PartitionMap
@@ -39,7 +39,7 @@ from madkv.wire.boxes import Box
 
 
 @attrs.frozen
-class RegisterCall:
+class RegisterRequest:
     """The arguments of the AMP command Register."""
 
     cluster: str
@@ -57,7 +57,7 @@ class RegisterCall:
     """The address of its whole machine, if all nodes there have the same."""
 
     @classmethod
-    def read(cls, box: Box) -> "RegisterCall":
+    def read(cls, box: Box) -> "RegisterRequest":
         """Read the arguments. Raises InvalidArgument."""
         disk, peers_text = codec.take_bytes(box, b"disk"), codec.take_bytes(box, b"peers")
         if len(disk) != DISK_ID_BYTES:
@@ -103,7 +103,7 @@ class RegisterCall:
         )
 
 
-def new_cluster_line(directory: Path) -> str:
+def new_cluster_advice(directory: Path) -> str:
     """Return how to start a new cluster while the managers still know an earlier one."""
     path = os.fsencode(directory)  # It may contain any bytes, but a message is UTF-8.
     this = shown(path, len(path))
@@ -115,7 +115,7 @@ class Registrar:
     """The answers of one manager. The `async` methods wait for answers of the replica, which always come."""
 
     _replica: Replica
-    _machine: ClusterMachine
+    _fsm: ClusterFSM
     _member: Member
     _settings: Settings | None
     """From the command line, as the next one and the last one; None on a machine that has joined."""
@@ -139,7 +139,7 @@ class Registrar:
     def partition_map(self) -> PartitionMap:
         """Return the partition map. Raises Busy until every server has registered."""
         machine = self._founded()
-        waiting = machine.waiting_line()
+        waiting = machine.waiting_message()
         if waiting is not None:
             raise Busy(waiting)
         addresses = self.addresses()
@@ -154,13 +154,13 @@ class Registrar:
 
     def addresses(self) -> dict[Place, Address]:
         """Return the addresses for clients of all servers, and of the managers that have moved."""
-        return self._machine.addresses | self._found_now()
+        return self._fsm.addresses | self._found_now()
 
     def moved_managers(self) -> list[Address]:
         """Return the addresses of the managers that have moved since the founding, as far as this one knows."""
-        return [address for (partition, _), address in self._machine.addresses.items() if partition == MANAGERS]
+        return [address for (partition, _), address in self._fsm.addresses.items() if partition == MANAGERS]
 
-    async def register(self, claim: RegisterCall) -> bytes:
+    async def register(self, claim: RegisterRequest) -> bytes:
         """Register a server if it is not registered yet, and return the fields of the answer.
 
         Raises Rejected, NotLeader, Busy, Interrupted.
@@ -175,7 +175,7 @@ class Registrar:
         machine.check_disk(register.disk)
         place = partition, _ = register.partition, register.replica
         is_told = not register.ports and bool(claim.p2p_port)  # the managers tell it where its peers are
-        if partition in machine.firsts:  # the group has begun, and its ports may change
+        if partition in machine.first_configurations:  # the group has begun, and its ports may change
             known = machine.slots.get(place)
             if known is not None and (is_told or len(known.ports) == len(register.ports)):
                 register = attrs.evolve(register, ports=known.ports)
@@ -183,7 +183,7 @@ class Registrar:
             ports = [port for (group, _), (_, port) in sorted(machine.addresses.items()) if group == partition]
             register = attrs.evolve(register, ports=tuple(ports))
         machine.check_server(register)
-        if partition not in machine.firsts:
+        if partition not in machine.first_configurations:
             await self._check_address(place, claim.api_port)
         try:
             slot = machine.slot_after(register, has_data=bool(claim.cluster))
@@ -192,13 +192,13 @@ class Registrar:
                 raise
             if claim.register.ports and machine.group_size(partition) == machine.settings.rf:
                 machine.check_peers(claim.register, machine.settings.rf)  # then no disk should be given up
-            raise Rejected(f"{refusal}. {new_cluster_line(self._directory)}") from None
+            raise Rejected(f"{refusal}. {new_cluster_advice(self._directory)}") from None
         await self._take(slot, register)
         self._p2p_ports[place] = claim.p2p_port
         if claim.ready is not None:
             await self._change_votes(partition, claim.ready, claim.silent)
         machine.check_disk(register.disk)  # it may have been removed meanwhile
-        first = machine.firsts.get(partition)
+        first = machine.first_configurations.get(partition)
         fields = codec.fields(
             cluster=machine.cluster,
             epoch=machine.epoch,
@@ -221,7 +221,7 @@ class Registrar:
 
     async def _change_votes(self, partition: int, ready: Configuration, silent: Collection[Member]) -> None:
         """Change the votes of a group if they should change, given what its leader has said."""
-        machine = self._machine
+        machine = self._fsm
         try:
             for voter in sorted(ready.voters):  # it may have died before it could tell this itself
                 other = machine.slots.get((partition, voter.replica))
@@ -235,7 +235,7 @@ class Registrar:
 
     def _addresses_for(self, place: Place) -> dict[str, Address]:
         """Return where a server finds the other replicas of its group, and the managers that have moved."""
-        machine, found = self._machine, {}
+        machine, found = self._fsm, {}
         for other, (host, port) in self.addresses().items():
             if other[0] == place[0] and other != place and other in machine.slots:
                 ports = machine.slots[other].ports  # none if it has one port for everything
@@ -250,7 +250,7 @@ class Registrar:
 
         So clients find a cluster again that was started with new addresses for all machines.
         """
-        machine = self._machine
+        machine = self._fsm
         if await self._who_answers(given) != place or await self._is_at(place, machine.addresses[place]):
             self._found.pop((machine.epoch, place), None)
             return
@@ -265,7 +265,7 @@ class Registrar:
 
     async def _follow_machine(self, place: Place, address: Address) -> None:
         """Publish the address with which a machine was started, for all of its nodes, if it answers only there."""
-        machine = self._machine
+        machine = self._fsm
         before = machine.addresses[place]
         if await self._who_answers(address) == place and not await self._is_at(place, before):
             nodes = [other for other, at in sorted(machine.addresses.items()) if at == before and other[1] == place[1]]
@@ -275,14 +275,14 @@ class Registrar:
                 await self._propose(move)
 
     def _found_now(self) -> dict[Place, Address]:
-        return {place: address for (epoch, place), address in self._found.items() if epoch == self._machine.epoch}
+        return {place: address for (epoch, place), address in self._found.items() if epoch == self._fsm.epoch}
 
     async def _is_at(self, place: Place, address: Address) -> bool:
         """Return whether a node answers at this address. A slow node counts: a move would only add to its load.
 
         At the address of a whole machine, its first server answers.
         """
-        found, known = await self._who_answers(address), self._machine.addresses
+        found, known = await self._who_answers(address), self._fsm.addresses
         return found in (place, SLOW) or (found == (0, place[1]) and known.get((0, place[1])) == known.get(place))
 
     async def _missed(self, place: Place) -> bytes:
@@ -322,7 +322,7 @@ class Registrar:
         """Return the place of a node. Raises InvalidArgument for the name of a group with several replicas."""
         node = parse_node(name)
         partition = MANAGERS if node.partition is None else node.partition
-        size = self._machine.group_size(partition)
+        size = self._fsm.group_size(partition)
         if node.replica is None and size > 1:
             raise InvalidArgument(f"{name} has {size} replicas: name one of them, such as {name}.1")
         return partition, node.replica or 0
@@ -358,7 +358,7 @@ class Registrar:
             cluster=machine.cluster,
             replica=machine.number_of(join.disk),
             partitions=machine.settings.partitions,
-            first=machine.firsts[MANAGERS],
+            first=machine.first_configurations[MANAGERS],
         )
 
     async def remove(self, remove: Remove) -> None:
@@ -376,19 +376,19 @@ class Registrar:
         self._founded()
         await self._propose(Vacate(*self._place_of(name)))
 
-    async def introduce(self, claim: Introducing) -> Introduced:
+    async def introduce(self, claim: IntroduceRequest) -> IntroduceResponse:
         """Answer a manager on an empty directory with the group's first configuration, if it may join.
 
         Raises Rejected, NotLeader, Busy, Interrupted.
         """
-        machine, member, here = self._machine, claim.member, self._member.replica
+        machine, member, here = self._fsm, claim.member, self._member.replica
         first = self._first()
         founded = machine.founded
         settings = self._settings if founded is None else founded.settings
         if settings is None:
             raise Busy(f"m.{here} is catching up")
         claim.check(here, self._ports, settings, may_have_moved=founded is not None)
-        answer = Introduced(self._member, Configuration(frozenset()), first)
+        answer = IntroduceResponse(self._member, Configuration(frozenset()), first)
         if founded is None:
             if member in first.voters:
                 return answer  # the others have decided while it was away
@@ -400,14 +400,14 @@ class Registrar:
         await self._take(machine.slot_after(fill), fill)
         return answer
 
-    def _founded(self) -> ClusterMachine:
-        if self._machine.founded is None:
+    def _founded(self) -> ClusterFSM:
+        if self._fsm.founded is None:
             raise Busy("the managers are about to found the cluster")
-        return self._machine
+        return self._fsm
 
     async def _check_address(self, place: Place, port: int) -> None:
         """Raise Rejected if --servers has another port for a server, or a wrong order when it registers first."""
-        machine = self._machine
+        machine = self._fsm
         addresses = (self._settings or machine.settings).addresses  # they may have changed since the founding
         address = addresses[place]
         if address[1] != port:
@@ -418,7 +418,7 @@ class Registrar:
 
     async def _take(self, slot: Slot, operation: Register | FillManager) -> None:
         """Propose an operation if it would change the slot."""
-        if self._machine.slots.get((operation.partition, operation.replica)) != slot:
+        if self._fsm.slots.get((operation.partition, operation.replica)) != slot:
             await self._propose(operation)
 
     async def _released(self) -> None:

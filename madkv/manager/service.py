@@ -9,9 +9,9 @@ from twisted.internet.interfaces import IReactorTime
 from madkv.addresses import parse_address, show_address
 from madkv.errors import Busy, InvalidArgument, Rejected
 from madkv.histogram import Histogram
-from madkv.manager.registrar import RegisterCall, Registrar
+from madkv.manager.registrar import RegisterRequest, Registrar
 from madkv.raft.configuration import DISK_ID_BYTES
-from madkv.rpc.server import AnsweringFactory, AnsweringProtocol
+from madkv.rpc.server import RPCServerFactory, RPCServerProtocol
 from madkv.state.operations import Join, Remove
 from madkv.tls import check_claim, check_joining
 from madkv.wire import codec
@@ -19,7 +19,7 @@ from madkv.wire.boxes import Box, blob, field
 from madkv.wire.codec import take_bytes, take_text
 
 
-class ManagerProtocol(AnsweringProtocol):
+class ManagerProtocol(RPCServerProtocol):
     """One connection."""
 
     _service: "ManagerFactory"
@@ -39,7 +39,7 @@ class ManagerProtocol(AnsweringProtocol):
         return blob(b"map", self._registrar.partition_map().encode())
 
     async def _register(self, box: Box) -> bytes:
-        claim = RegisterCall.read(box)
+        claim = RegisterRequest.read(box)
         partition, replica = claim.register.partition, claim.register.replica
         # The certificate of an only replica may have either name.
         names = [f"s{partition}.{replica}", *([f"s{partition}"] if replica == 0 else [])]
@@ -51,7 +51,7 @@ class ManagerProtocol(AnsweringProtocol):
         try:
             check(self.certified, *nodes)
         except Rejected as refusal:
-            self._service.refusals.say(str(refusal), f"refused the {what} of {self.peer}: {refusal}")
+            self._service.refusals.emit(str(refusal), f"refused the {what} of {self.peer}: {refusal}")
             raise
 
     async def _replace_disk(self, box: Box) -> bytes:
@@ -85,7 +85,7 @@ def _disk_in(box: Box) -> bytes:
     return disk
 
 
-class ManagerFactory(AnsweringFactory):
+class ManagerFactory(RPCServerFactory):
     """The service of one manager: its registrar, and all connections."""
 
     kind = "manager"

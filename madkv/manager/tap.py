@@ -18,20 +18,20 @@ from madkv.addresses import Address, parse_addresses, show_address
 from madkv.errors import MadKVError, Rejected, UnknownCommand, shown
 from madkv.limits import CONNECT_SECONDS_MAX, REPLICAS_MAX
 from madkv.manager.address_order import SLOW, Place
-from madkv.manager.bootstrap import Introduced, Introducing, Introduction
-from madkv.manager.initial_ranges import first_cut
-from madkv.manager.placement import VOTES_MAX, ClusterMachine, cluster_id
-from madkv.manager.registrar import Registrar, new_cluster_line
+from madkv.manager.bootstrap import Bootstrap, IntroduceRequest, IntroduceResponse
+from madkv.manager.initial_ranges import initial_ranges
+from madkv.manager.placement import VOTERS_MAX, ClusterFSM, cluster_id
+from madkv.manager.registrar import Registrar, new_cluster_advice
 from madkv.manager.service import ManagerFactory
 from madkv.node.node import Node, ReplicaHost
-from madkv.node.options import BIND_AND_LATER, NodeOptions, Setup, usage_errors
+from madkv.node.options import COMMON_OPTIONS, NodeOptions, Setup, usage_errors
 from madkv.node.process import daemon
 from madkv.node.reactor import installed_reactor
 from madkv.node_id import parse_node
 from madkv.partitions import MANAGERS
 from madkv.raft.configuration import Configuration, Member
 from madkv.replica.interfaces import Machine
-from madkv.rpc.client import CallerProtocol
+from madkv.rpc.client import RPCClientProtocol
 from madkv.rpc.endpoint import connect, endpoint_to
 from madkv.settings import Settings, check_group_size
 from madkv.state.operations import FillManager, Found, Operation
@@ -70,7 +70,7 @@ class Options(NodeOptions):
         ["p2p-port", None, None, "Port for the other managers, if it is not --man-port."],
         ["peers", None, "none", "HOST:P2P_PORT of the managers in the order of their numbers, with or without this "
                                 "one, or none."],
-        *BIND_AND_LATER,
+        *COMMON_OPTIONS,
     ]  # fmt: skip
 
     def postOptions(self) -> None:
@@ -106,8 +106,8 @@ class Manager(Node):
         service = ManagerFactory(reactor, setup.node.encode(), self._status)
         super().__init__(setup, service, reactor, self._introduce)
         self._settings = settings
-        self._machine = ClusterMachine()
-        self._introduction: Introduction | None = None
+        self._fsm = ClusterFSM()
+        self._introduction: Bootstrap | None = None
         self._joins = joins
         self._has_warned = False  # about addresses in --servers that differ from the cluster's
         self._next_look: IDelayedCall | None = None
@@ -122,7 +122,7 @@ class Manager(Node):
         elif self._directory.is_new:
             assert self._settings is not None
             member = Member(self.setup.number, self._directory.identity.disk)
-            introduction = self._introduction = Introduction(
+            introduction = self._introduction = Bootstrap(
                 self.reactor, member, self._settings, self.setup.ports, self._ask, self._decided, self._refused
             )
             introduction.start()
@@ -135,20 +135,20 @@ class Manager(Node):
             self._next_look.cancel()
         await super().close()
 
-    def reached(self) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    def known_addresses(self) -> tuple[tuple[str, ...], tuple[str, ...]]:
         """Return the addresses of the servers. They know the managers' addresses for clients; a manager does not."""
         return (), () if self._settings is None else tuple(map(show_address, self._settings.servers))
 
-    def machine_on(self, pairs: OverlaidPairs) -> Machine:
+    def create_fsm(self, pairs: OverlaidPairs) -> Machine:
         """Return the state of the cluster, which has no pairs."""
-        return self._machine
+        return self._fsm
 
     def attach(self, host: ReplicaHost) -> None:
         """Answer calls with this replica, and begin the regular checks."""
         self._service.transfer_leader, self._service.raise_level = host.transfer_leader, host.level.raise_to
         self._service.registrar = Registrar(
             host.replica,
-            self._machine,
+            self._fsm,
             host.member,
             self._settings,
             self.setup.ports,
@@ -157,7 +157,7 @@ class Manager(Node):
             host.level.require,
             self.setup.backer,
             self._look_again,
-            self._settings.servers[0] if self._settings and self.front is None else None,
+            self._settings.servers[0] if self._settings and self.client_factory is None else None,
         )
         self._next_look = self.reactor.callLater(0, self._look)
 
@@ -174,7 +174,7 @@ class Manager(Node):
         Before the founding, that is the one at the beginning of the log: it cannot have changed until then.
         """
         assert self._host is not None
-        return self._machine.firsts.get(MANAGERS) or self._host.storage.configurations[0][1]
+        return self._fsm.first_configurations.get(MANAGERS) or self._host.storage.configurations[0][1]
 
     def _who_answers(self, address: Address) -> Deferred[Place | str]:
         """Return which node answers at an address, as `order.WhoAnswers` describes it."""
@@ -187,9 +187,9 @@ class Manager(Node):
     async def _node_at(self, address: Address, accepted: list[Address]) -> Place | str:
         """Return the same, without a limit for TLS. Add the address to `accepted` when there is a connection."""
 
-        def build() -> CallerProtocol:
+        def build() -> RPCClientProtocol:
             accepted.append(address)
-            return CallerProtocol(self.reactor, WHO_SECONDS_MAX)
+            return RPCClientProtocol(self.reactor, WHO_SECONDS_MAX)
 
         endpoint = endpoint_to(address, self.reactor, WHO_SECONDS_MAX)
         if self.tls is not None:
@@ -214,23 +214,23 @@ class Manager(Node):
 
     # --- The first start ----------------------------------------------------------------------------------------------
 
-    def _ask(self, peer: int, claim: Introducing) -> Deferred[Introduced]:
+    def _ask(self, peer: int, claim: IntroduceRequest) -> Deferred[IntroduceResponse]:
         return Deferred.fromCoroutine(self._ask_at(peer, self.setup.peers[peer], claim))
 
-    async def _ask_at(self, peer: int, address: Address, claim: Introducing) -> Introduced:
+    async def _ask_at(self, peer: int, address: Address, claim: IntroduceRequest) -> IntroduceResponse:
         endpoint = endpoint_to(address, self.reactor, CONNECT_SECONDS_MAX)
         if self.tls is not None:
             endpoint = self.tls.connecting(endpoint, self.reactor, address, f"{self.setup.group}.{peer}")
-        connection = await connect(endpoint, lambda: CallerProtocol(self.reactor))
+        connection = await connect(endpoint, lambda: RPCClientProtocol(self.reactor))
         try:
-            return Introduced.read(await connection.call(codec.INTRODUCE, claim.fields()))
+            return IntroduceResponse.read(await connection.call(codec.INTRODUCE, claim.fields()))
         except UnknownCommand:
             raise MadKVError(f"{show_address(address)} is not the p2p port of a manager; see --peers") from None
         finally:
             connection.abort()
 
     async def _introduce(self, box: Box) -> bytes:
-        claim = Introducing.read(box)
+        claim = IntroduceRequest.read(box)
         if self._introduction is not None:
             return self._introduction.answer(claim).fields()
         registrar = self._service.registrar
@@ -255,7 +255,7 @@ class Manager(Node):
 
         As the leader, also found the cluster and update the managers' configuration.
         """
-        host, settings, machine = self._host, self._settings, self._machine
+        host, settings, machine = self._host, self._settings, self._fsm
         assert host is not None
         managers, known = len(self.setup.ports), len(self._first().voters)
         self._next_look = self.reactor.callLater(
@@ -274,7 +274,7 @@ class Manager(Node):
             else:
                 self._refused(
                     f"this manager was started with {difference} as at the founding of the cluster. "
-                    + new_cluster_line(self.setup.backer)
+                    + new_cluster_advice(self.setup.backer)
                 )
         if host.leads:  # A new leader may not have applied all committed entries yet: the read waits for them.
             host.replica.read(b"", self._update_cluster)
@@ -283,7 +283,7 @@ class Manager(Node):
         """Log one line if an address in --servers differs from the one that clients get."""
         if self._has_warned:
             return
-        machine = self._machine
+        machine = self._fsm
         for place, given in settings.addresses.items():
             if machine.addresses.get(place, given) != given:
                 self._has_warned = True
@@ -301,26 +301,26 @@ class Manager(Node):
         assert host is not None
         if isinstance(released, MadKVError):
             return
-        if self._machine.founded is None:
+        if self._fsm.founded is None:
             if settings is not None and host.level.has_begun(self.leadership_changed):
-                self._propose(Found(settings, self._first(), first_cut(settings.partitions, settings.splits)))
+                self._propose(Found(settings, self._first(), initial_ranges(settings.partitions, settings.splits)))
             return
-        core, wanted = host.replica.core, self._machine.wanted(MANAGERS)
+        core, wanted = host.replica.core, self._fsm.wanted(MANAGERS)
         if self._next_look is not None and self._next_look.active():
-            is_odd, may_grow = len(wanted.voters) % 2 == 1, len(wanted.learners) > 1 and len(wanted.voters) < VOTES_MAX
+            is_odd, may_grow = len(wanted.voters) % 2 == 1, len(wanted.learners) > 1 and len(wanted.voters) < VOTERS_MAX
             if core.configuration != wanted or may_grow or not is_odd:
                 self._next_look.reset(LOOK_SECONDS)
             elif len(wanted.members) == 1:
                 self._next_look.cancel()  # Nothing changes for an only manager until a machine joins.
-        if self._step_towards(wanted, self._machine.numbers_left(MANAGERS)):
+        if self._reconfigure_towards(wanted, self._fsm.numbers_left(MANAGERS)):
             return
         if core.commit_index >= core.last_configuration_index:
             for member in sorted(core.configuration.voters):
-                slot = self._machine.slots.get((MANAGERS, member.replica))
+                slot = self._fsm.slots.get((MANAGERS, member.replica))
                 if slot is not None and slot.is_catching_up and slot.disk == member.disk:
                     self._propose(FillManager(*member, has_vote=True))
-        if members := self._ready():
-            change = self._machine.to_change(MANAGERS, members["ready"].learners, members["silent"].learners)
+        if members := self._member_readiness():
+            change = self._fsm.to_change(MANAGERS, members["ready"].learners, members["silent"].learners)
             if change is not None:
                 self._propose(change)
 
@@ -332,7 +332,7 @@ class Manager(Node):
     # --- Status -------------------------------------------------------------------------------------------------------
 
     def _status(self) -> dict[str, Any]:
-        machine, host = self._machine, self._host
+        machine, host = self._fsm, self._host
         facts: dict[str, Any] = {"role": "starting", "cluster": self._service.cluster.decode()}
         if host is not None:
             facts |= host.status()
@@ -340,7 +340,7 @@ class Manager(Node):
             return facts | {"waiting": "for the other managers" if host is None else "for the cluster to be founded"}
         registrar = self._service.registrar
         settings, addresses = machine.settings, machine.addresses if registrar is None else registrar.addresses()
-        facts |= {"epoch": machine.epoch, "server_rf": settings.rf, "waiting": machine.waiting_line() or ""}
+        facts |= {"epoch": machine.epoch, "server_rf": settings.rf, "waiting": machine.waiting_message() or ""}
         if machine.former:
             facts["former"] = sorted(machine.former)
         facts["nodes"] = {

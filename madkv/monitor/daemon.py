@@ -5,14 +5,14 @@ from typing import Any
 import attrs
 
 from madkv.replica.replica import Replica
-from madkv.rpc.server import AnsweringFactory
+from madkv.rpc.server import RPCServerFactory
 
 
 @attrs.frozen
 class Inside:
     """The parts of a node that exist by now."""
 
-    service: AnsweringFactory
+    service: RPCServerFactory
     replica: Replica | None = None
     """None until the node has registered and knows its group."""
     storage: Any = None

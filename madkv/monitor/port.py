@@ -24,7 +24,7 @@ from twisted.web import http
 
 from madkv.addresses import show_address
 from madkv.limits import HTTP_CONNECTIONS_MAX, HTTP_HEADERS_MAX, HTTP_REQUEST_SECONDS_MAX
-from madkv.rpc.log_throttle import SeldomLine
+from madkv.rpc.log_throttle import ThrottledLog
 
 HEADERS = {
     b"cache-control": b"no-store",
@@ -163,7 +163,7 @@ class _Channel(http.HTTPChannel):
 
     def _tell_closed(self, why: str) -> None:
         peer = self.transport.getPeer()
-        self.factory.closings.say(f"closed the connection of {show_address((peer.host, peer.port))} over HTTP: {why}")
+        self.factory.closings.emit(f"closed the connection of {show_address((peer.host, peer.port))} over HTTP: {why}")
 
     def resetTimeout(self) -> None:
         """Do nothing. Twisted would restart the time-out with every byte; here it is for the whole request."""
@@ -183,7 +183,7 @@ class Site(http.HTTPFactory):
         self.connections: set[_Channel] = set()
         self.silent: dict[_Channel, None] = {}
         """Connections that wait for no answer; the one that has been idle for longest comes first."""
-        self.closings = SeldomLine(reactor, _log)
+        self.closings = ThrottledLog(reactor, _log)
 
     def startFactory(self) -> None:
         """Do not start Twisted's clock for its log of requests, since there is no such log."""

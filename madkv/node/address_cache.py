@@ -25,7 +25,7 @@ from madkv.errors import InvalidArgument
 from madkv.storage.directory import ADDRESSES_FILE, write_durably
 
 
-class Hints(dict[str, Address]):
+class AddressCache(dict[str, Address]):
     """The addresses of other nodes by their names, such as `s0.2`. Change them only by `note`."""
 
     log = Logger()

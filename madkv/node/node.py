@@ -23,7 +23,7 @@ from madkv.addresses import Address, is_loopback, show_address
 from madkv.errors import MadKVError, Rejected
 from madkv.limits import TRANSFER_LAG_ENTRIES_MAX
 from madkv.monitor.daemon import Inside
-from madkv.node.address_cache import Hints
+from madkv.node.address_cache import AddressCache
 from madkv.node.options import Setup
 from madkv.node.peer_port import Introduce, PeerFactory
 from madkv.node.peers import PeerLinks
@@ -38,8 +38,8 @@ from madkv.replica.disk import Disk, DiskThread
 from madkv.replica.group_level import GroupLevel
 from madkv.replica.interfaces import TICK_SECONDS, Machine, Tuning
 from madkv.replica.replica import Replica
-from madkv.rpc.log_throttle import RepeatedLine, SeldomLine
-from madkv.rpc.server import AnsweringFactory
+from madkv.rpc.log_throttle import RepeatingWarning, ThrottledLog
+from madkv.rpc.server import RPCServerFactory
 from madkv.storage.directory import Directory, Identity, new_disk_id
 from madkv.storage.durable import DurableStorage
 from madkv.storage.overlay import OverlaidPairs
@@ -56,12 +56,12 @@ NO_MEMBERS = Configuration(frozenset())
 """Takes the place of the first configuration if the store knows it."""
 SILENT_TICKS = 2 * QUIET_HEARTBEAT_TICKS
 """A learner that has not answered for so long gets no vote. A second voter is needed for each write from then on."""
-HAND_OVER_SECONDS_MAX = 1.5
+LEADER_TRANSFER_SECONDS_MAX = 1.5
 """How long a leader waits for another one to take over."""
 
 
 @attrs.frozen
-class Parts:
+class Dependencies:
     """The parts of a replica that touch the outside world."""
 
     storage: Any
@@ -98,7 +98,7 @@ class ReplicaHost:
 
     log = Logger()
 
-    def __init__(self, node: "Node", identity: Identity, parts: Parts) -> None:
+    def __init__(self, node: "Node", identity: Identity, parts: Dependencies) -> None:
         """Prepare the replica on the disk of this identity. Raises MadKVError."""
         setup, failed = node.setup, node.process.fail
         reactor = self._reactor = node.reactor
@@ -108,12 +108,12 @@ class ReplicaHost:
         self._waiting_for_change: list[Deferred[None]] = []
         self._leader_changed = reactor.seconds()
         line = "group {group} has had no leader for {seconds:.0f} s, as far as this replica knows"
-        self._without_leader = RepeatedLine(reactor, self.log, line, group=group)
-        self._transfers = SeldomLine(reactor, self.log)
+        self._without_leader = RepeatingWarning(reactor, self.log, line, group=group)
+        self._transfers = ThrottledLog(reactor, self.log)
         self.member = Member(setup.number, identity.disk)
         self.storage = parts.storage
         self.pairs = parts.pairs
-        self.machine = node.machine_on(parts.pairs)
+        self.fsm = node.create_fsm(parts.pairs)
         self._close_disk = parts.close_disk
         self.links = parts.links(
             reactor,
@@ -125,8 +125,8 @@ class ReplicaHost:
             lambda message: self.replica.receive(message),
             lambda why: failed(Rejected(why)),
             node.tls,
-            lambda: self.machine.level,
-            node.hints,
+            lambda: self.fsm.level,
+            node.address_cache,
         )
         self.replica: Replica = Replica(
             self.member,
@@ -138,12 +138,12 @@ class ReplicaHost:
             parts.draw,
             failed,
             parts.tuning,
-            machine=self.machine,
+            machine=self.fsm,
             leadership_changed=self._leadership_changed,
             members_changed=node.members_changed,
         )
         self.level = GroupLevel(self.replica, group, self.links.known_level, reactor)
-        self.links.noted = lambda what, replica: self.replica.events.add(what, peer=replica)
+        self.links.on_event = lambda what, replica: self.replica.events.add(what, peer=replica)
 
     def start(self) -> None:
         """Connect to the peers, and start the replica."""
@@ -165,7 +165,7 @@ class ReplicaHost:
 
     async def _until(self, holds: Callable[[], bool]) -> None:
         """Wait until `holds` is true after a change of the leader, or for HAND_OVER_SECONDS_MAX."""
-        ends = self._reactor.seconds() + HAND_OVER_SECONDS_MAX
+        ends = self._reactor.seconds() + LEADER_TRANSFER_SECONDS_MAX
         while not holds() and (seconds_left := ends - self._reactor.seconds()) > 0:
             change: Deferred[None] = Deferred()
             self._waiting_for_change.append(change)
@@ -195,7 +195,7 @@ class ReplicaHost:
             raise Rejected(f"replica {number} of group {group} is {lag:,} entries behind: wait until it has caught up")
         if not replica.transfer_leadership(to):
             raise Rejected(f"replica {number} of group {group} does not answer its leader")
-        self._transfers.say(f"asked to transfer the leadership of group {group} to replica {number}")
+        self._transfers.emit(f"asked to transfer the leadership of group {group} to replica {number}")
         await self._until(lambda: core.leader not in (None, self.member))
         if replica.leads:
             raise Rejected(f"replica {number} of group {group} has not taken over in time: this replica still leads")
@@ -217,11 +217,11 @@ class ReplicaHost:
             "disk": self.member.disk.hex(),
             "role": core.role.value,
             "term": core.term,
-            "level": self.machine.level,
+            "level": self.fsm.level,
             "leader": None if core.leader is None else core.leader.replica,
             "leaderless_seconds": 0 if core.leader else int(self._reactor.seconds() - self._leader_changed),
             "commit": core.commit_index,
-            "applied": self.machine.last_applied,
+            "applied": self.fsm.last_applied,
             "last": core.log.last_index,
             "first": core.log.first_index,
             "durable_applied": self.storage.applied_index,
@@ -265,16 +265,16 @@ class Node(Service):
     """Where it runs. It ends the process if it cannot continue."""
 
     def __init__(
-        self, setup: Setup, service: AnsweringFactory, reactor: Any, introduce: Introduce | None = None
+        self, setup: Setup, service: RPCServerFactory, reactor: Any, introduce: Introduce | None = None
     ) -> None:
         """Prepare the node. `service` answers on its port, and `introduce` answers Introduce on the p2p port."""
         self.setup = setup
-        self.shown = setup.node
+        self.display_name = setup.node
         """Its name in messages."""
         self.reactor = reactor
         self.tls: Credentials | None = None
         self._service = service
-        self.front: Any = service
+        self.client_factory: Any = service
         """What answers on the port for clients: the service, or a Door to several. None if another node has that
         Door."""
         self.peer_service = PeerFactory(reactor, introduce, setup.node)
@@ -282,7 +282,7 @@ class Node(Service):
         self._is_warned = False
         self._directory: Any = None
         """A Directory or its equivalent in memory; None before the start."""
-        self.hints = Hints()
+        self.address_cache = AddressCache()
         self.arguments = ""
         """The addresses of other nodes in the arguments of this one."""
         self._host: ReplicaHost | None = None
@@ -292,7 +292,7 @@ class Node(Service):
 
     # --- For subclasses -----------------------------------------------------------------------------------------------
 
-    def machine_on(self, pairs: Any) -> Machine:
+    def create_fsm(self, pairs: Any) -> Machine:
         """Return the state machine that the group replicates."""
         raise AssertionError("subclasses return their state machine")
 
@@ -303,7 +303,7 @@ class Node(Service):
     def leadership_changed(self) -> None:
         """Handle a change or loss of the group's leader. This is called within the replica's step."""
 
-    def reached(self) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    def known_addresses(self) -> tuple[tuple[str, ...], tuple[str, ...]]:
         """Return the addresses of the managers and of the servers, as far as this node knows them without asking."""
         return (), ()
 
@@ -325,13 +325,13 @@ class Node(Service):
         """Open and lock the directory. Raises MadKVError."""
         return Directory(self.setup.backer, None, self.setup.node, self.setup.new_disk or new_disk_id())
 
-    def parts_of(self, first: Configuration) -> Parts:
+    def open_dependencies(self, first: Configuration) -> Dependencies:
         """Open the store, or create it with the group's `first` configuration. Raises MadKVError."""
         disk = DiskThread(self.reactor.callFromThread)
         draw = random.SystemRandom().randrange
         storage = DurableStorage(self._directory, first)
         close_disk = partial(deferToThread, disk.close)
-        return Parts(storage, OverlaidPairs(storage), disk, draw, _out_of_step(draw), close_disk=close_disk)
+        return Dependencies(storage, OverlaidPairs(storage), disk, draw, _out_of_step(draw), close_disk=close_disk)
 
     # --- Life ---------------------------------------------------------------------------------------------------------
 
@@ -342,7 +342,7 @@ class Node(Service):
             self._directory = self.open_directory()
         except MadKVError as error:
             self.process.refuse(str(error))
-        self.hints = Hints(self._directory.path, self.arguments)
+        self.address_cache = AddressCache(self._directory.path, self.arguments)
         self.tls_files = self.process.tls_files
         self.tls = self._service.credentials = self.process.tls
         self._service.admission.connections_max = self.process.connections_max
@@ -364,8 +364,8 @@ class Node(Service):
     def inside(self) -> Inside:
         """Return the parts of this node that exist by now."""
         if (host := self._host) is None:
-            return Inside(self._service, None, None, None, *self.reached())
-        return Inside(self._service, host.replica, host.storage, host.links, *self.reached())
+            return Inside(self._service, None, None, None, *self.known_addresses())
+        return Inside(self._service, host.replica, host.storage, host.links, *self.known_addresses())
 
     def learn(self, addresses: Mapping[str, Address], left: Collection[int] = ()) -> None:
         """Note where other nodes may be, by their names. Those of this node's group count as its members from now on.
@@ -375,14 +375,16 @@ class Node(Service):
         they are no members any more.
         """
         peers = {name: address for name, address in addresses.items() if name.startswith(f"{self.setup.group}.")}
-        self.hints.note({name: addresses[name] for name in addresses if name not in peers or name not in self.hints})
+        self.address_cache.note(
+            {name: addresses[name] for name in addresses if name not in peers or name not in self.address_cache}
+        )
         if self._host is not None:
             for name, address in peers.items():
                 self._host.links.expect(int(name.partition(".")[2]), address)
             members = {member.replica for member in self._host.replica.core.configuration.members}
             for number in set(left) - members:
                 self._host.links.forget(number)
-                self.hints.forget(f"{self.setup.group}.{number}", f"m.{number}")
+                self.address_cache.forget(f"{self.setup.group}.{number}", f"m.{number}")
 
     def _join(self, cluster: str, first: Configuration) -> None:
         """Join a cluster with the empty directory, and start the replica."""
@@ -396,13 +398,15 @@ class Node(Service):
 
     def _start_replica(self, first: Configuration) -> None:
         try:
-            host = self._host = ReplicaHost(self, self._directory.identity, self.parts_of(first))
+            host = self._host = ReplicaHost(self, self._directory.identity, self.open_dependencies(first))
             self._service.cluster = self._directory.identity.cluster.encode()
             host.links.source = self.setup.bind
             self.attach(host)
             self.peer_service.attach(host.links)
             host.start()
-            self.hints.run = lambda write: self.reactor.callInThread(write)  # a slow disk must not hold up the replica
+            self.address_cache.run = lambda write: self.reactor.callInThread(
+                write
+            )  # a slow disk must not hold up the replica
         except Exception as error:  # of any kind: a node without its replica is useless
             self.process.fail(error)
 
@@ -411,8 +415,8 @@ class Node(Service):
     def open_ports(self) -> None:
         """Listen for clients and for the other replicas."""
         setup = self.setup
-        if self.front is not None:
-            self._listen_on(setup.port, self.front)
+        if self.client_factory is not None:
+            self._listen_on(setup.port, self.client_factory)
         if setup.p2p_port not in (None, setup.port):  # a Door leads to both services
             self._listen_on(setup.p2p_port, self.peer_service, roles_of([name_of(setup.node)]))
         where = f" of {setup.bind}" if setup.bind else ""
@@ -448,7 +452,7 @@ class Node(Service):
             self.log.warn(
                 "{node} accepts connections from other machines without TLS, so anyone who can reach it has access: "
                 "see --tls-ca, --tls-cert and --tls-key",
-                node=self.shown,
+                node=self.display_name,
             )
 
     def _listen_on(self, port: int, factory: Any, roles: frozenset[str] = ALL_ROLES) -> None:
@@ -465,7 +469,7 @@ class Node(Service):
             if error.errno == errno.EADDRINUSE:
                 self.log.warn(
                     "{node} listens on port {port} only by IPv4: another process uses that port by IPv6",
-                    node=self.shown,
+                    node=self.display_name,
                     port=port,
                 )
             return
@@ -475,7 +479,7 @@ class Node(Service):
 
     # --- Members of the group -----------------------------------------------------------------------------------------
 
-    def _step_towards(self, wanted: Configuration, left: Collection[int]) -> bool:
+    def _reconfigure_towards(self, wanted: Configuration, left: Collection[int]) -> bool:
         """As the leader, make the next change of members towards the wanted disks. Return whether there was one.
 
         `left` has the numbers of machines that have left.
@@ -498,9 +502,9 @@ class Node(Service):
 
     def members_changed(self) -> None:
         """Make the next change of members at once: a group may have an even number of votes now."""
-        self._step_towards(self._wanted, self._left)
+        self._reconfigure_towards(self._wanted, self._left)
 
-    def _ready(self) -> dict[str, Configuration]:
+    def _member_readiness(self) -> dict[str, Configuration]:
         """As the leader, return what the managers need to know of the members. Return nothing as a follower.
 
         `ready` has the voters, and as learners, the standbys that have caught up. There are no voters while their

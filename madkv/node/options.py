@@ -20,7 +20,7 @@ from madkv.partitions import MANAGERS, group_name
 from madkv.tls import OPTIONS as TLS_OPTIONS
 from madkv.tls import TLSFiles, tls_files
 
-BIND_AND_LATER = [
+COMMON_OPTIONS = [
     ["bind", None, None, "IP address for all ports except that of --http; by default every address of this machine, "
                          "IPv4 and IPv6."],
     ["backer", "b", None, "Directory for the durable data; created if it is missing."],

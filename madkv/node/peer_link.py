@@ -22,10 +22,10 @@ from madkv.limits import (
     RETRY_SECONDS_MIN,
 )
 from madkv.raft.configuration import Member
-from madkv.rpc.client import CallerProtocol
+from madkv.rpc.client import RPCClientProtocol
 from madkv.rpc.endpoint import connect, endpoint_to
-from madkv.rpc.keepalive import SilenceWatch
-from madkv.rpc.log_throttle import Trouble
+from madkv.rpc.keepalive import DeadPeerDetector
+from madkv.rpc.log_throttle import TransientFailureLog
 from madkv.rpc.protocol import why_lost
 from madkv.wire import codec
 from madkv.wire.codec import take_answer_field, take_answer_integer
@@ -39,7 +39,7 @@ HINTS_MAX = 4
 _EXPECTED = (MadKVError, ConnectError, ConnectingCancelledError, ConnectionLost, DNSLookupError)
 
 
-class OutgoingProtocol(CallerProtocol):
+class OutgoingProtocol(RPCClientProtocol):
     """A connection to a peer: PeerHello and its answer, then boxes in one direction."""
 
     def __init__(self, reactor: Any) -> None:
@@ -48,7 +48,7 @@ class OutgoingProtocol(CallerProtocol):
         """The disk on the other side."""
         self.ended: Deferred[str] = Deferred()
         """Fires with the reason when the connection ends."""
-        self.watch: SilenceWatch | None = None
+        self.watch: DeadPeerDetector | None = None
 
     def connectionMade(self) -> None:
         """Begin to watch for a machine that does not answer any more."""
@@ -57,7 +57,7 @@ class OutgoingProtocol(CallerProtocol):
             handle: Any = self.transport.getHandle()
             seconds = PEER_UNACKNOWLEDGED_SECONDS_MAX
             why = f"its machine has acknowledged nothing for {seconds:g} seconds"
-            self.watch = SilenceWatch(self._clock, handle, seconds, partial(self.drop, why))
+            self.watch = DeadPeerDetector(self._clock, handle, seconds, partial(self.drop, why))
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         """Fire `ended`."""
@@ -94,7 +94,7 @@ class Link:
         self._is_refused = False
         """Whether these options seem to be wrong: the last attempt led to another replica."""
         self._peer = self._name
-        self._trouble = Trouble(self._reactor, self._links.log)
+        self._trouble = TransientFailureLog(self._reactor, self._links.log)
         self._was_lost = self.is_over = False
         self._delay = RETRY_SECONDS_MIN
         self._next_attempt: IDelayedCall | None = None
@@ -131,9 +131,9 @@ class Link:
                 why = await self._connect_once(address)
                 if self.is_over:  # an attempt that is cancelled looks like one that has failed
                     return
-                self._trouble.say(self._peer, why)
+                self._trouble.emit(self._peer, why)
             if not tried:
-                self._trouble.say(self._peer, f"looking for {self._name}: no address of it is known yet")
+                self._trouble.emit(self._peer, f"looking for {self._name}: no address of it is known yet")
             # The delay counts from the beginning of one attempt to that of the next, however long an attempt takes.
             seconds = max(0.0, began + self._delay - clock.seconds())
             self._delay = min(2 * self._delay, RETRY_SECONDS_MAX)
@@ -169,7 +169,7 @@ class Link:
             raise MadKVError("there is no connection to it")  # Another node may have its address by now.
         try:
             protocol = await connect(
-                self._endpoint_to(self._found), lambda: CallerProtocol(self._reactor, PEER_HELLO_SECONDS_MAX)
+                self._endpoint_to(self._found), lambda: RPCClientProtocol(self._reactor, PEER_HELLO_SECONDS_MAX)
             )
             try:
                 asked = protocol.call(codec.KNOWN_LEVEL, codec.fields(group=self._links.group))
@@ -241,20 +241,20 @@ class Link:
             return "another disk answers"
         self.protocol, self._found = protocol, address
         self._seen_at, self._hints = None, []
-        links.hints.note({self._name: address})
+        links.address_cache.note({self._name: address})
         links.taken(self, Member(self._replica, protocol.disk))
         links.heard(answer, address[0])
         if self._was_lost:
-            links.noted("back", self._replica)
+            links.on_event("back", self._replica)
         self._trouble.forget(self._peer)
         links.log.info("connected to {peer}", peer=self._peer)
         since = self._reactor.seconds()
         why = await protocol.ended
         self._was_lost = True
-        links.noted("lost", self._replica)
+        links.on_event("lost", self._replica)
         if self._reactor.seconds() - since >= RETRY_SECONDS_MAX:
             self._delay = RETRY_SECONDS_MIN
-            self._trouble.passed()
+            self._trouble.recovered()
         return why
 
     async def _close(self, protocol: OutgoingProtocol) -> None:

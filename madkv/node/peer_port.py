@@ -35,7 +35,7 @@ from madkv.limits import (
 )
 from madkv.node.peers import PeerLinks
 from madkv.raft.configuration import DISK_ID_BYTES, Member
-from madkv.rpc.log_throttle import FirstLine, SeldomLine
+from madkv.rpc.log_throttle import DeduplicatedLog, ThrottledLog
 from madkv.rpc.protocol import BoxProtocol
 from madkv.tls import check_claim
 from madkv.wire import codec
@@ -74,9 +74,9 @@ class PeerProtocol(BoxProtocol):
         if self._links is not None and self._sender is not None and self._links.incoming.get(self._sender) is self:
             self._links.parted(self._sender)
 
-    def tell_closed(self, line: str) -> None:
+    def log_closed(self, line: str) -> None:
         """Log why the connection was closed. Frequent lines are left out."""
-        self._factory.closings.say(line)
+        self._factory.closings.emit(line)
 
     def box_received(self, box: Box) -> None:
         """Handle a message of Raft or a call."""
@@ -239,8 +239,8 @@ class PeerFactory(Factory):
         self.links: PeerLinks | None = None
         self.connections: dict[PeerProtocol, None] = {}  # ordered, so that simulations are deterministic
         self._strangers: dict[PeerProtocol, None] = {}  # connections that have not identified themselves, oldest first
-        self._refusals = FirstLine(reactor, self.log, PEER_REFUSALS_KEPT)
-        self.closings = SeldomLine(reactor, self.log)
+        self._refusals = DeduplicatedLog(reactor, self.log, PEER_REFUSALS_KEPT)
+        self.closings = ThrottledLog(reactor, self.log)
         """Logs why connections were closed. Other programs may open many."""
 
     def attach(self, links: PeerLinks) -> None:
@@ -261,7 +261,7 @@ class PeerFactory(Factory):
         if len(self._strangers) >= STRANGERS_MAX:
             oldest = next(iter(self._strangers))
             del self._strangers[oldest]
-            self.closings.say(f"closed the connection of {oldest.peer}: too many connections have not sent PeerHello")
+            self.closings.emit(f"closed the connection of {oldest.peer}: too many connections have not sent PeerHello")
             oldest.abandon()
         self._strangers[protocol] = None
 
@@ -281,4 +281,4 @@ class PeerFactory(Factory):
 
     def tell_refused(self, peer: str, why: str) -> None:
         """Log a refusal, unless one for the same reason was logged before."""
-        self._refusals.say(why, f"refused a connection of {peer}: {why}")
+        self._refusals.emit(why, f"refused a connection of {peer}: {why}")

@@ -16,7 +16,8 @@ A replica looks for a peer at these addresses, and PeerHello shows whether it is
 1. the one in its options, if they have one;
 2. where the peer is since it has last connected to this replica: at the host from which it connected, on the port that
    its PeerHello names;
-3. where it was found last, also before a restart (`hints`), and where the managers or other peers say that it is.
+3. where it was found last, also before a restart (`address_cache`), and where the managers or other peers say that it
+   is.
 
 A replica that was off while machines joined has them neither in its options nor in its log, and one of them may lead.
 So the answer to PeerHello says where the other replicas are, and the machines connect to it. It answers them as
@@ -47,7 +48,7 @@ from madkv.limits import (
     REPLICAS_MAX,
     VALUE_BYTES_MAX,
 )
-from madkv.node.address_cache import Hints
+from madkv.node.address_cache import AddressCache
 from madkv.node.peer_link import HINTS_MAX, Link, OutgoingProtocol
 from madkv.raft.bounds import USUAL
 from madkv.raft.configuration import Member
@@ -93,7 +94,7 @@ class PeerLinks:
     _tls: "Credentials | None" = None
     level: Callable[[], int] = lambda: 1
     """Returns the format level of the group."""
-    hints: Hints = attrs.field(factory=Hints)
+    address_cache: AddressCache = attrs.field(factory=AddressCache)
 
     def __attrs_post_init__(self) -> None:
         assert self.member.replica not in self._addresses
@@ -103,11 +104,11 @@ class PeerLinks:
         self._disagreeing: set[int] = set()
         self.incoming: dict[Member, BoxProtocol] = {}
         """Connections that others have opened, after their PeerHello."""
-        self.noted: Callable[[str, int], None] = lambda what, replica: None
+        self.on_event: Callable[[str, int], None] = lambda what, replica: None
         """Called with `lost` when the connection to a peer has ended, and with `back` when there is a new one."""
         self.hello_fields: Callable[[], bytes] = lambda: b""
         """Returns further fields for the answer to PeerHello."""
-        self.greeted: Callable[[Box], object] = lambda answer: None
+        self.on_hello: Callable[[Box], object] = lambda answer: None
         """Gets each answer of a peer to PeerHello."""
         self.source = ""
         """The local IP address of its connections, at which the others find it; empty if the system chooses."""
@@ -133,7 +134,7 @@ class PeerLinks:
         self._left.discard(replica)
         link = self._links.get(replica)
         if link is None and replica != self.member.replica:
-            given, found = self._addresses.get(replica), self.hints.get(self.name_of(replica))
+            given, found = self._addresses.get(replica), self.address_cache.get(self.name_of(replica))
             link = self._links[replica] = Link(self, self._reactor, replica, given, found, self._tls)
             if self._is_started and not self.is_stopped:
                 link.start()
@@ -162,9 +163,9 @@ class PeerLinks:
             if replica != self.member.replica and replica not in self._left:
                 address = teller if is_loopback(host) and not is_loopback(teller) else host, port
                 self.expect(replica, address)
-                if self.name_of(replica) not in self.hints:
-                    self.hints.note({self.name_of(replica): address})
-        self.greeted(answer)
+                if self.name_of(replica) not in self.address_cache:
+                    self.address_cache.note({self.name_of(replica): address})
+        self.on_hello(answer)
 
     @property
     def replicas(self) -> frozenset[int]:

@@ -30,7 +30,7 @@ from madkv.limits import CONNECTIONS_MAX, CONNECTIONS_MIN, FILES_KEPT, TLS_CONNE
 from madkv.monitor.option import http_port
 from madkv.node.logs import last_line, observe, observer_of
 from madkv.node.options import NodeOptions
-from madkv.rpc.mux import Door
+from madkv.rpc.mux import Mux
 from madkv.tls import TLSFiles, span
 
 if TYPE_CHECKING:
@@ -79,8 +79,8 @@ class Process(MultiService):
         self.tls_files = tls_files
         self.tls: Credentials | None = None
         """The credentials for all connections, set before the nodes start; None without TLS."""
-        self.newcomers: Factory | None = None
-        """Answers those whose certificate no CA has issued: see `Credentials.newcomers`."""
+        self.enrol_factory: Factory | None = None
+        """Answers those whose certificate no CA has issued: see `Credentials.enrol_factory`."""
         self.sign: Callable[[], object] = lambda: None
         """Makes the certificate that `reload_certificates` reads, if this process does that itself."""
         self.connections_max = CONNECTIONS_MAX if self.tls_files is None else TLS_CONNECTIONS_MAX
@@ -111,7 +111,7 @@ class Process(MultiService):
             self._complain(str(error))
         else:
             self.log.failure("an unexpected failure ends the process", Failure(error))
-            self._complain(f"{self._shown} cannot continue: {type(error).__name__}: {error}")
+            self._complain(f"{self._display_name} cannot continue: {type(error).__name__}: {error}")
         # Do not stop the reactor: it would first send what is waiting on connections, and make calls that are due.
         for stream in (sys.__stdout__, sys.__stderr__):
             if stream is not None:
@@ -162,8 +162,8 @@ class Process(MultiService):
         super().startService()
 
     @property
-    def _shown(self) -> str:
-        return " and ".join(node.shown for node in self.nodes)
+    def _display_name(self) -> str:
+        return " and ".join(node.display_name for node in self.nodes)
 
     def _read_certificates(self) -> None:
         if self.tls_files is not None:
@@ -172,7 +172,7 @@ class Process(MultiService):
             try:
                 self.sign()
                 self.tls = Credentials(self.tls_files, *(node.setup.node for node in self.nodes))
-                self.tls.newcomers = self.newcomers
+                self.tls.enrol_factory = self.enrol_factory
             except (MadKVError, OSError) as error:
                 self.refuse(str(error))
             self._warn_of_expiry()
@@ -193,7 +193,7 @@ class Process(MultiService):
         assert self.tls is not None
         if self.tls.is_due:
             self.log.warn(
-                "the certificate of {node} expires in {time}", node=self._shown, time=span(self.tls.seconds_left)
+                "the certificate of {node} expires in {time}", node=self._display_name, time=span(self.tls.seconds_left)
             )
 
     def _fit_into_file_limit(self) -> None:
@@ -262,7 +262,7 @@ def daemon(node: "Node", options: NodeOptions) -> Process:
     setup = node.setup
     if setup.port == setup.p2p_port:
         group = setup.group.encode()
-        node.front = Door(node.reactor, {group: node.front}, {group: node.peer_service})
+        node.client_factory = Mux(node.reactor, {group: node.client_factory}, {group: node.peer_service})
     given = *(options.get("managers") or ()), *setup.peers.values()
     node.arguments = ",".join(map(show_address, given))
     process = Process(options.program, [node], options["tls"], observer_of(options, node.setup.node))

@@ -2,7 +2,7 @@
 
 from madkv.errors import MadKVError
 from madkv.levels import LEVEL_KEY, PART_LIMITS, decode_level
-from madkv.manager.placement import ClusterMachine
+from madkv.manager.placement import ClusterFSM
 from madkv.node_id import is_node, parse_node
 from madkv.ranges import Ownership
 from madkv.state.leases import Leases, is_row
@@ -76,7 +76,7 @@ class ManagerRows:
 
 def _restored(rows: list[tuple[bytes, bytes]]) -> None:
     try:
-        ClusterMachine().restore(rows, 0)
+        ClusterFSM().restore(rows, 0)
     except MadKVError as error:
         raise ValueError(str(error)) from None
 

@@ -30,7 +30,7 @@ from madkv.limits import (
     SWEEP_SECONDS,
     UNREAD_SECONDS_MAX,
 )
-from madkv.rpc.log_throttle import SeldomLine
+from madkv.rpc.log_throttle import ThrottledLog
 
 if TYPE_CHECKING:
     from madkv.rpc.protocol import BoxProtocol
@@ -74,8 +74,8 @@ class Admission:
         self.held_bytes = 0
         self._next_part = 0.0  # when the time for the parts of long boxes that have arrived so far is over
         self._next_sweep: IDelayedCall | None = None
-        self._refusals = SeldomLine(clock, self.log)
-        self.closings = SeldomLine(clock, self.log)
+        self._refusals = ThrottledLog(clock, self.log)
+        self.closings = ThrottledLog(clock, self.log)
         """Logs why connections were closed. A client that sends garbage may open many."""
 
     @property
@@ -87,7 +87,7 @@ class Admission:
         """Return whether a new connection from this host is accepted. Log a line if it is not."""
         if len(self._seen) < self.connections_max or self._makes_room(host):
             return True
-        self._refusals.say(f"refused a connection: there are {self.connections_max:,} already, which is the limit")
+        self._refusals.emit(f"refused a connection: there are {self.connections_max:,} already, which is the limit")
         return False
 
     def _makes_room(self, host: str) -> bool:
@@ -174,7 +174,7 @@ class Admission:
             )
 
     def _close(self, connection: "BoxProtocol", why: str) -> None:
-        self.closings.say(f"closed the connection of {connection.peer}: {why}")
+        self.closings.emit(f"closed the connection of {connection.peer}: {why}")
         connection.abandon()
         self._forget(connection)
 

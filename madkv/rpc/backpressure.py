@@ -28,11 +28,11 @@ if TYPE_CHECKING:
     from madkv.rpc.protocol import BoxProtocol
 
 
-class NotNow(Exception):
+class Throttled(Exception):
     """A large call has to wait. When its turn comes, the connection is released, and the call begins again."""
 
 
-class LargeCalls:
+class LargeRequestThrottle:
     """The large calls of all connections to one node."""
 
     def __init__(self, clock: IReactorTime) -> None:
@@ -56,7 +56,7 @@ class LargeCalls:
             self._waiting[connection] = None
             self._refusals += 1
             self._arrange()
-            raise NotNow
+            raise Throttled
         self._waiting.pop(connection, None)
         if not self.in_flight:
             self._began, self._others = now, 0
@@ -97,7 +97,7 @@ class LargeCalls:
         self._arrange()
 
 
-class NodeCalls:
+class InFlightRequests:
     """The calls of all connections to one node that have begun and not ended."""
 
     def __init__(self, clock: IReactorTime, kind: str) -> None:
@@ -107,15 +107,15 @@ class NodeCalls:
         self.size_bytes = 0
         self.parked = 0
         """The number of calls that wait only for their own client to read earlier answers. They delay no others."""
-        self.large = LargeCalls(clock)
+        self.large = LargeRequestThrottle(clock)
 
 
-class Share:
+class Quota:
     """The calls in flight on one connection. When it has reached its share, it is held until some have ended."""
 
     __slots__ = ("_all", "_connection", "_large", "_parked", "_size_bytes", "count")
 
-    def __init__(self, in_flight: NodeCalls, connection: "BoxProtocol") -> None:
+    def __init__(self, in_flight: InFlightRequests, connection: "BoxProtocol") -> None:
         self._all = in_flight
         self._connection = connection
         self.count = self._size_bytes = self._large = self._parked = 0

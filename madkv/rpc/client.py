@@ -18,7 +18,7 @@ class CallLost(ConnectionLost):
         return str(self.args[0])
 
 
-class CallerProtocol(BoxProtocol, Caller):
+class RPCClientProtocol(BoxProtocol, Caller):
     """One connection to a node. The answers to its calls are Deferreds."""
 
     waiter = Deferred
@@ -47,7 +47,7 @@ class CallerProtocol(BoxProtocol, Caller):
         self._why_dropped = why
         super().drop(why)
 
-    def tell_closed(self, line: str) -> None:
+    def log_closed(self, line: str) -> None:
         """Log nothing: the client itself reports a failure, once for all attempts."""
 
     def abort(self) -> Deferred[None]:

@@ -27,7 +27,7 @@ _INFO = struct.Struct("=2xBB20xI28xI")
 of segments without an acknowledgement, and the milliseconds since the last acknowledgement."""
 
 
-class SilenceWatch:
+class DeadPeerDetector:
     """Watches one connection until it is `stop`ped. Call `sent` whenever data is sent."""
 
     def __init__(self, clock: IReactorTime, handle: Any, seconds: float, gone: Callable[[], None]) -> None:

@@ -13,7 +13,7 @@ REASONS_KEPT = 4
 """The attempts to reach one node may fail for different reasons in turn."""
 
 
-class SeldomLine:
+class ThrottledLog:
     """Logs at most one line in SAME_LINE_SECONDS, with the number of lines that were left out before it."""
 
     def __init__(self, clock: IReactorTime, log: Logger) -> None:
@@ -22,7 +22,7 @@ class SeldomLine:
         self._next = 0.0
         self._left_out = 0
 
-    def say(self, line: str) -> None:
+    def emit(self, line: str) -> None:
         """Log the line now, or count it."""
         now = self._clock.seconds()
         if now < self._next:
@@ -33,7 +33,7 @@ class SeldomLine:
         self._log.info("{line}{more}", line=line, more=more)
 
 
-class FirstLine:
+class DeduplicatedLog:
     """Logs each line once, as a warning.
 
     It remembers the `kept` latest. When it has had that many, further new lines are limited as by SeldomLine, since the
@@ -43,20 +43,20 @@ class FirstLine:
     def __init__(self, clock: IReactorTime, log: Logger, kept: int) -> None:
         self._log = log
         self._said: deque[Hashable] = deque(maxlen=kept)
-        self._seldom = SeldomLine(clock, log)
+        self._seldom = ThrottledLog(clock, log)
 
-    def say(self, what: Hashable, line: str) -> None:
+    def emit(self, what: Hashable, line: str) -> None:
         """Log the line, unless one about the same `what` is remembered."""
         if what in self._said:
             return
         if len(self._said) == self._said.maxlen:
-            self._seldom.say(line)
+            self._seldom.emit(line)
         else:
             self._log.warn("{line}", line=line)
         self._said.append(what)
 
 
-class Trouble:
+class TransientFailureLog:
     """Logs faults that usually pass by themselves, such as a peer that restarts.
 
     They are information at first, and warnings when there has been one or another for LASTING_SECONDS.
@@ -68,7 +68,7 @@ class Trouble:
         self._since: float | None = None
         self._said: dict[Hashable, deque[tuple[str, bool]]] = {}
 
-    def say(self, what: Hashable, line: str) -> None:
+    def emit(self, what: Hashable, line: str) -> None:
         """Log the line, unless it is among the last ones about the same `what` and has not become a warning since."""
         now = self._clock.seconds()
         if self._since is None:
@@ -83,14 +83,14 @@ class Trouble:
         """Log the next line about `what` in any case."""
         self._said.pop(what, None)
 
-    def passed(self) -> bool:
+    def recovered(self) -> bool:
         """Note that everything works. Return whether there was trouble before."""
         had_trouble, self._since = self._since is not None, None
         self._said.clear()
         return had_trouble
 
 
-class RepeatedLine:
+class RepeatingWarning:
     """Logs a warning while something lasts: after LEADERLESS_LINE_SECONDS, and then whenever that time has doubled."""
 
     def __init__(self, clock: IReactorTime, log: Logger, line: str, **facts: Any) -> None:

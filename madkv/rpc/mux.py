@@ -27,7 +27,7 @@ HEAD_BYTES = 64
 _OF_REPLICAS = tuple(field(COMMAND, command) for command in (codec.PEER_HELLO, codec.KNOWN_LEVEL, codec.INTRODUCE))
 
 
-class Door(Factory):
+class Mux(Factory):
     """Accepts connections for one or several nodes."""
 
     noisy = False
@@ -41,7 +41,7 @@ class Door(Factory):
         """Limits the connections of all clients together, since they share this process's files and memory."""
         for service in services.values():
             service.admission = self.admission
-        self.late: dict[_Visitor, None] = {}
+        self.late: dict[_Unrouted, None] = {}
         """Connections beyond that limit whose first message has not arrived, the oldest first."""
 
     def startFactory(self) -> None:
@@ -54,9 +54,9 @@ class Door(Factory):
         for peers in self.peers.values():
             peers.stopFactory()
 
-    def buildProtocol(self, addr: IAddress | None) -> "_Visitor":
+    def buildProtocol(self, addr: IAddress | None) -> "_Unrouted":
         """Return a protocol that waits for the first message."""
-        return _Visitor(self, addr, has_place=self.admission.count < self.admission.connections_max)
+        return _Unrouted(self, addr, has_place=self.admission.count < self.admission.connections_max)
 
     def service_for(self, first: Box, head: bytes) -> Any:
         """Return what answers a connection that begins with this message, or with this head of a longer one."""
@@ -66,10 +66,10 @@ class Door(Factory):
         return services.get(group) or next(iter(services.values()))
 
 
-class _Visitor(BoxProtocol):
+class _Unrouted(BoxProtocol):
     """A connection whose first message has not arrived."""
 
-    def __init__(self, door: Door, address: IAddress | None, *, has_place: bool) -> None:
+    def __init__(self, door: Mux, address: IAddress | None, *, has_place: bool) -> None:
         super().__init__(door.clock, door.admission if has_place else None)
         self._door = door
         self._address = address

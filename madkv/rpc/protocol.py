@@ -28,7 +28,7 @@ from madkv.wire.boxes import Box, Rest, parse_boxes
 FLUSH_BYTES = 64 * 1024
 """Boxes that are sent during the handling of one read are written together, at the latest when they reach this size."""
 
-TOGETHER = 8
+BATCH_RESPONSES = 8
 """How many answers are written with one system call if a connection has many calls in flight. One system call for each
 answer would take as long as making the answer. If all answers were written together, the client would be idle until
 then."""
@@ -119,7 +119,7 @@ class BoxProtocol(Protocol):
         if self._outgoing_bytes >= FLUSH_BYTES or not self._handling:
             self._flush()
 
-    def send_with_others(self, data: bytes) -> None:
+    def send_batched(self, data: bytes) -> None:
         """Send an encoded box by the end of the reactor's next round, because others are likely to follow soon."""
         if self._handling:
             self.send(data)
@@ -129,7 +129,7 @@ class BoxProtocol(Protocol):
             self._soon(self._flush_the_last)
         self._outgoing.append(data)
         self._outgoing_bytes += len(data)
-        if len(self._outgoing) >= TOGETHER or self._outgoing_bytes >= FLUSH_BYTES:
+        if len(self._outgoing) >= BATCH_RESPONSES or self._outgoing_bytes >= FLUSH_BYTES:
             self._flush()
 
     def hold(self) -> None:
@@ -147,16 +147,16 @@ class BoxProtocol(Protocol):
     def drop(self, why: str) -> None:
         """Close the connection now, and log why."""
         if self.open:
-            self.tell_closed(f"closed the connection of {self.peer}: {why}")
+            self.log_closed(f"closed the connection of {self.peer}: {why}")
             self.abandon()
 
-    def tell_closed(self, line: str) -> None:
+    def log_closed(self, line: str) -> None:
         """Log why the connection was closed. Frequent lines are left out if there is an admission.
 
         Other subclasses whose connections strangers can open must limit the lines themselves.
         """
         if self._admission is not None:
-            self._admission.closings.say(line)
+            self._admission.closings.emit(line)
         else:
             self.log.info("{line}", line=line)
 

@@ -21,8 +21,8 @@ from madkv.histogram import Histogram
 from madkv.levels import LATEST
 from madkv.limits import CONNECTIONS_MAX, PEER_REFUSALS_KEPT
 from madkv.rpc.admission import Admission
-from madkv.rpc.backpressure import NodeCalls, NotNow, Share
-from madkv.rpc.log_throttle import FirstLine
+from madkv.rpc.backpressure import InFlightRequests, Quota, Throttled
+from madkv.rpc.log_throttle import DeduplicatedLog
 from madkv.rpc.protocol import BoxProtocol
 from madkv.tls import check_operator
 from madkv.wire import codec
@@ -32,11 +32,11 @@ from madkv.wire.codec import take_integer
 if TYPE_CHECKING:  # at run time, OpenSSL is imported only with TLS
     from madkv.rpc.tls import Credentials
 
-AnswerTo = Callable[[Box], Coroutine[Deferred[Any], Any, bytes]]
+Handler = Callable[[Box], Coroutine[Deferred[Any], Any, bytes]]
 """Returns the fields of the answer to a call, or raises the error to answer with."""
 
 
-class AnsweringProtocol(BoxProtocol):
+class RPCServerProtocol(BoxProtocol):
     """One client's connection. Subclasses add their commands to `_responders`.
 
     A responder gets the tag and the box of a call. It answers, now or later, or raises an error.
@@ -44,11 +44,11 @@ class AnsweringProtocol(BoxProtocol):
 
     log = Logger()
 
-    def __init__(self, service: "AnsweringFactory", clock: IReactorTime) -> None:
+    def __init__(self, service: "RPCServerFactory", clock: IReactorTime) -> None:
         super().__init__(clock, service.admission)
         self._service = service
-        self._share = Share(service.in_flight, self)
-        self.takes_news = False
+        self._quota = Quota(service.in_flight, self)
+        self.accepts_pushes = False
         """Whether the client accepts messages that answer no call."""
         self._responders: dict[bytes, Callable[[bytes, Box], None]] = {
             codec.HELLO: self._hello,
@@ -60,7 +60,7 @@ class AnsweringProtocol(BoxProtocol):
     @property
     def has_calls(self) -> bool:
         """Return whether a call is in flight."""
-        return self._share.count > 0
+        return self._quota.count > 0
 
     def connectionMade(self) -> None:
         """Register the connection."""
@@ -71,7 +71,7 @@ class AnsweringProtocol(BoxProtocol):
         """Forget the connection."""
         super().connectionLost(reason)
         self._service.connections.pop(self, None)
-        self._share.leave()
+        self._quota.leave()
 
     def box_received(self, box: Box) -> None:
         """Dispatch one call."""
@@ -83,21 +83,21 @@ class AnsweringProtocol(BoxProtocol):
         if responder is None:
             shown = command[:40].decode("ascii", "backslashreplace")
             line = f"this {self._service.kind} has no command {shown!r}"
-            self._answer(tag, codec.answer_error_code(tag, codec.UNHANDLED, line))
+            self._respond(tag, codec.answer_error_code(tag, codec.UNHANDLED, line))
             return
         try:
             responder(tag, box)
-        except NotNow:
+        except Throttled:
             self._boxes.appendleft(box)
             self.hold()
         except Exception as error:
-            self._answer(tag, self._failure_answer(tag, error))
+            self._respond(tag, self._error_response(tag, error))
 
-    def _answer(self, tag: bytes, box: bytes) -> None:
+    def _respond(self, tag: bytes, box: bytes) -> None:
         if tag:  # a call without a tag gets no answer
             self.send(box)
 
-    def _failure_answer(self, tag: bytes, error: Exception) -> bytes:
+    def _error_response(self, tag: bytes, error: Exception) -> bytes:
         if not isinstance(error, MadKVError):
             self.log.failure("a call failed unexpectedly", Failure(error))
             error = InternalError(f"the {self._service.kind} failed: see its log")
@@ -106,7 +106,7 @@ class AnsweringProtocol(BoxProtocol):
 
     def _hello(self, tag: bytes, box: Box) -> None:
         service = self._service
-        self.takes_news = b"news" in box
+        self.accepts_pushes = b"news" in box
         version = take_integer(box, b"version")
         if version != codec.PROTOCOL_VERSION:
             raise VersionMismatch(
@@ -116,12 +116,12 @@ class AnsweringProtocol(BoxProtocol):
         fields += field(b"role", service.role) + field(b"cluster", service.cluster) + service.hello_fields()
         if service.takes_writes:
             fields += codec.integer(b"writes", codec.ADD_VERSION)
-        self._answer(tag, codec.answer(tag, fields))
+        self._respond(tag, codec.answer(tag, fields))
 
     def _status(self, tag: bytes, box: Box) -> None:
         service = self._service
         facts = {"node": service.node.decode(), "version": __version__, **service.counted(), **service.status()}
-        self._answer(tag, codec.answer(tag, blob(b"status", json.dumps(facts).encode())))
+        self._respond(tag, codec.answer(tag, blob(b"status", json.dumps(facts).encode())))
 
     async def _transfer_leader(self, box: Box) -> bytes:
         return codec.integer(b"term", await self._service.transfer_leader(take_integer(box, b"replica")))
@@ -131,39 +131,39 @@ class AnsweringProtocol(BoxProtocol):
 
     # --- Calls whose answer takes time ------------------------------------------------------------------------------
 
-    def _start(self, answer_to: AnswerTo, times: Histogram | None, tag: bytes, box: Box) -> None:
+    def _start(self, answer_to: Handler, times: Histogram | None, tag: bytes, box: Box) -> None:
         """Answer a call when its coroutine has finished.
 
         Count it as in flight until then, and add its time to `times`.
         """
-        self._share.begin(0)
+        self._quota.begin(0)
         Deferred.fromCoroutine(self._finish(answer_to, times, tag, box)).addErrback(
             lambda failure: self.log.failure("an answer failed unexpectedly", failure)
         )
 
-    def _start_for_operator(self, answer_to: AnswerTo, times: Histogram | None, tag: bytes, box: Box) -> None:
+    def _start_for_operator(self, answer_to: Handler, times: Histogram | None, tag: bytes, box: Box) -> None:
         """Answer a call that only operators may make. For others, log a line and raise Rejected."""
         try:
             check_operator(self.certified, box[COMMAND].decode())
         except Rejected as refusal:
-            self._service.refusals.say(str(refusal), f"refused a call of {self.peer}: {refusal}")
+            self._service.refusals.emit(str(refusal), f"refused a call of {self.peer}: {refusal}")
             raise
         self._start(answer_to, times, tag, box)
 
-    async def _finish(self, answer_to: AnswerTo, times: Histogram | None, tag: bytes, box: Box) -> None:
+    async def _finish(self, answer_to: Handler, times: Histogram | None, tag: bytes, box: Box) -> None:
         began = self._clock.seconds()
         try:
             answer = codec.answer(tag, await answer_to(box))
             if times is not None:
                 times.add(self._clock.seconds() - began)
         except Exception as error:
-            answer = self._failure_answer(tag, error)
+            answer = self._error_response(tag, error)
         finally:
-            self._share.end(0)
-        self._answer(tag, answer)
+            self._quota.end(0)
+        self._respond(tag, answer)
 
 
-class AnsweringFactory(Factory):
+class RPCServerFactory(Factory):
     """All connections to one node, and the calls that are in flight on them."""
 
     log = Logger()
@@ -172,7 +172,7 @@ class AnsweringFactory(Factory):
     """The kind of node, `server` or `manager`, for messages."""
     role: bytes
     """Its role in the answer to Hello."""
-    connection: type[AnsweringProtocol]
+    connection: type[RPCServerProtocol]
     """The class of its connections."""
     takes_writes = False
     """Whether it supports the command Write."""
@@ -186,8 +186,8 @@ class AnsweringFactory(Factory):
         self.cluster = b""
         """The cluster's id, empty until it is known."""
         self.admission = Admission(clock, CONNECTIONS_MAX)
-        self.in_flight = NodeCalls(clock, self.kind)
-        self.refusals = FirstLine(clock, self.log, PEER_REFUSALS_KEPT)
+        self.in_flight = InFlightRequests(clock, self.kind)
+        self.refusals = DeduplicatedLog(clock, self.log, PEER_REFUSALS_KEPT)
         """Logs calls that a client's certificate does not permit."""
         self.transfer_leader: Callable[[int], Coroutine[Deferred[Any], Any, int]] = self._is_alone
         """Transfers the leadership of the node's group to the replica of that number, and returns the new term."""
@@ -199,7 +199,7 @@ class AnsweringFactory(Factory):
         """The node's certificate and key; None without TLS."""
         self.is_exposed = False
         """Whether the node accepts connections from other machines without TLS."""
-        self.connections: dict[AnsweringProtocol, None] = {}  # ordered, so that simulations are deterministic
+        self.connections: dict[RPCServerProtocol, None] = {}  # ordered, so that simulations are deterministic
         self.times: dict[str, Histogram] = {}
         """The times of calls that succeeded, by command."""
         self.errors: Counter[str] = Counter()

@@ -30,7 +30,7 @@ from madkv.addresses import Address
 from madkv.alternative_names import URI, alternative_names, texts
 from madkv.errors import TLSError
 from madkv.limits import TLS_HANDSHAKE_SECONDS_MAX, TLS_REFUSALS_KEPT, TLS_STRANGERS_MAX
-from madkv.rpc.log_throttle import FirstLine
+from madkv.rpc.log_throttle import DeduplicatedLog
 from madkv.rpc.protocol import send_now, unsent_in
 from madkv.rpc.tls_context import Wanted, read_context, reason_of
 from madkv.tls import DAY_SECONDS, NO_TLS, NODES, TLSFiles, certificate_fault, due, explain, names_among
@@ -55,7 +55,7 @@ class Credentials:
         """
         self._files = files
         self._nodes = nodes
-        self.newcomers: Factory | None = None
+        self.enrol_factory: Factory | None = None
         """Answers those who show a certificate that no CA has issued, within TLS_HANDSHAKE_SECONDS_MAX. They reach
         nothing else. None: they are refused."""
         self.reload()
@@ -157,7 +157,7 @@ class _Transport(TLSMemoryBIOProtocol):
 
     def verify(self, connection: SSL.Connection, certificate: crypto.X509, code: int, depth: int, is_good: int) -> bool:
         """Check a certificate of the chain; OpenSSL calls this for each, the other side's own one last."""
-        if code == SELF_SIGNED and depth == 0 and self.factory.newcomers is not None:
+        if code == SELF_SIGNED and depth == 0 and self.factory.enrol_factory is not None:
             self._is_newcomer = True
         if self._is_newcomer:
             return code in (0, SELF_SIGNED)
@@ -209,8 +209,8 @@ class _Transport(TLSMemoryBIOProtocol):
     def established(self) -> None:
         """Pass this connection on to its protocol. `_Handshake` calls this and `refused`."""
         if self._is_newcomer:  # It stays among the strangers, and its time goes on.
-            assert self.factory.newcomers is not None
-            self.wrappedProtocol = self.factory.newcomers.buildProtocol(self.getPeer())
+            assert self.factory.enrol_factory is not None
+            self.wrappedProtocol = self.factory.enrol_factory.buildProtocol(self.getPeer())
             self.wrappedProtocol.makeConnection(self)
             return
         if not self.certified_names:  # No certificate was checked: this would be a resumed session.
@@ -292,8 +292,8 @@ class _Factory(TLSMemoryBIOFactory):
         self.clock = clock
         self.wanted = wanted
         self.is_client = is_client
-        self.newcomers = None if is_client else credentials.newcomers
-        self._refusals = FirstLine(clock, self.log, TLS_REFUSALS_KEPT)
+        self.enrol_factory = None if is_client else credentials.enrol_factory
+        self._refusals = DeduplicatedLog(clock, self.log, TLS_REFUSALS_KEPT)
         self.strangers: dict[_Transport, None] = {}
         """Connections without a checked certificate, the oldest first."""
 
@@ -322,7 +322,7 @@ class _Factory(TLSMemoryBIOFactory):
         if self.is_client:
             return  # the attempt to connect fails with it
         host = str(getattr(peer, "host", peer))
-        self._refusals.say((host, why), f"refused a connection of {host}:{peer.port}: {why}")
+        self._refusals.emit((host, why), f"refused a connection of {host}:{peer.port}: {why}")
 
 
 @implementer(IStreamClientEndpoint)

@@ -152,7 +152,7 @@ def _accepted_chain(context: SSL.Context, files: TLSFiles) -> list[x509.Certific
     return [each.to_cryptography() for each in client.get_verified_chain() or ()]
 
 
-def last_shown(address: Address, files: TLSFiles) -> x509.Certificate:
+def fetch_last_certificate(address: Address, files: TLSFiles) -> x509.Certificate:
     """Return the last certificate that the node at an address shows, usually that of its CA, without any check.
 
     Nothing is sent but the certificate of this side. Raises OSError and TLSError.

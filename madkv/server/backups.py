@@ -20,7 +20,7 @@ from madkv.limits import BACKUP_GROWTH_BYTES, BACKUP_IDLE_SECONDS_MAX, BACKUP_SE
 from madkv.node.node import ReplicaHost
 from madkv.ranges import Ownership
 from madkv.replica.proposals import told
-from madkv.rpc.log_throttle import SeldomLine
+from madkv.rpc.log_throttle import ThrottledLog
 from madkv.rpc.protocol import BoxProtocol
 from madkv.server.cursors import OpenReads
 from madkv.server.txn.lock_waits import LockedCalls
@@ -63,7 +63,7 @@ class Backups:
     """Calls a function on another thread."""
 
     def __attrs_post_init__(self) -> None:
-        self._beginnings = SeldomLine(self._clock, self.log)
+        self._beginnings = ThrottledLog(self._clock, self.log)
         self._waiting = OpenReads(self._clock)
         self._beginning = 0
         self._reading = 0
@@ -98,17 +98,17 @@ class Backups:
         self._check_wanted(owner)
         # This runs in the same turn of the reactor as the release of the read, or nothing was applied since then.
         host, ownership = self._host, self._ownership()
-        index = host.machine.last_applied
+        index = host.fsm.last_applied
         term = host.replica.core.log.term_of(index)
         assert term is not None, "the term of the last applied entry is known"
-        machine = host.machine
+        machine = host.fsm
         assert isinstance(machine, StateMachine)
         bound, token = frozenset(machine.leases.bound), machine.leases.token
         cut = host.pairs.cut()
         # The owner of a lease does not renew it in the cluster that the backup is restored to.
         pairs = (pair for pair in cut if pair[0] not in bound)
         backup = _Backup(cut, pairs, host.storage.file.used_bytes, self._clock.seconds() + BACKUP_SECONDS_MAX)
-        self._beginnings.say(f"a backup of group {host.group} begins, as of entry {index}")
+        self._beginnings.emit(f"a backup of group {host.group} begins, as of entry {index}")
         head = codec.fields(group=host.group, index=index, term=term, ownership=ownership, token=token or None)
         return head + field(b"position", watches.position) + await self._next(backup, owner, waits=waits)
 

@@ -62,7 +62,7 @@ class ClusteredServer(Node):
         )
         super().__init__(setup, service, reactor)
         self._managers = managers
-        service.managers, service.partition = self.reached()[0], setup.partition
+        service.managers, service.partition = self.known_addresses()[0], setup.partition
         self._registration: Registration | None = None
         self._assignment: Assignment | None = None
         self._lacks_vote = False  # whether its disk had no vote yet at the last look
@@ -108,20 +108,20 @@ class ClusteredServer(Node):
         self._service.locked.ending.propose()
         await super().close()
 
-    def machine_on(self, pairs: OverlaidPairs) -> Machine:
+    def create_fsm(self, pairs: OverlaidPairs) -> Machine:
         """Return a state machine for pairs and sessions. It owns no keys until the managers assign some."""
         return StateMachine(pairs, first_ownership=NOTHING)
 
     def attach(self, host: ReplicaHost) -> None:
         """Answer clients with this replica."""
         self._service.replica, self._service.level = host.replica, host.level
-        self._service.locked.attach(host.machine)
-        host.links.hello_fields, host.links.greeted = self._service.hello_fields, self._peer_greeted
+        self._service.locked.attach(host.fsm)
+        host.links.hello_fields, host.links.on_hello = self._service.hello_fields, self._peer_greeted
         self._service.watches.attach(host.replica, self._service.cluster, self.setup.group.encode())
         self._service.leader_silence = lambda: host.replica.core.elapsed * TICK_SECONDS
-        assert isinstance(host.machine, StateMachine)
+        assert isinstance(host.fsm, StateMachine)
         others = OtherPartitions(self.driver(), self._known_managers)
-        self._settling = Settling(self.reactor, host.replica, host.machine.pending, self.setup.partition, others)
+        self._settling = Settling(self.reactor, host.replica, host.fsm.pending, self.setup.partition, others)
         self._service.backups = Backups(self.reactor, host, self._owned, self._service.locked, deferToThread)
         self._service.transfer_leader = host.transfer_leader
         self._service.raise_level, host.level.following = host.level.raise_to, self._skipped_tokens
@@ -141,12 +141,12 @@ class ClusteredServer(Node):
             return None
         return single(RAISE_TOKEN, owned[0].start or b"\0", encode_number(token_at(time.time())))
 
-    def reached(self) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    def known_addresses(self) -> tuple[tuple[str, ...], tuple[str, ...]]:
         """Return the addresses of the managers. They know the other servers."""
         return tuple(map(show_address, self._known_managers())), ()
 
     def _known_managers(self) -> list[Address]:
-        return [*dict.fromkeys((*self._managers, *self.hints.of("m")))]
+        return [*dict.fromkeys((*self._managers, *self.address_cache.of("m")))]
 
     def _peer_greeted(self, answer: Box) -> None:
         assert self._registration is not None
@@ -158,7 +158,7 @@ class ClusteredServer(Node):
     def _accepted(self, assignment: Assignment) -> None:
         self._assignment = assignment
         self.learn(assignment.addresses, assignment.left)
-        self._service.meet(self.reached()[0])
+        self._service.meet(self.known_addresses()[0])
         if self._directory.is_new and assignment.first is not None:
             self._join(assignment.cluster, assignment.first)
             self._lacks_vote = Member(self.setup.number, self._directory.identity.disk) not in assignment.first.voters
@@ -167,8 +167,8 @@ class ClusteredServer(Node):
         self._update_group()
 
     def _report(self) -> dict[str, Configuration]:
-        """Return the same as `_ready`, and note it."""
-        members = self._ready()
+        """Return the same as `_member_readiness`, and note it."""
+        members = self._member_readiness()
         self._reported = members.get("ready", NO_MEMBERS)
         return members
 
@@ -182,7 +182,7 @@ class ClusteredServer(Node):
         if core is None or core.commit_index < core.last_configuration_index:
             return False
         if core.is_voter and self._lacks_vote:
-            self.log.info("{node} has caught up, and has a vote on its new disk", node=self.shown)
+            self.log.info("{node} has caught up, and has a vote on its new disk", node=self.display_name)
         self._lacks_vote = not core.is_voter
         return core.is_voter
 
@@ -230,7 +230,7 @@ class ClusteredServer(Node):
         if host is None or assignment is None or not host.leads:
             return
         self._findable.answered(assignment.missed, assignment.found)
-        stepped = self._step_towards(assignment.wanted, assignment.left)
+        stepped = self._reconfigure_towards(assignment.wanted, assignment.left)
         # While a learner should get a vote, or managers do not know yet that it has one or has caught up, look often:
         # then it is only a little behind between two looks.
         is_known = host.replica.core.configuration == self._reported
@@ -240,7 +240,7 @@ class ClusteredServer(Node):
 
     @property
     def _machine(self) -> StateMachine | None:
-        machine = None if self._host is None else self._host.machine
+        machine = None if self._host is None else self._host.fsm
         assert machine is None or isinstance(machine, StateMachine)
         return machine
 
@@ -249,7 +249,7 @@ class ClusteredServer(Node):
 
     def _status(self) -> dict[str, Any]:
         facts: dict[str, Any] = {"role": "starting", "cluster": self._service.cluster.decode()}
-        facts["managers"] = self.reached()[0]
+        facts["managers"] = self.known_addresses()[0]
         if self._host is not None and self._machine is not None:
             facts |= self._host.status()
             if self._assignment is not None and self._host.member in self._assignment.wanted.learners:

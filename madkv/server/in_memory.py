@@ -8,7 +8,7 @@ from typing import Any
 from madkv.addresses import Address, show_address
 from madkv.limits import KIB
 from madkv.monitor.daemon import Inside
-from madkv.node.node import Node, Parts, ReplicaHost
+from madkv.node.node import Dependencies, Node, ReplicaHost
 from madkv.node.options import Setup
 from madkv.raft.bounds import Bounds
 from madkv.raft.configuration import DISK_ID_BYTES, Configuration, Member
@@ -27,10 +27,10 @@ TAIL_BYTES_KEPT = 64 * KIB
 longer."""
 
 
-def parts_in_memory(member: Member, store: MemoryStore) -> Parts:
+def parts_in_memory(member: Member, store: MemoryStore) -> Dependencies:
     """Return the parts of the only replica of a new group, whose pairs are only in `store`."""
     tuning = Tuning(bounds=Bounds(tail_bytes_kept=TAIL_BYTES_KEPT))
-    return Parts(VolatileStorage(member), store, InlineDisk(), random.SystemRandom().randrange, tuning)
+    return Dependencies(VolatileStorage(member), store, InlineDisk(), random.SystemRandom().randrange, tuning)
 
 
 class _NoDirectory:
@@ -55,7 +55,7 @@ class ServerInMemory(Node):
         setup = Setup(0, None, listen[1], bind=listen[0])
         replica: Any = None  # `attach` follows before the first connection
         super().__init__(setup, ServerFactory(reactor, replica, setup.node.encode(), b"", self._status), reactor)
-        self.shown = "this server"
+        self.display_name = "this server"
 
     def open_directory(self) -> _NoDirectory:
         """Return what takes its place."""
@@ -67,11 +67,11 @@ class ServerInMemory(Node):
         where: Any = self._ports[0].getHost()
         self.log.info("serving clients on {address}", address=show_address((where.host, where.port)))
 
-    def parts_of(self, first: Configuration) -> Parts:
+    def open_dependencies(self, first: Configuration) -> Dependencies:
         """Return parts without a disk."""
         return parts_in_memory(Member(0, self._directory.identity.disk), MemoryStore())
 
-    def machine_on(self, pairs: MemoryStore) -> Machine:
+    def create_fsm(self, pairs: MemoryStore) -> Machine:
         """Return a state machine for pairs and sessions that owns all keys."""
         return StateMachine(pairs)
 
@@ -79,7 +79,7 @@ class ServerInMemory(Node):
         """Answer clients with this replica."""
         boot = host.member.disk
         self._service.replica, self._service.boot = host.replica, boot.hex().encode()
-        self._service.locked.attach(host.machine)
+        self._service.locked.attach(host.fsm)
         self._service.watches.attach(host.replica, boot)
 
     def startService(self) -> None:

@@ -19,9 +19,9 @@ from madkv.limits import CONNECT_SECONDS_MAX
 from madkv.partitions import MANAGERS
 from madkv.raft.configuration import Configuration
 from madkv.ranges import Ownership
-from madkv.rpc.client import CallerProtocol
+from madkv.rpc.client import RPCClientProtocol
 from madkv.rpc.endpoint import connect, endpoint_to
-from madkv.rpc.log_throttle import Trouble
+from madkv.rpc.log_throttle import TransientFailureLog
 from madkv.tls import check_hello
 from madkv.wire import codec
 from madkv.wire.boxes import Box, join_blob
@@ -57,7 +57,7 @@ class Claim:
         """Encode the arguments of Register.
 
         `has_vote` says whether this disk is a voter of its group. A server that `leads` its group asks with that
-        whether clients find it. `members` are those that `Node._ready` returns.
+        whether clients find it. `members` are those that `Node._member_readiness` returns.
         """
         return codec.fields(cluster=cluster, **attrs.asdict(self), has_vote=has_vote, leads=leads, **members)
 
@@ -136,9 +136,9 @@ class Registration:
         self._accepted = accepted
         self._rejected = rejected
         self._tls = tls
-        self._connection: CallerProtocol | None = None
+        self._connection: RPCClientProtocol | None = None
         """To the manager that was asked last, after it proved to be a manager of this server's cluster."""
-        self._trouble = Trouble(reactor, self.log)
+        self._trouble = TransientFailureLog(reactor, self.log)
         """Logs lines about each manager, by its place in the list."""
         self._is_registered = False
         self._running: Deferred[None] | None = None
@@ -202,7 +202,7 @@ class Registration:
             self.cluster = assignment.cluster  # Until then the server may still join another cluster.
         if assignment.first is None:
             self._say("registered; waiting until every replica of the group has registered")
-        elif self._trouble.passed() or not self._is_registered:
+        elif self._trouble.recovered() or not self._is_registered:
             self._is_registered = True
             self.log.info("registered at the manager at {address}", address=show_address(self._address))
         self._accepted(assignment)
@@ -240,7 +240,7 @@ class Registration:
     def _address(self) -> Address:
         return self._router.addresses(MANAGERS)[self._tries.asked]
 
-    async def _connected(self) -> CallerProtocol:
+    async def _connected(self) -> RPCClientProtocol:
         connection, at = self._connection, self._tries.asked
         if self._tries.choose() == at and connection is not None and connection.open:
             return connection
@@ -249,7 +249,7 @@ class Registration:
         endpoint = endpoint_to(self._address, self._reactor, CONNECT_SECONDS_MAX)
         if self._tls is not None:
             endpoint = self._tls.connecting(endpoint, self._reactor, self._address)
-        connection = await connect(endpoint, lambda: CallerProtocol(self._reactor, CALL_SECONDS_MAX))
+        connection = await connect(endpoint, lambda: RPCClientProtocol(self._reactor, CALL_SECONDS_MAX))
         try:
             hello = await connection.call(codec.HELLO, codec.hello_fields("m"))
             check_hello(connection.certified, hello)
@@ -277,4 +277,4 @@ class Registration:
 
     def _say(self, text: str) -> None:
         """Log a line about the current manager, unless it was logged lately."""
-        self._trouble.say(self._tries.asked, text)
+        self._trouble.emit(self._tries.asked, text)

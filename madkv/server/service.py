@@ -17,7 +17,7 @@ from madkv.ranges import EVERYTHING, KeyRange, Ownership
 from madkv.replica.group_level import GroupLevel
 from madkv.replica.interfaces import READS_SLICE_SECONDS
 from madkv.replica.replica import Replica
-from madkv.rpc.server import AnsweringFactory
+from madkv.rpc.server import RPCServerFactory
 from madkv.server.backups import Backups
 from madkv.server.cursors import OpenReads
 from madkv.server.pages import Pairs, read_page
@@ -72,15 +72,15 @@ class ServerProtocol(WritingProtocol):
             if kept is not None:
                 kept.close_all_of(self)
         unanswered, self._unanswered = self._unanswered, []
-        self._share.unpark()
+        self._quota.unpark()
         for read in unanswered:
-            self._share.end(read.size_bytes, read.calls)
+            self._quota.end(read.size_bytes, read.calls)
 
     def resumeProducing(self) -> None:
         """Repeat the reads that were released while the client did not read: it has now read all earlier answers."""
         self._unread_by_peer = False
         unanswered, self._unanswered = self._unanswered, []
-        self._share.unpark()
+        self._quota.unpark()
         for read in unanswered:
             self._service.replica.read(read.key, partial(self._released, read), self)
         if not self._unread_by_peer:
@@ -170,24 +170,24 @@ class ServerProtocol(WritingProtocol):
                 self._service.gate.ask(owner, ranges, partial(self._answer_turn, tag, keys))
         else:
             self._service.gate.end(owner)
-            self._answer(tag, codec.answer(tag, b""))
+            self._respond(tag, codec.answer(tag, b""))
 
     def _answer_turn(self, tag: bytes, keys: list[bytes], may_try: bool) -> None:
         if may_try and not self._unread_by_peer:  # otherwise the answers to many turns could need a gigabyte of memory
             self._service.replica.peek(keys[0], partial(self._peeked, tag, keys, self._seconds()))
         else:
-            self._answer(tag, codec.answer(tag, b""))
+            self._respond(tag, codec.answer(tag, b""))
 
     def _peeked(self, tag: bytes, keys: list[bytes], began: float, result: Any) -> None:
         if isinstance(result, MadKVError):
-            answer = self._failure_answer(tag, self._refusal(result))
+            answer = self._error_response(tag, self._refusal(result))
             if isinstance(result, NotLeader):
                 self._service.gate.end_all()
         else:
             pending = self._service.locked.pending
             blocked = [key for key in keys if pending.writer_of(key) is not None] if pending.parts else []
             answer = self._values_answer(keys, began, tag, self._service.gate.expected(result.get), blocked=blocked)
-        self._answer(tag, answer)
+        self._respond(tag, answer)
 
     def _scan(self, tag: bytes, box: Box) -> None:
         times = self._service.times["scan"]
@@ -202,7 +202,7 @@ class ServerProtocol(WritingProtocol):
         elif b"cursor" in box:
             began = self._seconds()
             cut = self._service.cuts.take(take_integer(box, b"cursor"), self)
-            self._answer(tag, self._page_answer(tag, cut))
+            self._respond(tag, self._page_answer(tag, cut))
             times.add(self._seconds() - began)
         else:
             self._read(tag, start, partial(self._first_page_answer, start, end), len(start) + len(end), times)
@@ -267,13 +267,13 @@ class ServerProtocol(WritingProtocol):
     def _answer_watch(self, tag: bytes, asked: WatchRange, is_unchanged: bool) -> None:
         service = self._service
         if is_unchanged:
-            self._answer(tag, service.watches.answer_unchanged(asked, tag))
+            self._respond(tag, service.watches.answer_unchanged(asked, tag))
             return
         first = service.watches.first_key(asked)
         try:
             self._read(tag, first, partial(service.watches.answer, asked), 0, service.times["watch"])
         except MadKVError as error:
-            self._answer(tag, self._failure_answer(tag, error))
+            self._respond(tag, self._error_response(tag, error))
 
     def _read(
         self,
@@ -293,7 +293,7 @@ class ServerProtocol(WritingProtocol):
             self.tell_of_new_map()
         if not tag:
             return  # The client wants no answer. Without answers, nothing would limit how many reads it can make.
-        self._share.begin(size_bytes, calls)
+        self._quota.begin(size_bytes, calls)
         try:
             read = _Read(tag, key, answer_of, size_bytes, times, self._seconds(), calls)
             if is_checked:
@@ -301,7 +301,7 @@ class ServerProtocol(WritingProtocol):
             else:
                 self._service.replica.peek(key, partial(self._released, read))
         except BaseException:
-            self._share.end(size_bytes, calls)
+            self._quota.end(size_bytes, calls)
             raise
 
     def _released(self, read: "_Read", result: Any) -> None:
@@ -312,15 +312,15 @@ class ServerProtocol(WritingProtocol):
         all reads in flight could need a gigabyte of memory.
         """
         if not self.open:
-            self._share.end(read.size_bytes, read.calls)
+            self._quota.end(read.size_bytes, read.calls)
             return
         if self._unread_by_peer:
             self._unanswered.append(read)
-            self._share.park()
+            self._quota.park()
             return
         try:
             if isinstance(result, MadKVError):
-                answer = self._failure_answer(read.tag, self._refusal(result))
+                answer = self._error_response(read.tag, self._refusal(result))
             else:
                 answer = read.answer_of(read.tag, result)
                 if read.times is not None:
@@ -332,9 +332,9 @@ class ServerProtocol(WritingProtocol):
             needed = blocked.ranges if len(read.waited_for) > PATIENT_WAITS else ()
             if self._service.locked.wait(blocked.transaction, read.began, partial(self._look_again, read), needed):
                 return
-            answer = self._failure_answer(read.tag, blocked)
+            answer = self._error_response(read.tag, blocked)
         except Exception as error:
-            answer = self._failure_answer(read.tag, error)
+            answer = self._error_response(read.tag, error)
         self._end_call(read.tag, answer, read.size_bytes, read.calls)
 
     def _look_again(self, read: "_Read") -> None:
@@ -370,7 +370,7 @@ class _Read:
     """Transactions across partitions that have locked its keys."""
 
 
-class ServerFactory(AnsweringFactory):
+class ServerFactory(RPCServerFactory):
     """The service of one server: its replica and all connections."""
 
     kind = "server"
@@ -423,7 +423,7 @@ class ServerFactory(AnsweringFactory):
         has_new = not set(managers) <= set(self.managers)
         self.managers = managers
         for connection in list(self.connections) if has_new else ():
-            if connection.takes_news:
+            if connection.accepts_pushes:
                 connection.send(codec.unanswered(codec.NEWS, self.hello_fields()))
 
     def hello_fields(self) -> bytes:

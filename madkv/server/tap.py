@@ -7,7 +7,7 @@ from twisted.python import usage
 from madkv.addresses import parse_address, parse_addresses
 from madkv.limits import PARTITIONS_MAX
 from madkv.node.node import Node
-from madkv.node.options import BIND_AND_LATER, NodeOptions, usage_errors
+from madkv.node.options import COMMON_OPTIONS, NodeOptions, usage_errors
 from madkv.node.process import daemon
 from madkv.node.reactor import installed_reactor
 from madkv.server.clustered import ClusteredServer
@@ -34,7 +34,7 @@ class Options(NodeOptions):
         ["p2p-port", None, None, "Port for the other replicas, if it is not --api-port; goes with --peers."],
         ["peers", None, "none", "HOST:P2P_PORT of the replicas in the order of their numbers, with or without this "
                                 "one; by default the managers tell where they are."],
-        *BIND_AND_LATER,
+        *COMMON_OPTIONS,
     ]  # fmt: skip
 
     def postOptions(self) -> None:

@@ -12,8 +12,8 @@ from madkv.arguments import check_key, check_value
 from madkv.errors import Busy, InvalidArgument, MadKVError, NotLeader, WrongPartition
 from madkv.limits import CLIENT_ID_BYTES, SESSIONS_PER_CONNECTION_MAX
 from madkv.replica.proposals import told
-from madkv.rpc.protocol import TOGETHER
-from madkv.rpc.server import AnsweringProtocol
+from madkv.rpc.protocol import BATCH_RESPONSES
+from madkv.rpc.server import RPCServerProtocol
 from madkv.server.stale_map import OldMap
 from madkv.server.txn.lock_waits import Blocked
 from madkv.server.txn.turns import Turn
@@ -59,7 +59,7 @@ NEWER_KINDS = {
 """The kinds of writes that need a format level above 1, in messages."""
 
 
-class WritingProtocol(AnsweringProtocol):
+class WritingProtocol(RPCServerProtocol):
     """One client's connection, as far as it makes writes and opens sessions. ServerProtocol adds the other calls."""
 
     _service: "ServerFactory"
@@ -238,7 +238,7 @@ class WritingProtocol(AnsweringProtocol):
                 # Parts do not wait, since others may wait for theirs elsewhere. This answer is not recorded: the client
                 # ends the transaction. It sends the other writes again.
                 outcomes = [encode_verdict(Verdict(conflict=key)) if key else ASK_AGAIN for key in refused]
-                self._answer(tag, answer_writes(tag, outcomes))
+                self._respond(tag, answer_writes(tag, outcomes))
                 return
             turn = next((each for each in over if isinstance(each, Turn)), None)
             if None in over and any(over) and tag:
@@ -247,7 +247,7 @@ class WritingProtocol(AnsweringProtocol):
                 answer_of = partial(_some_answered, [each is None for each in over])
                 passing = [write for write, each in zip(writes.writes, over, strict=True) if each is None]
                 writes = Writes(writes.session, writes.floor, passing)
-        self._share.begin(len(writes.data), len(writes.writes))
+        self._quota.begin(len(writes.data), len(writes.writes))
         if turn is None:
             self._propose_now(tag, writes, answer_of, self._seconds(), turns)
         else:
@@ -272,8 +272,8 @@ class WritingProtocol(AnsweringProtocol):
             self._service.replica.propose(writes, partial(self._written, tag, writes, answer_of, began))
         except Exception as error:
             gate.applied(writes)
-            self._share.end(len(writes.data), len(writes.writes))
-            self._answer(tag, self._failure_answer(tag, error))
+            self._quota.end(len(writes.data), len(writes.writes))
+            self._respond(tag, self._error_response(tag, error))
         for kind, sequence, _, _ in writes.writes if turns else ():
             if sequence in turns:
                 owner = self, turns[sequence]
@@ -289,7 +289,7 @@ class WritingProtocol(AnsweringProtocol):
         if self._service.gate.in_flight:
             self._service.gate.applied(writes)
         if isinstance(result, MadKVError):
-            answer = self._failure_answer(tag, self._refusal(result))
+            answer = self._error_response(tag, self._refusal(result))
         else:
             self._count(writes, result, self._seconds() - began)
             answer = answer_of(tag, result)
@@ -315,14 +315,14 @@ class WritingProtocol(AnsweringProtocol):
         return refusal
 
     def _end_call(self, tag: bytes, answer: bytes, size_bytes: int, calls: int) -> None:
-        """Send the answer to calls that `_share` has counted. If the client waits for many others, send it with those
+        """Send the answer to calls that `_quota` has counted. If the client waits for many others, send it with those
         that are ready soon."""
         if tag:
-            if self._share.count - calls < TOGETHER - 1:
+            if self._quota.count - calls < BATCH_RESPONSES - 1:
                 self.send(answer)
             else:
-                self.send_with_others(answer)
-        self._share.end(size_bytes, calls)
+                self.send_batched(answer)
+        self._quota.end(size_bytes, calls)
 
 
 def _some_answered(passed: list[bool], tag: bytes, outcomes: list[Outcome]) -> bytes:

@@ -36,7 +36,7 @@ from madkv.limits import (
     TRY_SECONDS_MAX,
 )
 from madkv.partitions import PartitionMap
-from madkv.rpc.client import CallerProtocol
+from madkv.rpc.client import RPCClientProtocol
 from madkv.wire import codec
 from madkv.wire.boxes import COMMAND, Box, blob, field, join_blob
 from madkv.wire.keys import take_keys
@@ -54,7 +54,7 @@ class CallerTests(SynchronousTestCase):
 
     def setUp(self) -> None:
         self.clock = Clock()
-        self.caller = CallerProtocol(self.clock)
+        self.caller = RPCClientProtocol(self.clock)
         self.transport = StringTransport()
         self.caller.makeConnection(self.transport)
 
@@ -187,7 +187,7 @@ class OnItsOwnNetwork(SynchronousTestCase):
         self.reactor.running = True
         self.client = TwistedClient(self.reactor, "127.0.0.1:3777")
 
-    def connection(self) -> tuple[CallerProtocol, StringTransport]:
+    def connection(self) -> tuple[RPCClientProtocol, StringTransport]:
         """Complete the last connection attempt, and return the connection."""
         self.reactor.advance(0)  # the client sends writes in the reactor's next iteration
         factory = self.reactor.tcpClients[-1][2]
@@ -197,7 +197,7 @@ class OnItsOwnNetwork(SynchronousTestCase):
         self.reactor.advance(0)
         return protocol, transport
 
-    def greeted(self, more: bytes = b"") -> tuple[CallerProtocol, StringTransport]:
+    def greeted(self, more: bytes = b"") -> tuple[RPCClientProtocol, StringTransport]:
         protocol, transport = self.connection()
         tag, command = self.asked(transport)
         self.assertEqual(command, b"Hello")
@@ -312,7 +312,7 @@ class TimeTests(OnItsOwnNetwork):
         self.close()
 
     def test_gets_that_are_made_together_share_a_message(self) -> None:
-        def connected(value: bytes) -> tuple[CallerProtocol, StringTransport]:
+        def connected(value: bytes) -> tuple[RPCClientProtocol, StringTransport]:
             """Answer the first get, which makes the client connect."""
             protocol, transport = self.greeted(field(b"writes", b"3"))
             protocol.dataReceived(codec.answer(self.asked(transport)[0], field(b"value", value)))
@@ -547,7 +547,7 @@ class ReadsOfAClusterTests(OnItsOwnNetwork):
         replicas = [("127.0.0.1", 3777 + number) for number in range(3)]
         self.map = PartitionMap(1, "c", [b""], [0], [replicas])
 
-    def at(self, replica: int) -> tuple[CallerProtocol, StringTransport]:
+    def at(self, replica: int) -> tuple[RPCClientProtocol, StringTransport]:
         """Complete the handshake on the last connection, which must be one to this replica."""
         self.assertEqual(self.reactor.tcpClients[-1][1], 3777 + replica)
         protocol, transport = self.connection()
@@ -557,7 +557,7 @@ class ReadsOfAClusterTests(OnItsOwnNetwork):
         transport.abortConnection = lambda: protocol.connectionLost(Failure(ConnectionDone()))  # type: ignore[method-assign]
         return protocol, transport
 
-    def read_once(self) -> tuple[CallerProtocol, StringTransport]:
+    def read_once(self) -> tuple[RPCClientProtocol, StringTransport]:
         """Return the connection to replica 0 after a first read there."""
         got = self.client.get(b"k")
         protocol, transport = self.connection()
@@ -619,7 +619,7 @@ class PatienceTests(SynchronousTestCase):
         self.assertEqual(protocol.try_seconds, FIRST_TRY_SECONDS)
         self.assertEqual((greetings, link.connection), ([], None))
 
-    def connection(self, reactor: MemoryReactorClock) -> tuple[CallerProtocol, StringTransport]:
+    def connection(self, reactor: MemoryReactorClock) -> tuple[RPCClientProtocol, StringTransport]:
         protocol: Any = reactor.tcpClients[-1][2].buildProtocol(None)
         transport = StringTransport()
         protocol.makeConnection(transport)

@@ -31,7 +31,7 @@ STRANDS = 20
 PAUSE_SECONDS = 0.02
 ASKERS = 10
 END_SECONDS_MAX = 60.0
-HAND_OVER_SECONDS_MAX = 0.5
+LEADER_TRANSFER_SECONDS_MAX = 0.5
 GO_ON_SECONDS_MAX = 60.0
 
 
@@ -251,7 +251,7 @@ def test_a_leader_that_is_asked_to_end_hands_over(cluster: Cluster) -> None:
             worker.longest = 0.0
             end_in_order(cluster, leader, meanwhile=worker.goes_on)
             worker.goes_on()
-            assert worker.longest < HAND_OVER_SECONDS_MAX
+            assert worker.longest < LEADER_TRANSFER_SECONDS_MAX
             cluster.start(leader)
             cluster.wait_until_caught_up(leader)
 

@@ -86,7 +86,7 @@ def check(root: Path, before: str) -> None:
     assert (machine.cluster, machine.former) == (cluster, {before})
     assert cluster != before
     assert machine.slots.keys() == {(0, 0), (MANAGERS, 0)}
-    assert machine.wanted(0) == machine.firsts[0] == me
+    assert machine.wanted(0) == machine.first_configurations[0] == me
     assert not (root / ALONE).exists()
     for store in stores:
         store.close()

@@ -11,7 +11,7 @@ from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.errors import Busy, InvalidArgument, MadKVError, NotLeader, ProtocolError, Rejected
-from madkv.manager.bootstrap import ASK_SECONDS, Introduced, Introducing, Introduction
+from madkv.manager.bootstrap import ASK_SECONDS, Bootstrap, IntroduceRequest, IntroduceResponse
 from madkv.manager.placement import cluster_id
 from madkv.raft.configuration import Configuration, Member
 from madkv.settings import Settings
@@ -38,7 +38,7 @@ class Manager:
         self.disk_number = disk_number
         self.settings = its_settings
         self.ports = tuple(range(1, count + 1))
-        self.introduction: Introduction | None = None
+        self.introduction: Bootstrap | None = None
         self.first: Configuration | None = None
         self.failed: list[str] = []
         self.is_up = False
@@ -53,7 +53,7 @@ class Manager:
         assert not self.is_up
         self.is_up = True
         if self.first is None:
-            self.introduction = Introduction(
+            self.introduction = Bootstrap(
                 self.world.clock, self.member, self.settings, self.ports, self.ask, self.decided, self.fail
             )
             self.introduction.start()
@@ -70,7 +70,7 @@ class Manager:
         self.first = None
         self.disk_number += 10
 
-    def ask(self, peer: int, claim: Introducing) -> Deferred[Introduced]:
+    def ask(self, peer: int, claim: IntroduceRequest) -> Deferred[IntroduceResponse]:
         return self.world.deliver(peer, claim)
 
     def decided(self, first: Configuration) -> None:
@@ -82,12 +82,12 @@ class Manager:
         self.failed.append(why)
         self.crash()
 
-    def answer(self, claim: Introducing) -> Introduced:
+    def answer(self, claim: IntroduceRequest) -> IntroduceResponse:
         if self.introduction is not None:
             return self.introduction.answer(claim)
         assert self.first is not None
         if claim.member in self.first.voters or self.is_vacant:
-            return Introduced(self.member, Configuration(frozenset()), self.first)
+            return IntroduceResponse(self.member, Configuration(frozenset()), self.first)
         raise Rejected("m.1 is registered on another disk")
 
 
@@ -99,14 +99,14 @@ class World:
         self.seconds = seconds
         self.managers = {replica: Manager(self, replica, replica, SETTINGS, count) for replica in range(count)}
 
-    def deliver(self, peer: int, claim: Introducing) -> Deferred[Introduced]:
+    def deliver(self, peer: int, claim: IntroduceRequest) -> Deferred[IntroduceResponse]:
         there, back = self.seconds(), self.seconds()
         if not there and not back:
             try:
                 return succeed(self.answer_of(peer, claim))
             except (MadKVError, ConnectionRefusedError, ConnectionLost) as error:
                 return fail(error)
-        answered: Deferred[Introduced] = Deferred()
+        answered: Deferred[IntroduceResponse] = Deferred()
 
         def arrives() -> None:
             try:
@@ -123,7 +123,7 @@ class World:
         self.clock.callLater(there, arrives)
         return answered
 
-    def answer_of(self, peer: int, claim: Introducing) -> Introduced:
+    def answer_of(self, peer: int, claim: IntroduceRequest) -> IntroduceResponse:
         manager = self.managers[peer]
         if not manager.is_up:
             raise ConnectionRefusedError
@@ -141,7 +141,7 @@ class World:
             self.clock.advance(0.05)
 
     @property
-    def firsts(self) -> list[Configuration | None]:
+    def first_configurations(self) -> list[Configuration | None]:
         return [manager.first for manager in self.managers.values()]
 
     def stop(self) -> None:
@@ -159,22 +159,22 @@ class IntroductionTest(SynchronousTestCase):
     def test_an_only_manager_needs_nobody(self) -> None:
         world = self.world(1)
         world.start(0)
-        self.assertEqual(world.firsts, [group(0)])
+        self.assertEqual(world.first_configurations, [group(0)])
 
     def test_all_of_them_come_to_the_same(self) -> None:
         world = self.world()
         world.start(2, 0, 1)
         world.run()
-        self.assertEqual(world.firsts, [group(0, 1, 2)] * 3)
+        self.assertEqual(world.first_configurations, [group(0, 1, 2)] * 3)
 
     def test_one_is_minutes_late(self) -> None:
         world = self.world()
         world.start(0, 1)
         world.run(300)
-        self.assertEqual(world.firsts, [None] * 3)
+        self.assertEqual(world.first_configurations, [None] * 3)
         world.start(2)
         world.run()
-        self.assertEqual(world.firsts, [group(0, 1, 2)] * 3)
+        self.assertEqual(world.first_configurations, [group(0, 1, 2)] * 3)
 
     def test_a_crash_before_the_others_have_come(self) -> None:
         """It comes back with its disk id, and is as good as before."""
@@ -184,10 +184,10 @@ class IntroductionTest(SynchronousTestCase):
         world.managers[0].crash()
         world.start(2)
         world.run()
-        self.assertEqual(world.firsts, [None] * 3)
+        self.assertEqual(world.first_configurations, [None] * 3)
         world.start(0)
         world.run()
-        self.assertEqual(world.firsts, [group(0, 1, 2)] * 3)
+        self.assertEqual(world.first_configurations, [group(0, 1, 2)] * 3)
 
     def test_a_crash_when_one_has_decided(self) -> None:
         """The others open their stores; this one had not yet, and hears how its group began."""
@@ -208,10 +208,10 @@ class IntroductionTest(SynchronousTestCase):
         world.managers[1].wipe()
         world.start(2)
         world.run()
-        self.assertEqual(world.firsts, [None] * 3)
+        self.assertEqual(world.first_configurations, [None] * 3)
         world.start(1)
         world.run()
-        self.assertEqual(world.firsts, [group(0, 11, 2)] * 3)
+        self.assertEqual(world.first_configurations, [group(0, 11, 2)] * 3)
 
     def test_a_blank_disk_that_nobody_has_given_up(self) -> None:
         world = self.world()
@@ -238,14 +238,14 @@ class IntroductionTest(SynchronousTestCase):
 
     def introduction(
         self, clock: Clock, replica: int, ask: Any, decided: Callable[[Configuration], object], ports: Any = (1, 2)
-    ) -> Introduction:
-        return Introduction(clock, Member(replica, disk(replica)), SETTINGS, ports, ask, decided, self.fail)
+    ) -> Bootstrap:
+        return Bootstrap(clock, Member(replica, disk(replica)), SETTINGS, ports, ask, decided, self.fail)
 
     def test_peers_that_cannot_say_yet_are_asked_again(self) -> None:
         for error in (NotLeader("no leader is known"), Busy("about to found the cluster"), ProtocolError("what?")):
-            answers: list[Deferred[Introduced]] = [
+            answers: list[Deferred[IntroduceResponse]] = [
                 fail(error),
-                succeed(Introduced(Member(0, disk(0)), group(), group(0, 1, 2))),
+                succeed(IntroduceResponse(Member(0, disk(0)), group(), group(0, 1, 2))),
             ]
             clock, decided = Clock(), list[Configuration]()
             me = self.introduction(clock, 1, lambda *_, them=answers: them.pop(0), decided.append)
@@ -258,7 +258,7 @@ class IntroductionTest(SynchronousTestCase):
     def test_it_asks_once_at_a_time(self) -> None:
         clock, asked = Clock(), list[int]()
 
-        def ask(peer: int, claim: Introducing) -> Deferred[Introduced]:
+        def ask(peer: int, claim: IntroduceRequest) -> Deferred[IntroduceResponse]:
             asked.append(peer)
             return Deferred()
 
@@ -306,7 +306,7 @@ class SettingsTest(SynchronousTestCase):
         old.start()
         world.run()
         new.is_up = True
-        new.introduction = Introduction(
+        new.introduction = Bootstrap(
             world.clock, new.member, OTHER, (1, 2), lambda peer, claim: Deferred(), new.decided, new.fail
         )
         new.introduction.start()
@@ -319,17 +319,17 @@ class SettingsTest(SynchronousTestCase):
         new.settings = SETTINGS
         new.start()
         world.run()
-        self.assertEqual(world.firsts, [group(0, 1)] * 2)
+        self.assertEqual(world.first_configurations, [group(0, 1)] * 2)
 
     def test_another_number_of_managers(self) -> None:
         world = World(3)
         self.addCleanup(world.stop)
         world.start(0)
         world.run()
-        claim = Introducing(Member(1, disk(1)), (1, 2, 3, 4, 5), 0, SETTINGS)
+        claim = IntroduceRequest(Member(1, disk(1)), (1, 2, 3, 4, 5), 0, SETTINGS)
         error = self.assertRaises(Rejected, world.managers[0].answer, claim)
         self.assertEqual(str(error), "m.1 has --peers for 5 managers, m.0 for 3")
-        claim = Introducing(Member(3, disk(1)), (1, 2, 3), 0, SETTINGS)
+        claim = IntroduceRequest(Member(3, disk(1)), (1, 2, 3), 0, SETTINGS)
         error = self.assertRaises(Rejected, world.managers[0].answer, claim)
         self.assertEqual(str(error), "m.3 is not one of 3 managers: they count from 0")
 
@@ -339,7 +339,7 @@ class SettingsTest(SynchronousTestCase):
         world.start(0)
         for number in range(3, 1000):
             self.assertRaises(
-                Rejected, world.managers[0].answer, Introducing(Member(number, disk(1)), (1, 2, 3), 0, SETTINGS)
+                Rejected, world.managers[0].answer, IntroduceRequest(Member(number, disk(1)), (1, 2, 3), 0, SETTINGS)
             )
         introduction = world.managers[0].introduction
         assert introduction is not None
@@ -363,14 +363,14 @@ class SettingsTest(SynchronousTestCase):
         world.start(0)
         world.run()
         error = self.assertRaises(
-            Rejected, world.managers[0].answer, Introducing(Member(0, disk(9)), (1, 2, 3), 0, SETTINGS)
+            Rejected, world.managers[0].answer, IntroduceRequest(Member(0, disk(9)), (1, 2, 3), 0, SETTINGS)
         )
         self.assertEqual(str(error), "m.0 exists already: two managers have the same --replica")
 
     def test_peers_in_another_order(self) -> None:
         failed: list[str] = []
-        answer = Introduced(Member(2, disk(2)), group())
-        me = Introduction(
+        answer = IntroduceResponse(Member(2, disk(2)), group())
+        me = Bootstrap(
             Clock(),
             Member(0, disk(0)),
             SETTINGS,
@@ -402,13 +402,13 @@ class AgreementTest(SynchronousTestCase):
                 elif chance() < 0.2:
                     manager.wipe()
             world.run(chance())
-            begun.update(first for first in world.firsts if first is not None)
+            begun.update(first for first in world.first_configurations if first is not None)
             self.assertLess(len(begun), 2)
         for manager in world.managers.values():
             if not manager.is_up and not manager.failed:
                 manager.start()
         world.run(10)
-        begun.update(first for first in world.firsts if first is not None)
+        begun.update(first for first in world.first_configurations if first is not None)
         self.assertEqual(len(begun), 1)
         (first,) = begun
         for manager in world.managers.values():
@@ -425,23 +425,23 @@ class WireTest(SynchronousTestCase):
         return boxes[0]
 
     def test_they_travel(self) -> None:
-        claim = Introducing(Member(1, disk(1)), (1, 2, 3), 1234, SETTINGS)
-        self.assertEqual(Introducing.read(self.box(claim.fields())), claim)
+        claim = IntroduceRequest(Member(1, disk(1)), (1, 2, 3), 1234, SETTINGS)
+        self.assertEqual(IntroduceRequest.read(self.box(claim.fields())), claim)
         for answer in (
-            Introduced(Member(1, disk(1)), group(0, 1)),
-            Introduced(Member(1, disk(1)), group(), group(0, 1, 2)),
+            IntroduceResponse(Member(1, disk(1)), group(0, 1)),
+            IntroduceResponse(Member(1, disk(1)), group(), group(0, 1, 2)),
         ):
             box = self.box(answer.fields())
-            self.assertEqual(Introduced.read(box), answer)
+            self.assertEqual(IntroduceResponse.read(box), answer)
             self.assertEqual(box[b"cluster"], cluster_id(answer.first).encode() if answer.first else b"")
 
     def test_garbage(self) -> None:
-        good = self.box(Introducing(Member(1, disk(1)), (1, 2, 3), 1234, SETTINGS).fields())
+        good = self.box(IntroduceRequest(Member(1, disk(1)), (1, 2, 3), 1234, SETTINGS).fields())
         for name in good:
             for wrong in (None, b"\xff"):
                 box = {key: value for key, value in {**good, name: wrong}.items() if value is not None}
-                self.assertRaises(InvalidArgument, Introducing.read, box)
-        good = self.box(Introduced(Member(1, disk(1)), group(0), group(0)).fields())
+                self.assertRaises(InvalidArgument, IntroduceRequest.read, box)
+        good = self.box(IntroduceResponse(Member(1, disk(1)), group(0), group(0)).fields())
         for name in (b"replica", b"seen", b"first"):
-            self.assertRaises(ProtocolError, Introduced.read, {**good, name: b"\xff"})
-        self.assertRaises(ProtocolError, Introduced.read, {})
+            self.assertRaises(ProtocolError, IntroduceResponse.read, {**good, name: b"\xff"})
+        self.assertRaises(ProtocolError, IntroduceResponse.read, {})

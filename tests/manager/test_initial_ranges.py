@@ -9,7 +9,7 @@ from uuid import UUID
 import pytest
 
 from madkv.limits import PARTITIONS_MAX
-from madkv.manager.initial_ranges import first_cut
+from madkv.manager.initial_ranges import initial_ranges
 from madkv.partitions import PartitionMap
 from tools.bench.workload import CoreWorkload, read_properties, workload_text
 
@@ -69,7 +69,7 @@ FAMILIES = {
 
 
 def map_of(partitions: int, splits: tuple[bytes, ...] = ()) -> PartitionMap:
-    cut = first_cut(partitions, splits)
+    cut = initial_ranges(partitions, splits)
     return PartitionMap(1, "", [start for start, _ in cut], [owner for _, owner in cut], [[("h", 1)]] * partitions)
 
 
@@ -134,13 +134,13 @@ def test_around_a_family_its_neighbours_go_on() -> None:
 
 
 def test_splits_that_were_given() -> None:
-    assert first_cut(3, (b"g", b"p")) == ((b"", 0), (b"g", 1), (b"p", 2))
-    assert first_cut(1) == ((b"", 0),)
+    assert initial_ranges(3, (b"g", b"p")) == ((b"", 0), (b"g", 1), (b"p", 2))
+    assert initial_ranges(1) == ((b"", 0),)
 
 
 @pytest.mark.parametrize("partitions", [2, 3, 8, PARTITIONS_MAX])
 def test_keys_that_docs_coordination_names_are_of_one_partition(partitions: int) -> None:
     """Transactions need that: no cut lies within a word's keys, or within those of a numbered thing."""
-    starts = [start for start, _ in first_cut(partitions)]
+    starts = [start for start, _ in initial_ranges(partitions)]
     for prefix in (b"shop/", b"web/", b"account/", b"user:17/", b"user:170/", b"17/", b"key017/"):
         assert not [start for start in starts if start.startswith(prefix)]

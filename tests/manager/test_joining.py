@@ -78,7 +78,7 @@ class JoiningTest(GrowingTestCase):
         found = machine.partition_map()
         self.assertEqual((found.epoch, [replicas[1] for replicas in found.replicas]), (2, [at(1), at(1)]))
         self.assertEqual(machine.addresses[MANAGERS, 1], at(1))
-        self.assertIsNone(machine.waiting_line())
+        self.assertIsNone(machine.waiting_message())
 
     def test_the_same_disk_keeps_its_number(self) -> None:
         self.join(1, 2, 1)

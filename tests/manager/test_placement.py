@@ -10,8 +10,8 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.errors import Rejected
 from madkv.limits import PARTITIONS_MAX
-from madkv.manager.initial_ranges import first_cut
-from madkv.manager.placement import ClusterMachine, cluster_id
+from madkv.manager.initial_ranges import initial_ranges
+from madkv.manager.placement import ClusterFSM, cluster_id
 from madkv.manager.slot import Slot
 from madkv.partitions import MANAGERS
 from madkv.raft.configuration import Configuration, Member
@@ -36,11 +36,11 @@ class Machine:
     """A ClusterMachine with its log: after every operation its rows must give the same state again."""
 
     def __init__(self, rf: int = 3, partitions: int = 2, manager_count: int = 3) -> None:
-        self.machine = ClusterMachine()
+        self.machine = ClusterFSM()
         self.rows: dict[bytes, bytes] = {}
         self.ports = tuple(3700 + replica for replica in range(rf)) if rf > 1 else ()
         self.settings = Settings(rf, addresses(rf * partitions))
-        self.found = Found(self.settings, managers(manager_count), first_cut(partitions))
+        self.found = Found(self.settings, managers(manager_count), initial_ranges(partitions))
         assert self.apply(self.found) is None
 
     def apply(self, operation: Operation) -> Outcome:
@@ -50,7 +50,7 @@ class Machine:
                 self.rows.pop(key, None)
             else:
                 self.rows[key] = row
-        again = ClusterMachine()
+        again = ClusterFSM()
         again.restore(again.decode_rows(self.rows.items()), self.machine.last_applied)
         assert vars(again) == vars(self.machine)
         return outcome
@@ -97,7 +97,7 @@ class MovesTest(SynchronousTestCase):
 
 class FoundingTest(SynchronousTestCase):
     def test_nothing_goes_before_it(self) -> None:
-        machine = ClusterMachine()
+        machine = ClusterFSM()
         for index, operation in enumerate((Register(0, 0, disk("a"), ()), Vacate(0, 0), FillManager(0, disk("a"))), 1):
             self.assertIsInstance(machine.apply(index, 0, operation), Rejected)
         self.assertIsNone(machine.founded)
@@ -105,17 +105,17 @@ class FoundingTest(SynchronousTestCase):
 
     def test_it_happens_once(self) -> None:
         group = Machine()
-        other = Found(group.settings, managers(1), first_cut(2))
+        other = Found(group.settings, managers(1), initial_ranges(2))
         self.assertIsNone(group.apply(other))  # the same settings: whoever proposes them again may go on
         self.assertEqual(group.machine.founded, group.found)
-        different = Found(Settings(1, addresses(2)), managers(3), first_cut(2))
+        different = Found(Settings(1, addresses(2)), managers(3), initial_ranges(2))
         self.assertEqual(group.refused(group.apply(different)), "this cluster was founded with --server-rf 3, not 1")
         self.assertEqual(group.machine.founded, group.found)
 
     def test_managers_are_there_from_the_beginning(self) -> None:
         group = Machine()
         self.assertEqual(group.machine.wanted(MANAGERS), managers(3))
-        self.assertEqual(group.machine.firsts, {MANAGERS: managers(3)})
+        self.assertEqual(group.machine.first_configurations, {MANAGERS: managers(3)})
         self.assertEqual(group.machine.cluster, cluster_id(managers(3)))
 
     def test_another_set_of_disks_is_another_cluster(self) -> None:
@@ -128,12 +128,12 @@ class RegistrationTest(SynchronousTestCase):
         group = Machine()
         for replica in (2, 0):
             self.assertIsNone(group.register(0, replica))
-            self.assertNotIn(0, group.machine.firsts)
+            self.assertNotIn(0, group.machine.first_configurations)
         self.assertIsNone(group.register(0, 1))
         first = Configuration(frozenset(Member(replica, disk(f"0.{replica}")) for replica in range(3)))
-        self.assertEqual(group.machine.firsts[0], first)
+        self.assertEqual(group.machine.first_configurations[0], first)
         self.assertEqual(group.machine.wanted(0), first)
-        self.assertNotIn(1, group.machine.firsts)
+        self.assertNotIn(1, group.machine.first_configurations)
 
     def test_again_changes_nothing(self) -> None:
         group = Machine()
@@ -197,15 +197,15 @@ class RegistrationTest(SynchronousTestCase):
         group.register_all(0)
         group.register(1, 1)
         self.assertEqual(group.machine.missing(), ["s1.0", "s1.2"])
-        self.assertEqual(group.machine.waiting_line(), "waiting for s1.0, s1.2 (4 of 6 registered)")
+        self.assertEqual(group.machine.waiting_message(), "waiting for s1.0, s1.2 (4 of 6 registered)")
         group.register(1, 0)
         group.register(1, 2)
-        self.assertIsNone(group.machine.waiting_line())
+        self.assertIsNone(group.machine.waiting_message())
         group.apply(Vacate(1, 2))
         self.assertEqual(group.machine.missing(), [], "it was there")
 
     def test_many_are_missing(self) -> None:
-        line = Machine(rf=1, partitions=50).machine.waiting_line()
+        line = Machine(rf=1, partitions=50).machine.waiting_message()
         self.assertEqual(line, "waiting for s0, s1, s2, s3, s4, s5, s6, s7 and 42 more (0 of 50 registered)")
 
 
@@ -219,7 +219,7 @@ class ReplacementTest(SynchronousTestCase):
 
     def test_from_disk_to_disk(self) -> None:
         group, machine = self.group, self.group.machine
-        first = machine.firsts[0]
+        first = machine.first_configurations[0]
         self.assertIsNone(group.apply(Vacate(0, 1)))
         self.assertEqual({each.replica for each in machine.wanted(0).voters}, {0, 2})
         self.assertEqual(
@@ -235,7 +235,7 @@ class ReplacementTest(SynchronousTestCase):
         # Back to catching up it does not go: a server that starts does not know yet that it has a vote.
         self.assertIsNone(group.register(0, 1, "new"))
         self.assertEqual(machine.slots[0, 1], Slot(disk("new"), group.ports))
-        self.assertEqual(machine.firsts[0], first)
+        self.assertEqual(machine.first_configurations[0], first)
 
     def test_one_at_a_time(self) -> None:
         group = self.group
@@ -280,7 +280,7 @@ class ReplacementTest(SynchronousTestCase):
         self.assertEqual(group.machine.missing(), ["s1.1", "s1.2"])
         self.assertIsNone(group.register(1, 1, "new"))
         self.assertIsNone(group.register(1, 2))
-        self.assertIn(Member(1, disk("new")), group.machine.firsts[1].voters)
+        self.assertIn(Member(1, disk("new")), group.machine.first_configurations[1].voters)
 
     def test_what_cannot_be_replaced(self) -> None:
         self.assertEqual(self.refusal(1, 1), "s1.1 has never registered: it needs no replacement, just start it")
@@ -312,7 +312,7 @@ class RowsTest(SynchronousTestCase):
         group = Machine()
         good = dict(group.rows)
         for key, row in ((b"x", b""), (b"s", b""), (b"f", good[TIME_KEY]), (b"s\0\0\0\0", b"x"), (b"c\0\0", b"x")):
-            self.assertRaises(ValueError, ClusterMachine().restore, {**good, key: row}.items(), 1)
+            self.assertRaises(ValueError, ClusterFSM().restore, {**good, key: row}.items(), 1)
 
     def test_an_order_that_others_share(self) -> None:
         """Whatever the order in which servers register, the state is the same."""
@@ -350,9 +350,9 @@ def test_a_cluster_keeps_the_cut_that_it_was_founded_with() -> None:
     """Another version of MadKV may have made it."""
     group = Machine(partitions=2)
     cut = ((b"", 1), (b"old", 0))
-    founded = ClusterMachine()
+    founded = ClusterFSM()
     founded.apply(1, 0, attrs.evolve(group.found, cut=cut))
-    again = ClusterMachine()
+    again = ClusterFSM()
     again.restore([(key, row) for key, row in founded.take_changes().items() if row is not None], 1)
     partition_map = again.partition_map()
     assert (partition_map.starts, partition_map.owners) == ([b"", b"old"], [1, 0])

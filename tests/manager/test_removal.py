@@ -138,7 +138,7 @@ class RemovalTest(GrowingTestCase):
             self.assertIsNone(self.group.apply(GoAlone(1, disk("alone"))))
         me = Configuration(frozenset((Member(1, disk("alone")),)))
         for partition in self.groups:
-            self.assertEqual((machine.wanted(partition), machine.firsts[partition]), (me, me))
+            self.assertEqual((machine.wanted(partition), machine.first_configurations[partition]), (me, me))
             self.assertEqual(machine.numbers_left(partition), (0, 2))
         self.assertEqual(machine.cluster, cluster_id(me))
         self.assertEqual(machine.former, {before})

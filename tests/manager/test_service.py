@@ -17,9 +17,9 @@ from twisted.trial.unittest import SynchronousTestCase
 from madkv.errors import MadKVError, NotLeader, Rejected
 from madkv.limits import CALLS_PER_CONNECTION_MAX
 from madkv.manager.address_order import SLOW
-from madkv.manager.bootstrap import Introduced, Introducing
+from madkv.manager.bootstrap import IntroduceRequest, IntroduceResponse
 from madkv.manager.placement import cluster_id
-from madkv.manager.registrar import new_cluster_line
+from madkv.manager.registrar import new_cluster_advice
 from madkv.manager.service import ManagerFactory
 from madkv.manager.tap import WHO_SECONDS_MAX
 from madkv.manager.tap import Manager as ManagerNode
@@ -193,11 +193,11 @@ class RegisterTest(SynchronousTestCase):
         box = manager.client.call(codec.REGISTER, fields)
         answer = commands.Register.parseResponse(box, None)
         self.assertEqual(answer["epoch"], 1)
-        self.assertEqual(Configuration.decode(answer["first"]), manager.machine.firsts[0])
+        self.assertEqual(Configuration.decode(answer["first"]), manager.machine.first_configurations[0])
 
 
 def test_a_message_names_a_directory_of_any_bytes() -> None:
-    line = new_cluster_line(Path(os.fsdecode(b"/data/f\xfcr")))
+    line = new_cluster_advice(Path(os.fsdecode(b"/data/f\xfcr")))
     assert rb"this one has /data/f\xfcr" in codec.answer_error(b"1", Rejected(line))
 
 
@@ -340,7 +340,7 @@ class AskTest(SynchronousTestCase):
         peers = {1: ("127.0.0.1", 3667), 2: ("127.0.0.1", 3668)}
         manager = ManagerNode(Setup(MANAGERS, 0, 3666, 3606, peers), SETTINGS, reactor)
         reactor.listenTCP(3667, ManagerFactory(reactor, b"m.1", dict))
-        asked = manager._ask(1, Introducing(ME, PORTS, 0, SETTINGS))
+        asked = manager._ask(1, IntroduceRequest(ME, PORTS, 0, SETTINGS))
         pump = ConnectionCompleter(reactor).succeedOnce(greet=False)
         assert pump is not None
         pump.flush()
@@ -543,21 +543,21 @@ class OtherReplicasTest(SynchronousTestCase):
 class IntroduceTest(SynchronousTestCase):
     """What a manager that has a group says to one on an empty directory."""
 
-    def introduce(self, manager: Manager, member: Member, **other: Any) -> Introduced | MadKVError:
+    def introduce(self, manager: Manager, member: Member, **other: Any) -> IntroduceResponse | MadKVError:
         registrar, settings = other.get("registrar", manager.registrar), other.get("settings", SETTINGS)
-        claim = Introducing(member, other.get("ports", PORTS), 0, settings)
-        done: Deferred[Introduced] = Deferred.fromCoroutine(registrar.introduce(claim))
+        claim = IntroduceRequest(member, other.get("ports", PORTS), 0, settings)
+        done: Deferred[IntroduceResponse] = Deferred.fromCoroutine(registrar.introduce(claim))
         results: list[Any] = []
         done.addBoth(results.append)
         (result,) = results
-        if isinstance(result, Introduced):
+        if isinstance(result, IntroduceResponse):
             return result
         error = result.value
         assert isinstance(error, MadKVError), result
         return error
 
-    def assert_taken(self, answer: Introduced | MadKVError) -> None:
-        self.assertEqual(answer, Introduced(ME, Configuration(frozenset()), MANAGERS_OF_THREE))
+    def assert_taken(self, answer: IntroduceResponse | MadKVError) -> None:
+        self.assertEqual(answer, IntroduceResponse(ME, Configuration(frozenset()), MANAGERS_OF_THREE))
 
     def test_one_of_the_first(self) -> None:
         """It was away when the others decided; before the founding too."""

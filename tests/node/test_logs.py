@@ -91,7 +91,7 @@ def test_the_last_line_is_an_object_too(tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text(
         "import sys\n"
         "if any(word.startswith('madkv-') for word in sys.orig_argv):\n"
-        "    from madkv.server import process\n"
+        "    from madkv.node import process\n"
         "    process.Process._take_signals = lambda self: 1 // 0\n"
     )
     lines = refused(*daemon("--log-format", "json"), environment={"PYTHONPATH": f"{tmp_path}:{ROOT}"}).splitlines()

@@ -9,7 +9,7 @@ from twisted.internet.task import Clock
 
 from madkv.errors import NotLeader
 from madkv.manager.tap import Manager
-from madkv.node.address_cache import Hints
+from madkv.node.address_cache import AddressCache
 from madkv.node.node import NO_MEMBERS, SILENT_TICKS
 from madkv.node.options import Setup
 from madkv.raft.configuration import Configuration, Member
@@ -41,7 +41,7 @@ class Leading:
         replica = SimpleNamespace(core=self.core, change_members=self.steps.append)
         self.server: Any = ClusteredServer.__new__(ClusteredServer)
         self.server._targets, self.server._reported = {}, NO_MEMBERS
-        self.server._host = SimpleNamespace(leads=True, machine=machine, replica=replica)
+        self.server._host = SimpleNamespace(leads=True, fsm=machine, replica=replica)
         wanted = Configuration(frozenset((A, B, NEW)))
         self.server._assignment = SimpleNamespace(ownership=NOTHING, wanted=wanted, left=(), missed="", found=())
         self.server._findable = SimpleNamespace(answered=lambda missed, found: None)
@@ -107,11 +107,11 @@ def test_a_leader_whose_disk_was_given_up_lets_another_one_lead() -> None:
 def test_a_server_knows_where_its_peers_are_before_it_can_vote(tmp_path: Path) -> None:
     """Otherwise it could be a voter that finds nobody after a crash, while no manager answers."""
     server: Any = ClusteredServer(Setup(0, 0, 3777, 3777), [("a", 3666)], Clock())
-    server.hints = Hints(tmp_path)
+    server.address_cache = AddressCache(tmp_path)
     server._directory = SimpleNamespace(is_new=True, identity=SimpleNamespace(disk=A.disk))
     server._update_group = lambda: None
-    stored: list[Hints] = []
-    server._join = lambda cluster, first: stored.append(Hints(tmp_path))
+    stored: list[AddressCache] = []
+    server._join = lambda cluster, first: stored.append(AddressCache(tmp_path))
     peers = {"s0.1": ("b", 3777), "s0.2": ("c", 3777)}
     first = Configuration(frozenset((A, B, NEW)))
     server._accepted(Assignment("c", NOTHING, first, first, addresses=peers))
@@ -130,7 +130,7 @@ def test_a_manager_changes_nothing_by_a_state_that_it_has_not_caught_up_with() -
     )
     replica = SimpleNamespace(core=core, change_members=steps.append, read=lambda key, released: read.append(released))
     manager: Any = Manager.__new__(Manager)
-    manager.reactor, manager._machine = Clock(), machine
+    manager.reactor, manager._fsm = Clock(), machine
     manager._host = SimpleNamespace(leads=True, replica=replica, member=A)
     manager._first = lambda: Configuration(frozenset((A, B)))
     manager.setup = SimpleNamespace(ports=(1, 2))

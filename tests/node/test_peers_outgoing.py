@@ -14,7 +14,7 @@ from madkv.addresses import Address
 from madkv.errors import MadKVError
 from madkv.levels import LATEST
 from madkv.limits import PEER_CONNECT_SECONDS_MAX, PEER_HELLO_SECONDS_MAX, RETRY_SECONDS_MAX, RETRY_SECONDS_MIN
-from madkv.node.address_cache import Hints
+from madkv.node.address_cache import AddressCache
 from madkv.node.peer_link import HINTS_MAX
 from madkv.node.peer_port import PeerFactory, PeerProtocol
 from madkv.node.peers import PeerLinks
@@ -26,10 +26,10 @@ from madkv.wire.boxes import COMMAND, Box, field
 from tools.fixtures.peers import CLUSTER, LogCase, heartbeat, hello_fields, member
 
 
-def noted(addresses: dict[str, Address]) -> Hints:
-    hints = Hints()
-    hints.note(addresses)
-    return hints
+def noted(addresses: dict[str, Address]) -> AddressCache:
+    address_cache = AddressCache()
+    address_cache.note(addresses)
+    return address_cache
 
 
 class LinksTest(LogCase):
@@ -50,20 +50,20 @@ class LinksTest(LogCase):
         self.start("127.0.0.1")
         self.pump: IOPump | None = None
 
-    def start(self, host: str | None, hints: Hints | None = None) -> None:
+    def start(self, host: str | None, address_cache: AddressCache | None = None) -> None:
         """Have replica 0 connect to its peer, that is to be found at `host`, if its options tell."""
         addresses = {} if host is None else {1: (host, 1001)}
         self.links = PeerLinks(
             *(self.clock, CLUSTER, "s0", member(0), 1000, addresses, self._never, self.misfits.append),
-            hints=Hints() if hints is None else hints,
+            address_cache=AddressCache() if address_cache is None else address_cache,
         )
         self.links.start()
 
-    def start_again(self, host: str | None, hints: Hints) -> None:
+    def start_again(self, host: str | None, address_cache: AddressCache) -> None:
         """Have replica 0 start again, before its first attempt has led anywhere."""
         self.successResultOf(self.links.stop())
         self.clock.tcpClients.clear()
-        self.start(host, hints)
+        self.start(host, address_cache)
 
     def _never(self, message: Message) -> None:
         raise AssertionError("nothing comes on the connections that one opens")
@@ -96,7 +96,7 @@ class LinksTest(LogCase):
 
     def test_a_peer_that_is_lost_and_back_is_noted(self) -> None:
         noted: list[tuple[str, int]] = []
-        self.links.noted = lambda what, replica: noted.append((what, replica))
+        self.links.on_event = lambda what, replica: noted.append((what, replica))
         self.connect()
         self.assertEqual((noted, self.links.connected), ([], {1: True}), "the first time it is just there")
         self.lose()
@@ -204,26 +204,26 @@ class LinksTest(LogCase):
         incoming.connectionLost()
 
     def test_a_peer_is_found_where_it_was_before_a_restart(self) -> None:
-        hints = noted({"s0.1": ("10.0.0.5", 1001)})
-        self.start_again("127.0.0.9", hints)
+        address_cache = noted({"s0.1": ("10.0.0.5", 1001)})
+        self.start_again("127.0.0.9", address_cache)
         self.fail_to("127.0.0.9", 1001)
         self.connect()
         self.assertEqual(self.lines[-1], "connected to s0.1 (10.0.0.5:1001)")
 
     def test_where_a_peer_was_found_is_noted_only_after_it_has_answered(self) -> None:
-        hints = Hints()
-        self.start_again("127.0.0.1", hints)
+        address_cache = AddressCache()
+        self.start_again("127.0.0.1", address_cache)
         self.other.group = "s1"
         self.connect()
-        self.assertEqual(hints, {})
+        self.assertEqual(address_cache, {})
         self.other.group = "s0"
         self.clock.advance(RETRY_SECONDS_MAX)
         self.connect()
-        self.assertEqual(hints, {"s0.1": ("127.0.0.1", 1001)})
+        self.assertEqual(address_cache, {"s0.1": ("127.0.0.1", 1001)})
 
     def test_a_peer_that_the_options_do_not_name(self) -> None:
         """The managers tell where it is, and an older answer of theirs does not hide a newer one."""
-        self.start_again(None, Hints())
+        self.start_again(None, AddressCache())
         self.clock.advance(RETRY_SECONDS_MAX)
         self.assertEqual((self.clock.tcpClients, self.links.connected), ([], {}))
         for host in ("10.0.0.4", "10.0.0.5"):
@@ -251,10 +251,12 @@ class LinksTest(LogCase):
         self.other.expect(2, ("10.0.0.2", 1002))
         self.other.expect(3, ("127.0.0.1", 1003))
         self.other.expect(4)
-        hints = Hints()
-        self.start_again("10.0.0.1", hints)
+        address_cache = AddressCache()
+        self.start_again("10.0.0.1", address_cache)
         self.connect()
-        self.assertEqual(hints, {"s0.1": ("10.0.0.1", 1001), "s0.2": ("10.0.0.2", 1002), "s0.3": ("10.0.0.1", 1003)})
+        self.assertEqual(
+            address_cache, {"s0.1": ("10.0.0.1", 1001), "s0.2": ("10.0.0.2", 1002), "s0.3": ("10.0.0.1", 1003)}
+        )
         self.assertEqual(set(self.attempts()), {("10.0.0.2", 1002), ("10.0.0.1", 1003)})
 
     def test_a_peer_tells_where_it_found_one_that_has_moved(self) -> None:
@@ -262,10 +264,10 @@ class LinksTest(LogCase):
         self.factory.links = PeerLinks(
             *(self.clock, CLUSTER, "s0", member(1), 1001, {2: ("10.0.0.2", 1002)}, self._never, self.fail),
             level=lambda: LATEST,
-            hints=noted({"s0.2": ("10.0.0.9", 1002)}),
+            address_cache=noted({"s0.2": ("10.0.0.9", 1002)}),
         )
         self.connect()
-        self.assertEqual(self.links.hints["s0.2"], ("10.0.0.9", 1002))
+        self.assertEqual(self.links.address_cache["s0.2"], ("10.0.0.9", 1002))
         self.assertEqual(set(self.attempts()), {("10.0.0.9", 1002), ("10.0.0.2", 1002)})
 
     def test_what_others_tell_does_not_hide_where_a_peer_was_found(self) -> None:
@@ -282,7 +284,7 @@ class LinksTest(LogCase):
 
     def test_a_guest_is_answered_for_as_long_as_it_is_connected(self) -> None:
         """This replica is behind: as far as it knows, number 1 has left."""
-        self.start_again(None, Hints())
+        self.start_again(None, AddressCache())
         incoming = self.comes_from("10.0.0.5", "1000,1001")
         self.links.forget(1)
         self.links.send([heartbeat(0, 1)])
@@ -338,8 +340,8 @@ class LinksTest(LogCase):
 
     def test_wrong_options_matter_only_if_the_peer_is_nowhere_else(self) -> None:
         """Two peers may have exchanged their addresses since these options were written."""
-        for hints, misfits in ((Hints(), 1), (noted({"s0.1": ("10.0.0.5", 1001)}), 0)):
-            self.start_again("127.0.0.1", hints)
+        for address_cache, misfits in ((AddressCache(), 1), (noted({"s0.1": ("10.0.0.5", 1001)}), 0)):
+            self.start_again("127.0.0.1", address_cache)
             self.other.group = "s1"
             self.patch(self.links, "disagreed", lambda replica, why: self.misfits.append(why))
             self.connect()

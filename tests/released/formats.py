@@ -8,7 +8,7 @@ writes them as the version has them that `madkv` is imported from. `level1.json`
 import json
 from typing import Any
 
-from madkv.manager.placement import ClusterMachine
+from madkv.manager.placement import ClusterFSM
 from madkv.raft import messages
 from madkv.raft.configuration import Configuration, Member
 from madkv.raft.messages import Append, Entry, EntryKind, HardState, SnapshotPiece
@@ -96,7 +96,7 @@ def formats() -> dict[str, str]:
     for kind in kinds:
         if kind is not messages.Message:
             found[f"message {kind.__name__}"] = Encoder().encode(message_of(kind))
-    servers, managers = rows_after(StateMachine(MemoryStore()), SERVERS), rows_after(ClusterMachine(), MANAGERS)
+    servers, managers = rows_after(StateMachine(MemoryStore()), SERVERS), rows_after(ClusterFSM(), MANAGERS)
     for name, rows in (("server", servers), ("manager", managers)):
         found |= {f"row of a {name} {key!r}": row or b"" for key, row in rows.items()}
     found["row of a session"] = session_rows.encode_session(b"i" * 16, 2, 3, True)

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from madkv.levels import LATEST
-from madkv.manager.placement import ClusterMachine
+from madkv.manager.placement import ClusterFSM
 from madkv.operate.backup_file import verify
 from madkv.partitions import MANAGERS
 from madkv.raft.configuration import Configuration
@@ -51,9 +51,7 @@ def opened(directory: Path) -> tuple[DurableStorage, Machine, OverlaidPairs]:
     """As a node starts: the tables, and then all entries, which were committed in a group of one."""
     store = DurableStorage(Directory(directory, None, directory.name, bytes(16)), Configuration(frozenset()))
     pairs = OverlaidPairs(store)
-    machine: Machine = (
-        ClusterMachine() if directory.name.startswith("m") else StateMachine(pairs, first_ownership=NOTHING)
-    )
+    machine: Machine = ClusterFSM() if directory.name.startswith("m") else StateMachine(pairs, first_ownership=NOTHING)
     machine.restore(machine.decode_rows(store.sessions()), store.applied_index)
     while machine.last_applied < store.last_index:
         (entry,) = store.entries(machine.last_applied + 1, machine.last_applied + 1, 1)
@@ -91,7 +89,7 @@ def test_a_machine_that_another_one_has_joined(tmp_path: Path) -> None:
     unpack(JOINED, tmp_path)
     for _ in range(2):
         store, machine, nothing = opened(tmp_path / "m.0")
-        assert isinstance(machine, ClusterMachine)
+        assert isinstance(machine, ClusterFSM)
         assert {place: slot.is_standby for place, slot in machine.slots.items()} == {
             (MANAGERS, 0): False,
             (MANAGERS, 1): True,
@@ -112,7 +110,7 @@ def test_a_machine_that_another_one_has_left(tmp_path: Path) -> None:
         assert done.returncode == 0, done.stdout
     for _ in range(2):
         store, machine, nothing = opened(tmp_path / "m.0")
-        assert isinstance(machine, ClusterMachine)
+        assert isinstance(machine, ClusterFSM)
         assert machine.slots.keys() == {(MANAGERS, 0), (0, 0)}
         assert (machine.left, len(machine.removed)) == ({(MANAGERS, 1), (0, 1)}, 1)
         flushed(store, machine, nothing)
@@ -134,7 +132,7 @@ def test_a_machine_that_another_one_has_left(tmp_path: Path) -> None:
 def test_a_manager(directories: Path, level: int) -> None:
     for _ in range(2):
         store, machine, pairs = opened(directories / "m")
-        assert isinstance(machine, ClusterMachine)
+        assert isinstance(machine, ClusterFSM)
         assert machine.founded is not None and not machine.missing()
         assert machine.level == level
         flushed(store, machine, pairs)

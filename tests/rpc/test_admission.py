@@ -21,7 +21,7 @@ from madkv.limits import (
     UNSENT_BYTES_MAX,
 )
 from madkv.rpc.admission import Admission
-from madkv.rpc.log_throttle import FirstLine
+from madkv.rpc.log_throttle import DeduplicatedLog
 from madkv.rpc.protocol import BoxProtocol
 from madkv.wire.boxes import Box, blob, field
 from tests.rpc.sockets import SocketCase
@@ -165,7 +165,7 @@ class AdmissionTest(LogCase):
         self.assertEqual(self.logged("an empty box (999 more since the last such line)"), 1)
 
     def test_what_is_said_first_is_logged_and_what_comes_again_is_not(self) -> None:
-        lines = FirstLine(self.clock, Logger(), 3)
+        lines = DeduplicatedLog(self.clock, Logger(), 3)
         for _ in range(2):
             for number in range(3):
                 lines.say(number, f"line {number} of somebody")

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from twisted.internet.task import Clock
 
-from madkv.rpc.keepalive import SilenceWatch
+from madkv.rpc.keepalive import DeadPeerDetector
 
 SECONDS = 2.0
 
@@ -38,7 +38,7 @@ class Watched:
         self.clock, self.handle = Clock(), Handle()
         self.gone: list[float] = []
         clock: Any = self.clock
-        self.watch = SilenceWatch(clock, self.handle, SECONDS, lambda: self.gone.append(self.clock.seconds()))
+        self.watch = DeadPeerDetector(clock, self.handle, SECONDS, lambda: self.gone.append(self.clock.seconds()))
 
     def go_on(self, seconds: float, **facts: int) -> None:
         """Let time pass after data was sent."""

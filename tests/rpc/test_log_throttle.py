@@ -7,7 +7,7 @@ from twisted.logger import Logger, formatEvent
 from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.limits import LASTING_SECONDS
-from madkv.rpc.log_throttle import RepeatedLine, Trouble
+from madkv.rpc.log_throttle import RepeatingWarning, TransientFailureLog
 
 
 class LinesTest(SynchronousTestCase):
@@ -22,31 +22,31 @@ class LinesTest(SynchronousTestCase):
         return taken
 
     def test_trouble_is_a_warning_when_it_lasts(self) -> None:
-        trouble = Trouble(self.clock, self.log)
+        trouble = TransientFailureLog(self.clock, self.log)
         for _ in range(int(LASTING_SECONDS)):
-            trouble.say("a", "it starts")
+            trouble.emit("a", "it starts")
             self.clock.advance(1)
         self.assertEqual(self.take(), [("info", "it starts")])
         for _ in range(3):
-            trouble.say("a", "it starts")
+            trouble.emit("a", "it starts")
             self.clock.advance(1)
         self.assertEqual(self.take(), [("warn", "it starts")])
-        self.assertTrue(trouble.passed())
-        self.assertFalse(trouble.passed())
-        trouble.say("a", "it starts")
+        self.assertTrue(trouble.recovered())
+        self.assertFalse(trouble.recovered())
+        trouble.emit("a", "it starts")
         self.assertEqual(self.take(), [("info", "it starts")])
 
     def test_trouble_whose_reasons_alternate_is_logged_once(self) -> None:
         """A refusal may arrive before the end of its connection, or be lost with it."""
-        trouble = Trouble(self.clock, self.log)
+        trouble = TransientFailureLog(self.clock, self.log)
         for _ in range(3 * int(LASTING_SECONDS)):
             for line in ("refused", "lost"):
-                trouble.say("a", line)
+                trouble.emit("a", line)
             self.clock.advance(1)
         self.assertEqual(self.take(), [(level, line) for level in ("info", "warn") for line in ("refused", "lost")])
 
     def test_what_lasts_is_logged_less_and_less_often(self) -> None:
-        line = RepeatedLine(self.clock, self.log, "no leader for {seconds:.0f} s")
+        line = RepeatingWarning(self.clock, self.log, "no leader for {seconds:.0f} s")
         line.begin()
         self.clock.advance(4.9)
         self.assertEqual(self.take(), [])

@@ -9,7 +9,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.limits import HANDSHAKE_SECONDS_MAX, STRANGERS_MAX, SWEEP_SECONDS
 from madkv.rpc.admission import Admission
-from madkv.rpc.mux import FIRST_BYTES_MAX, Door
+from madkv.rpc.mux import FIRST_BYTES_MAX, Mux
 from madkv.wire import codec
 from madkv.wire.boxes import blob, field
 from tools.fixtures.peers import hello_fields
@@ -41,7 +41,7 @@ class DoorTests(SynchronousTestCase):
         self.clock = Clock()
         self.nodes = {group: Node(self.clock) for group in (b"s0", b"s1", b"m")}
         self.peers = {group: Node(self.clock) for group in self.nodes}
-        self.door = Door(self.clock, self.nodes, self.peers)
+        self.door = Mux(self.clock, self.nodes, self.peers)
 
     def connect(self) -> Any:
         transport: Any = StringTransport()

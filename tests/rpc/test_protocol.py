@@ -19,8 +19,8 @@ from madkv.limits import (
 )
 from madkv.rpc import protocol
 from madkv.rpc.admission import Admission
-from madkv.rpc.client import CallerProtocol
-from madkv.rpc.protocol import FLUSH_BYTES, SLICE_SECONDS, TOGETHER, BoxProtocol
+from madkv.rpc.client import RPCClientProtocol
+from madkv.rpc.protocol import BATCH_RESPONSES, FLUSH_BYTES, SLICE_SECONDS, BoxProtocol
 from madkv.server.service import ServerFactory
 from madkv.storage.memory import MemoryStore
 from madkv.wire import codec
@@ -286,25 +286,25 @@ class BoxProtocolTest(SynchronousTestCase):
         self.assertLessEqual(len(writes), 3)
 
     def test_what_is_sent_with_others_waits_for_few_of_them(self) -> None:
-        sent = [box(number) for number in range(TOGETHER + 2)]
-        for data in sent[: TOGETHER - 1]:
-            self.protocol.send_with_others(data)
+        sent = [box(number) for number in range(BATCH_RESPONSES + 2)]
+        for data in sent[: BATCH_RESPONSES - 1]:
+            self.protocol.send_batched(data)
         self.assertEqual(self.transport.value(), b"")
-        self.protocol.send_with_others(sent[TOGETHER - 1])
-        self.assertEqual(self.transport.value(), b"".join(sent[:TOGETHER]))
-        self.protocol.send_with_others(sent[TOGETHER])
-        self.protocol.send_with_others(sent[TOGETHER + 1])
-        self.assertEqual(self.transport.value(), b"".join(sent[:TOGETHER]))
+        self.protocol.send_batched(sent[BATCH_RESPONSES - 1])
+        self.assertEqual(self.transport.value(), b"".join(sent[:BATCH_RESPONSES]))
+        self.protocol.send_batched(sent[BATCH_RESPONSES])
+        self.protocol.send_batched(sent[BATCH_RESPONSES + 1])
+        self.assertEqual(self.transport.value(), b"".join(sent[:BATCH_RESPONSES]))
         self.clock.advance(0)
         self.assertEqual(self.transport.value(), b"".join(sent))
 
     def test_what_is_large_waits_for_no_others(self) -> None:
-        self.protocol.send_with_others(box(1, FLUSH_BYTES))
+        self.protocol.send_batched(box(1, FLUSH_BYTES))
         self.assertEqual(self.transport.value(), box(1, FLUSH_BYTES))
         self.clock.advance(0)
 
     def test_what_is_sent_at_once_does_not_overtake_the_others(self) -> None:
-        self.protocol.send_with_others(box(1))
+        self.protocol.send_batched(box(1))
         self.protocol.send(box(2))
         self.clock.advance(0)
         self.assertEqual(self.transport.value(), box(1) + box(2))
@@ -368,7 +368,7 @@ class SocketTest(SocketCase):
 
     def test_a_caller_that_has_finished_closes_too(self) -> None:
         """Unlike others, it never pauses for a slow peer."""
-        self.finish_with_a_slow_peer(CallerProtocol(self.clock))
+        self.finish_with_a_slow_peer(RPCClientProtocol(self.clock))
 
     def test_what_of_twisted_the_write_through_relies_on(self) -> None:
         transport = self.connect(Collector(self.clock))
@@ -430,7 +430,7 @@ class SocketTest(SocketCase):
             self.reactor.doIteration(0)
             received += self.read(MIB)
         self.assertEqual(parse_boxes(bytes(received), boxes), len(received))
-        self.assertEqual([int(answer[b"_answer"]) for answer in boxes], list(range(count)))
+        self.assertEqual([int(answer[b"_respond"]) for answer in boxes], list(range(count)))
         self.assertEqual({len(join_blob(answer, b"value") or b"") for answer in boxes}, {MIB})
         self.assertIn(transport, self.reactor.getReaders())
 

@@ -74,7 +74,7 @@ class BackupsTest(SynchronousTestCase):
         self.factory = ServerFactory(self.clock, self.replica, b"s0", b"", ownership=lambda: self.machine.ownership)
         self.file = SimpleNamespace(used_bytes=3 << 30)
         host: Any = SimpleNamespace(
-            group="s0", replica=self.replica, machine=self.machine, pairs=pairs, storage=SimpleNamespace(file=self.file)
+            group="s0", replica=self.replica, fsm=self.machine, pairs=pairs, storage=SimpleNamespace(file=self.file)
         )
         self.reads: list[Callable[[], None]] = []
         self.backups = Backups(self.clock, host, lambda: self.machine.ownership, self.factory.locked, self.in_thread)

@@ -24,7 +24,7 @@ from madkv.limits import (
 from madkv.replica.interfaces import READS_SLICE_SECONDS
 from madkv.replica.proposals import Answered
 from madkv.rpc import backpressure
-from madkv.rpc.protocol import TOGETHER
+from madkv.rpc.protocol import BATCH_RESPONSES
 from madkv.server.service import ServerFactory
 from madkv.state.operations import Operation
 from madkv.storage.memory import MemoryStore
@@ -436,14 +436,14 @@ class InFlightTest(SynchronousTestCase):
         self.assertEqual([answer[b"_answer"] for answer in self.client.answers()], tags[1:])
 
     def test_answers_to_many_calls_share_writes(self) -> None:
-        tags = [self.client.send(codec.GET, KEY) for _ in range(2 * TOGETHER)]
+        tags = [self.client.send(codec.GET, KEY) for _ in range(2 * BATCH_RESPONSES)]
         writes: list[int] = []
         write = self.client.transport.write
         self.client.transport.write = lambda data: (writes.append(len(data)), write(data))  # type: ignore
         self.finish()
         self.assertEqual([answer[b"_answer"] for answer in self.client.answers()], tags, "none waits for the reactor")
-        self.assertGreaterEqual(writes[0], TOGETHER * writes[-1] - 10)
-        self.assertEqual(len(writes), TOGETHER)
+        self.assertGreaterEqual(writes[0], BATCH_RESPONSES * writes[-1] - 10)
+        self.assertEqual(len(writes), BATCH_RESPONSES)
 
     def test_a_connection_at_its_bound_waits(self) -> None:
         count = CALLS_PER_CONNECTION_MAX + 10

@@ -90,7 +90,7 @@ class InvariantsTest(SynchronousTestCase):
         group = self.storm.managers
         node = group.nodes[0]
         node.start()
-        machine = node.process._machine
+        machine = node.process._fsm
         settings = Settings(1, (("10.2.0.0", 1),))
         machine.apply(1, 0, Found(settings, Configuration(frozenset([node.member])), ((b"", 0),)))
         for disk in (b"a", b"a", b"b"):
@@ -99,5 +99,5 @@ class InvariantsTest(SynchronousTestCase):
         machine.slots[0, 0] = Slot(b"a" * 16)
         self.assertRaises(AssertionError, group._check_cluster, machine)
         machine.slots[0, 0] = Slot(b"b" * 16)
-        machine.firsts[MANAGERS] = Configuration(frozenset([Member(0, b"c" * 16)]))
+        machine.first_configurations[MANAGERS] = Configuration(frozenset([Member(0, b"c" * 16)]))
         self.assertRaises(AssertionError, group._check_cluster, machine)

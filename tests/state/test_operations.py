@@ -5,7 +5,7 @@ from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.levels import LATEST
-from madkv.manager.initial_ranges import first_cut
+from madkv.manager.initial_ranges import initial_ranges
 from madkv.raft.configuration import Configuration, Member
 from madkv.ranges import KeyRange, Ownership
 from madkv.settings import Settings
@@ -45,7 +45,7 @@ MEMBERS = st.builds(Member, SHORT, SIXTEEN)
 def foundings(draw: st.DrawFn) -> Found:
     rf, partitions = draw(st.sampled_from([1, 3])), draw(st.integers(1, 50))
     settings = Settings(rf, tuple(("host", 1000 + number) for number in range(rf * partitions)))
-    return Found(settings, Configuration(draw(st.frozensets(MEMBERS, max_size=9))), first_cut(partitions))
+    return Found(settings, Configuration(draw(st.frozensets(MEMBERS, max_size=9))), initial_ranges(partitions))
 
 
 OPERATIONS = st.one_of(

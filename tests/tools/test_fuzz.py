@@ -14,7 +14,7 @@ import pytest
 
 from madkv.client.blocking import BlockingClient
 from madkv.limits import PARTITIONS_MAX
-from madkv.manager.initial_ranges import first_cut
+from madkv.manager.initial_ranges import initial_ranges
 from madkv.partitions import PartitionMap
 from tests.processes import ROOT, Process, ServerProcess
 from tests.wrong_clients import just_script
@@ -207,7 +207,7 @@ def test_values_are_never_the_same_twice() -> None:
 
 @pytest.mark.parametrize("partitions", [2, 5, 20, PARTITIONS_MAX])
 def test_each_partition_is_called(partitions: int) -> None:
-    starts, owners = zip(*first_cut(partitions), strict=True)
+    starts, owners = zip(*initial_ranges(partitions), strict=True)
     partition_map = PartitionMap(1, "", list(starts), list(owners), [[("h", 1)]] * partitions)
     for seed in range(20):
         plan = Plan(5, True, 1, seed, "123456789012", None, partition_map)

@@ -12,7 +12,7 @@ from twisted.protocols import amp
 from madkv import errors
 from madkv.errors import WIRE_ERRORS, InvalidArgument, ProtocolError, WrongPartition, from_code
 from madkv.limits import AMP_NAME_BYTES_MAX, AMP_VALUE_BYTES_MAX, BOX_BYTES_MAX, BOX_FIELDS_MAX, KEY_BYTES_MAX, MIB
-from madkv.manager.bootstrap import Introduced, Introducing
+from madkv.manager.bootstrap import IntroduceRequest, IntroduceResponse
 from madkv.raft.configuration import Configuration, Member
 from madkv.server.registration import Claim
 from madkv.settings import Settings
@@ -280,8 +280,8 @@ def test_rarely_used_calls_and_answers() -> None:
     member = Member(1, b"d" * 16)
     first = Configuration(frozenset({member}))
     claim = Claim(0, 1, member.disk, 3777, 3778, "host:3779", 2)
-    introducing = Introducing(member, (1, 2), 5, Settings(1, (("host", 3777),)))
-    introduced = Introduced(member, first, first)
+    introducing = IntroduceRequest(member, (1, 2), 5, Settings(1, (("host", 3777),)))
+    introduced = IntroduceResponse(member, first, first)
     for declared, fields in (
         (commands.Register.arguments, claim.fields("c", True, False)),
         (commands.Introduce.arguments, introducing.fields()),

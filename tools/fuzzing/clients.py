@@ -24,8 +24,8 @@ from madkv.errors import InvalidArgument, MadKVError, ProtocolError
 from madkv.manager import tap as manager_tap
 from madkv.node_id import Node
 from madkv.operate.status import facts
-from madkv.rpc.client import CallerProtocol
 from madkv.rpc.client import CallLost as DeferredCallLost
+from madkv.rpc.client import RPCClientProtocol
 from madkv.server import tap as server_tap
 from madkv.status import health
 from madkv.status.query import read_status
@@ -76,7 +76,7 @@ def _same(one: Box | Exception, other: Box | Exception) -> bool:
 
 def _deferred(answer: bytes, chunk: int) -> Box | Exception:
     clock: Any = Clock()
-    protocol, transport = CallerProtocol(clock), StringTransport()
+    protocol, transport = RPCClientProtocol(clock), StringTransport()
     protocol.makeConnection(transport)
     results: list[Any] = []
     protocol.call(codec.GET, field(b"key", b"k")).addBoth(results.append)

@@ -15,14 +15,14 @@ from twisted.logger import LogEvent, globalLogPublisher
 
 from madkv.levels import SessionLimits
 from madkv.limits import BOX_SECONDS_MAX, STRANGER_SECONDS_MAX
-from madkv.manager.bootstrap import Introducing, Introduction
+from madkv.manager.bootstrap import Bootstrap, IntroduceRequest
 from madkv.node.peer_port import PeerFactory
 from madkv.node.peers import PeerLinks
 from madkv.raft.configuration import Member
 from madkv.raft.messages import Heartbeat, Message
 from madkv.ranges import KeyRange, Ownership
 from madkv.replica.replica import Replica
-from madkv.rpc.server import AnsweringFactory
+from madkv.rpc.server import RPCServerFactory
 from madkv.server.service import ServerFactory
 from madkv.state.operations import Own
 from madkv.storage.memory import MemoryStore
@@ -138,7 +138,7 @@ class Garbage(Talker):
         return found
 
 
-def _check_ended(factory: AnsweringFactory, clock: Clock) -> None:
+def _check_ended(factory: RPCServerFactory, clock: Clock) -> None:
     assert (factory.in_flight.count, factory.in_flight.size_bytes, len(factory.connections)) == (0, 0, 0)
     assert not clock.getDelayedCalls(), clock.getDelayedCalls()
 
@@ -294,7 +294,7 @@ def manager(data: bytes) -> None:
         garbage, honest = Garbage(factory), Talker(factory)
         door.client.protocol.connectionLost()
         honest.call(codec.STATUS)  # whoever says nothing at all is soon taken for nobody
-        firsts = dict(door.machine.firsts)
+        first_configurations = dict(door.machine.first_configurations)
         while draw.more:
             what = draw.byte() % 8
             if what < 3:
@@ -317,8 +317,8 @@ def manager(data: bytes) -> None:
             if garbage.is_dropped:
                 garbage.connect()
             assert b"status" in honest.call(codec.STATUS)
-        for partition, first in firsts.items():
-            assert door.machine.firsts[partition] == first, "how a group began never changes"
+        for partition, first in first_configurations.items():
+            assert door.machine.first_configurations[partition] == first, "how a group began never changes"
         for (partition, replica), slot in door.machine.slots.items():
             assert door.machine.group_size(partition) > replica and len(slot.disk) == 16
         assert not honest.is_dropped
@@ -352,12 +352,12 @@ def peers(data: bytes) -> None:
     clock: Any = MemoryReactorClock()
     received: list[Message] = []
     with nothing_unforeseen():
-        introduction = Introduction(
+        introduction = Bootstrap(
             clock, member(0), SETTINGS, _MANAGERS, lambda peer, claim: Deferred(), lambda first: None, lambda why: None
         )
 
         async def introduce(box: Box) -> bytes:
-            return introduction.answer(Introducing.read(box)).fields()
+            return introduction.answer(IntroduceRequest.read(box)).fields()
 
         factory = PeerFactory(clock, introduce)
         addresses = {1: ("127.0.0.1", 1001), 2: ("127.0.0.1", 1002)}
@@ -377,7 +377,7 @@ def peers(data: bytes) -> None:
             elif what == 3:
                 garbage.say(_message(draw))
             elif what == 4:
-                claim = Introducing(member(draw.byte() % 4), _MANAGERS, draw.byte(), SETTINGS).fields()
+                claim = IntroduceRequest(member(draw.byte() % 4), _MANAGERS, draw.byte(), SETTINGS).fields()
                 garbage.ask(codec.INTRODUCE, claim[: len(claim) - draw.byte() % 2 * draw.byte()])
             elif what == 5:
                 box = drawn_box(draw)

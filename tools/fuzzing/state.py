@@ -2,7 +2,7 @@
 
 from madkv.errors import InvalidArgument, MadKVError, ProtocolError
 from madkv.levels import LATEST
-from madkv.manager.placement import ClusterMachine
+from madkv.manager.placement import ClusterFSM
 from madkv.manager.slot import Slot
 from madkv.node_id import parse_node
 from madkv.raft.configuration import Configuration
@@ -115,7 +115,7 @@ def cluster_rows(data: bytes) -> None:
     rows: list[tuple[bytes, bytes]] = []
     while draw.more:
         rows.append((_cluster_key(draw), draw.take(draw.byte())))
-    machine = ClusterMachine()
+    machine = ClusterFSM()
     for key, row in rows:
         slot = refused(ValueError, lambda: Slot.decode(row))  # noqa: B023 called at once
         assert slot is None or slot.encode() == row
@@ -128,7 +128,7 @@ def cluster_rows(data: bytes) -> None:
         for partition in range(machine.settings.partitions):
             assert machine.ownership_of(partition).epoch == machine.epoch
         machine.partition_map()
-        machine.waiting_line()
+        machine.waiting_message()
         machine.apply(1, 0, Register(0, 0, b"d" * 16, ()))
         machine.take_changes()
 

@@ -3,8 +3,8 @@
 from twisted.protocols import amp
 
 from madkv.errors import InvalidArgument, MadKVError, ProtocolError
-from madkv.manager.bootstrap import Introduced, Introducing
-from madkv.manager.registrar import RegisterCall
+from madkv.manager.bootstrap import IntroduceRequest, IntroduceResponse
+from madkv.manager.registrar import RegisterRequest
 from madkv.partitions import PartitionMap
 from madkv.raft.configuration import Configuration, Member
 from madkv.ranges import Ownership
@@ -96,16 +96,16 @@ def arguments(data: bytes) -> None:
         assert number is None or (0 <= number <= codec.INTEGER_MAX and number == int(box[name]))
     ports = refused(InvalidArgument, lambda: codec.take_ports(box, b"ports"))
     assert ports is None or (ports and all(0 <= port < 65_536 for port in ports))
-    claim = refused(InvalidArgument, lambda: RegisterCall.read(box))
+    claim = refused(InvalidArgument, lambda: RegisterRequest.read(box))
     if claim is not None:
         assert len(claim.register.disk) == 16 and len(claim.register.ports) <= 9
         assert all(0 < port < 65_536 for port in claim.register.ports)
     keys = refused(InvalidArgument, lambda: take_keys(data))
     assert keys is None or encode_keys(keys) == data
-    introducing = refused(InvalidArgument, lambda: Introducing.read(box))
+    introducing = refused(InvalidArgument, lambda: IntroduceRequest.read(box))
     if introducing is not None:
         again = parsed(introducing.fields())
-        assert Introducing.read(again) == introducing
+        assert IntroduceRequest.read(again) == introducing
 
 
 def _take_write(box: Box, has_value: bool) -> tuple[bytes, bytes | None, tuple[int, int, int]]:
@@ -138,9 +138,9 @@ def answers(data: bytes) -> None:
     place = refused(ProtocolError, lambda: Assignment.read(box))
     if place is not None:
         assert all(len(member.disk) == 16 for member in place.wanted.members)
-    introduced = refused(ProtocolError, lambda: Introduced.read(box))
+    introduced = refused(ProtocolError, lambda: IntroduceResponse.read(box))
     if introduced is not None:
-        assert Introduced.read(parsed(introduced.fields())) == introduced
+        assert IntroduceResponse.read(parsed(introduced.fields())) == introduced
     rest = draw.rest()
     changes = refused(ProtocolError, lambda: decode_changes(rest))
     assert changes is None or encode_changes(changes) == rest

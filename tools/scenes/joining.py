@@ -5,7 +5,7 @@ from pathlib import Path
 
 from madkv.machine.force_new_cluster import go_alone
 from madkv.machine.join import disk_of
-from madkv.manager.placement import ClusterMachine
+from madkv.manager.placement import ClusterFSM
 from madkv.partitions import MANAGERS
 from madkv.raft.configuration import Configuration, Member
 from madkv.raft.replacement import next_step
@@ -116,8 +116,8 @@ def copy_goes_on_alone(stage: Stage) -> None:
         raise Broken("Two stores never have the same id", "clients and machines take one for the other")
 
 
-def _founded() -> ClusterMachine:
-    machine = ClusterMachine()
+def _founded() -> ClusterFSM:
+    machine = ClusterFSM()
     founding = Found(Settings(1, (("kv0", 3777),)), Configuration(frozenset(MEMBERS[:1])), ((b"", 0),))
     for index, operation in enumerate((RaiseLevel(4), founding, Register(0, 0, DISKS[0], ())), 1):
         machine.apply(index, 0, operation)

@@ -42,7 +42,7 @@ class Server:
         self.factory = ServerFactory(clock, self.replica, b"s0", b"")
         self.factory.watches.attach(self.replica, b"")
         store = SimpleNamespace(file=SimpleNamespace(used_bytes=0))
-        host: Any = SimpleNamespace(group="s0", replica=self.replica, machine=self.machine, pairs=pairs, storage=store)
+        host: Any = SimpleNamespace(group="s0", replica=self.replica, fsm=self.machine, pairs=pairs, storage=store)
         self.factory.backups = Backups(clock, host, lambda: self.machine.ownership, self.factory.locked, _at_once)
         self.client = Client(self.factory)
 

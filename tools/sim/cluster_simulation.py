@@ -10,7 +10,7 @@ from twisted.logger import globalLogPublisher
 from twisted.python.failure import Failure
 
 from madkv.addresses import Address
-from madkv.manager.placement import ClusterMachine
+from madkv.manager.placement import ClusterFSM
 from madkv.partitions import MANAGERS
 from madkv.settings import Settings
 from tools.linearizability.checker import Verdict, check
@@ -355,7 +355,7 @@ class ClusterStorm:
             return False
         core, members = leader.replica.core, {node.member for node in group.nodes}
         machine = lead.replica.state_machine
-        assert isinstance(machine, ClusterMachine)
+        assert isinstance(machine, ClusterFSM)
         slots = [machine.slots.get((group.partition, node.number)) for node in group.nodes]
         return (
             core.configuration.voters == members

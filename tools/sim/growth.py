@@ -14,7 +14,7 @@ from twisted.internet.error import ConnectError, ConnectionClosed
 from twisted.internet.protocol import Factory, Protocol
 
 from madkv.errors import Interrupted, NotLeader, ProtocolError, Refused, Rejected
-from madkv.manager.placement import VOTES_MAX, ClusterMachine
+from madkv.manager.placement import VOTERS_MAX, ClusterFSM
 from madkv.raft.configuration import Configuration, Member
 from madkv.state.operations import Appoint, Dismiss, Join, Operation, Remove, Result
 from madkv.wire import codec
@@ -50,7 +50,7 @@ class GrowingGroup(NodeGroup):
         super().applied(index, time_ms, operation, outcome, by)
         if is_first and isinstance(operation, (Join, Appoint, Remove, Dismiss)) and outcome is None:
             replica = self.nodes[by.replica].replica
-            assert replica is not None and isinstance(replica.state_machine, ClusterMachine)
+            assert replica is not None and isinstance(replica.state_machine, ClusterFSM)
             if isinstance(operation, Join):
                 number = replica.state_machine.number_of(operation.disk)
                 assert number is not None
@@ -325,9 +325,9 @@ class GrowingStorm(ClusterStorm):
         if leader is None or leader.replica is None or lead is None or lead.replica is None:
             return False
         core, machine = leader.replica.core, lead.replica.state_machine
-        assert isinstance(machine, ClusterMachine)
+        assert isinstance(machine, ClusterFSM)
         votes, present = group.founders, [node for node in group.nodes if not node.is_absent]
-        while votes + 2 <= min(len(present), VOTES_MAX):
+        while votes + 2 <= min(len(present), VOTERS_MAX):
             votes += 2
         slots = [machine.slots.get((group.partition, node.number)) for node in present]
         return (

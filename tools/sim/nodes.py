@@ -15,7 +15,7 @@ from madkv.errors import MadKVError, Rejected, WrongPartition
 from madkv.levels import LATEST
 from madkv.limits import CONNECTIONS_MAX
 from madkv.manager import tap as manager
-from madkv.manager.placement import ClusterMachine
+from madkv.manager.placement import ClusterFSM
 from madkv.node import node
 from madkv.node.options import Setup
 from madkv.partitions import MANAGERS
@@ -160,8 +160,8 @@ class Node(Machine):
         """Return the whole replicated state."""
         assert self.replica is not None
         machine = self.replica.state_machine
-        if isinstance(machine, ClusterMachine):
-            founding = machine.founded, machine.slots, machine.firsts, machine.addresses, machine.epoch
+        if isinstance(machine, ClusterFSM):
+            founding = machine.founded, machine.slots, machine.first_configurations, machine.addresses, machine.epoch
             return *founding, machine.time_ms, machine.level
         return super().state()
 
@@ -269,7 +269,7 @@ class _Simulated(node.Node):
         """Return the directory of the machine."""
         return SimulatedDirectory(self.place)
 
-    def parts_of(self, first: Configuration) -> node.Parts:
+    def open_dependencies(self, first: Configuration) -> node.Dependencies:
         """Return the simulated parts of the machine."""
         place, group = self.place, self.place.group
         if self._directory.is_new:
@@ -277,7 +277,7 @@ class _Simulated(node.Node):
         storage = TwinStorage(place.platter, first)
         self._directory.made()
         disk = _Disk(place, self.reactor)
-        return node.Parts(
+        return node.Dependencies(
             storage, OverlaidPairs(storage), disk, group.world.chance.randrange, group.tuning, lambda *_: _Links(place)
         )
 
@@ -300,7 +300,7 @@ class SimulatedServer(_Simulated, server.ClusteredServer):
         super().__init__(setup, managers, reactor)
         self._service.scan_page_pairs = scan_page_pairs
 
-    def machine_on(self, pairs: Any) -> Any:
+    def create_fsm(self, pairs: Any) -> Any:
         """Return a state machine whose changes are noted. It keeps few of them, so watchers often miss some."""
         group = self.place.group
 
@@ -311,7 +311,7 @@ class SimulatedServer(_Simulated, server.ClusteredServer):
             return (group.name, index) if group.noted == (index, machine) else None
 
         noted: Any = NotedPairs(pairs, group.truth, moment)
-        machine: Any = super().machine_on(noted)
+        machine: Any = super().create_fsm(noted)
         machine.changes.looked_at_max = self._service.scan_page_pairs
         machine.changes.bytes_max = CHANGES_BYTES * machine.changes.looked_at_max
         return machine
@@ -441,7 +441,7 @@ class NodeGroup(Group):
         if replica is None:
             return
         machine = replica.state_machine
-        if isinstance(machine, ClusterMachine):
+        if isinstance(machine, ClusterFSM):
             self._check_cluster(machine)
         elif isinstance(operation, Own):
             assert isinstance(machine, StateMachine)
@@ -469,8 +469,8 @@ class NodeGroup(Group):
             kind = f"cluster: {type(operation).__name__}"
             counts[f"{kind} refused" if isinstance(outcome, MadKVError) else kind] += 1
 
-    def _check_cluster(self, machine: ClusterMachine) -> None:
-        for partition, first in machine.firsts.items():
+    def _check_cluster(self, machine: ClusterFSM) -> None:
+        for partition, first in machine.first_configurations.items():
             known = self._firsts.setdefault(partition, first)
             assert known == first, f"the first configuration of {partition} was {known}, and is {first}"
         for at, slot in machine.slots.items():

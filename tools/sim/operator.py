@@ -12,9 +12,9 @@ from twisted.python.failure import Failure
 from madkv.addresses import Address
 from madkv.errors import Interrupted, NotLeader, ProtocolError, Refused, Rejected
 from madkv.limits import CONNECT_SECONDS_MAX
-from madkv.manager.placement import ClusterMachine
+from madkv.manager.placement import ClusterFSM
 from madkv.manager.slot import Slot
-from madkv.rpc.client import CallerProtocol
+from madkv.rpc.client import RPCClientProtocol
 from madkv.rpc.endpoint import connect, endpoint_to
 from madkv.wire import codec
 from madkv.wire.boxes import Box, field
@@ -114,7 +114,7 @@ class Operator:
 
     async def _ask(self, address: Address, command: bytes, fields: bytes) -> Box:
         endpoint = endpoint_to(address, self._reactor, CONNECT_SECONDS_MAX)
-        connection = await connect(endpoint, lambda: CallerProtocol(self._reactor))
+        connection = await connect(endpoint, lambda: RPCClientProtocol(self._reactor))
         try:
             await connection.call(codec.HELLO, codec.integer(b"version", codec.PROTOCOL_VERSION))
             try:
@@ -124,7 +124,7 @@ class Operator:
         finally:
             await connection.abort()
 
-    def _what_stands(self) -> ClusterMachine | None:
+    def _what_stands(self) -> ClusterFSM | None:
         """Return the managers' state; None if an entry in any of their logs may still change it.
 
         So the operator does not repeat a call that may still take effect.
@@ -139,7 +139,7 @@ class Operator:
         if leader is None or leader.replica is None or leader.replica.state_machine.last_applied < last:
             return None
         machine = leader.replica.state_machine
-        assert isinstance(machine, ClusterMachine)
+        assert isinstance(machine, ClusterFSM)
         return None if machine.founded is None else machine
 
 

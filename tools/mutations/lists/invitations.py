@@ -2,7 +2,7 @@
 
 from tools.mutations.mutation import Mistake
 
-SHOWN = "    authority = last_shown(address, mine)\n"
+SHOWN = "    authority = fetch_last_certificate(address, mine)\n"
 SENT = """    write_durably(new / f"{CA}.pem", authority.public_bytes(Encoding.PEM).decode())
     _ask(address, mine, codec.fields(password=invitation.password, machine=is_machine))
 """
@@ -30,6 +30,6 @@ MUTATIONS: list[Mistake] = [
     (
         "newcomers reach the nodes",
         "rpc/tls.py",
-        [("self.wrappedProtocol = self.factory.newcomers.buildProtocol(self.getPeer())", PAST)],
+        [("self.wrappedProtocol = self.factory.enrol_factory.buildProtocol(self.getPeer())", PAST)],
     ),
 ]

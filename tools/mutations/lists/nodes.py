@@ -3,7 +3,7 @@
 from tools.mutations.mutation import Mistake
 
 JOINED = """        self.learn(assignment.addresses, assignment.left)
-        self._service.meet(self.reached()[0])
+        self._service.meet(self.known_addresses()[0])
         if self._directory.is_new and assignment.first is not None:
             self._join(assignment.cluster, assignment.first)
             self._lacks_vote = Member(self.setup.number, self._directory.identity.disk) not in assignment.first.voters
@@ -13,7 +13,12 @@ MUTATIONS: list[Mistake] = [
     (
         "a replica that fails only closes its port",
         "node/node.py",
-        [("failed = node.setup, node.process.fail", "failed = node.setup, lambda why: node.front.stopFactory()")],
+        [
+            (
+                "failed = node.setup, node.process.fail",
+                "failed = node.setup, lambda why: node.client_factory.stopFactory()",
+            )
+        ],
     ),
     (
         "two nodes in one directory",
@@ -40,10 +45,10 @@ MUTATIONS: list[Mistake] = [
         "an address noted before its node has answered",
         "node/peer_link.py",
         [
-            ("        links.hints.note({self._name: address})\n", ""),
+            ("        links.address_cache.note({self._name: address})\n", ""),
             (
                 "        links = self._links\n",
-                "        links = self._links\n        links.hints.note({self._name: address})\n",
+                "        links = self._links\n        links.address_cache.note({self._name: address})\n",
             ),
         ],
     ),

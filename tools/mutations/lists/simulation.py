@@ -185,7 +185,7 @@ MUTATIONS: list[tuple[str, str, list[tuple[str, str]]]] = [
         [
             (
                 'self._read(tag, first, partial(service.watches.answer, asked), 0, service.times["watch"])',
-                "self._answer(tag, service.watches.answer(asked, tag, first))",
+                "self._respond(tag, service.watches.answer(asked, tag, first))",
             )
         ],
     ),
