@@ -199,7 +199,7 @@ def test_all_connections_of_a_port_hold_128_mib():
 
 
 def test_a_node_writes_until_90_percent_of_its_data_file_are_in_use(tmp_path, monkeypatch):
-    monkeypatch.setattr(data_file, "LOOK_BYTES", 1)
+    monkeypatch.setattr(data_file, "SIZE_CHECK_BYTES", 1)
     store = opened(str(tmp_path / "store"))
     store.file.map_bytes = 10_000_000
     with pytest.raises(StoreFull):

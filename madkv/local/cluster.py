@@ -26,7 +26,7 @@ from madkv.pki import authority
 from madkv.ports import free_ports
 from madkv.status.health import leader_of, listed
 from madkv.status.query import Status, ask_map, ask_statuses
-from madkv.storage.directory import WrongDirectory, held_for_reading
+from madkv.storage.directory import WrongDirectory, locked_for_reading
 from madkv.tls import OPERATOR, TLSFiles
 from madkv.topology import Node, Shape
 from madkv.wire import codec
@@ -194,7 +194,7 @@ class Cluster:
         for directory in filter(Path.is_dir, map(self.directory, nodes)):
             while True:
                 try:
-                    with held_for_reading(directory):
+                    with locked_for_reading(directory):
                         break
                 except WrongDirectory:
                     if time.monotonic() > ends:

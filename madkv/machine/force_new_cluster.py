@@ -27,7 +27,7 @@ from madkv.storage.directory import (
     Directory,
     Identity,
     new_disk_id,
-    whole_disk_id,
+    parse_disk_id,
     write_durably,
 )
 from madkv.storage.durable import DurableStorage
@@ -84,7 +84,7 @@ def go_alone(root: Path, number: int) -> None:
     Raises MadKVError or OSError. Without a complete copy of the data, nothing has changed then.
     """
     marker, manager = root / ALONE, root / f"m.{number}"
-    disk = (whole_disk_id(marker.read_text()) if marker.exists() else None) or new_disk_id()
+    disk = (parse_disk_id(marker.read_text()) if marker.exists() else None) or new_disk_id()
     me = Member(number, disk)
     with ExitStack() as stack:
         stores = {

@@ -22,7 +22,7 @@ from madkv.os_errors import holder_of_port
 from madkv.partitions import MANAGERS
 from madkv.status.query import ask_statuses
 from madkv.status.survey import look_by_managers
-from madkv.storage.directory import IDENTITY_FILE, Identity, new_disk_id, whole_disk_id, write_durably
+from madkv.storage.directory import IDENTITY_FILE, Identity, new_disk_id, parse_disk_id, write_durably
 from madkv.tls import TLSFiles
 from madkv.wire import codec
 from madkv.wire.boxes import field
@@ -153,7 +153,7 @@ def has_joined(root: Path, number: int) -> bool:
 def disk_of(root: Path) -> bytes:
     """Return the disk id with which a machine joins, from its directory; a new one for an empty directory."""
     path = root / JOINING
-    disk = whole_disk_id(path.read_text()) if path.exists() else None
+    disk = parse_disk_id(path.read_text()) if path.exists() else None
     if disk is None:
         root.mkdir(parents=True, exist_ok=True)
         disk = new_disk_id()

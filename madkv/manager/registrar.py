@@ -30,7 +30,7 @@ from madkv.manager.slot import Slot
 from madkv.node_id import parse_node
 from madkv.partitions import MANAGERS, PartitionMap
 from madkv.raft.configuration import DISK_ID_BYTES, Configuration, Member
-from madkv.replica.proposals import told
+from madkv.replica.proposals import result_of
 from madkv.replica.replica import Replica
 from madkv.settings import Settings
 from madkv.state.operations import SINCE, FillManager, Join, Move, Operation, Register, Remove, Vacate
@@ -423,7 +423,7 @@ class Registrar:
 
     async def _released(self) -> None:
         """Wait until the state includes everything that was committed before this call."""
-        await told(self._replica.read, b"")
+        await result_of(self._replica.read, b"")
 
     async def _propose(self, operation: Operation) -> None:
-        await told(self._replica.propose, operation)
+        await result_of(self._replica.propose, operation)

@@ -30,7 +30,7 @@ from madkv.node.reactor import installed_reactor
 from madkv.node_id import parse_node
 from madkv.partitions import MANAGERS
 from madkv.raft.configuration import Configuration, Member
-from madkv.replica.interfaces import Machine
+from madkv.replica.interfaces import FSM
 from madkv.rpc.client import RPCClientProtocol
 from madkv.rpc.endpoint import connect, endpoint_to
 from madkv.settings import Settings, check_group_size
@@ -139,7 +139,7 @@ class Manager(Node):
         """Return the addresses of the servers. They know the managers' addresses for clients; a manager does not."""
         return (), () if self._settings is None else tuple(map(show_address, self._settings.servers))
 
-    def create_fsm(self, pairs: OverlaidPairs) -> Machine:
+    def create_fsm(self, pairs: OverlaidPairs) -> FSM:
         """Return the state of the cluster, which has no pairs."""
         return self._fsm
 

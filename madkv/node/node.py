@@ -29,14 +29,14 @@ from madkv.node.peer_port import Introduce, PeerFactory
 from madkv.node.peers import PeerLinks
 from madkv.node.process import STOP_SECONDS_MAX, Process, is_in_background
 from madkv.os_errors import holder_of_port
-from madkv.raft.bounds import QUIET_HEARTBEAT_TICKS, STALLED_TICKS
+from madkv.raft.bounds import IDLE_HEARTBEAT_TICKS, STALLED_TICKS
 from madkv.raft.configuration import Configuration, Member
 from madkv.raft.core import RaftCore
 from madkv.raft.progress import Flow
 from madkv.raft.replacement import next_step
 from madkv.replica.disk import Disk, DiskThread
 from madkv.replica.group_level import GroupLevel
-from madkv.replica.interfaces import TICK_SECONDS, Machine, Tuning
+from madkv.replica.interfaces import FSM, TICK_SECONDS, Tuning
 from madkv.replica.replica import Replica
 from madkv.rpc.log_throttle import RepeatingWarning, ThrottledLog
 from madkv.rpc.server import RPCServerFactory
@@ -54,7 +54,7 @@ EVERYWHERE_ON_IPV6 = "::"
 LISTEN_BACKLOG = 1024
 NO_MEMBERS = Configuration(frozenset())
 """Takes the place of the first configuration if the store knows it."""
-SILENT_TICKS = 2 * QUIET_HEARTBEAT_TICKS
+SILENT_TICKS = 2 * IDLE_HEARTBEAT_TICKS
 """A learner that has not answered for so long gets no vote. A second voter is needed for each write from then on."""
 LEADER_TRANSFER_SECONDS_MAX = 1.5
 """How long a leader waits for another one to take over."""
@@ -225,14 +225,14 @@ class ReplicaHost:
             "last": core.log.last_index,
             "first": core.log.first_index,
             "durable_applied": self.storage.applied_index,
-            "forgotten": core.forgotten_index,
+            "forgotten": core.lost_index,
             "voters": sorted(str(member) for member in core.configuration.voters),
             "learners": sorted(str(member) for member in core.configuration.learners),
             "match": {str(member): progress.match_index for member, progress in core.progress.items()},
             "data_bytes": self.storage.file.used_bytes,
             "log_bytes": self.storage.log_bytes,
             "stalled_seconds": int(core.stalled_ticks * TICK_SECONDS) if core.stalled_ticks >= STALLED_TICKS else 0,
-            "events": self.replica.events.told(),
+            "events": self.replica.events.recent(),
         }
 
     def _leadership_changed(self) -> None:
@@ -292,7 +292,7 @@ class Node(Service):
 
     # --- For subclasses -----------------------------------------------------------------------------------------------
 
-    def create_fsm(self, pairs: Any) -> Machine:
+    def create_fsm(self, pairs: Any) -> FSM:
         """Return the state machine that the group replicates."""
         raise AssertionError("subclasses return their state machine")
 

@@ -50,12 +50,12 @@ from madkv.limits import (
 )
 from madkv.node.address_cache import AddressCache
 from madkv.node.peer_link import HINTS_MAX, Link, OutgoingProtocol
-from madkv.raft.bounds import USUAL
+from madkv.raft.bounds import DEFAULT_BOUNDS
 from madkv.raft.configuration import Member
-from madkv.raft.messages import Message, SnapshotPiece
+from madkv.raft.messages import Message, SnapshotChunk
 from madkv.rpc.protocol import BoxProtocol
 from madkv.state.operations import SINCE, Join
-from madkv.storage.snapshot import PIECE_BYTES
+from madkv.storage.snapshot import CHUNK_BYTES
 from madkv.wire import codec
 from madkv.wire.boxes import COMMAND, Box, blob, field
 from madkv.wire.peer import Encoder
@@ -65,9 +65,9 @@ if TYPE_CHECKING:  # at run time, OpenSSL is imported only with TLS
 
 _OVERHEAD_BYTES = 64 * 1024  # for a message, one operation or record in it, and the fields that carry it
 assert ENTRY_BYTES_MAX <= BOX_BYTES_MAX, "an entry is at most as long as a client's message"
-assert USUAL.append_bytes + BOX_BYTES_MAX + _OVERHEAD_BYTES <= PEER_BOX_BYTES_MAX
-assert PIECE_BYTES + KEY_BYTES_MAX + VALUE_BYTES_MAX + _OVERHEAD_BYTES <= PEER_BOX_BYTES_MAX
-assert USUAL.in_flight_bytes + PEER_BOX_BYTES_MAX <= PEER_BUFFER_BYTES_MAX
+assert DEFAULT_BOUNDS.append_bytes + BOX_BYTES_MAX + _OVERHEAD_BYTES <= PEER_BOX_BYTES_MAX
+assert CHUNK_BYTES + KEY_BYTES_MAX + VALUE_BYTES_MAX + _OVERHEAD_BYTES <= PEER_BOX_BYTES_MAX
+assert DEFAULT_BOUNDS.in_flight_bytes + PEER_BOX_BYTES_MAX <= PEER_BUFFER_BYTES_MAX
 
 _RAFT = field(COMMAND, codec.RAFT)
 _END = b"\0\0"
@@ -194,7 +194,7 @@ class PeerLinks:
             if protocol not in boxes:
                 boxes[protocol], waiting[protocol] = [], protocol.unsent_bytes
             # A piece of a snapshot is repeated until it is answered: over a slow link, copies of it would only pile up.
-            is_piece = isinstance(message, SnapshotPiece)
+            is_piece = isinstance(message, SnapshotChunk)
             if not protocol.unsent_bytes if is_piece else waiting[protocol] <= PEER_BUFFER_BYTES_MAX:
                 box = b"".join((_RAFT, blob(b"message", self._encoder.encode(message)), _END))
                 boxes[protocol].append(box)

@@ -17,7 +17,7 @@ from madkv.errors import MadKVError
 from madkv.operate.backup import check_backup
 from madkv.operate.rows import rows_of
 from madkv.storage.check import Report, check_data, identify
-from madkv.storage.directory import held_for_reading
+from madkv.storage.directory import locked_for_reading
 
 SOUND, DAMAGED, NOT_CHECKED = 0, 1, 2
 SAY_SECONDS = 0.1
@@ -68,7 +68,7 @@ def look(directory: Path, progress: Callable[[str, int, int], None]) -> Report:
 
 
 def _look(directory: Path, progress: Callable[[str, int, int], None]) -> Report:
-    with held_for_reading(directory):
+    with locked_for_reading(directory):
         report = identify(directory)
         if report.identity is None and not report.damage:
             return report

@@ -22,13 +22,13 @@ from typing import Any
 import attrs
 
 from madkv.raft.bounds import (
-    ASK_AGAIN_TICKS,
+    CAMPAIGN_RETRY_TICKS,
+    COALESCED_TICKS_MAX,
+    DEFAULT_BOUNDS,
     ELECTION_TICKS,
-    FIRST_TICKS,
-    LISTENING_TICKS,
     SLOW_TICKS_MAX,
     STALLED_TICKS,
-    USUAL,
+    STARTUP_ELECTION_TICKS,
     Bounds,
 )
 from madkv.raft.configuration import Configuration, Member
@@ -47,7 +47,7 @@ from madkv.raft.messages import (
     Message,
     PreVote,
     PreVoteReply,
-    SnapshotPiece,
+    SnapshotChunk,
     SnapshotReply,
     TimeoutNow,
     Vote,
@@ -103,7 +103,7 @@ class Ready:
     refused_reads: Sequence[Hashable]
     snapshots_wanted: Sequence[Member]
     """Peers that need a snapshot. Open one for each, and call `snapshot_started`."""
-    pieces: Sequence[SnapshotPiece]
+    chunks: Sequence[SnapshotChunk]
     """Pieces of a snapshot from this term's leader, for the storage to stage. The last one completes the snapshot."""
 
     def __bool__(self) -> bool:
@@ -122,7 +122,7 @@ class RaftCore(ReplicaState):
         configurations: Sequence[tuple[int, Configuration]],
         applied_index: int,
         draw: Callable[[int], int],
-        bounds: Bounds = USUAL,
+        bounds: Bounds = DEFAULT_BOUNDS,
     ) -> None:
         """Continue from the state on disk.
 
@@ -140,7 +140,7 @@ class RaftCore(ReplicaState):
         """What it knows and does as the leader; None while it does not lead."""
         self._last_round = 0  # of earlier leaderships
         self._draw = draw
-        self._timeout = FIRST_TICKS + draw(ASK_AGAIN_TICKS)
+        self._timeout = STARTUP_ELECTION_TICKS + draw(CAMPAIGN_RETRY_TICKS)
         self._pre_votes: dict[Member, bool] = {}
         self._votes: dict[Member, bool] = {}
         self._voting_ticks = 0  # how long the others may take to save their votes, after this replica has saved its own
@@ -149,7 +149,7 @@ class RaftCore(ReplicaState):
         """How often it was a candidate."""
         self.elections_won = 0
         # The persist that the driver is carrying out.
-        self._under_way: list[Message] = []  # messages that wait for it
+        self._awaiting_persist: list[Message] = []  # messages that wait for it
         self._persisting: Persist | None = None
         self._persist_number = 0
         # Reads that leave with the next Ready.
@@ -164,9 +164,9 @@ class RaftCore(ReplicaState):
         return self.leading.progress if self.leading is not None else {}
 
     @property
-    def forgotten_index(self) -> int:
+    def lost_index(self) -> int:
         """The last entry that this replica has lost because its disk was set back to an older state, or 0."""
-        return self._following.forgotten_index
+        return self._following.lost_index
 
     @property
     def lag_entries(self) -> int:
@@ -178,14 +178,14 @@ class RaftCore(ReplicaState):
         """Whether the next Ready may contain anything that `step` and `has_more_to_send` have not announced."""
         leading, following = self.leading, self._following
         return bool(
-            self.now
+            self.outbox
             or self.held
             or self.applied_index < self.commit_index
             or (self.log.taken_index < self.log.last_index and self.log.taken_index < self._last_to_persist)
             or self.hard_state != self.saved_hard_state
             or self._reads_released
             or self._reads_refused
-            or following.pieces
+            or following.chunks
             or (leading is not None and (leading.reads_waiting or leading.snapshots_wanted))
         )
 
@@ -217,13 +217,13 @@ class RaftCore(ReplicaState):
         """
         if self.leading is not None:
             return self.leading.ticks_to_next
-        return 1 if self.leader is None else max(1, LISTENING_TICKS - self.elapsed)
+        return 1 if self.leader is None else max(1, COALESCED_TICKS_MAX - self.elapsed)
 
     def _draw_timeout(self) -> int:
         return ELECTION_TICKS + self._draw(ELECTION_TICKS)
 
     def _draw_short_timeout(self) -> int:
-        return ASK_AGAIN_TICKS + self._draw(ASK_AGAIN_TICKS)
+        return CAMPAIGN_RETRY_TICKS + self._draw(CAMPAIGN_RETRY_TICKS)
 
     # --- Requests to the leader -------------------------------------------------------------------------------------
 
@@ -259,7 +259,7 @@ class RaftCore(ReplicaState):
     def _release(self, requests: list[Hashable], index: int) -> None:
         self._reads_released += [ReleasedRead(request, index) for request in requests]
 
-    def end_reads(self) -> list[Hashable]:
+    def drain_reads(self) -> list[Hashable]:
         """Remove and return all reads that have not left in a Ready, for a driver that stops."""
         reads = self.leading.take_reads() if self.leading is not None else []
         reads += self._reads_refused + [read.request for read in self._reads_released]
@@ -276,23 +276,23 @@ class RaftCore(ReplicaState):
         """
         if message.to != self.member:
             return False  # It is for this replica with another disk, whose log and votes are unknown here.
-        is_news = message.term > self.term
-        if is_news:
+        is_newer_term = message.term > self.term
+        if is_newer_term:
             if self._is_disruption(message):
                 return False
             if not isinstance(message, (PreVote, PreVoteReply)):
-                is_from_leader = isinstance(message, (Append, Heartbeat, SnapshotPiece, TimeoutNow))
+                is_from_leader = isinstance(message, (Append, Heartbeat, SnapshotChunk, TimeoutNow))
                 self._become_follower(message.term, message.sender if is_from_leader else None)
         elif message.term < self.term and not isinstance(message, PreVoteReply):
             # (A replica grants a PreVote without adopting its term, so the answer may have an older term.)
-            self._answer_from_the_past(message)
+            self._reject_stale_message(message)
             return True
         kind = type(message)
         if kind in _REPLIES:
-            return is_news or (self.leading is not None and _REPLIES[kind](self.leading, message) is not False)
-        if kind in _ORDERS:
+            return is_newer_term or (self.leading is not None and _REPLIES[kind](self.leading, message) is not False)
+        if kind in _FROM_LEADER:
             self._follow(message.sender)
-            _ORDERS[kind](self._following, message)
+            _FROM_LEADER[kind](self._following, message)
         else:
             _STEPS[kind](self, message)
         return True
@@ -307,18 +307,18 @@ class RaftCore(ReplicaState):
             return True
         if not isinstance(message, Vote) or message.transfer:
             return False
-        return self._hears_leader()
+        return self._has_live_leader()
 
-    def _hears_leader(self) -> bool:
+    def _has_live_leader(self) -> bool:
         return self.leader is not None and self.elapsed < ELECTION_TICKS
 
-    def _answer_from_the_past(self, message: Message) -> None:
+    def _reject_stale_message(self, message: Message) -> None:
         """Tell the sender of a message of an older term about the newer one.
 
         Otherwise: A member was cut off, its term ran ahead, and it is back. It ignores the leader's messages, which
         have an older term. The others refuse its PreVotes, since they hear the leader. It would be stuck for ever.
         """
-        if isinstance(message, (Append, Heartbeat, SnapshotPiece)):
+        if isinstance(message, (Append, Heartbeat, SnapshotChunk)):
             self.send_now(HeartbeatReply, message.sender, round=0)
         elif isinstance(message, PreVote):
             self.send_now(PreVoteReply, message.sender, message.campaign_term, granted=False)
@@ -332,15 +332,15 @@ class RaftCore(ReplicaState):
 
         It waits while its disk saves a vote, since an election is under way that may need only this vote.
         """
-        if self.role is Role.LEADER or (self.role is Role.CANDIDATE and self._is_voting):
+        if self.role is Role.LEADER or (self.role is Role.CANDIDATE and self._is_persisting_vote):
             return
-        if self._may_campaign() and not self._is_voting:
-            self._ask_for_pre_votes()
+        if self._may_campaign() and not self._is_persisting_vote:
+            self._request_pre_votes()
         else:
             self._become_follower(self.term, None)  # It waits for a leader, and must not claim to hear one.
 
     @property
-    def _is_voting(self) -> bool:
+    def _is_persisting_vote(self) -> bool:
         """Whether its disk has yet to save its vote in this term."""
         return self.hard_state != self.saved_hard_state and self.hard_state.voted_for is not None
 
@@ -351,7 +351,7 @@ class RaftCore(ReplicaState):
         entry. 2 needs the vote of 1, but 1 cannot give it, since its own log is longer. If 1 did not campaign, neither
         would ever win.
         """
-        if self.stalled_ticks >= STALLED_TICKS or self.forgotten_index:
+        if self.stalled_ticks >= STALLED_TICKS or self.lost_index:
             return False  # Its vote could not be saved, or should not count.
         for index, configuration in reversed(self.configurations):
             if self.member in configuration.voters:
@@ -380,7 +380,7 @@ class RaftCore(ReplicaState):
     def _step_down(self) -> None:
         self._become_follower(self.term, None)
 
-    def _ask_for_pre_votes(self) -> None:
+    def _request_pre_votes(self) -> None:
         """Ask the voters whether they would vote for this replica in the next term.
 
         A candidate remains one, since the votes of its term still count. The disks of its voters may need longer than
@@ -427,9 +427,10 @@ class RaftCore(ReplicaState):
     def _step_pre_vote(self, message: PreVote) -> None:
         granted = (
             message.campaign_term > self.term
-            and not self._hears_leader()
-            and not self._is_voting  # The answer would leave together with the vote, which may decide this election.
-            and not self.forgotten_index
+            and not self._has_live_leader()
+            # The answer would leave together with the vote, which may decide this election.
+            and not self._is_persisting_vote
+            and not self.lost_index
             and self.log.is_up_to_date(message.last_index, message.last_term)
         )
         self.send_now(PreVoteReply, message.sender, message.campaign_term, granted)
@@ -449,7 +450,7 @@ class RaftCore(ReplicaState):
         # section 4.1). A learner that does not know yet that it has become a voter may be needed for the majority.
         granted = (
             self.leader is None
-            and not self.forgotten_index
+            and not self.lost_index
             and self.hard_state.voted_for in (None, message.sender)
             and self.log.is_up_to_date(message.last_index, message.last_term)
         )
@@ -487,10 +488,10 @@ class RaftCore(ReplicaState):
 
     # --- Snapshots --------------------------------------------------------------------------------------------------
 
-    def snapshot_staged(self, piece: SnapshotPiece, offset: int) -> None:
-        """Ask for more, since the disk has everything before `offset` of the stream that `piece` belongs to."""
-        if piece.term == self.term:
-            self.send(SnapshotReply, piece.sender, piece.stream, offset)
+    def snapshot_staged(self, chunk: SnapshotChunk, offset: int) -> None:
+        """Ask for more, since the disk has everything before `offset` of the stream that `chunk` belongs to."""
+        if chunk.term == self.term:
+            self.send(SnapshotReply, chunk.sender, chunk.stream, offset)
 
     def snapshot_install(self, last_index: int, last_term: int) -> bool:
         """Return whether the disk should switch to a snapshot that is staged completely, or False if it is obsolete.
@@ -501,12 +502,12 @@ class RaftCore(ReplicaState):
         91 to 110 arrive. Then 101 to 110 would be written after a log that no longer exists, or be regarded as on disk
         already.
         """
-        assert self._persisting is None and self._following.switching_to is None
-        return self._following.switch(last_index, last_term)
+        assert self._persisting is None and self._following.installing_index is None
+        return self._following.begin_install(last_index, last_term)
 
     def snapshot_installed(self, last_index: int, configuration: Configuration) -> None:
         """Continue after the disk has switched pairs, sessions, meta and log to a snapshot, in one transaction."""
-        self._following.switched(last_index, configuration)
+        self._following.finish_install(last_index, configuration)
         if self.role in (Role.PRE_CANDIDATE, Role.CANDIDATE):
             self._become_follower(self.term, None)  # It asked for votes with another log and configuration.
         if self.leader is not None and self.leader != self.member:
@@ -525,14 +526,14 @@ class RaftCore(ReplicaState):
             if leading.reads_waiting:
                 leading.start_round()
             if leading.progress:
-                leading.serve_peers(own_disk_is_free=takes_persist and self._persisting is None)
+                leading.send_appends(own_disk_is_free=takes_persist and self._persisting is None)
         persist = self._take_persist(takes_persist)
         # Most of these are usually empty. A list is never changed after it was handed over.
-        committed = reads = refused = snapshots = pieces = messages = _NOTHING
+        committed = reads = refused = snapshots = chunks = messages = _NOTHING
         if takes_entries and self.applied_index < self.commit_index:
             committed = self.take_committed()
-        if self.now:
-            messages, self.now = self.now, []
+        if self.outbox:
+            messages, self.outbox = self.outbox, []
         if self._reads_released:
             reads, self._reads_released = self._reads_released, []
         if self._reads_refused:
@@ -540,18 +541,18 @@ class RaftCore(ReplicaState):
         if leading is not None and leading.snapshots_wanted:
             snapshots, leading.snapshots_wanted = leading.snapshots_wanted, []
         following = self._following
-        if following.pieces:
-            pieces, following.pieces = following.pieces, []
-        return Ready(messages, persist, committed, reads, refused, snapshots, pieces)
+        if following.chunks:
+            chunks, following.chunks = following.chunks, []
+        return Ready(messages, persist, committed, reads, refused, snapshots, chunks)
 
     def take_messages(self) -> Sequence[Message]:
         """Remove and return the messages that the next Ready would contain."""
-        messages, self.now = self.now, []
+        messages, self.outbox = self.outbox, []
         return messages
 
     def take_committed(self) -> Sequence[Entry]:
         """Return the next entries to apply: committed ones, in order, up to a limit. A Ready contains the same."""
-        if self.applied_index >= self.commit_index or self._following.switching_to is not None:
+        if self.applied_index >= self.commit_index or self._following.installing_index is not None:
             return _NOTHING
         committed = self.log.entries(self.applied_index + 1, self.commit_index, self.bounds.apply_bytes)
         self.applied_index = committed[-1].index
@@ -559,7 +560,7 @@ class RaftCore(ReplicaState):
         return committed
 
     def _take_persist(self, may_take: bool) -> Persist | None:
-        if self._persisting is not None or self._following.switching_to is not None:
+        if self._persisting is not None or self._following.installing_index is not None:
             return None
         hard_state = self.hard_state if self.hard_state != self.saved_hard_state else None
         taken = self.log.taken_index
@@ -572,7 +573,7 @@ class RaftCore(ReplicaState):
             return None
         self._persist_number += 1
         self._persisting = Persist(hard_state, tuple(self.log.take_unpersisted(last)), self._persist_number)
-        self._under_way, self.held = self.held, []
+        self._awaiting_persist, self.held = self.held, []
         return self._persisting
 
     def persisted(self, persist: Persist) -> None:
@@ -585,12 +586,12 @@ class RaftCore(ReplicaState):
                 # The vote leaves only now. Other voters may have slower disks, and save the term before their votes.
                 self.elapsed, self._voting_ticks = 0, 3 * min(self.stalled_ticks, SLOW_TICKS_MAX)
                 self._timeout = self._voting_ticks + self._draw_timeout()
-        self.disk_moved()
+        self.note_disk_progress()
         if persist.entries:
             last = persist.entries[-1]
             self.log.persisted(last.index, last.term)
-        if self._under_way:
-            self._deliver(self._under_way)
+        if self._awaiting_persist:
+            self._deliver(self._awaiting_persist)
         if self.leading is not None:
             self.leading.count_acknowledgements()
 
@@ -600,7 +601,7 @@ class RaftCore(ReplicaState):
         messages.clear()
         for message in delivered:
             if message.to != self.member:
-                self.now.append(message)
+                self.outbox.append(message)
             elif message.term == self.term:
                 self.step(message)
 
@@ -612,10 +613,10 @@ _STEPS: dict[type[Message], Callable[[RaftCore, Any], None]] = {
     VoteReply: RaftCore._step_vote_reply,
     TimeoutNow: RaftCore._step_timeout_now,
 }
-_ORDERS: dict[type[Message], Callable[[Following, Any], None]] = {
+_FROM_LEADER: dict[type[Message], Callable[[Following, Any], None]] = {
     Append: Following.step_append,
     Heartbeat: Following.step_heartbeat,
-    SnapshotPiece: Following.step_snapshot_piece,
+    SnapshotChunk: Following.step_snapshot_chunk,
 }
 """What a leader sends to its followers."""
 _REPLIES: dict[type[Message], Callable[[Leadership, Any], Any]] = {

@@ -6,7 +6,7 @@ from madkv.raft.configuration import Member
 from madkv.raft.state import ReplicaState
 
 
-class Quickest:
+class FastestQuorum:
     """The voters whose answers a leader is likely to need: those that answered first when it last asked all peers.
 
     Asking only these saves half of the work, for the leader and for the others. But the leader must ask all peers again
@@ -19,16 +19,16 @@ class Quickest:
         self.members: list[Member] = []
         """The peers to ask."""
 
-    def ask_all(self, peers: Iterable[Member]) -> None:
+    def select_all(self, peers: Iterable[Member]) -> None:
         """Ask all peers from now on, since nothing is known about them."""
         self._first = []
         self.members = [*peers]
 
-    def all_are_asked(self) -> None:
+    def start_measuring(self) -> None:
         """Note that the leader asks all peers now, to see which ones answer first."""
         self._first = []
 
-    def answered(self, sender: Member) -> None:
+    def responded(self, sender: Member) -> None:
         """Note that a peer has answered what the leader last asked all of them."""
         voters, first = self._state.configuration.voters, self._first
         if sender in voters and sender not in first:

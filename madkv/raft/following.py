@@ -6,7 +6,7 @@ already checked that the sender leads.
 
 from madkv.raft.configuration import Configuration, Member
 from madkv.raft.log import OldCopy
-from madkv.raft.messages import Append, AppendRefusal, AppendReply, Heartbeat, HeartbeatReply, SnapshotPiece
+from madkv.raft.messages import Append, AppendRefusal, AppendReply, Heartbeat, HeartbeatReply, SnapshotChunk
 from madkv.raft.state import ReplicaState
 
 
@@ -17,12 +17,12 @@ class Following:
         self._state = state
         self.leader_commit_index = 0
         """How far the leader has committed, according to its last Append. This replica may be far behind."""
-        self.pieces: list[SnapshotPiece] = []
+        self.chunks: list[SnapshotChunk] = []
         """Pieces for the disk to stage. They leave with the next Ready."""
-        self.switching_to: int | None = None
+        self.installing_index: int | None = None
         """The last entry of the snapshot that the disk is switching to, or None."""
         self._keeps_suffix = False  # whether the log contained that entry when the switch began
-        self.forgotten_index = 0
+        self.lost_index = 0
         """The last entry that this replica has lost because its disk was set back to an older state, or 0.
 
         Such a replica neither votes nor campaigns, since it may lack entries that were committed because it
@@ -39,7 +39,7 @@ class Following:
     def step_append(self, message: Append) -> None:
         """Process entries from the leader, or its question whether the logs agree."""
         self.leader_commit_index = message.commit_index
-        if self.switching_to is not None or not _follow_each_other(message):
+        if self.installing_index is not None or not _is_well_formed(message):
             return
         state, log = self._state, self._state.log
         previous = message.previous_index
@@ -50,9 +50,9 @@ class Following:
                 self.acknowledge(message.sender, state.commit_index)
                 return
         elif log.term_of(previous) != message.previous_term:
-            self._see_term()
+            self._reset_on_new_term()
             if previous <= self._claimed_index:
-                self.forgotten_index = max(self.forgotten_index, self._claimed_index)
+                self.lost_index = max(self.lost_index, self._claimed_index)
             self._refuse(message)
             return
         for entry in message.entries:
@@ -74,10 +74,10 @@ class Following:
     def acknowledge(self, leader: Member, match_index: int) -> None:
         """Tell the leader that the logs agree up to `match_index`, as soon as that is on disk."""
         state = self._state
-        self._see_term()
+        self._reset_on_new_term()
         self._agreed_index = max(self._agreed_index, match_index)
-        if self._agreed_index >= self.forgotten_index:
-            self.forgotten_index = 0
+        if self._agreed_index >= self.lost_index:
+            self.lost_index = 0
         for at, held in enumerate(state.held):
             if isinstance(held, AppendReply) and held.to == leader and held.term == state.term:
                 # Appends keep arriving while the disk is busy. When it is done, one answer covers all of them.
@@ -89,10 +89,10 @@ class Following:
     def step_heartbeat(self, message: Heartbeat) -> None:
         """Answer the leader, and commit what it has committed."""
         state = self._state
-        self._commit_as(message)
+        self._commit_from_heartbeat(message)
         state.send_now(HeartbeatReply, message.sender, message.round)
 
-    def _commit_as(self, message: Heartbeat) -> None:
+    def _commit_from_heartbeat(self, message: Heartbeat) -> None:
         """Commit what the leader has committed, as far as this process knows that its log is the same as the leader's.
 
         The leader names no entry that this replica has not acknowledged. But if the replica was restarted since, its
@@ -100,18 +100,18 @@ class Following:
         compare the logs first.
         """
         state, log, claimed = self._state, self._state.log, message.commit_index
-        self._see_term()
+        self._reset_on_new_term()
         state.commit_to(min(claimed, self._agreed_index))
         if claimed <= state.commit_index:
             return
         self._claimed_index = claimed
         if claimed > log.last_index:
-            self.forgotten_index = max(self.forgotten_index, claimed)
+            self.lost_index = max(self.lost_index, claimed)
             return
         # Refusing an entry after the end of the log makes the leader probe from where it believes that the logs agree.
         state.send_now(AppendRefusal, message.sender, log.last_index + 1, log.last_index, log.last_term)
 
-    def _see_term(self) -> None:
+    def _reset_on_new_term(self) -> None:
         """Forget how far this log agrees with that of an earlier term's leader."""
         if self._agreed_term != self._state.term:
             self._agreed_term, self._agreed_index, self._claimed_index = self._state.term, 0, 0
@@ -133,30 +133,30 @@ class Following:
 
     # --- Snapshots --------------------------------------------------------------------------------------------------
 
-    def step_snapshot_piece(self, message: SnapshotPiece) -> None:
+    def step_snapshot_chunk(self, message: SnapshotChunk) -> None:
         """Process a piece of the leader's snapshot: hand it to the disk unless this log already covers the snapshot."""
         if message.last_index <= self._state.commit_index:
             self.acknowledge(message.sender, self._state.commit_index)
         else:
-            self.pieces.append(message)
+            self.chunks.append(message)
 
-    def switch(self, last_index: int, last_term: int) -> bool:
+    def begin_install(self, last_index: int, last_term: int) -> bool:
         """Return whether the disk may switch to a snapshot up to `last_index`, or False if it is obsolete."""
         if last_index <= self._state.applied_index:
             return False
-        self.switching_to = last_index
+        self.installing_index = last_index
         self._keeps_suffix = self._state.log.term_of(last_index) == last_term
         return True
 
-    def switched(self, last_index: int, configuration: Configuration) -> None:
+    def finish_install(self, last_index: int, configuration: Configuration) -> None:
         """Continue after the disk has switched to the snapshot.
 
         If the log contained the snapshot's last entry, later entries stay, since they may already have been
         acknowledged.
         """
         state = self._state
-        assert self.switching_to == last_index
-        self.switching_to = None
+        assert self.installing_index == last_index
+        self.installing_index = None
         state.log.snapshot_installed(last_index, keeps_suffix=self._keeps_suffix)
         later = [each for each in state.configurations if each[0] > last_index] if self._keeps_suffix else []
         state.configurations = [(last_index, configuration), *later]
@@ -165,7 +165,7 @@ class Following:
         state.applied_index = last_index
 
 
-def _follow_each_other(message: Append) -> bool:
+def _is_well_formed(message: Append) -> bool:
     """Return whether the entries have no gaps and their terms never decrease, as in every leader's log."""
     index, term = message.previous_index, message.previous_term
     for entry in message.entries:

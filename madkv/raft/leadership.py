@@ -12,12 +12,12 @@ import attrs
 from madkv.raft.bounds import (
     ELECTION_TICKS,
     HEARTBEAT_TICKS,
-    QUIET_HEARTBEAT_TICKS,
+    IDLE_HEARTBEAT_TICKS,
     SLOW_TICKS_MAX,
     STALLED_TICKS,
 )
 from madkv.raft.configuration import Configuration, Member, quorum_value
-from madkv.raft.fastest_quorum import Quickest
+from madkv.raft.fastest_quorum import FastestQuorum
 from madkv.raft.log import OldCopy
 from madkv.raft.messages import (
     ENTRY_OVERHEAD_BYTES,
@@ -69,9 +69,9 @@ class Leadership:
         """The last entry that may be sent and written: the end of the log when the previous batch was committed."""
         self._batch_tick = state.ticks  # when that batch was first sent
         self._commit_ticks = 0  # how long batches have lately taken to be committed
-        self._late_end = 0  # the same for peers that no batch waits for, see `serve_peers`
-        self._asked_end = 0  # the batch that was on its way at the last tick, when it was sent to all
-        self._quick_to_write = Quickest(state)
+        self._deferred_end = 0  # the same for peers that no batch waits for, see `send_appends`
+        self._broadcast_end = 0  # the batch that was on its way at the last tick, when it was sent to all
+        self._write_quorum = FastestQuorum(state)
         self.has_more_to_send = False
         """Whether the last Ready may have left out something that may be sent."""
         self.snapshots_wanted: list[Member] = []
@@ -81,9 +81,9 @@ class Leadership:
         """Reads that have no round yet."""
         self.rounds: deque[tuple[int, int, list[Hashable]]] = deque()
         """Rounds that a majority has not answered yet: (round, index, reads), oldest first."""
-        self._round_of_all = 0  # the latest round in which all peers were asked
-        self._quick_to_answer = Quickest(state)
-        self.follow_configuration()
+        self._broadcast_round = 0  # the latest round in which all peers were asked
+        self._read_quorum = FastestQuorum(state)
+        self.update_peers()
         # Without an entry of its own term, a leader cannot know what is committed, and reads would have to wait
         # (section 8).
         self._term_start_index = state.append_own(EntryKind.NOOP)
@@ -98,32 +98,32 @@ class Leadership:
             self._transfer_elapsed += 1
             if self._transfer_elapsed >= self._transfer_ticks:
                 self.successor = None  # the transfer has failed, so continue to lead
-        if state.elapsed >= ELECTION_TICKS and not state.may_others_write:
+        if state.elapsed >= ELECTION_TICKS and not state.peers_may_be_writing:
             state.elapsed = 0
             if not state.configuration.is_quorum({*self._active_peers(), state.member}):
                 # No majority answers. Its clients may find another leader (check-quorum).
                 self._step_down()
                 return
-        if self._let_another_lead():
+        if self._yield_if_disk_stalled():
             return
-        self._serve_late()
+        self._release_deferred()
         self._heartbeat_elapsed += 1
-        if self._heartbeat_elapsed >= (QUIET_HEARTBEAT_TICKS if self._is_quiet else HEARTBEAT_TICKS):
+        if self._heartbeat_elapsed >= (IDLE_HEARTBEAT_TICKS if self._is_idle else HEARTBEAT_TICKS):
             self._heartbeat_elapsed = 0
             self._known_index = state.commit_index
             for to, progress in self.progress.items():
                 if self._is_active(progress):
-                    self._ask_again(to, progress)
+                    self._probe_again(to, progress)
                     self._known_index = min(self._known_index, progress.match_index)
             if self.rounds:
-                self._quick_to_answer.ask_all(self.progress)  # A peer that was asked has failed or is slow.
+                self._read_quorum.select_all(self.progress)  # A peer that was asked has failed or is slow.
             self.round += 1
-            self._round_of_all = self.round
-            self._quick_to_answer.all_are_asked()
+            self._broadcast_round = self.round
+            self._read_quorum.start_measuring()
             self._send_heartbeats(self.progress)
 
     @property
-    def _is_quiet(self) -> bool:
+    def _is_idle(self) -> bool:
         """Whether nothing is under way that a lost message or a failed peer could delay."""
         is_waiting = self.reads_waiting or self.rounds or self.successor is not None
         return not is_waiting and self._known_index == self._state.log.last_index
@@ -133,34 +133,34 @@ class Leadership:
         """After how many ticks something is due if nothing else happens; None if nothing will be."""
         if not self.progress and self._state.commit_index == self._state.log.last_index:
             return None
-        return max(1, QUIET_HEARTBEAT_TICKS - self._heartbeat_elapsed) if self._is_quiet else 1
+        return max(1, IDLE_HEARTBEAT_TICKS - self._heartbeat_elapsed) if self._is_idle else 1
 
-    def _serve_late(self) -> None:
+    def _release_deferred(self) -> None:
         """Let all peers have everything up to the current batch, and see which ones acknowledge it first."""
-        self._late_end = self._asked_end = self.batch_end
+        self._deferred_end = self._broadcast_end = self.batch_end
         if self.batch_end > self._state.commit_index:
-            self._quick_to_write.all_are_asked()
-            self._count_those_who_have_it()
+            self._write_quorum.start_measuring()
+            self._count_earlier_acks()
 
-    def _count_those_who_have_it(self) -> None:
+    def _count_earlier_acks(self) -> None:
         """Count peers that already have the current batch as quick, since they will not acknowledge it again."""
         if self.batch_end > self._state.commit_index:
             for peer, progress in self.progress.items():
                 if progress.match_index >= self.batch_end:
-                    self._quick_to_write.answered(peer)
+                    self._write_quorum.responded(peer)
 
     @property
-    def batch_on_its_way(self) -> int | None:
+    def batch_in_flight(self) -> int | None:
         """The last entry of the batch that peers have yet to confirm, or None."""
         return self.batch_end if self._state.commit_index < self.batch_end and self.progress else None
 
-    def hurry(self) -> None:
+    def broadcast_batch(self) -> None:
         """Send the current batch to all peers, since a replica that it waits for has failed or is busy."""
-        self._late_end = self.batch_end
-        self._quick_to_write.ask_all(self.progress)
-        self._count_those_who_have_it()
+        self._deferred_end = self.batch_end
+        self._write_quorum.select_all(self.progress)
+        self._count_earlier_acks()
 
-    def _let_another_lead(self) -> bool:
+    def _yield_if_disk_stalled(self) -> bool:
         """Try to give up leadership because this leader's disk is late. Return whether this replica has stepped down.
 
         It could lead for ever: heartbeats need no disk, and the others can commit without it. It gives up only if they
@@ -213,10 +213,10 @@ class Leadership:
         ):
             return None
         index = state.append_own(EntryKind.CONFIGURATION, configuration.encode())
-        self.follow_configuration()
+        self.update_peers()
         return index
 
-    def follow_configuration(self) -> None:
+    def update_peers(self) -> None:
         """Adapt the peers to the current configuration."""
         state = self._state
         peers = state.configuration.members - {state.member}
@@ -225,8 +225,8 @@ class Leadership:
         for new in sorted(peers - self.progress.keys()):
             self.progress[new] = Progress(next_index=state.log.last_index + 1, heard_tick=state.ticks)
         self.voting = [self.progress[peer] for peer in peers & state.configuration.voters]
-        self._quick_to_answer.ask_all(self.progress)
-        self._quick_to_write.ask_all(self.progress)
+        self._read_quorum.select_all(self.progress)
+        self._write_quorum.select_all(self.progress)
         self.has_more_to_send = self.has_more_to_send and bool(peers)
         # Of fewer voters, those that have answered may be a majority.
         self._release_rounds()
@@ -275,8 +275,8 @@ class Leadership:
                 f"{log.last_index}: a replica of this group was started on an old copy of its directory"
             )
         if progress.acknowledged(message.match_index):
-            if message.match_index >= self._asked_end:
-                self._quick_to_write.answered(message.sender)
+            if message.match_index >= self._broadcast_end:
+                self._write_quorum.responded(message.sender)
             if progress.flow is Flow.SNAPSHOT and message.match_index + 1 >= log.first_index:
                 progress.replicate()  # An earlier stream was completed after all, and the log has the entries after it.
             if self.successor == message.sender:
@@ -312,8 +312,8 @@ class Leadership:
         progress = self.heard(message.sender)
         if progress is None:
             return False
-        if message.round == self._round_of_all:
-            self._quick_to_answer.answered(message.sender)
+        if message.round == self._broadcast_round:
+            self._read_quorum.responded(message.sender)
         if message.round > progress.acked_round:
             progress.acked_round = message.round
             waiting = len(self.rounds)
@@ -321,7 +321,7 @@ class Leadership:
             if len(self.rounds) < waiting:
                 return True
         if not was_active:
-            self._ask_again(message.sender, progress)  # It may need entries or a snapshot now.
+            self._probe_again(message.sender, progress)  # It may need entries or a snapshot now.
         return not was_active
 
     def count_acknowledgements(self) -> None:
@@ -341,20 +341,20 @@ class Leadership:
 
     # --- Sending ----------------------------------------------------------------------------------------------------
 
-    def serve_peers(self, *, own_disk_is_free: bool) -> None:
+    def send_appends(self, *, own_disk_is_free: bool) -> None:
         """Send to all peers. If one Ready cannot contain everything, the next one begins with the next peer.
 
         One batch is on its way at a time. Until it is committed, the next one gathers. So a batch costs each member one
         message and one commit, however many calls it contains. Peers that lack earlier entries get them meanwhile.
 
         A batch goes to just enough peers for a majority, the quickest ones. The others get all new entries with every
-        tick, at a fraction of the cost, or when `hurry` is called. Two kinds of batches go to all peers at once. One is
-        a large batch: a message and a commit for each peer cost little compared with its content, and it does not have
-        to wait for a peer that happens to be busy. The other is a batch that begins while the leader's own disk is
-        busy: the quickest peers are a majority only together with the leader.
+        tick, at a fraction of the cost, or when `broadcast_batch` is called. Two kinds of batches go to all peers at
+        once. One is a large batch: a message and a commit for each peer cost little compared with its content, and it
+        does not have to wait for a peer that happens to be busy. The other is a batch that begins while the leader's
+        own disk is busy: the quickest peers are a majority only together with the leader.
         """
         bounds, order = self._state.bounds, [*self.progress.items()]
-        self._entries_left, self._bytes_left = bounds.turn_entries, bounds.turn_bytes
+        self._entries_left, self._bytes_left = bounds.ready_entries, bounds.ready_bytes
         # There are no proposals during a transfer of leadership, and the successor needs the whole log.
         if self._state.commit_index >= self.batch_end:
             self._batch_tick = self._state.ticks
@@ -362,7 +362,7 @@ class Leadership:
             self.batch_end = self._state.log.last_index
             is_large = self.batch_end - self._state.commit_index >= LARGE_BATCH
             if is_large or not own_disk_is_free or self.successor is not None:
-                self._late_end = self.batch_end
+                self._deferred_end = self.batch_end
         if self.has_more_to_send:
             self.has_more_to_send = False
             if self._served_next in self.progress:
@@ -382,7 +382,7 @@ class Leadership:
 
     def _end_for(self, to: Member) -> int:
         """Return the last entry that may be sent to this peer."""
-        return self.batch_end if to in self._quick_to_write.members else self._late_end
+        return self.batch_end if to in self._write_quorum.members else self._deferred_end
 
     def _send_entries(self, to: Member, progress: Progress, end: int) -> None:
         """Send the entries up to `end` that the peer lacks, within the limits of its flow and of this Ready."""
@@ -422,7 +422,7 @@ class Leadership:
             progress.sent(previous + len(entries), size)
         return True
 
-    def _ask_again(self, to: Member, progress: Progress) -> None:
+    def _probe_again(self, to: Member, progress: Progress) -> None:
         """Ask a peer again whether the logs agree, since the last message or its answer may be lost.
 
         Later messages might never reveal the loss. Call this only for peers that answer: silent ones get nothing but
@@ -448,7 +448,7 @@ class Leadership:
         if progress is not None and progress.flow is Flow.SNAPSHOT:
             progress.snapshot_index = last_index
 
-    def snapshot_given_up(self, to: Member) -> None:
+    def snapshot_aborted(self, to: Member) -> None:
         """Probe the peer again, since its snapshot could not be streamed to the end."""
         progress = self.progress.get(to)
         if progress is not None and progress.flow is Flow.SNAPSHOT:
@@ -471,7 +471,7 @@ class Leadership:
     # --- ReadIndex --------------------------------------------------------------------------------------------------
 
     @property
-    def index_to_read(self) -> int | None:
+    def local_read_index(self) -> int | None:
         """The entry that must be applied before a read is answered; None if peers must be asked as well.
 
         The only voter need not ask whether it still leads, since no other replica could have been elected.
@@ -496,7 +496,7 @@ class Leadership:
         self.round += 1
         self.rounds.append((self.round, commit_index, self.reads_waiting))
         self.reads_waiting = []
-        self._send_heartbeats(self._quick_to_answer.members)
+        self._send_heartbeats(self._read_quorum.members)
         self._release_rounds()
 
     def _release_rounds(self) -> None:

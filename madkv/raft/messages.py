@@ -142,7 +142,7 @@ class TimeoutNow(Message):
 
 
 @value_class
-class SnapshotPiece(Message):
+class SnapshotChunk(Message):
     """A piece of a snapshot that covers the log up to `last_index`. It begins at `offset`; `done` marks the last piece.
 
     `stream` numbers the leader's streams of this term in ascending order. Each stream starts at the beginning of a

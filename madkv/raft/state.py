@@ -49,28 +49,28 @@ class ReplicaState:
         """Ticks since it heard a leader or gave its vote. For a leader: since it last checked for a majority."""
         self.stalled_ticks = 0
         """Ticks since the disk last completed something, while it has work."""
-        self._others_done_tick = 0  # when the others should have written what this disk has written
+        self._peers_done_tick = 0  # when the others should have written what this disk has written
         # Outgoing messages.
         self.saved_hard_state = hard_state
-        self.now: list[Message] = []
+        self.outbox: list[Message] = []
         """Messages that leave with the next Ready."""
         self.held: list[Message] = []
         """Messages that wait until the next persist is taken, and then until it is done."""
 
     # --- The disk ---------------------------------------------------------------------------------------------------
 
-    def disk_moved(self) -> None:
+    def note_disk_progress(self) -> None:
         """Note that the disk has completed something. The driver also calls this after work that the core ignores."""
-        self._others_done_tick = max(self._others_done_tick, self.ticks + min(self.stalled_ticks, SLOW_TICKS_MAX))
+        self._peers_done_tick = max(self._peers_done_tick, self.ticks + min(self.stalled_ticks, SLOW_TICKS_MAX))
         self.stalled_ticks = 0
 
     @property
-    def may_others_write(self) -> bool:
+    def peers_may_be_writing(self) -> bool:
         """Whether peers may be silent because they write what this disk is writing, or has just written.
 
         All disks get a batch at about the same time, and may be equally slow. They may take twice as long as this one.
         """
-        return 0 < self.stalled_ticks <= SLOW_TICKS_MAX or self.ticks < self._others_done_tick
+        return 0 < self.stalled_ticks <= SLOW_TICKS_MAX or self.ticks < self._peers_done_tick
 
     # --- Term and vote ----------------------------------------------------------------------------------------------
 
@@ -136,7 +136,7 @@ class ReplicaState:
         """
         message = kind(self.member, to, self.term, *values, **named)
         if self.hard_state == self.saved_hard_state:
-            self.now.append(message)
+            self.outbox.append(message)
             return
         # While a disk hangs, peers repeat their questions. The latest answer to each is enough.
         for at, other in enumerate(self.held):

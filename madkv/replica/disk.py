@@ -53,7 +53,7 @@ class InlineDisk:
 QUICK_SECONDS = 0.002
 """The reactor's thread does short work itself if this work took less time on average, over about the last 16 pieces."""
 STALL_SECONDS = 0.1
-CAREFUL_WORKS = 10_000
+OFFLOADED_JOBS_AFTER_STALL = 10_000
 """After a piece of short work that took longer than STALL_SECONDS, the disk's thread does so many others."""
 _WEIGHT = 1 / 16
 
@@ -97,7 +97,7 @@ class DiskThread:
         took = time.monotonic() - began
         self._average_seconds += (took - self._average_seconds) * _WEIGHT
         if took > STALL_SECONDS:
-            self._careful_left = CAREFUL_WORKS
+            self._careful_left = OFFLOADED_JOBS_AFTER_STALL
         elif self._careful_left:
             self._careful_left -= 1
         return result

@@ -19,11 +19,11 @@ from twisted.logger import Logger
 
 from madkv.raft.bounds import ELECTION_TICKS, SLOW_TICKS_MAX, STALLED_TICKS
 from madkv.raft.core import Persist, RaftCore
-from madkv.raft.messages import Entry, SnapshotPiece
+from madkv.raft.messages import Entry, SnapshotChunk
 from madkv.replica.disk import Disk
 from madkv.replica.events import Events
-from madkv.replica.interfaces import AppliedPairs, Machine, Storage, Tuning
-from madkv.replica.snapshots import ArrivingPieces, SnapshotStreams, head_of
+from madkv.replica.interfaces import FSM, AppliedPairs, Storage, Tuning
+from madkv.replica.snapshot_transfer import ChunkReceiver, SnapshotStreams, head_of
 from madkv.storage.batch import Batch
 from madkv.storage.snapshot import SnapshotHead
 
@@ -43,7 +43,7 @@ class DiskWork:
     _core: RaftCore
     _storage: Storage
     _disk: Disk
-    _machine: Machine
+    _machine: FSM
     _pairs: AppliedPairs
     _streams: SnapshotStreams
     _to_apply: deque[Entry]
@@ -67,7 +67,7 @@ class DiskWork:
         self._flush_ticks_left = 0  # how much longer the flush may take than other commits
         self._began = 0.0  # when the disk got its present work
         self._told_slow = self._told_hanging = -TOLD_EVERY_SECONDS  # when the log last had such a line
-        self.arriving = ArrivingPieces()
+        self.receiver = ChunkReceiver()
         self._staged: SnapshotHead | None = None
         self.snapshots_installed = 0
 
@@ -113,11 +113,11 @@ class DiskWork:
                 is_short=not is_flush and self._core.led_term is None,
             )
             return is_flush
-        if self.arriving.waiting is not None:
-            piece = self.arriving.take()
+        if self.receiver.waiting is not None:
+            chunk = self.receiver.take()
             self._run(
-                lambda: self._storage.stage(head_of(piece), piece.offset, piece.data),
-                lambda staged_bytes: self._piece_staged(piece, staged_bytes),
+                lambda: self._storage.stage(head_of(chunk), chunk.offset, chunk.data),
+                lambda staged_bytes: self._chunk_staged(chunk, staged_bytes),
             )
         return False
 
@@ -137,7 +137,7 @@ class DiskWork:
                 then(result)
             except Exception as failure:
                 error = failure
-        self._core.disk_moved()
+        self._core.note_disk_progress()
         self._moved(error)
 
     # --- Commits ----------------------------------------------------------------------------------------------------
@@ -164,7 +164,7 @@ class DiskWork:
         the entries that it has missed, or a snapshot if that is shorter.
         """
         tuning, storage, leading = self._tuning, self._storage, self._core.leading
-        target = storage.cut(tuning.log_entries_kept, tuning.log_bytes_kept)
+        target = storage.compaction_point(tuning.log_entries_kept, tuning.log_bytes_kept)
         if leading is not None:
             data_bytes = storage.data_bytes
             held_max = max(tuning.log_bytes_held_max, data_bytes // 4)
@@ -174,8 +174,8 @@ class DiskWork:
                 (leading.index_to_keep(tuning.restart_ticks), min(held_max, data_bytes)),
             ):
                 if needed is not None and needed < target:
-                    target = min(target, max(needed, storage.cut(storage.last_index, bytes_max)))
-            self._streams.give_up_before(target)
+                    target = min(target, max(needed, storage.compaction_point(storage.last_index, bytes_max)))
+            self._streams.abort_before(target)
         return storage.compaction_target(target)
 
     def _tell_slow(self, seconds: float) -> None:
@@ -203,10 +203,10 @@ class DiskWork:
 
     # --- Snapshots --------------------------------------------------------------------------------------------------
 
-    def _piece_staged(self, piece: SnapshotPiece, staged_bytes: int) -> None:
-        self._core.snapshot_staged(piece, staged_bytes)
-        if piece.done and staged_bytes == piece.offset + len(piece.data):
-            self._staged = head_of(piece)
+    def _chunk_staged(self, chunk: SnapshotChunk, staged_bytes: int) -> None:
+        self._core.snapshot_staged(chunk, staged_bytes)
+        if chunk.done and staged_bytes == chunk.offset + len(chunk.data):
+            self._staged = head_of(chunk)
         if self._staged is not None:
             self._try_install(self._staged)
 
@@ -224,7 +224,7 @@ class DiskWork:
         self._storage.installed(head)
         self.snapshots_installed += 1
         self._events.add("snapshot installed", index=head.last_index)
-        self.arriving.forget(head.last_index)
+        self.receiver.forget(head.last_index)
         self._to_apply.clear()  # The snapshot includes these entries.
         self._pairs.forget()
         self._applied_bytes = self._applied_writes = 0

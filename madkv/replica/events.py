@@ -19,7 +19,7 @@ class Events:
         """Record an event that happens now. `facts` must be values that JSON can represent."""
         self._kept.append((self._clock.seconds(), {"what": what, **facts}))
 
-    def told(self) -> list[dict[str, Any]]:
+    def recent(self) -> list[dict[str, Any]]:
         """Return all events, oldest first. `ago` is the age in seconds, since machines may not agree on the time."""
         now = self._clock.seconds()
         return [{"ago": round(now - at, 3), **facts} for at, facts in self._kept]

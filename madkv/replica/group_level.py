@@ -18,7 +18,7 @@ from twisted.logger import Logger
 
 from madkv.errors import Interrupted, MadKVError, NotLeader, Rejected
 from madkv.levels import LATEST
-from madkv.replica.proposals import told
+from madkv.replica.proposals import result_of
 from madkv.replica.replica import Replica
 from madkv.state.operations import RaiseLevel
 from madkv.wire.writes import Writes
@@ -78,7 +78,7 @@ class GroupLevel:
             if missing := await self._missing(level):
                 raise Rejected("; ".join(missing))
             if members == replica.core.configuration.members:
-                await told(partial(replica.propose, following=self.following(level)), RaiseLevel(level))
+                await result_of(partial(replica.propose, following=self.following(level)), RaiseLevel(level))
                 self.log.info("group {group} has format level {number}", group=self._group, number=self.level)
         return self.level
 

@@ -2,7 +2,7 @@
 
 from twisted.internet.interfaces import IReactorTime
 
-from madkv.replica.interfaces import Machine
+from madkv.replica.interfaces import FSM
 
 CLOCK_TICKS_MAX = 2
 """While there are leases, a leader reads its clock at least once in so many ticks."""
@@ -14,7 +14,7 @@ for leases."""
 class GroupTime:
     """The leader's clock. It continues from the latest applied time, so the group's time never goes back."""
 
-    def __init__(self, clock: IReactorTime, machine: Machine) -> None:
+    def __init__(self, clock: IReactorTime, machine: FSM) -> None:
         self._clock = clock
         self._machine = machine
         self._base_ms = 0

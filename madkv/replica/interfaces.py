@@ -16,21 +16,21 @@ from madkv.limits import (
     REPLAY_BYTES,
     UNCOMMITTED_BYTES_MAX,
 )
-from madkv.raft.bounds import USUAL, Bounds
+from madkv.raft.bounds import DEFAULT_BOUNDS, Bounds
 from madkv.raft.configuration import Configuration
 from madkv.raft.log import LogReader
 from madkv.raft.messages import HardState
 from madkv.state.executor import Pairs
 from madkv.state.operations import Operation, Outcome, Result
 from madkv.storage.batch import Batch, Table
-from madkv.storage.snapshot import PIECE_BYTES, SnapshotHead, SnapshotReader
+from madkv.storage.snapshot import CHUNK_BYTES, SnapshotHead, SnapshotReader
 from madkv.wire.writes import Writes
 
 TICK_SECONDS = 0.06
 """An election time-out is 10 to 19 ticks, which is about 0.6 to 1.1 s."""
 RESTART_TICKS = 10_000
 """How long a leader keeps the log for a silent peer: ten minutes, in which a machine can restart or be upgraded."""
-PATIENCE_SECONDS = 0.02
+BROADCAST_AFTER_SECONDS = 0.02
 """How long the quickest peers may take to confirm a batch before all peers get it."""
 APPLIED_PER_SLICE = 256
 APPLIED_SLICE_SECONDS = 0.005
@@ -54,15 +54,15 @@ class Storage(LogReader, Protocol):
     @property
     def configurations(self) -> list[tuple[int, Configuration]]: ...
     def sessions(self) -> list[tuple[bytes, bytes]]: ...
-    def cut(self, entries_kept: int, bytes_kept: int) -> int: ...
+    def compaction_point(self, entries_kept: int, bytes_kept: int) -> int: ...
     def compaction_target(self, wanted: int) -> int | None: ...
-    def end_turn(self) -> None: ...
+    def release_reader(self) -> None: ...
     def write(self, batch: Batch) -> None: ...
     def written(self, batch: Batch) -> None: ...
-    def stage(self, head: SnapshotHead, offset: int, piece: bytes) -> int: ...
+    def stage(self, head: SnapshotHead, offset: int, chunk: bytes) -> int: ...
     def install(self, head: SnapshotHead) -> list[tuple[bytes, bytes]]: ...
     def installed(self, head: SnapshotHead) -> None: ...
-    def open_snapshot(self, piece_bytes: int | None = None) -> SnapshotReader: ...
+    def open_snapshot(self, chunk_bytes: int | None = None) -> SnapshotReader: ...
     def close(self) -> None: ...
 
 
@@ -78,7 +78,7 @@ class AppliedPairs(Pairs, Protocol):
     def forget(self) -> None: ...
 
 
-class Machine(Protocol):
+class FSM(Protocol):
     """What a group replicates: StateMachine, which describes each method, or the managers' state machine."""
 
     last_applied: int
@@ -102,7 +102,7 @@ class Tuning:
     """How often regular work happens. Simulations do it more often."""
 
     tick_seconds: float = TICK_SECONDS
-    patience_seconds: float = PATIENCE_SECONDS
+    broadcast_after_seconds: float = BROADCAST_AFTER_SECONDS
     flush_bytes: int = FLUSH_BYTES
     flush_writes: int = FLUSH_WRITES
     flush_rows: int = FLUSH_ROWS
@@ -115,5 +115,5 @@ class Tuning:
     unapplied_entries: int = UNAPPLIED_ENTRIES
     reads_slice_seconds: float = READS_SLICE_SECONDS
     uncommitted_bytes_max: int = UNCOMMITTED_BYTES_MAX
-    piece_bytes: int = PIECE_BYTES
-    bounds: Bounds = USUAL
+    chunk_bytes: int = CHUNK_BYTES
+    bounds: Bounds = DEFAULT_BOUNDS

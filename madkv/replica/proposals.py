@@ -26,7 +26,7 @@ Answered = Callable[[Any], None]
 """Called with the result of an operation (for Writes: a list of outcomes), or with the error that prevented it."""
 
 
-async def told(call: Callable[..., None], *arguments: Any) -> Any:
+async def result_of(call: Callable[..., None], *arguments: Any) -> Any:
     """Call `propose` or `read` of a replica. Return what it tells its callback, or raise that if it is an error."""
     answered: Deferred[Any] = Deferred()
     call(*arguments, answered.callback)

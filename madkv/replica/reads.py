@@ -9,13 +9,13 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 
 from madkv.raft.core import ReleasedRead
-from madkv.replica.interfaces import AppliedPairs, Machine
+from madkv.replica.interfaces import FSM, AppliedPairs
 from madkv.storage.records import Damaged
 
 T = TypeVar("T")
 
 
-class Turns(OrderedDict[Hashable, deque[T]]):
+class RoundRobin(OrderedDict[Hashable, deque[T]]):
     """Round-robin queue: an owner with a thousand items delays the others by one item at a time.
 
     It has the items by their owners, beginning with the owner that is next. The items of an owner stay in order.
@@ -54,7 +54,7 @@ class Reads:
 
     log = Logger()
 
-    def __init__(self, machine: Machine, pairs: AppliedPairs, clock: IReactorTime, slice_seconds: float) -> None:
+    def __init__(self, machine: FSM, pairs: AppliedPairs, clock: IReactorTime, slice_seconds: float) -> None:
         """`slice_seconds` is how long `answer_some` may take."""
         self._machine = machine
         self._pairs = pairs
@@ -62,7 +62,7 @@ class Reads:
         self._slice_seconds = slice_seconds
         self.released: deque[ReleasedRead] = deque()
         """Reads that may have to wait until entries are applied, by index."""
-        self.due: Turns[Read] = Turns()
+        self.due: RoundRobin[Read] = RoundRobin()
         """Reads that can be answered now."""
 
     def answer_some(self) -> bool:

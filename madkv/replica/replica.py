@@ -1,7 +1,7 @@
 """One replica at work: the loop that feeds RaftCore and does what its Readies say.
 
 Overview. Every event goes into the core: a proposal, a read, a message, a tick, the end of a commit. Then follows a
-*turn*, which does everything that the core has ready. `_do_what_is_ready` shows a turn from top to bottom. If commits
+*turn*, which does everything that the core has ready. `_handle_ready` shows a turn from top to bottom. If commits
 take time, the turn comes after the reactor's other work, so that all calls that arrive together share one Ready and one
 commit. During a commit, the next one gathers: this is group commit.
 
@@ -27,7 +27,7 @@ from twisted.logger import Logger
 
 from madkv.errors import Busy, Interrupted, NotLeader
 from madkv.limits import FIRST_TRY_SECONDS
-from madkv.raft.bounds import QUIET_HEARTBEAT_TICKS
+from madkv.raft.bounds import IDLE_HEARTBEAT_TICKS
 from madkv.raft.configuration import Configuration, Member
 from madkv.raft.core import RaftCore
 from madkv.raft.leadership import Leadership
@@ -36,10 +36,10 @@ from madkv.replica.disk import Disk
 from madkv.replica.disk_work import DiskWork
 from madkv.replica.events import Events
 from madkv.replica.group_time import CLOCK_TICKS_MAX, GroupTime
-from madkv.replica.interfaces import APPLIED_SLICE_SECONDS, AppliedPairs, Machine, Storage, Tuning
+from madkv.replica.interfaces import APPLIED_SLICE_SECONDS, FSM, AppliedPairs, Storage, Tuning
 from madkv.replica.proposals import Answered, Proposal, Proposals
 from madkv.replica.reads import Read, Reads
-from madkv.replica.snapshots import SnapshotStreams
+from madkv.replica.snapshot_transfer import SnapshotStreams
 from madkv.replica.ticks import Ticks
 from madkv.state.operations import SINCE, Operation, RaiseLevel, Settle, Tick, WriteBatch, decode, encode
 from madkv.state.state_machine import StateMachine
@@ -67,7 +67,7 @@ class Replica:
         draw: Callable[[int], int],
         failed: Callable[[Exception], None],
         tuning: Tuning | None = None,
-        machine: Machine | None = None,
+        machine: FSM | None = None,
         leadership_changed: Callable[[], None] = lambda: None,
         members_changed: Callable[[], None] = lambda: None,
     ) -> None:
@@ -80,7 +80,7 @@ class Replica:
         none. `members_changed` is called when a change that this replica has proposed as the leader is committed.
         """
         self._tuning = Tuning() if tuning is None else tuning
-        self.state_machine: Machine = StateMachine(pairs) if machine is None else machine
+        self.state_machine: FSM = StateMachine(pairs) if machine is None else machine
         self.state_machine.restore(self.state_machine.decode_rows(storage.sessions()), storage.applied_index)
         self.core = RaftCore(
             member,
@@ -105,13 +105,13 @@ class Replica:
         """The number of changes of the leader, including changes from and to no leader."""
         self.events = Events(clock)
         self._streams = SnapshotStreams(
-            self.core, lambda: storage.open_snapshot(self._tuning.piece_bytes), send, self.events
+            self.core, lambda: storage.open_snapshot(self._tuning.chunk_bytes), send, self.events
         )
         self._is_running = False
         self._has_failed = False
         self._ticks = Ticks(clock, self._tuning.tick_seconds, self._ticks_to_next, self._pass, self._tick)
         self._patience: IDelayedCall | None = None
-        # Turns.
+        # RoundRobin.
         self._is_turn_due = False
         self._is_in_turn = False
         self._wants_turn = False
@@ -154,7 +154,7 @@ class Replica:
             return
         self.halt()
         self._interrupt_callers()
-        for read in [*self.core.end_reads(), *self._reads.take_all()]:
+        for read in [*self.core.drain_reads(), *self._reads.take_all()]:
             assert isinstance(read, Read)
             self._tell(read.released, Interrupted("the server is shutting down"))
 
@@ -188,7 +188,7 @@ class Replica:
         if isinstance(operation, (Writes, Settle)):
             self._proposals.gather(operation, answered)
         else:
-            self._propose_gathered()  # Writes take effect in the order in which they arrived.
+            self._propose_queued()  # Writes take effect in the order in which they arrived.
             self._append(operation, [answered])
             if following is not None:
                 assert isinstance(operation, RaiseLevel)
@@ -208,9 +208,9 @@ class Replica:
         if self._was_slow:
             self._was_slow = False
             self._proposals.answer_retries(self.state_machine.recorded)
-        self._propose_gathered()
+        self._propose_queued()
 
-    def _propose_gathered(self) -> None:
+    def _propose_queued(self) -> None:
         level, has_long_values = self.state_machine.level, self._storage.has_long_values
         for batch, callers in self._proposals.take_batches(level, has_long_values):
             self._append(batch, callers)
@@ -241,7 +241,7 @@ class Replica:
             released(Interrupted("the server is shutting down"))
             return
         leading = self.core.leading
-        index = None if leading is None or leading.voting else leading.index_to_read
+        index = None if leading is None or leading.voting else leading.local_read_index
         if index is not None and index <= self.state_machine.last_applied and not self._is_in_turn:
             self._release_at_once(key, released)
         else:
@@ -269,7 +269,7 @@ class Replica:
             return
         self._is_in_turn = False
         if self._is_running:
-            self._storage.end_turn()
+            self._storage.release_reader()
         if self._wants_turn:
             self._wants_turn = False
             self._wake()
@@ -292,7 +292,7 @@ class Replica:
             "snapshots_sent": streams.completed,
             "snapshots_given_up": streams.given_up,
             "snapshot_bytes_sent": streams.sent_bytes,
-            "snapshot_bytes_received": self._disk_work.arriving.received_bytes,
+            "snapshot_bytes_received": self._disk_work.receiver.received_bytes,
             "snapshots_installed": self._disk_work.snapshots_installed,
         }
 
@@ -331,10 +331,10 @@ class Replica:
                 self._streams.replied(message)
             if core.leader is not self._leader_seen[1] or core.term != self._leader_seen[0]:
                 self._note_leadership()
-            if isinstance(message, Heartbeat) and core.now and self._is_running and not self._is_in_turn:
+            if isinstance(message, Heartbeat) and core.outbox and self._is_running and not self._is_in_turn:
                 # A heartbeat usually changes nothing, and its answer needs no turn. The timer is far enough ahead, too.
                 self._send(core.take_messages())
-                wakes = self._ticks.ahead <= QUIET_HEARTBEAT_TICKS or self._has_work
+                wakes = self._ticks.ahead <= IDLE_HEARTBEAT_TICKS or self._has_work
         except Exception as error:
             self.fail(error)
             return
@@ -366,7 +366,8 @@ class Replica:
             self.fail(error)
         self._wake()
 
-    # --- Turns ------------------------------------------------------------------------------------------------------
+    # --- RoundRobin
+    # ------------------------------------------------------------------------------------------------------
 
     def _wake(self) -> None:
         """Make sure that a turn follows."""
@@ -388,13 +389,13 @@ class Replica:
                 self._ticks.catch_up()
             while self._wants_turn and self._has_time and self._is_running:
                 self._wants_turn = False
-                self._do_what_is_ready()
+                self._handle_ready()
         except Exception as error:
             self.fail(error)
         finally:
             self._is_in_turn = False
             if self._is_running:
-                self._storage.end_turn()
+                self._storage.release_reader()
                 if self._ticks.ahead != 1:
                     self._ticks.plan()
 
@@ -405,7 +406,7 @@ class Replica:
             self.halt()
             self._failed(error)
 
-    def _do_what_is_ready(self) -> None:
+    def _handle_ready(self) -> None:
         core, disk_work = self.core, self._disk_work
         if self._proposals.gathered and core.commit_index == core.log.last_index:
             self._propose_next_batch()  # Everything before them is committed.
@@ -418,8 +419,8 @@ class Replica:
                 self._watch_batch(core.leading)
         if core.led_term != self._led_term:
             self._note_leadership()
-        for piece in ready.pieces:
-            disk_work.arriving.add(piece)
+        for chunk in ready.chunks:
+            disk_work.receiver.add(chunk)
         for to in ready.snapshots_wanted:
             self._streams.start(to)
 
@@ -429,24 +430,24 @@ class Replica:
         self._to_apply += ready.committed
         self._reads.released += ready.reads
         has_used_disk = False
-        if ready.persist is not None or disk_work.is_flush_due or disk_work.arriving.waiting is not None:
+        if ready.persist is not None or disk_work.is_flush_due or disk_work.receiver.waiting is not None:
             takes_long = disk_work.begin(ready.persist)
             if self._has_failed:
                 return  # No caller may get an answer.
             has_used_disk = not disk_work.is_busy
             if takes_long and core.leading is not None:
-                core.leading.hurry()  # The batch must not wait for this disk.
+                core.leading.broadcast_batch()  # The batch must not wait for this disk.
                 self._wants_turn = True
             if has_used_disk and ready.persist is not None and self._is_running:
                 # The leader waits for acknowledgements of what is now on disk. No replica waits for what is applied
                 # here.
-                if core.now:
+                if core.outbox:
                     self._send(core.take_messages())
                 if core.applied_index < core.commit_index:
                     self._to_apply += core.take_committed()
 
         if self._to_apply:
-            self._apply_some()
+            self._apply_slice()
             if core.commit_index - self.state_machine.last_applied >= self._tuning.unapplied_entries:
                 self._apply_more()
             if not self._to_apply and core.applied_index < core.commit_index:
@@ -485,23 +486,23 @@ class Replica:
             core.has_ready
             or self._to_apply
             or disk_work.is_flush_due
-            or disk_work.arriving.waiting is not None
+            or disk_work.receiver.waiting is not None
             or (self._proposals.gathered and core.commit_index == core.log.last_index)
         )
 
     def _watch_batch(self, leading: Leadership) -> None:
         """Send the current batch to all peers if those that were asked first take too long."""
-        batch = leading.batch_on_its_way
+        batch = leading.batch_in_flight
         if batch is not None:
-            self._patience = self._clock.callLater(self._tuning.patience_seconds, self._lose_patience, batch)
+            self._patience = self._clock.callLater(self._tuning.broadcast_after_seconds, self._lose_patience, batch)
 
     def _lose_patience(self, batch: int) -> None:
         self._patience = None
         leading = self.core.leading
         if leading is None:
             return
-        if leading.batch_on_its_way == batch:
-            leading.hurry()
+        if leading.batch_in_flight == batch:
+            leading.broadcast_batch()
             self._wake()
         else:
             self._watch_batch(leading)
@@ -556,7 +557,7 @@ class Replica:
 
     # --- Applying ---------------------------------------------------------------------------------------------------
 
-    def _apply_some(self) -> None:
+    def _apply_slice(self) -> None:
         machine, entries = self.state_machine, self._to_apply
         count_max = self._tuning.applied_per_slice
         seconds = self._clock.seconds
@@ -604,4 +605,4 @@ class Replica:
                 self._to_apply += self.core.take_committed()
             if not self._to_apply or not self._is_running:
                 return
-            self._apply_some()
+            self._apply_slice()

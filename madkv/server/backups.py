@@ -19,7 +19,7 @@ from madkv.errors import Busy, InternalError, ScanExpired
 from madkv.limits import BACKUP_GROWTH_BYTES, BACKUP_IDLE_SECONDS_MAX, BACKUP_SECONDS_MAX, BACKUPS_MAX
 from madkv.node.node import ReplicaHost
 from madkv.ranges import Ownership
-from madkv.replica.proposals import told
+from madkv.replica.proposals import result_of
 from madkv.rpc.log_throttle import ThrottledLog
 from madkv.rpc.protocol import BoxProtocol
 from madkv.server.cursors import OpenReads
@@ -27,7 +27,7 @@ from madkv.server.txn.lock_waits import LockedCalls
 from madkv.server.watches import Watches
 from madkv.state.state_machine import StateMachine
 from madkv.storage.memory import next_page
-from madkv.storage.overlay import PairsCut
+from madkv.storage.overlay import OverlayReadView
 from madkv.storage.records import Damaged
 from madkv.wire import codec
 from madkv.wire.boxes import blob, field
@@ -38,7 +38,7 @@ Page = tuple[bytes, bool]
 
 @attrs.define(eq=False)
 class _Backup:
-    cut: PairsCut
+    cut: OverlayReadView
     pairs: Iterator[tuple[bytes, bytes]]
     began_bytes: int
     """The size of the data file at the beginning."""
@@ -104,7 +104,7 @@ class Backups:
         machine = host.fsm
         assert isinstance(machine, StateMachine)
         bound, token = frozenset(machine.leases.bound), machine.leases.token
-        cut = host.pairs.cut()
+        cut = host.pairs.read_view()
         # The owner of a lease does not renew it in the cluster that the backup is restored to.
         pairs = (pair for pair in cut if pair[0] not in bound)
         backup = _Backup(cut, pairs, host.storage.file.used_bytes, self._clock.seconds() + BACKUP_SECONDS_MAX)
@@ -114,7 +114,7 @@ class Backups:
 
     async def _read(self) -> None:
         ranges = self._ownership().ranges
-        await told(self._host.replica.read, ranges[0].start if ranges else b"")
+        await result_of(self._host.replica.read, ranges[0].start if ranges else b"")
 
     async def go_on(self, cursor: int, owner: BoxProtocol, *, waits: bool) -> bytes:
         """Return the fields of the answer with the next page, or without pairs if the client lets the backup wait.

@@ -21,7 +21,7 @@ from madkv.node.options import Setup
 from madkv.partitions import group_name
 from madkv.raft.configuration import Configuration, Member
 from madkv.ranges import NOTHING, Ownership
-from madkv.replica.interfaces import TICK_SECONDS, Machine
+from madkv.replica.interfaces import FSM, TICK_SECONDS
 from madkv.server.backups import Backups
 from madkv.server.reachability import Findable
 from madkv.server.registration import AGAIN_SECONDS, Assignment, Claim, Registration
@@ -108,7 +108,7 @@ class ClusteredServer(Node):
         self._service.locked.ending.propose()
         await super().close()
 
-    def create_fsm(self, pairs: OverlaidPairs) -> Machine:
+    def create_fsm(self, pairs: OverlaidPairs) -> FSM:
         """Return a state machine for pairs and sessions. It owns no keys until the managers assign some."""
         return StateMachine(pairs, first_ownership=NOTHING)
 

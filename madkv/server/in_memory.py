@@ -13,7 +13,7 @@ from madkv.node.options import Setup
 from madkv.raft.bounds import Bounds
 from madkv.raft.configuration import DISK_ID_BYTES, Configuration, Member
 from madkv.replica.disk import InlineDisk
-from madkv.replica.interfaces import Machine, Tuning
+from madkv.replica.interfaces import FSM, Tuning
 from madkv.server.service import ServerFactory
 from madkv.state.state_machine import StateMachine
 from madkv.storage.directory import Identity
@@ -71,7 +71,7 @@ class ServerInMemory(Node):
         """Return parts without a disk."""
         return parts_in_memory(Member(0, self._directory.identity.disk), MemoryStore())
 
-    def create_fsm(self, pairs: MemoryStore) -> Machine:
+    def create_fsm(self, pairs: MemoryStore) -> FSM:
         """Return a state machine for pairs and sessions that owns all keys."""
         return StateMachine(pairs)
 
@@ -107,6 +107,6 @@ class ServerInMemory(Node):
             "commit": core.commit_index,
             "applied": replica.state_machine.last_applied,
             "last": core.log.last_index,
-            "events": replica.events.told(),
+            "events": replica.events.recent(),
             **self._service.watches.counted,
         }

@@ -26,7 +26,7 @@ from madkv.server.txn.turns import Gate, Get
 from madkv.server.watches import Watches
 from madkv.server.writing import WritingProtocol
 from madkv.state.executor import not_owned
-from madkv.storage.memory import Cut, MemoryStore
+from madkv.storage.memory import MemoryStore, ReadView
 from madkv.storage.overlay import OverlaidPairs
 from madkv.storage.records import Damaged
 from madkv.wire import codec
@@ -246,9 +246,9 @@ class ServerProtocol(WritingProtocol):
             check_free(pending, (start, end + b"\0"))
         if pairs.count(start, end) > SCAN_PAGE_PAIRS:
             self._service.cuts.check_room(self)  # before the page is encoded, since that takes time from other calls
-        return self._page_answer(tag, pairs.cut(start, end))
+        return self._page_answer(tag, pairs.read_view(start, end))
 
-    def _page_answer(self, tag: bytes, cut: Cut) -> bytes:
+    def _page_answer(self, tag: bytes, cut: ReadView) -> bytes:
         try:
             fields = blob(b"pairs", codec.encode_pairs(cut.page()))
             if cut.done or not self.open:

@@ -11,7 +11,7 @@ from twisted.internet.interfaces import IReactorTime
 from madkv.arguments import check_key, check_value
 from madkv.errors import Busy, InvalidArgument, MadKVError, NotLeader, WrongPartition
 from madkv.limits import CLIENT_ID_BYTES, SESSIONS_PER_CONNECTION_MAX
-from madkv.replica.proposals import told
+from madkv.replica.proposals import result_of
 from madkv.rpc.protocol import BATCH_RESPONSES
 from madkv.rpc.server import RPCServerProtocol
 from madkv.server.stale_map import OldMap
@@ -119,7 +119,7 @@ class WritingProtocol(RPCServerProtocol):
     async def _executed(self, operation: OpenSession | CloseSession | Settle) -> Any:
         """Return the outcome of an operation, or raise the error to answer with."""
         try:
-            return await told(self._service.replica.propose, operation)
+            return await result_of(self._service.replica.propose, operation)
         except MadKVError as refusal:
             raise self._refusal(refusal) from None
 

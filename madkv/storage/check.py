@@ -30,10 +30,10 @@ from madkv.storage.directory import (
     READERS_FILE,
     Identity,
     WrongDirectory,
-    whole_disk_id,
+    parse_disk_id,
 )
 from madkv.storage.durable import HARD_STATE_KEY, IDENTITY_KEY, META_KEY, TABLES
-from madkv.storage.environment import Unavailable, is_of_system, largest_map, open_environment
+from madkv.storage.environment import Unavailable, is_system_error, largest_map, open_environment
 from madkv.storage.files import length
 from madkv.storage.pages import commits
 from madkv.storage.records import Damaged, Meta, decode_entry, decode_hard_state, decode_meta, index_of, unseal
@@ -126,7 +126,7 @@ def identify(path: Path) -> Report:
     report = Report()
     others = sorted(names - OWN_FILES)
     if IDENTITY_FILE not in names and CREATING_FILE in names:
-        disk = whole_disk_id(_text(path / CREATING_FILE) or "")
+        disk = parse_disk_id(_text(path / CREATING_FILE) or "")
         drawn = "" if disk is None else f" (disk {disk.hex()})"
         report.notes.append(f"its creation was not completed{drawn}: the next start repeats it")
         return report
@@ -249,7 +249,7 @@ class _Look:
             with self._env.begin() as txn:
                 found = {key for key, _ in txn.cursor()}
         except (lmdb.Error, MemoryError) as error:
-            _raise_if_of_system(error)
+            _raise_if_system_error(error)
             self._report.damaged(f"the list of tables cannot be read: {error}")
             return
         for key in found - set(TABLES):
@@ -260,7 +260,7 @@ class _Look:
             except lmdb.NotFoundError:
                 self._report.damaged("a table is missing", name)
             except lmdb.Error as error:
-                _raise_if_of_system(error)
+                _raise_if_system_error(error)
                 self._report.damaged(f"{name} cannot be opened: {error}")
 
     def _count(self, name: str) -> int:
@@ -269,7 +269,7 @@ class _Look:
             with self._env.begin() as txn:
                 return int(txn.stat(self._tables[name])["entries"])
         except lmdb.Error as error:
-            _raise_if_of_system(error)
+            _raise_if_system_error(error)
             self._report.damaged(f"{name}: its records cannot be counted: {error}")
             return 0
 
@@ -303,7 +303,7 @@ class _Look:
                         kinds = len(self._report.damage)
                         self._progress(name, count, expected)
         except (lmdb.Error, MemoryError) as error:
-            _raise_if_of_system(error)
+            _raise_if_system_error(error)
             self._report.damaged(f"{name}: LMDB cannot read more than {count:,} records: {error}")
 
     def _check_identity(self, record: bytes | None) -> None:
@@ -421,10 +421,10 @@ class _Look:
                 report.damaged(f"{name}: rows contradict each other: {error}")
 
 
-def _raise_if_of_system(error: Exception) -> None:
+def _raise_if_system_error(error: Exception) -> None:
     """Raise Unavailable if the system refused something. A damaged length can ask for more memory than there is."""
     if isinstance(error, lmdb.Error):
-        if is_of_system(error):
+        if is_system_error(error):
             raise Unavailable(f"{DATA_FILE} cannot be read: {error}") from None
         return
     try:

@@ -20,7 +20,7 @@ FULL_FRACTION = 0.9
 """Above this fraction of the map, nothing more is written, since LMDB needs space to free space."""
 FILE_AHEAD_BYTES = 256 << 20
 """The file is kept longer than LMDB may need next, by a hole. So a file that is too short was cut short."""
-LOOK_BYTES = 32 << 20
+SIZE_CHECK_BYTES = 32 << 20
 """How much the file may grow before its size is checked again. It is always kept further ahead than this."""
 READERS_MAX = 126
 READERS_BYTES = 8192
@@ -53,7 +53,7 @@ class DataFile:
         self._failed = False
         self.commit_times, self.sync_times = Histogram(), Histogram()
         """The duration of commits, and of LMDB's part in it, which writes and syncs pages."""
-        self._growth_bytes = LOOK_BYTES  # the most that the file may have grown since its size was last checked
+        self._growth_bytes = SIZE_CHECK_BYTES  # the most that the file may have grown since its size was last checked
         # The transaction under way.
         self._transaction: Any = None
         self._began = 0.0
@@ -92,7 +92,7 @@ class DataFile:
         """The size of the pages that are in use, or free to be used again."""
         return int((self.environment.info()["last_pgno"] + 1) * self.page_bytes)
 
-    def commit(self, growth_max: int = LOOK_BYTES) -> "DataFile":
+    def commit(self, growth_max: int = SIZE_CHECK_BYTES) -> "DataFile":
         """Prepare a synced transaction for a `with` statement. It adds at most `growth_max` bytes to the file.
 
         After a failure there are no further commits. LMDB may have written the page that makes a transaction valid,
@@ -108,7 +108,7 @@ class DataFile:
         """Begin the transaction, and return it."""
         self._began = monotonic()
         try:
-            if self._growth_bytes >= LOOK_BYTES:
+            if self._growth_bytes >= SIZE_CHECK_BYTES:
                 self._look(self.used_bytes)
             self._transaction = self.environment.begin(write=True)
         except (lmdb.Error, OSError) as error:
@@ -128,7 +128,7 @@ class DataFile:
             ended = monotonic()
             self.sync_times.add(ended - filled)
             self.commit_times.add(ended - self._began)
-            if self._growth_bytes >= LOOK_BYTES:
+            if self._growth_bytes >= SIZE_CHECK_BYTES:
                 self._lengthen(self.used_bytes)
                 self._growth_bytes = 0
         except (lmdb.Error, OSError) as failure:

@@ -179,7 +179,7 @@ class Directory:
         for name in names - {CREATING_FILE}:
             (self.path / name).unlink()
         self.is_new = True
-        disk = whole_disk_id(creating.read_text(errors="replace"))
+        disk = parse_disk_id(creating.read_text(errors="replace"))
         if disk is None:
             disk = new_disk
             _write(creating, f"{disk.hex()}\n")
@@ -198,7 +198,7 @@ class Directory:
 
 
 @contextmanager
-def held_for_reading(path: Path) -> Iterator[None]:
+def locked_for_reading(path: Path) -> Iterator[None]:
     """Keep nodes from using `path` meanwhile, without making or changing a file. Several processes may do so at once.
 
     Raises WrongDirectory if a node uses the directory, or if it cannot be read.
@@ -238,7 +238,7 @@ def new_disk_id() -> bytes:
     return os.urandom(DISK_ID_BYTES)
 
 
-def whole_disk_id(text: str) -> bytes | None:
+def parse_disk_id(text: str) -> bytes | None:
     """Return the disk id from the text of CREATING, or None if it was not written completely."""
     try:
         disk = bytes.fromhex(text)

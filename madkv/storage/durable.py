@@ -28,9 +28,9 @@ from madkv.levels import LEVEL_KEY, decode_level
 from madkv.raft.configuration import Configuration
 from madkv.raft.messages import Entry, HardState
 from madkv.storage.batch import Batch, Table
-from madkv.storage.data_file import LOOK_BYTES, DataFile, StoreFailed, room
+from madkv.storage.data_file import SIZE_CHECK_BYTES, DataFile, StoreFailed, room
 from madkv.storage.directory import DATA_FILE, IDENTITY_FILE, Directory, Identity, write_durably
-from madkv.storage.environment import Unavailable, is_of_system
+from madkv.storage.environment import Unavailable, is_system_error
 from madkv.storage.files import length
 from madkv.storage.overlay import Changed, Walk
 from madkv.storage.records import (
@@ -111,7 +111,7 @@ class DurableStorage(StoredState):
             self._env.close()
             if directory.is_new:
                 raise StoreFailed(f"{self._path} cannot be made: {error} ({room(self._path)})") from None
-            if is_of_system(error):
+            if is_system_error(error):
                 raise Unavailable(f"{self._path} cannot be read: {error}") from None
             raise Damaged(f"{self._path} is damaged: {error}") from None
         except BaseException:
@@ -120,7 +120,7 @@ class DurableStorage(StoredState):
 
     def close(self) -> None:
         """Close the environment and unlock the directory."""
-        self.end_turn()
+        self.release_reader()
         self._env.close()
         self._directory.close()
 
@@ -244,7 +244,7 @@ class DurableStorage(StoredState):
         except Damaged as error:
             raise Damaged(f"{self._path}: {error}") from None
 
-    def end_turn(self) -> None:
+    def release_reader(self) -> None:
         """Release the state that was read from. The next read sees what was committed meanwhile."""
         if self._reader is not None:
             self._reader.abort()
@@ -271,7 +271,7 @@ class DurableStorage(StoredState):
             if batch.hard_state is not None:
                 txn.put(HARD_STATE_KEY, seal(HARD_STATE_KEY, encode_hard_state(batch.hard_state)), db=self._meta_table)
             if first_kept > self._first_stored:
-                self._remove_cut_off(txn, first_kept)
+                self._remove_compacted(txn, first_kept)
             if batch.entries:
                 self._replace_entries(txn, batch.entries)
             if batch.applied_index is not None:
@@ -287,7 +287,7 @@ class DurableStorage(StoredState):
         """Adopt the changes of a batch. Call this on the reactor's thread after `write`."""
         super().written(batch)
         if batch.applied_index is not None:
-            self._look_for_long_values()
+            self._detect_long_values()
 
     def _raise_layout(self, level: int) -> None:
         """Raise the directory's layout. Call this before a commit that contains something of this format level.
@@ -309,7 +309,7 @@ class DurableStorage(StoredState):
                 appended = cursor.put(index_key(entry.index), encode_entry(entry), append=True)
                 assert appended, "entries are written in the order of their indexes"
 
-    def _remove_cut_off(self, txn: Any, first_kept: int) -> None:
+    def _remove_compacted(self, txn: Any, first_kept: int) -> None:
         """Remove the entries before `first_kept`, which earlier commits have cut off."""
         with txn.cursor(db=self._log_table) as cursor:
             removed = cursor.set_key(index_key(self._first_stored))
@@ -327,7 +327,7 @@ class DurableStorage(StoredState):
 
     # --- Snapshots --------------------------------------------------------------------------------------------------
 
-    def open_snapshot(self, piece_bytes: int | None = None) -> SnapshotReader:
+    def open_snapshot(self, chunk_bytes: int | None = None) -> SnapshotReader:
         """Return the state at the durable applied index. Close it soon, since LMDB cannot reuse free pages until then.
 
         Everything in the snapshot comes from one LMDB state. An index from memory could include operations that are
@@ -349,9 +349,9 @@ class DurableStorage(StoredState):
         except ValueError as error:
             raise Damaged(f"{self._path}: {error}") from None
         head = SnapshotHead(meta.applied_index, term, meta.applied_configuration, level=level)
-        return SnapshotReader(head, [self._records(txn, table) for table in tables], piece_bytes, txn.abort)
+        return SnapshotReader(head, [self._records(txn, table) for table in tables], chunk_bytes, txn.abort)
 
-    def stage(self, head: SnapshotHead, offset: int, piece: bytes) -> int:
+    def stage(self, head: SnapshotHead, offset: int, chunk: bytes) -> int:
         """Write one piece into the inactive generation. Return how many bytes of this snapshot are staged.
 
         A piece that does not follow the last one changes nothing, except that the first piece of a new snapshot removes
@@ -366,10 +366,10 @@ class DurableStorage(StoredState):
         if offset == self._staged_bytes:
             with self.file.commit() as txn:
                 tables = self._state_tables[1 - self._meta.generation]
-                for table, key, value in records_of(piece):
+                for table, key, value in records_of(chunk):
                     if not txn.put(key, seal(key, value), db=tables[table], append=True):
                         raise ProtocolError("a snapshot's keys are not in order")
-            self._staged_bytes += len(piece)
+            self._staged_bytes += len(chunk)
         return self._staged_bytes
 
     def install(self, head: SnapshotHead) -> list[tuple[bytes, bytes]]:
@@ -387,7 +387,7 @@ class DurableStorage(StoredState):
 
     def installed(self, head: SnapshotHead) -> None:
         """Adopt the changes of `install`. Call this on the reactor's thread. The old generation is removed later."""
-        self.end_turn()
+        self.release_reader()
         if not self._keeps_log(head):
             self._first_stored = head.last_index + 1
         super().installed(head)
@@ -414,11 +414,11 @@ class DurableStorage(StoredState):
         self._log_table = self._log_tables[self._meta.log_generation]
         tables = self._state_tables[self._meta.generation]
         self._pairs_table, self._sessions_table = tables[PAIRS], tables[SESSIONS]
-        self._look_for_long_values()
+        self._detect_long_values()
 
-    def _look_for_long_values(self) -> None:
+    def _detect_long_values(self) -> None:
         self.has_long_values = bool(self._read().stat(self._pairs_table)["overflow_pages"])
-        self.end_turn()
+        self.release_reader()
 
     def _decoded(self, decode: Callable[[bytes, bytes], T], key: bytes, record: bytes) -> T:
         """Decode a record, and add the path to a Damaged error."""
@@ -503,7 +503,7 @@ def _growth_max(batch: Batch, removed: int, page_bytes: int) -> int:
     A commit adds new copies of all pages on the path to each added or removed record, and the pages of long values.
     """
     if batch.applied_index is not None:
-        return LOOK_BYTES
+        return SIZE_CHECK_BYTES
     payload_bytes = 0
     for entry in batch.entries:
         payload_bytes += len(entry.payload)

@@ -75,7 +75,7 @@ def open_environment(directory: Path, map_bytes: int, **options: Any) -> Any:
         return lmdb.open(str(directory), map_size=map_bytes, max_dbs=TABLES_MAX, lib_version=LIBRARY, **options)
     except lmdb.Error as error:
         path = directory / DATA_FILE
-        if not is_of_system(error):
+        if not is_system_error(error):
             raise Damaged(f"{path} cannot be opened: {error.reason}") from None
         if isinstance(error, lmdb.MemoryError) and (used := used_bytes(path)) > map_bytes:
             if used > path.stat().st_size:
@@ -86,6 +86,6 @@ def open_environment(directory: Path, map_bytes: int, **options: Any) -> Any:
         raise Unavailable(f"{path} cannot be opened: {reason(OSError(error.code, error.reason), path)}") from None
 
 
-def is_of_system(error: lmdb.Error) -> bool:
+def is_system_error(error: lmdb.Error) -> bool:
     """Return whether LMDB passes on an error of the system that a damaged file does not cause."""
     return error.code > 0 and error.code not in _ERRORS_OF_DAMAGE

@@ -74,9 +74,9 @@ class LogIndex:
         self.last_index += count
         self._sizes.append(self.last_index, payload_bytes + count * ENTRY_OVERHEAD_BYTES)
 
-    def cut(self, entries_kept: int, bytes_kept: int) -> int:
+    def compaction_point(self, entries_kept: int, bytes_kept: int) -> int:
         """Return the index up to which to cut the log, so that at most about this many entries and bytes stay."""
-        return max(self.snapshot_index, self.last_index - entries_kept, self._sizes.cut(bytes_kept))
+        return max(self.snapshot_index, self.last_index - entries_kept, self._sizes.compaction_point(bytes_kept))
 
     def compact(self, index: int) -> None:
         """Drop what is before `index`, which becomes the snapshot's last entry."""
@@ -140,7 +140,7 @@ class _Sizes:
         gone = bisect_right(self._indexes, index)
         self._indexes[:gone], self._totals[:gone] = [index], [total]
 
-    def cut(self, bytes_kept: int) -> int:
+    def compaction_point(self, bytes_kept: int) -> int:
         """Return the first mark after which at most this many bytes follow, or the last mark."""
         return self._indexes[min(bisect_left(self._totals, self._total - bytes_kept), len(self._indexes) - 1)]
 

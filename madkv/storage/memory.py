@@ -17,8 +17,8 @@ from madkv.limits import SCAN_PAGE_BYTES, SCAN_PAGE_KEYS_WALKED, SCAN_PAGE_PAIRS
 
 Pair = tuple[bytes, bytes]
 
-NOTES_DROPPED_PER_WRITE = 16
-NOTE_OVERHEAD_BYTES = 300
+UNDO_DROPPED_PER_WRITE = 16
+UNDO_OVERHEAD_BYTES = 300
 """The approximate memory for one note, in addition to its key and value."""
 
 
@@ -41,7 +41,7 @@ def next_page(
     return pairs, None
 
 
-class Cut:
+class ReadView:
     """The pairs with start <= key <= end at the moment when it was taken, read page by page. Close it when done."""
 
     def __init__(self, store: "MemoryStore", start: bytes, end: bytes, version: int) -> None:
@@ -85,9 +85,9 @@ class MemoryStore:
         self._live: dict[bytes, bytes] = {}
         self._keys: SortedList = SortedList()
         self._version = 0
-        self._cuts: deque[Cut] = deque()  # oldest first, so by version
+        self._views: deque[ReadView] = deque()  # oldest first, so by version
         self._replaced: SortedDict = SortedDict()  # key -> [(version, old value or None), ...], versions rising
-        self._noted: deque[tuple[int, bytes, int]] = deque()  # (version, key, bytes), versions rising
+        self._undo_log: deque[tuple[int, bytes, int]] = deque()  # (version, key, bytes), versions rising
         self._undo_bytes = 0
         self._undo_bytes_max = undo_bytes_max
 
@@ -120,8 +120,8 @@ class MemoryStore:
     def put(self, key: bytes, value: bytes) -> None:
         """Set the value of `key`."""
         old = self._live.get(key)
-        if self._cuts:
-            self._note(key, old)
+        if self._views:
+            self._record_undo(key, old)
         if old is None:
             self._keys.add(key)
         self._live[key] = value
@@ -131,8 +131,8 @@ class MemoryStore:
         old = self._live.pop(key, None)
         if old is None:
             return False
-        if self._cuts:
-            self._note(key, old)
+        if self._views:
+            self._record_undo(key, old)
         self._keys.remove(key)
         return True
 
@@ -149,44 +149,44 @@ class MemoryStore:
     pairs = walk
     """The same here. `OverlaidPairs.walk` differs: it also returns removed keys."""
 
-    def cut(self, start: bytes, end: bytes) -> Cut:
+    def read_view(self, start: bytes, end: bytes) -> ReadView:
         """Return all pairs with start <= key <= end, as they are now."""
-        cut = Cut(self, start, end, self._version)
-        self._cuts.append(cut)
-        return cut
+        view = ReadView(self, start, end, self._version)
+        self._views.append(view)
+        return view
 
-    def _note(self, key: bytes, old: bytes | None) -> None:
-        notes = self._replaced.setdefault(key, [])
-        if notes and notes[-1][0] > self._cuts[-1].version:
+    def _record_undo(self, key: bytes, old: bytes | None) -> None:
+        records = self._replaced.setdefault(key, [])
+        if records and records[-1][0] > self._views[-1].version:
             return  # every open cut reads that note or an older one
         self._version += 1
-        size = NOTE_OVERHEAD_BYTES + len(key) + len(old or b"")
-        notes.append((self._version, old))
-        self._noted.append((self._version, key, size))
+        size = UNDO_OVERHEAD_BYTES + len(key) + len(old or b"")
+        records.append((self._version, old))
+        self._undo_log.append((self._version, key, size))
         self._undo_bytes += size
-        self._drop_notes(NOTES_DROPPED_PER_WRITE)
-        while self._undo_bytes > self._undo_bytes_max and self._cuts:
-            if not self._drop_notes(NOTES_DROPPED_PER_WRITE):
-                self._cuts[0].close()
+        self._drop_undo(UNDO_DROPPED_PER_WRITE)
+        while self._undo_bytes > self._undo_bytes_max and self._views:
+            if not self._drop_undo(UNDO_DROPPED_PER_WRITE):
+                self._views[0].close()
 
-    def _closed(self, cut: Cut) -> None:
-        self._cuts.remove(cut)
-        if not self._cuts:
-            self._replaced, self._noted, self._undo_bytes = SortedDict(), deque(), 0
+    def _closed(self, view: ReadView) -> None:
+        self._views.remove(view)
+        if not self._views:
+            self._replaced, self._undo_log, self._undo_bytes = SortedDict(), deque(), 0
 
-    def _drop_notes(self, count: int) -> bool:
+    def _drop_undo(self, count: int) -> bool:
         """Drop up to `count` notes that no open cut needs. Return whether there were any.
 
         Each write drops a few. Closing a cut does not drop them all at once, since there may be hundreds of thousands.
         """
-        oldest = self._cuts[0].version if self._cuts else self._version
+        oldest = self._views[0].version if self._views else self._version
         dropped = False
-        while count and self._noted and self._noted[0][0] <= oldest:
-            version, key, size = self._noted.popleft()
-            notes = self._replaced[key]
-            assert notes[0][0] == version, "notes of a key are dropped in the order in which they were made"
-            del notes[0]
-            if not notes:
+        while count and self._undo_log and self._undo_log[0][0] <= oldest:
+            version, key, size = self._undo_log.popleft()
+            records = self._replaced[key]
+            assert records[0][0] == version, "notes of a key are dropped in the order in which they were made"
+            del records[0]
+            if not records:
                 del self._replaced[key]
             self._undo_bytes -= size
             count -= 1
@@ -206,8 +206,8 @@ class MemoryStore:
             return
         for key in _merged(self._keys.irange(start, end, bounds), replaced.irange(start, end, bounds)):
             value = live.get(key)
-            for noted_version, old in replaced.get(key, ()):
-                if noted_version > version:
+            for undo_version, old in replaced.get(key, ()):
+                if undo_version > version:
                     value = old
                     break
             yield key, value

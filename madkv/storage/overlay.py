@@ -19,7 +19,7 @@ PAIR_OVERHEAD_BYTES = 200
 """The approximate memory for one pair in an overlay, in addition to its key and value."""
 FEW_KEYS = 64
 """Up to this many new keys are inserted into the sorted list one by one, which is faster than to sort it again."""
-REMOVED_IN_A_ROW = 32
+TOMBSTONE_RUN = 32
 """After so many removed keys in a row, a walk notes that it has passed them. Fewer are passed as fast as noted."""
 
 
@@ -160,7 +160,7 @@ class OverlaidPairs:
         empty = self._empty
         near = before if reverse else start  # where the row of removed keys begins that is being passed
         while True:
-            passed = REMOVED_IN_A_ROW - 1  # Note the first one at once: in a queue, it follows those of earlier walks.
+            passed = TOMBSTONE_RUN - 1  # Note the first one at once: in a queue, it follows those of earlier walks.
             if near is not None:
                 low, high = empty.around(near)
                 start, before = (start, low) if reverse else (high, before)
@@ -173,7 +173,7 @@ class OverlaidPairs:
                 if near is None:
                     near, passed = key + b"\0" if reverse else key, 0
                 passed += 1
-                if passed % REMOVED_IN_A_ROW == 0:
+                if passed % TOMBSTONE_RUN == 0:
                     far = key if reverse else key + b"\0"
                     if far not in (empty.add(far, near) if reverse else empty.add(near, far)):
                         break  # An earlier walk has passed the next ones.
@@ -195,12 +195,12 @@ class OverlaidPairs:
         """Return the pairs with start <= key < before in key order. Nothing may be applied during the iteration."""
         return ((key, value) for key, value in self.walk(start, before) if value is not None)
 
-    def cut(self) -> "PairsCut":
+    def read_view(self) -> "OverlayReadView":
         """Return all pairs as they are now. Later operations do not change them.
 
         Close the cut soon: LMDB cannot reuse free pages while it is open.
         """
-        return PairsCut(*self._store.open_pairs(), {**self._frozen.values, **self._filling.values})
+        return OverlayReadView(*self._store.open_pairs(), {**self._frozen.values, **self._filling.values})
 
     def freeze(self) -> Table:
         """Return all changes since the last call, for a commit that begins now. `thaw` must follow before the next."""
@@ -220,7 +220,7 @@ class OverlaidPairs:
         self._empty = EmptyRanges()
 
 
-class PairsCut:
+class OverlayReadView:
     """The pairs as of one applied operation. They can be read once, on any thread, which must end before `close`."""
 
     def __init__(self, stored: Iterator[tuple[bytes, bytes]], close: Callable[[], None], changes: Table) -> None:

@@ -14,9 +14,9 @@ from madkv.errors import ProtocolError
 from madkv.limits import KEY_BYTES_MAX, MIB
 from madkv.raft.configuration import Configuration
 
-PIECE_BYTES = 1 * MIB
-PIECE_RECORDS = 4096
-"""Limits the time to make a piece: one of PIECE_BYTES could have tens of thousands of small records, and the leader
+CHUNK_BYTES = 1 * MIB
+CHUNK_RECORDS = 4096
+"""Limits the time to make a piece: one of CHUNK_BYTES could have tens of thousands of small records, and the leader
 answers no calls meanwhile."""
 PAIRS = 0
 SESSIONS = 1
@@ -40,27 +40,27 @@ class SnapshotHead:
 
 
 class SnapshotReader:
-    """Divides a snapshot into pieces. `piece` is the current one, until `next` is called."""
+    """Divides a snapshot into pieces. `chunk` is the current one, until `next` is called."""
 
     def __init__(
         self,
         head: SnapshotHead,
         tables: Iterable[Iterable[tuple[bytes, bytes]]],
-        piece_bytes: int | None = None,
+        chunk_bytes: int | None = None,
         close: Callable[[], None] = lambda: None,
     ) -> None:
         """Prepare the first piece of the `tables` (pairs, then sessions), which must not change until `close`.
 
-        A piece ends with the record that reaches `piece_bytes` (PIECE_BYTES by default) or PIECE_RECORDS.
+        A piece ends with the record that reaches `chunk_bytes` (CHUNK_BYTES by default) or CHUNK_RECORDS.
         """
         self.head = head
         self.close = close
-        self._piece_bytes = PIECE_BYTES if piece_bytes is None else piece_bytes
+        self._chunk_bytes = CHUNK_BYTES if chunk_bytes is None else chunk_bytes
         self._records = ((number, *record) for number, records in enumerate(tables) for record in records)
         self._lookahead = next(self._records, None)
         self.offset = 0
         """Where the current piece begins."""
-        self.piece = b""
+        self.chunk = b""
         self.done = False
         """Whether the current piece is the last."""
         self._fill()
@@ -68,31 +68,31 @@ class SnapshotReader:
     def next(self) -> None:
         """Prepare the next piece."""
         assert not self.done
-        self.offset += len(self.piece)
+        self.offset += len(self.chunk)
         self._fill()
 
     def _fill(self) -> None:
         parts: list[bytes] = []
         size = 0
-        while self._lookahead is not None and size < self._piece_bytes and len(parts) < 3 * PIECE_RECORDS:
+        while self._lookahead is not None and size < self._chunk_bytes and len(parts) < 3 * CHUNK_RECORDS:
             table, key, value = self._lookahead
             parts += (_RECORD.pack(table, len(key), len(value)), key, value)
             size += _RECORD.size + len(key) + len(value)
             self._lookahead = next(self._records, None)
-        self.piece = b"".join(parts)
+        self.chunk = b"".join(parts)
         self.done = self._lookahead is None
 
 
-def records_of(piece: bytes) -> Iterator[Record]:
+def records_of(chunk: bytes) -> Iterator[Record]:
     """Return the records in a piece. Raises ProtocolError if it is malformed."""
     position = 0
-    while position < len(piece):
-        if position + _RECORD.size > len(piece):
+    while position < len(chunk):
+        if position + _RECORD.size > len(chunk):
             raise ProtocolError("a piece of a snapshot ends in the middle of a record")
-        table, key_length, value_length = _RECORD.unpack_from(piece, position)
+        table, key_length, value_length = _RECORD.unpack_from(chunk, position)
         key_at = position + _RECORD.size
         value_at = key_at + key_length
         position = value_at + value_length
-        if table not in (PAIRS, SESSIONS) or not 0 < key_length <= KEY_BYTES_MAX or position > len(piece):
+        if table not in (PAIRS, SESSIONS) or not 0 < key_length <= KEY_BYTES_MAX or position > len(chunk):
             raise ProtocolError("a piece of a snapshot contains an invalid record")
-        yield table, piece[key_at:value_at], piece[value_at:position]
+        yield table, chunk[key_at:value_at], chunk[value_at:position]

@@ -29,7 +29,7 @@ class StoredState(LogIndex):
 
     def written(self, batch: Batch) -> None:
         """Adopt the changes of a batch. Call this on the reactor's thread after `write`."""
-        self.end_turn()
+        self.release_reader()
         if batch.hard_state is not None:
             self.hard_state = batch.hard_state
         self._meta = self._prepared
@@ -38,7 +38,7 @@ class StoredState(LogIndex):
         if batch.compact_to is not None:
             self.compact(batch.compact_to)
 
-    def end_turn(self) -> None:
+    def release_reader(self) -> None:
         """Release the state that was read from. The next read sees what was committed meanwhile."""
         raise AssertionError("subclasses know what they read from")
 

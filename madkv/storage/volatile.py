@@ -46,7 +46,7 @@ class VolatileStorage:
         """Return the state of a new group. It has the latest format level, since it has no other members."""
         return [(LEVEL_KEY, encode_level(LATEST))]
 
-    def cut(self, entries_kept: int, bytes_kept: int) -> int:
+    def compaction_point(self, entries_kept: int, bytes_kept: int) -> int:
         """Return 0: there is no stored log to shorten."""
         return 0
 
@@ -54,7 +54,7 @@ class VolatileStorage:
         """Return None: there is no log to shorten."""
         return None
 
-    def end_turn(self) -> None:
+    def release_reader(self) -> None:
         """Do nothing: there are no transactions."""
 
     def close(self) -> None:

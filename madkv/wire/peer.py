@@ -4,7 +4,7 @@ A message begins with version (1 byte), kind (1), replica number and disk id of 
 bytes each), and term (8). The attributes of its class follow in order, as big-endian numbers of 8 bytes.
 
 An Append ends with the number of its entries (4), a table with term, kind and length (8 + 1 + 4) of each entry, and the
-payloads. Their indexes are not sent, since they follow `previous_index`. A SnapshotPiece ends with the length of its
+payloads. Their indexes are not sent, since they follow `previous_index`. A SnapshotChunk ends with the length of its
 configuration (4), the configuration, and the data. A piece of a snapshot above format level 1 has another kind, and the
 level (2) before its configuration. So a replica that knows only level 1 refuses it.
 
@@ -22,7 +22,7 @@ from madkv.errors import ProtocolError
 from madkv.levels import LATEST, decode_raise
 from madkv.raft import messages
 from madkv.raft.configuration import DISK_ID_BYTES, Configuration, Member
-from madkv.raft.messages import Append, Entry, EntryKind, Message, SnapshotPiece
+from madkv.raft.messages import Append, Entry, EntryKind, Message, SnapshotChunk
 
 VERSION = 1
 INDEX_MAX = 2**63 - 1
@@ -62,12 +62,12 @@ _NUMBERS = {
     8: messages.Heartbeat,
     9: messages.HeartbeatReply,
     10: messages.TimeoutNow,
-    11: SnapshotPiece,
+    11: SnapshotChunk,
     12: messages.SnapshotReply,
 }
 _BY_NUMBER = {number: _Kind(number, kind) for number, kind in _NUMBERS.items()}
 _BY_KIND = {kind.kind: kind for kind in _BY_NUMBER.values()}
-_BY_NUMBER[_NEWER_PIECE_KIND] = _BY_KIND[SnapshotPiece]
+_BY_NUMBER[_NEWER_PIECE_KIND] = _BY_KIND[SnapshotChunk]
 
 
 class Encoder:
@@ -90,7 +90,7 @@ class Encoder:
                 self._entries_as_bytes = _encode_entries(entries)
                 self._entries = entries
             return data + self._entries_as_bytes
-        if isinstance(message, SnapshotPiece):
+        if isinstance(message, SnapshotChunk):
             configuration = message.configuration.encode()
             level = b""
             if message.level > 1:
@@ -130,7 +130,7 @@ def _decode(data: bytes) -> Message:
     sender, to = _decode_members(members)
     if kind.kind is Append:
         return _decode_append(data, end, sender, to, *values)
-    if kind.kind is SnapshotPiece:
+    if kind.kind is SnapshotChunk:
         return _decode_piece(data, end, sender, to, *values)
     if len(data) != end:
         raise ValueError(f"{len(data)} bytes instead of {end}")
@@ -177,7 +177,7 @@ def _check_level(kind: int, payload: bytes) -> None:
     decode_raise(payload)
 
 
-def _decode_piece(data: bytes, at: int, sender: Member, to: Member, *values: Any) -> SnapshotPiece:
+def _decode_piece(data: bytes, at: int, sender: Member, to: Member, *values: Any) -> SnapshotChunk:
     (configuration_bytes,) = _COUNT.unpack_from(data, at)
     begin, level = at + _COUNT.size, 1
     if data[1] == _NEWER_PIECE_KIND:
@@ -190,4 +190,4 @@ def _decode_piece(data: bytes, at: int, sender: Member, to: Member, *values: Any
     if at > len(data) or configuration.encode() != data[begin:at]:
         raise ValueError("a piece of a snapshot is malformed")
     term, stream, last_index, last_term, offset, done = values
-    return SnapshotPiece(sender, to, term, stream, last_index, last_term, configuration, offset, data[at:], done, level)
+    return SnapshotChunk(sender, to, term, stream, last_index, last_term, configuration, offset, data[at:], done, level)

@@ -21,7 +21,7 @@ from madkv.limits import (
 from madkv.node.peer_port import PeerFactory
 from madkv.node.peers import PeerLinks
 from madkv.ports import free_ports
-from madkv.raft.bounds import USUAL
+from madkv.raft.bounds import DEFAULT_BOUNDS
 from madkv.raft.messages import ENTRY_OVERHEAD_BYTES, Append, Entry, EntryKind, Heartbeat, Message
 from madkv.rpc.tls import Credentials
 from madkv.tls import SERVER
@@ -152,7 +152,10 @@ async def test_three_replicas_send_to_each_other() -> None:
         longest = append(
             0,
             0,
-            [b"x" * (USUAL.append_bytes - ENTRY_OVERHEAD_BYTES - 1), b"y" * (KEY_BYTES_MAX + VALUE_BYTES_MAX + 64)],
+            [
+                b"x" * (DEFAULT_BOUNDS.append_bytes - ENTRY_OVERHEAD_BYTES - 1),
+                b"y" * (KEY_BYTES_MAX + VALUE_BYTES_MAX + 64),
+            ],
         )
         for number in range(100):
             for sender, links in replicas.links.items():

@@ -10,7 +10,7 @@ from typing import Any
 
 import attrs
 
-from madkv.raft.bounds import ELECTION_TICKS, HEARTBEAT_TICKS, USUAL
+from madkv.raft.bounds import DEFAULT_BOUNDS, ELECTION_TICKS, HEARTBEAT_TICKS
 from madkv.raft.configuration import Configuration, Member
 from madkv.raft.core import Persist, RaftCore, Ready, ReleasedRead, Role
 from madkv.raft.messages import (
@@ -19,16 +19,16 @@ from madkv.raft.messages import (
     EntryKind,
     HardState,
     Message,
-    SnapshotPiece,
+    SnapshotChunk,
     SnapshotReply,
     VoteReply,
 )
 from tests.raft.transcript import begin
 from tools.sim.invariants import GroupHistory, Seen, check_state, check_step
 
-PIECE_BYTES = 16
+CHUNK_BYTES = 16
 """The data of a snapshot is a digest of all applied entries with 32 bytes, so it has two pieces."""
-BOUNDS = USUAL
+BOUNDS = DEFAULT_BOUNDS
 PATIENCE = 4 * HEARTBEAT_TICKS
 """If a snapshot makes no progress for this many ticks, the leader stops sending it."""
 
@@ -107,14 +107,14 @@ class Disk:
         del self.log[: index - self.snapshot_index]
         self.snapshot_index, self.snapshot_term, self.state = index, term, state
 
-    def install(self, piece: SnapshotPiece, state: bytes) -> None:
+    def install(self, chunk: SnapshotChunk, state: bytes) -> None:
         """Replace the state with a snapshot. Keep the log after it if the log has the snapshot's last entry (7)."""
-        if self.term_of(piece.last_index) == piece.last_term:
-            del self.log[: piece.last_index - self.snapshot_index]
+        if self.term_of(chunk.last_index) == chunk.last_term:
+            del self.log[: chunk.last_index - self.snapshot_index]
         else:
             self.log.clear()
-        self.snapshot_index, self.snapshot_term = piece.last_index, piece.last_term
-        self.base, self.state = piece.configuration, state
+        self.snapshot_index, self.snapshot_term = chunk.last_index, chunk.last_term
+        self.base, self.state = chunk.configuration, state
 
     def configurations(self) -> list[tuple[int, Configuration]]:
         """Return the configurations in the log, with their indexes. The first one is that of the snapshot."""
@@ -156,7 +156,7 @@ class Node:
         self.staged = b""
         self.started = 0
         self.staging: tuple[int, int] = (0, 0)
-        self.installing: SnapshotPiece | None = None
+        self.installing: SnapshotChunk | None = None
         self.is_switching = False
         self._seen = Seen.of(self.core)
 
@@ -232,9 +232,9 @@ class Node:
             self.started += 1
             self.streams[to] = Stream(self.started, disk.snapshot_index, disk.snapshot_term, disk.base, disk.state)
             self.core.leading.snapshot_started(to, disk.snapshot_index)
-            sent.append(self.piece(to))
-        for piece in ready.pieces:
-            self.stage(piece)
+            sent.append(self.chunk(to))
+        for chunk in ready.chunks:
+            self.stage(chunk)
 
     def step(self, message: Message) -> None:
         """Handle a message as the driver does. The core gets all messages, and streams get the replies to snapshots."""
@@ -245,7 +245,7 @@ class Node:
             stream = self.streams[message.sender]
             if stream.number == message.stream and stream.offset < message.offset < len(stream.state):
                 stream.offset, stream.silent_ticks = message.offset, 0
-                self.group.network.append(self.piece(message.sender))
+                self.group.network.append(self.chunk(message.sender))
 
     def tick(self) -> None:
         """Advance the time by a tick. Send unanswered pieces of snapshots again, and finally give them up."""
@@ -259,15 +259,15 @@ class Node:
             stream.silent_ticks += 1
             if stream.silent_ticks >= PATIENCE:
                 del self.streams[to]
-                self.core.leading.snapshot_given_up(to)
+                self.core.leading.snapshot_aborted(to)
             elif stream.silent_ticks % HEARTBEAT_TICKS == 0:
-                self.group.network.append(self.piece(to))
+                self.group.network.append(self.chunk(to))
 
-    def piece(self, to: Member) -> SnapshotPiece:
+    def chunk(self, to: Member) -> SnapshotChunk:
         """Return the next piece of the snapshot for a peer."""
         stream = self.streams[to]
-        data = stream.state[stream.offset : stream.offset + PIECE_BYTES]
-        return SnapshotPiece(
+        data = stream.state[stream.offset : stream.offset + CHUNK_BYTES]
+        return SnapshotChunk(
             sender=self.core.member,
             to=to,
             term=self.core.term,
@@ -280,17 +280,17 @@ class Node:
             done=stream.offset + len(data) == len(stream.state),
         )
 
-    def stage(self, piece: SnapshotPiece) -> None:
+    def stage(self, chunk: SnapshotChunk) -> None:
         """Store a received piece of a snapshot, if it is the next one."""
-        if self.installing is not None or (piece.term, piece.stream) < self.staging:
+        if self.installing is not None or (chunk.term, chunk.stream) < self.staging:
             return
-        if self.staging != (piece.term, piece.stream):
-            self.staging, self.staged = (piece.term, piece.stream), b""
-        if piece.offset == len(self.staged):
-            self.staged += piece.data
-            if piece.done:
-                self.installing = piece
-        self.core.snapshot_staged(piece, len(self.staged))
+        if self.staging != (chunk.term, chunk.stream):
+            self.staging, self.staged = (chunk.term, chunk.stream), b""
+        if chunk.offset == len(self.staged):
+            self.staged += chunk.data
+            if chunk.done:
+                self.installing = chunk
+        self.core.snapshot_staged(chunk, len(self.staged))
 
     def write(self) -> None:
         """Finish the disk's current work: a Persist, or the switch to a snapshot. Begin such a switch if it is due."""
@@ -302,14 +302,14 @@ class Node:
             self.check()
             self.begin_switch()
         elif self.is_switching:
-            piece, state = self.installing, self.staged
-            assert piece is not None
-            self.disk.install(piece, state)
+            chunk, state = self.installing, self.staged
+            assert chunk is not None
+            self.disk.install(chunk, state)
             self.state = state
-            self.states[piece.last_index] = state
-            self.core.snapshot_installed(piece.last_index, piece.configuration)
+            self.states[chunk.last_index] = state
+            self.core.snapshot_installed(chunk.last_index, chunk.configuration)
             self.installing, self.is_switching, self.staged, self.staging = None, False, b"", (0, 0)
-            self.group.check_state_machine(piece.last_index, state)
+            self.group.check_state_machine(chunk.last_index, state)
             self.check()
         else:
             self.begin_switch()

@@ -4,7 +4,7 @@ from random import Random
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from madkv.raft.bounds import ASK_AGAIN_TICKS, ELECTION_TICKS, FIRST_TICKS, HEARTBEAT_TICKS
+from madkv.raft.bounds import CAMPAIGN_RETRY_TICKS, ELECTION_TICKS, HEARTBEAT_TICKS, STARTUP_ELECTION_TICKS
 from madkv.raft.core import Role
 from madkv.raft.messages import (
     Append,
@@ -147,14 +147,14 @@ class ElectionsTest(SynchronousTestCase):
     def test_who_has_just_started_asks_soon(self) -> None:
         """The whole group may have been down. Then it is useless to wait for the old leader."""
         waits = self._waits_after(has_asked=False)
-        self.assertEqual(waits, set(range(FIRST_TICKS, FIRST_TICKS + ASK_AGAIN_TICKS)))
+        self.assertEqual(waits, set(range(STARTUP_ELECTION_TICKS, STARTUP_ELECTION_TICKS + CAMPAIGN_RETRY_TICKS)))
 
     def test_who_has_just_started_disturbs_nobody(self) -> None:
         group = Group(3)
         group.elect(1)
         term = group[1].core.term
         group.restart(3)
-        group.tick(FIRST_TICKS + ASK_AGAIN_TICKS, only=[3])
+        group.tick(STARTUP_ELECTION_TICKS + CAMPAIGN_RETRY_TICKS, only=[3])
         group.settle()
         self.assertEqual((group[1].core.role, group[1].core.term), (Role.LEADER, term))
         self.assertEqual([group[id].core.leader for id in (1, 2)], [member(1)] * 2)
@@ -167,7 +167,7 @@ class ElectionsTest(SynchronousTestCase):
         group = Group(3, draw=Random(1).randrange)
         self._ticks_until_it_asks(group)
         waits = {self._ticks_until_it_asks(group) for _ in range(100)}
-        self.assertEqual(waits, set(range(ASK_AGAIN_TICKS, 2 * ASK_AGAIN_TICKS)))
+        self.assertEqual(waits, set(range(CAMPAIGN_RETRY_TICKS, 2 * CAMPAIGN_RETRY_TICKS)))
         self.assertEqual(group[1].core.term, 0)
 
     def test_whoever_has_asked_waits_as_long_as_others_for_a_leader_that_came(self) -> None:
@@ -182,7 +182,7 @@ class ElectionsTest(SynchronousTestCase):
     def test_after_a_split_vote_it_asks_again_soon(self) -> None:
         """In a group of three, 1 and 2 are candidates and 3 is down. None can win, and each knows of the other."""
         waits = self._waits_after(MAY_CAMPAIGN, said(VoteReply, 2, 1, term=1, granted=False), role=Role.CANDIDATE)
-        self.assertEqual(waits, set(range(ASK_AGAIN_TICKS, 2 * ASK_AGAIN_TICKS)))
+        self.assertEqual(waits, set(range(CAMPAIGN_RETRY_TICKS, 2 * CAMPAIGN_RETRY_TICKS)))
 
     def _waits_after(self, *messages: Message, has_asked: bool = True, role: Role = Role.FOLLOWER) -> set[int]:
         """Return all ticks after which 1 may ask for votes when it has got these messages, which give it a role."""
@@ -217,7 +217,7 @@ class ElectionsTest(SynchronousTestCase):
     def test_a_granted_vote_starts_the_time_out_again(self) -> None:
         """Figure 2, rules for followers: granting a vote restarts the time-out, as an Append does."""
         group = Group(3)
-        group.tick(FIRST_TICKS - 1, only=[1])
+        group.tick(STARTUP_ELECTION_TICKS - 1, only=[1])
         group.deliver(vote(2, 1, 1))
         group.tick(ELECTION_TICKS - 1, only=[1])
         self.assertIs(group[1].core.role, Role.FOLLOWER)
@@ -226,10 +226,10 @@ class ElectionsTest(SynchronousTestCase):
         """A candidate that cannot win must not delay the elections of others, which could."""
         group = Group(3)
         group.load(1, [1], term=1)
-        group.tick(FIRST_TICKS - 1, only=[1])
+        group.tick(STARTUP_ELECTION_TICKS - 1, only=[1])
         group.deliver(vote(2, 1, 2))
         self.assertEqual((group[1].core.term, group[1].core.hard_state.voted_for), (2, None))
-        group.tick(ELECTION_TICKS - FIRST_TICKS, only=[1])
+        group.tick(ELECTION_TICKS - STARTUP_ELECTION_TICKS, only=[1])
         self.assertIs(group[1].core.role, Role.FOLLOWER)
         group.tick(1, only=[1])
         self.assertIs(group[1].core.role, Role.PRE_CANDIDATE)

@@ -72,7 +72,7 @@ class QuickestTest(SynchronousTestCase):
         group = Group(3)
         leader = group.elect(1)
         assert leader.core.leading is not None
-        leader.core.leading._quick_to_write.members = [member(2)]
+        leader.core.leading._write_quorum.members = [member(2)]
         leader.core.propose(b"value")
         group.collect()
         (append,) = group.sent(Append)
@@ -87,7 +87,7 @@ class QuickestTest(SynchronousTestCase):
         group.tick(only=[1])
         self.assertEqual(entries_for(group), [3])
         leader.write()
-        self.assertIsNone(leader.core.leading.batch_on_its_way)
+        self.assertIsNone(leader.core.leading.batch_in_flight)
         group.settle()
         leader.core.propose(b"next")
         group.collect()
@@ -98,11 +98,11 @@ class QuickestTest(SynchronousTestCase):
         before = self.leader.core.commit_index
         self.leader.core.propose(b"value")
         self.group.settle(without(4))
-        self.assertEqual(self.leader.core.leading.batch_on_its_way, before + 1)
-        self.leader.core.leading.hurry()
+        self.assertEqual(self.leader.core.leading.batch_in_flight, before + 1)
+        self.leader.core.leading.broadcast_batch()
         self.group.settle(without(4))
         self.assertEqual(self.leader.core.commit_index, before + 1)
-        self.assertIsNone(self.leader.core.leading.batch_on_its_way)
+        self.assertIsNone(self.leader.core.leading.batch_in_flight)
 
     def test_a_large_batch_goes_to_all_at_once(self) -> None:
         self.answer_first(4, 2)

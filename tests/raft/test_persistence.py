@@ -48,7 +48,7 @@ class SetBackTest(SynchronousTestCase):
         group.deliver(append(1, (2, 1)))
         for known, forgotten in ((2, 0), (6, 6), (2, 6)):
             group.deliver(self.heartbeat(known))
-            self.assertEqual((follower.forgotten_index, follower.commit_index), (forgotten, 2))
+            self.assertEqual((follower.lost_index, follower.commit_index), (forgotten, 2))
 
     def test_entries_that_were_replaced_since_are_not_committed(self) -> None:
         """The leader of term 2 replaced entry 3, which 1 acknowledged. Then 1 starts with a copy from before that."""
@@ -59,7 +59,7 @@ class SetBackTest(SynchronousTestCase):
         (request,) = group.sent(AppendRefusal)
         self.assertEqual(request.previous_index, 4, "a refusal above what the leader takes to be agreed: it probes")
         group.deliver(append(2, (3, 2), commit=3))
-        self.assertEqual((follower.forgotten_index, follower.commit_index), (3, 0))
+        self.assertEqual((follower.lost_index, follower.commit_index), (3, 0))
 
     def test_a_sound_disk_is_compared_once(self) -> None:
         """After a restart in an idle group, the leader has nothing to send. So the follower must ask it."""
@@ -71,7 +71,7 @@ class SetBackTest(SynchronousTestCase):
             follower = group.restart(2).core
             self.assertEqual(follower.commit_index, 0)
             group.run(2 * HEARTBEAT_TICKS)
-            self.assertEqual((follower.commit_index, follower.forgotten_index), (2, 0))
+            self.assertEqual((follower.commit_index, follower.lost_index), (2, 0))
             group.tick(HEARTBEAT_TICKS)
             group.collect()
             for heartbeat in group.sent(Heartbeat, to=2):
@@ -112,7 +112,7 @@ class SetBackTest(SynchronousTestCase):
         self.assertEqual([reply.granted for reply in group.sent(PreVoteReply) + group.sent(VoteReply)], [False, False])
         group.network.clear()
         group.deliver(append(3, (2, 1), [1, 3]))
-        self.assertEqual(follower.forgotten_index, 0)
+        self.assertEqual(follower.lost_index, 0)
         group.write()
         group.deliver(said(Vote, 3, 1, term=4, last_index=4, last_term=3, transfer=True))
         group.write()

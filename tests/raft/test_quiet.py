@@ -4,7 +4,7 @@ import random
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from madkv.raft.bounds import ELECTION_TICKS, HEARTBEAT_TICKS, QUIET_HEARTBEAT_TICKS
+from madkv.raft.bounds import ELECTION_TICKS, HEARTBEAT_TICKS, IDLE_HEARTBEAT_TICKS
 from madkv.raft.core import Role
 from madkv.raft.messages import Heartbeat
 from tests.raft.group import ELECTION, Group, without
@@ -27,27 +27,27 @@ class QuietTest(SynchronousTestCase):
         return count
 
     def test_heartbeats_are_fewer_when_all_know_that_all_is_committed(self) -> None:
-        self.group.run(QUIET_HEARTBEAT_TICKS)
-        self.assertEqual(self.heartbeats(3 * QUIET_HEARTBEAT_TICKS), 3)
+        self.group.run(IDLE_HEARTBEAT_TICKS)
+        self.assertEqual(self.heartbeats(3 * IDLE_HEARTBEAT_TICKS), 3)
         self.leader.core.propose(b"value")
         self.group.settle()
         self.assertEqual(self.heartbeats(HEARTBEAT_TICKS), 1, "the followers do not know yet that it is committed")
         self.assertEqual([self.group[number].payloads for number in (1, 2, 3)], [[b"value"]] * 3)
-        self.assertEqual(self.heartbeats(3 * QUIET_HEARTBEAT_TICKS), 3)
+        self.assertEqual(self.heartbeats(3 * IDLE_HEARTBEAT_TICKS), 3)
 
     def test_a_follower_that_is_gone_does_not_change_that(self) -> None:
         self.leader.core.propose(b"value")
         self.group.run(ELECTION, without(3))
-        self.assertEqual(self.heartbeats(3 * QUIET_HEARTBEAT_TICKS, cut_off=3), 3)
-        self.group.run(QUIET_HEARTBEAT_TICKS)
+        self.assertEqual(self.heartbeats(3 * IDLE_HEARTBEAT_TICKS, cut_off=3), 3)
+        self.group.run(IDLE_HEARTBEAT_TICKS)
         self.assertEqual(self.group[3].payloads, [b"value"], "it gets what it lacks when it answers again")
 
     def test_nothing_that_waits_has_to_wait_for_longer(self) -> None:
         """A read asks only the quickest peer. If that one is gone, the next heartbeat asks all."""
-        self.group.run(QUIET_HEARTBEAT_TICKS)
-        for begun in range(QUIET_HEARTBEAT_TICKS):
+        self.group.run(IDLE_HEARTBEAT_TICKS)
+        for begun in range(IDLE_HEARTBEAT_TICKS):
             self.group.run(begun)
-            (asked,) = self.leader.core.leading._quick_to_answer.members
+            (asked,) = self.leader.core.leading._read_quorum.members
             self.group.read(1, begun)
             self.group.settle(without(asked.replica))
             self.group.run(HEARTBEAT_TICKS, without(asked.replica))
@@ -55,7 +55,7 @@ class QuietTest(SynchronousTestCase):
             self.group.run(ELECTION)
 
     def test_a_leader_is_missed_as_soon_as_before(self) -> None:
-        self.group.run(QUIET_HEARTBEAT_TICKS)
+        self.group.run(IDLE_HEARTBEAT_TICKS)
         self.group.run(ELECTION_TICKS + 1, without(1))
         self.assertNotEqual([self.group[number].core.role for number in (2, 3)], [Role.FOLLOWER] * 2)
 

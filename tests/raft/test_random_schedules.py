@@ -73,7 +73,7 @@ class Schedule:
     def after(self, node: Node) -> None:
         """Check a node, and move its messages into the network."""
         node.check()
-        assert not node.core.forgotten_index, "a sound disk is taken for one that was set back"
+        assert not node.core.lost_index, "a sound disk is taken for one that was set back"
         self.group.network += node.drain()
         self.group.history.check([node.core])
 
@@ -243,8 +243,8 @@ def small(patch: Callable[[object, str, object], object]) -> None:
             append_bytes=600,
             append_entries=5,
             in_flight_bytes=2000,
-            turn_bytes=1000,
-            turn_entries=7,
+            ready_bytes=1000,
+            ready_entries=7,
             apply_bytes=600,
             tail_bytes_kept=1000,
         ),

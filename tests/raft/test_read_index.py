@@ -2,7 +2,7 @@
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from madkv.raft.bounds import ELECTION_TICKS, HEARTBEAT_TICKS, QUIET_HEARTBEAT_TICKS
+from madkv.raft.bounds import ELECTION_TICKS, HEARTBEAT_TICKS, IDLE_HEARTBEAT_TICKS
 from madkv.raft.configuration import Configuration
 from madkv.raft.core import ReleasedRead, Role
 from madkv.raft.messages import Append, AppendReply, Heartbeat, HeartbeatReply
@@ -118,7 +118,7 @@ class ReadIndexTest(SynchronousTestCase):
         group = Group(5)
         leader = group.elect(1)
         for quick in ([4, 2], [5, 3], [2, 5]):
-            group.tick(QUIET_HEARTBEAT_TICKS, only=[1])
+            group.tick(IDLE_HEARTBEAT_TICKS, only=[1])
             round = leader.core.leading.round if leader.core.leading else 0
             group.network.clear()
             for number in [*quick, *{2, 3, 4, 5} - set(quick)]:
@@ -135,7 +135,7 @@ class ReadIndexTest(SynchronousTestCase):
         group, leader = self.group, self.leader
         group.tick(HEARTBEAT_TICKS, only=[1])
         group.settle()
-        (asked,) = leader.core.leading._quick_to_answer.members if leader.core.leading else ()
+        (asked,) = leader.core.leading._read_quorum.members if leader.core.leading else ()
         gone = without(asked.replica)
         group.read(1, "first")
         group.settle(gone)
@@ -199,7 +199,7 @@ class ReadIndexTest(SynchronousTestCase):
 
     def test_a_read_does_not_wait_for_a_disk(self) -> None:
         """The answers only depend on the term, which is on the followers' disks already, and not on current writes."""
-        self.leader.core.leading.hurry()
+        self.leader.core.leading.broadcast_batch()
         self.leader.core.propose(b"value")
         self.group.collect()
         for message in self.group.sent(Append):
@@ -224,12 +224,12 @@ class ReadIndexTest(SynchronousTestCase):
         while core.role is not Role.LEADER:
             group.write()
             group.collect()
-        self.assertIsNone(core.leading.index_to_read, "its no-op is not committed")
+        self.assertIsNone(core.leading.local_read_index, "its no-op is not committed")
         group.settle(without(2, 3))
-        self.assertEqual((core.commit_index, core.leading.index_to_read), (3, 3))
+        self.assertEqual((core.commit_index, core.leading.local_read_index), (3, 3))
         self.assertEqual(core.propose_configuration(Configuration(members(1, 2), members(3))), 4)
-        self.assertIsNone(core.leading.index_to_read, "from now on the other one may be needed")
-        self.assertIsNone(self.leader.core.leading.index_to_read)
+        self.assertIsNone(core.leading.local_read_index, "from now on the other one may be needed")
+        self.assertIsNone(self.leader.core.leading.local_read_index)
 
     def test_a_round_is_over_when_the_members_are_fewer(self) -> None:
         """After the removal of the silent peer, the leader alone is a majority. There will be no further answer."""

@@ -373,14 +373,14 @@ class LeaderTest(SynchronousTestCase):
         """The order must not depend on hashes, which differ in each process. Otherwise a seed would not repeat runs."""
         group = Group(9)
         leader = group.elect(1)
-        leader.core.leading.hurry()
+        leader.core.leading.broadcast_batch()
         leader.core.propose(b"value")
         group.collect()
         self.assertEqual([message.to.replica for message in group.sent(Append)], list(range(2, 10)))
 
     def test_one_ready_does_not_serve_all_who_are_behind(self) -> None:
         """Reading the entries for all peers at once could take longer than an election time-out. So they take turns."""
-        self.patch(group_module, "BOUNDS", Bounds(append_entries=2, turn_entries=5))
+        self.patch(group_module, "BOUNDS", Bounds(append_entries=2, ready_entries=5))
         group = Group(5)
         leader = group.elect(1)
         for _ in range(30):
@@ -399,7 +399,7 @@ class LeaderTest(SynchronousTestCase):
 
     def test_nobody_is_left_to_send_to(self) -> None:
         """Otherwise, the driver would ask for another Ready again and again."""
-        self.patch(group_module, "BOUNDS", Bounds(append_entries=1, turn_entries=2))
+        self.patch(group_module, "BOUNDS", Bounds(append_entries=1, ready_entries=2))
         group = Group(2, learners=[2])
         leader = group.elect(1)
         for _ in range(30):
@@ -410,7 +410,7 @@ class LeaderTest(SynchronousTestCase):
         self.assertFalse(leader.core.leading.has_more_to_send)
 
     def test_a_bound_on_bytes_of_one_ready(self) -> None:
-        self.patch(group_module, "BOUNDS", Bounds(append_bytes=1000, turn_bytes=1500))
+        self.patch(group_module, "BOUNDS", Bounds(append_bytes=1000, ready_bytes=1500))
         group = Group(5)
         leader = group.elect(1)
         for _ in range(30):

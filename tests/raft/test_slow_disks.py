@@ -121,7 +121,7 @@ class SlowDisksTest(SynchronousTestCase):
         leader.core.bounds = attrs.evolve(leader.core.bounds, append_entries=1)
         for payload in (b"one", b"two"):
             leader.core.propose(payload)
-        leader.core.leading.hurry()
+        leader.core.leading.broadcast_batch()
         group.go_on(3 * SLOW)
         self.assertEqual((leader.core.role, leader.core.term), (Role.LEADER, 1))
         self.assertEqual(leader.payloads, [b"one", b"two"])

@@ -13,16 +13,16 @@ from madkv.raft.messages import (
     Heartbeat,
     Message,
     PreVoteReply,
-    SnapshotPiece,
+    SnapshotChunk,
     SnapshotReply,
 )
 from madkv.raft.progress import Flow
 from tests.raft.group import ELECTION, PATIENCE, Group, Node, entry, member, members, said, without
 
 
-def piece(last_index: int, last_term: int, term: int = 5, voters: Iterable[int] = (1, 2, 3)) -> SnapshotPiece:
+def chunk(last_index: int, last_term: int, term: int = 5, voters: Iterable[int] = (1, 2, 3)) -> SnapshotChunk:
     """Return a whole snapshot in one piece, from member 2 to member 1."""
-    return SnapshotPiece(
+    return SnapshotChunk(
         sender=member(2),
         to=member(1),
         term=term,
@@ -77,7 +77,7 @@ class StreamTest(SynchronousTestCase):
         self.assertEqual(group[4].core.configuration, leader.core.configuration)
 
     def test_a_lost_piece_is_no_end(self) -> None:
-        for lost in (SnapshotPiece, SnapshotReply, AppendReply):
+        for lost in (SnapshotChunk, SnapshotReply, AppendReply):
             self.setUp()
             self.group.run(PATIENCE + 3, lambda message, lost=lost: not isinstance(message, lost))
             self.group.run(2 * PATIENCE)
@@ -106,18 +106,18 @@ class StreamTest(SynchronousTestCase):
         self.assertEqual(self.group[3].state, self.leader.state)
 
     def test_a_snapshot_that_was_given_up_is_begun_again(self) -> None:
-        self.group.run(PATIENCE, lambda message: not isinstance(message, SnapshotPiece))
-        self.leader.core.leading.snapshot_given_up(member(3))
+        self.group.run(PATIENCE, lambda message: not isinstance(message, SnapshotChunk))
+        self.leader.core.leading.snapshot_aborted(member(3))
         self.assertIs(self.progress.flow, Flow.PROBE)
-        self.leader.core.leading.snapshot_given_up(member(3))
-        self.leader.core.leading.snapshot_given_up(member(9))
+        self.leader.core.leading.snapshot_aborted(member(3))
+        self.leader.core.leading.snapshot_aborted(member(9))
         self.leader.core.leading.snapshot_started(member(9), 11)
         self.group.run(2 * PATIENCE)
         self.assertEqual(self.group[3].state, self.leader.state)
 
     def test_the_peer_may_catch_up_by_itself(self) -> None:
         """A late acknowledgement may show that the peer has enough entries. Then the snapshot is not needed."""
-        self.group.run(2 * HEARTBEAT_TICKS, lambda message: not isinstance(message, SnapshotPiece))
+        self.group.run(2 * HEARTBEAT_TICKS, lambda message: not isinstance(message, SnapshotChunk))
         self.assertEqual((self.progress.flow, self.progress.snapshot_index), (Flow.SNAPSHOT, 11))
         self.group[3].disk.log += self.group[2].disk.log[1:]
         self.group.deliver(said(AppendReply, 3, 1, term=1, match_index=10))
@@ -127,8 +127,8 @@ class StreamTest(SynchronousTestCase):
 
     def test_an_earlier_snapshot_that_arrived_will_do(self) -> None:
         """The leader stopped sending a snapshot, but the peer did install it. The log has all later entries."""
-        self.group.run(2 * HEARTBEAT_TICKS, lambda message: not isinstance(message, SnapshotPiece))
-        self.leader.core.leading.snapshot_given_up(member(3))
+        self.group.run(2 * HEARTBEAT_TICKS, lambda message: not isinstance(message, SnapshotChunk))
+        self.leader.core.leading.snapshot_aborted(member(3))
         for number in range(5):
             self.leader.core.propose(b"%d" % number)
         self.group.settle(without(3))
@@ -164,7 +164,7 @@ class InstallTest(SynchronousTestCase):
         node = group.load(1, log, term)
         return group, node
 
-    def install(self, group: Group, node: Node, snapshot: SnapshotPiece) -> None:
+    def install(self, group: Group, node: Node, snapshot: SnapshotChunk) -> None:
         group.deliver(snapshot)
         while node.is_busy:
             group.write()
@@ -179,7 +179,7 @@ class InstallTest(SynchronousTestCase):
                 else:
                     group.deliver(append((0, 0), log))
                     group.write()
-                self.install(group, node, piece(5, 4))
+                self.install(group, node, chunk(5, 4))
                 core = node.core
                 self.assertEqual((core.log.first_index, core.log.last_index, core.log.last_term), (6, 5, 4))
                 self.assertEqual((core.commit_index, core.applied_index, node.disk.last_index), (5, 5, 5))
@@ -198,7 +198,7 @@ class InstallTest(SynchronousTestCase):
             else:
                 group.deliver(append((0, 0), [4, 4, 4, 4, 4, 4, 5]))
                 group.write()
-            self.install(group, node, piece(5, 4))
+            self.install(group, node, chunk(5, 4))
             self.assertEqual((node.core.log.first_index, node.core.log.last_index, node.disk.last_index), (6, 7, 7))
             self.assertEqual([node.core.log.term_of(index) for index in (5, 6, 7, 8)], [4, 4, 5, None])
             group.deliver(append((7, 5), [], commit=7))
@@ -213,7 +213,7 @@ class InstallTest(SynchronousTestCase):
         group, node = self.follower(4, 4)
         group.deliver(append((2, 4), [4]))  # being written
         group.deliver(append((3, 4), [4, 4, 4, 5]))
-        self.install(group, node, piece(5, 4))
+        self.install(group, node, chunk(5, 4))
         group.settle(lambda message: False)
         self.assertEqual((node.disk.snapshot_index, [each.index for each in node.disk.log]), (5, [6, 7]))
         self.assertEqual((node.core.log.stable_index, node.core.log.last_index), (7, 7))
@@ -221,7 +221,7 @@ class InstallTest(SynchronousTestCase):
     def test_entries_that_come_while_the_disk_switches_are_dropped(self) -> None:
         """At the begin of the switch, it is decided whether the log is kept. So later entries cannot be added to it."""
         group, node = self.follower(4, 4)
-        group.deliver(piece(5, 4))
+        group.deliver(chunk(5, 4))
         while not node.is_switching:
             group.write()
         group.deliver(append((2, 4), [4, 4, 4, 4, 5], commit=7))
@@ -235,7 +235,7 @@ class InstallTest(SynchronousTestCase):
     def test_nothing_is_written_or_applied_while_the_disk_switches(self) -> None:
         group, node = self.follower(4, 4, 4, 4, 4, 4)
         group.deliver(append((6, 4), []))
-        group.deliver(piece(5, 4))
+        group.deliver(chunk(5, 4))
         while not node.is_switching:
             group.write()
         for term, commit in ((5, 6), (6, 0)):
@@ -252,7 +252,7 @@ class InstallTest(SynchronousTestCase):
         group, node = self.follower(4, 4, 4, 4, 4, 4)
         group.deliver(append((6, 4), [], commit=6))
         group.settle(lambda message: False)
-        group.deliver(piece(5, 4))
+        group.deliver(chunk(5, 4))
         group.collect()
         self.assertEqual((node.staged, node.installing), (b"", None))
         self.assertEqual([reply.match_index for reply in group.sent(AppendReply)], [6])
@@ -261,7 +261,7 @@ class InstallTest(SynchronousTestCase):
         """While the snapshot was received, the entries themselves arrived."""
         group, node = self.follower(4, 4)
         group.deliver(append((2, 4), [4]))
-        group.deliver(piece(5, 4))
+        group.deliver(chunk(5, 4))
         group.deliver(append((3, 4), [4, 4, 4], commit=6))
         self.assertTrue(node.writing)
         group.settle(lambda message: False)
@@ -271,19 +271,19 @@ class InstallTest(SynchronousTestCase):
         group, node = self.follower()
         for _ in range(5):
             group.tick(ELECTION_TICKS - 1, only=[1])
-            group.deliver(piece(5, 4))
+            group.deliver(chunk(5, 4))
         self.assertEqual((node.core.role, node.core.leader), (Role.FOLLOWER, member(2)))
 
     def test_a_piece_of_an_old_term_is_not_taken(self) -> None:
         group, node = self.follower(term=6)
-        group.deliver(piece(5, 4, term=5))
+        group.deliver(chunk(5, 4, term=5))
         self.assertEqual((node.staged, node.core.leader), (b"", None))
         self.assertEqual([message.term for message in group.network], [6])
 
     def test_a_request_for_more_in_an_old_term_is_not_sent(self) -> None:
         """The piece was from a leader of an older term."""
         group, node = self.follower(term=6)
-        node.core.snapshot_staged(piece(5, 5, term=5), 16)
+        node.core.snapshot_staged(chunk(5, 5, term=5), 16)
         group.collect()
         self.assertEqual(group.network, [])
 
@@ -291,14 +291,14 @@ class InstallTest(SynchronousTestCase):
         """7: a snapshot has the configuration as of its last entry. It replaces those in the deleted log."""
         group, node = self.follower()
         group.deliver(append((0, 0), [4]))
-        self.install(group, node, piece(5, 4, voters=(1, 2, 3, 4)))
+        self.install(group, node, chunk(5, 4, voters=(1, 2, 3, 4)))
         self.assertEqual(node.core.configuration, Configuration(members(1, 2, 3, 4)))
         self.assertEqual(group.restart(1).core.configuration, Configuration(members(1, 2, 3, 4)))
 
     def test_a_candidate_that_it_removes_stops(self) -> None:
         """It began an election during the switch. The snapshot's configuration gives it no vote, so it cannot win."""
         group, node = self.follower()
-        group.deliver(piece(5, 4, voters=(2, 3, 4)))
+        group.deliver(chunk(5, 4, voters=(2, 3, 4)))
         while not node.is_switching:
             group.write()
         group.tick(ELECTION, only=[1])
@@ -312,13 +312,13 @@ class InstallTest(SynchronousTestCase):
 
     def test_it_survives_a_crash(self) -> None:
         group, node = self.follower(1, 1)
-        self.install(group, node, piece(5, 4))
+        self.install(group, node, chunk(5, 4))
         again = group.restart(1)
         self.assertEqual((again.core.commit_index, again.core.log.last_index, again.core.log.last_term), (5, 5, 4))
 
     def test_a_crash_before_the_switch_leaves_the_old_state(self) -> None:
         group, node = self.follower(1, 1)
-        group.deliver(piece(5, 4))
+        group.deliver(chunk(5, 4))
         while not node.is_switching:
             group.write()
         again = group.restart(1)

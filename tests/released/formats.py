@@ -11,7 +11,7 @@ from typing import Any
 from madkv.manager.placement import ClusterFSM
 from madkv.raft import messages
 from madkv.raft.configuration import Configuration, Member
-from madkv.raft.messages import Append, Entry, EntryKind, HardState, SnapshotPiece
+from madkv.raft.messages import Append, Entry, EntryKind, HardState, SnapshotChunk
 from madkv.ranges import KeyRange, Ownership
 from madkv.settings import Settings
 from madkv.state import operations, session_rows
@@ -67,7 +67,7 @@ def message_of(kind: Any) -> Any:
     if kind is Append:
         entries = (Entry(5, 1, EntryKind.NOOP), Entry(6, 2, EntryKind.OPERATION, b"payload"))
         values |= {"previous_index": 4, "entries": (*entries, Entry(7, 2, EntryKind.CONFIGURATION, MEMBERS.encode()))}
-    elif kind is SnapshotPiece:
+    elif kind is SnapshotChunk:
         values |= {"configuration": MEMBERS, "data": b"data", "level": 1}
     known = {attribute.name for attribute in kind.__attrs_attrs__}
     return kind(**{name: value for name, value in values.items() if name in known})
@@ -86,7 +86,7 @@ def snapshot(rows: dict[bytes, bytes | None]) -> bytes:
     storage = TwinStorage(TwinDisk(), MEMBERS)
     entry = Entry(1, 1, EntryKind.OPERATION, b"payload")
     storage.write(Batch(HardState(1), (entry,), {b"key": b"value", b"l": b""}, rows, applied_index=1))
-    return storage.open_snapshot().piece
+    return storage.open_snapshot().chunk
 
 
 def formats() -> dict[str, str]:
@@ -95,7 +95,8 @@ def formats() -> dict[str, str]:
     kinds = [kind for kind in vars(messages).values() if isinstance(kind, type) and issubclass(kind, messages.Message)]
     for kind in kinds:
         if kind is not messages.Message:
-            found[f"message {kind.__name__}"] = Encoder().encode(message_of(kind))
+            name = "SnapshotPiece" if kind is SnapshotChunk else kind.__name__  # its name in the record
+            found[f"message {name}"] = Encoder().encode(message_of(kind))
     servers, managers = rows_after(StateMachine(MemoryStore()), SERVERS), rows_after(ClusterFSM(), MANAGERS)
     for name, rows in (("server", servers), ("manager", managers)):
         found |= {f"row of a {name} {key!r}": row or b"" for key, row in rows.items()}

@@ -15,7 +15,7 @@ from madkv.partitions import MANAGERS
 from madkv.raft.configuration import Configuration
 from madkv.raft.messages import EntryKind
 from madkv.ranges import NOTHING
-from madkv.replica.interfaces import Machine
+from madkv.replica.interfaces import FSM
 from madkv.state.operations import Settle, decode
 from madkv.state.state_machine import StateMachine
 from madkv.storage.batch import Batch
@@ -47,11 +47,11 @@ def directories(level: int, tmp_path: Path) -> Path:
     return unpack(archive_of(level), tmp_path)
 
 
-def opened(directory: Path) -> tuple[DurableStorage, Machine, OverlaidPairs]:
+def opened(directory: Path) -> tuple[DurableStorage, FSM, OverlaidPairs]:
     """As a node starts: the tables, and then all entries, which were committed in a group of one."""
     store = DurableStorage(Directory(directory, None, directory.name, bytes(16)), Configuration(frozenset()))
     pairs = OverlaidPairs(store)
-    machine: Machine = ClusterFSM() if directory.name.startswith("m") else StateMachine(pairs, first_ownership=NOTHING)
+    machine: FSM = ClusterFSM() if directory.name.startswith("m") else StateMachine(pairs, first_ownership=NOTHING)
     machine.restore(machine.decode_rows(store.sessions()), store.applied_index)
     while machine.last_applied < store.last_index:
         (entry,) = store.entries(machine.last_applied + 1, machine.last_applied + 1, 1)
@@ -62,7 +62,7 @@ def opened(directory: Path) -> tuple[DurableStorage, Machine, OverlaidPairs]:
     return store, machine, pairs
 
 
-def flushed(store: DurableStorage, machine: Machine, pairs: OverlaidPairs) -> None:
+def flushed(store: DurableStorage, machine: FSM, pairs: OverlaidPairs) -> None:
     """Bring the tables up to date, and close the store."""
     batch = Batch(pairs=pairs.freeze(), sessions=machine.take_changes(), applied_index=machine.last_applied)
     store.write(batch)

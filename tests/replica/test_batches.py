@@ -210,8 +210,8 @@ class BatchesTest(ReplicaTestCase):
         """One to send it, and one to commit and answer it. Its disk is done between them, which changes nothing."""
         group, leader, session = self.begin()
         turns: list[bool] = []
-        do_what_is_ready = leader.replica._do_what_is_ready
-        self.patch(leader.replica, "_do_what_is_ready", lambda: turns.append(True) or do_what_is_ready())
+        handle_ready = leader.replica._handle_ready
+        self.patch(leader.replica, "_handle_ready", lambda: turns.append(True) or handle_ready())
         self.ask(leader, puts(session, 1, b"a"))
         group.settle()
         self.assertEqual((self.answers, len(turns)), ([[False]], 2))

@@ -101,7 +101,7 @@ def test_a_disk_that_stalls_stops_the_reactor_once(
     disk: DiskThread, reactor: Reactor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """However quick it is after that, and where it stalls again, for a long time."""
-    monkeypatch.setattr(disk_module, "CAREFUL_WORKS", 100)
+    monkeypatch.setattr(disk_module, "OFFLOADED_JOBS_AFTER_STALL", 100)
     watch = Watch(monkeypatch, disk, reactor)
     assert watch.is_done_by_the_reactor(0.0005)
     assert watch.is_done_by_the_reactor(3.0)

@@ -8,7 +8,7 @@ class LogKeptTest(ReplicaTestCase):
 
     def filled(self, data_bytes: int = 100_000, **tuning: int) -> tuple[Group, Machine]:
         """Return a group with so much data, and its leader. By itself, it keeps hardly any log."""
-        group = self.make(3, flush_writes=8, log_bytes_kept=1000, piece_bytes=3000, **tuning)
+        group = self.make(3, flush_writes=8, log_bytes_kept=1000, chunk_bytes=3000, **tuning)
         leader = group.elect(0)
         for number in range(100):
             leader.propose(put(b"data%02d" % number, bytes(data_bytes // 100)))

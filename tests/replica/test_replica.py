@@ -157,7 +157,7 @@ class ProposeTest(ReplicaTestCase):
         old = group.elect(0)
         group.cut = {1}
         old.disk.is_quick = False
-        old.replica.core.leading.hurry()  # So that 2 gets it at once, whoever is the quickest.
+        old.replica.core.leading.broadcast_batch()  # So that 2 gets it at once, whoever is the quickest.
         answers = old.propose(put(b"k", b"v"))
         group.settle()
         self.assertEqual(answers, [])
@@ -263,7 +263,7 @@ class FarBehindTest(ReplicaTestCase):
         """Else entries could come faster than they are applied, and wait in memory without a bound."""
         group = self.make(3, applied_per_slice=2, unapplied_entries=10)
         leader, follower = group.elect(0), group.machines[1].replica
-        turn = follower._do_what_is_ready
+        turn = follower._handle_ready
         applied: list[int] = []
 
         def count() -> None:
@@ -271,7 +271,7 @@ class FarBehindTest(ReplicaTestCase):
             turn()
             applied.append(follower.state_machine.last_applied - before)
 
-        self.patch(follower, "_do_what_is_ready", count)
+        self.patch(follower, "_handle_ready", count)
         for number in range(100):
             leader.propose(put(b"k", b"%d" % number))
         group.settle()
@@ -309,15 +309,15 @@ class ReadTest(ReplicaTestCase):
         leader = group.elect(0)
         for number in range(5):
             leader.propose(put(b"k", b"%d" % number))
-        applied = leader.replica._apply_some
-        self.patch(leader.replica, "_apply_some", lambda: None)
+        applied = leader.replica._apply_slice
+        self.patch(leader.replica, "_apply_slice", lambda: None)
         group.settle()
         values = leader.read(b"k")
         group.settle()
         core = leader.replica.core
         self.assertLess(leader.replica.state_machine.last_applied, core.commit_index)
         self.assertEqual(values, [])
-        self.patch(leader.replica, "_apply_some", applied)
+        self.patch(leader.replica, "_apply_slice", applied)
         group.tick()
         self.assertEqual(values, [b"4"])
 
@@ -354,14 +354,14 @@ class ReadTest(ReplicaTestCase):
         self.assertEqual(machine.read(b"k"), [None])
         for number in range(3):
             machine.propose(put(b"k", b"%d" % number))
-        applied = machine.replica._apply_some
-        self.patch(machine.replica, "_apply_some", lambda: None)
+        applied = machine.replica._apply_slice
+        self.patch(machine.replica, "_apply_slice", lambda: None)
         group.settle()
         self.assertEqual(machine.replica.core.commit_index, 4)
         values = machine.read(b"k")
         group.settle()
         self.assertEqual(values, [])
-        self.patch(machine.replica, "_apply_some", applied)
+        self.patch(machine.replica, "_apply_slice", applied)
         group.tick()
         self.assertEqual((values, machine.read(b"k")), ([b"2"], [b"2"]))
 

@@ -6,7 +6,7 @@ import attrs
 from twisted.logger import capturedLogs, formatEvent
 
 from madkv.raft.bounds import SLOW_TICKS_MAX, Bounds
-from madkv.raft.messages import Append, AppendReply, Entry, EntryKind, SnapshotPiece, SnapshotReply
+from madkv.raft.messages import Append, AppendReply, Entry, EntryKind, SnapshotChunk, SnapshotReply
 from madkv.state.operations import OpenSession, WriteBatch, encode
 from madkv.storage.batch import Batch
 from madkv.wire.writes import DELETE, SWAP, single
@@ -345,7 +345,7 @@ class SnapshotTest(ReplicaTestCase):
             group, leader, behind, _ = self.left_behind()
             behind.disk.is_quick = False
             group.cut = set()
-            group.until(lambda: behind.replica.core._following.switching_to is not None, behind.disk)  # noqa: B023
+            group.until(lambda: behind.replica.core._following.installing_index is not None, behind.disk)  # noqa: B023
             work, _ = behind.disk.waiting[0]
             if is_done:
                 work()
@@ -360,8 +360,8 @@ class SnapshotTest(ReplicaTestCase):
         """A slow follower: entries have been handed out to it when a snapshot that goes further comes."""
         group = self.make(3, flush_writes=4, log_entries_kept=0, restart_ticks=0)
         leader, behind = group.elect(0), group.machines[2]
-        apply_some = behind.replica._apply_some
-        self.patch(behind.replica, "_apply_some", lambda: None)
+        apply_slice = behind.replica._apply_slice
+        self.patch(behind.replica, "_apply_slice", lambda: None)
         for number in range(8):
             leader.propose(put(b"k%02d" % number, b"v"))
             group.tick()
@@ -372,7 +372,7 @@ class SnapshotTest(ReplicaTestCase):
             group.tick()
         group.cut = set()
         group.until(lambda: behind.storage.snapshot_index > 30)
-        self.patch(behind.replica, "_apply_some", apply_some)
+        self.patch(behind.replica, "_apply_slice", apply_slice)
         leader.propose(put(b"last", b"v"))
         group.tick(2)
         self.assertEqual(behind.failures, [])
@@ -381,31 +381,31 @@ class SnapshotTest(ReplicaTestCase):
 
     def test_late_pieces_end_nothing(self) -> None:
         """Of a stream that was given up, of a snapshot that is installed, or one that came before."""
-        group, _, behind, _ = self.left_behind(piece_bytes=200)
+        group, _, behind, _ = self.left_behind(chunk_bytes=200)
         behind.disk.is_quick = False
         group.cut = set()
         group.until(lambda: behind.storage._staged_bytes > 0, behind.disk)
-        pieces = [each for each in group.said if isinstance(each, SnapshotPiece)]
+        chunks = [each for each in group.said if isinstance(each, SnapshotChunk)]
         replica = behind.replica
-        replica._disk_work.arriving.waiting = None
-        newer = attrs.evolve(pieces[0], stream=pieces[0].stream + 1)
-        replica._disk_work.arriving.add(newer)
-        replica._disk_work.arriving.add(pieces[0])
-        self.assertIs(replica._disk_work.arriving.waiting, newer, "an older stream's")
+        replica._disk_work.receiver.waiting = None
+        newer = attrs.evolve(chunks[0], stream=chunks[0].stream + 1)
+        replica._disk_work.receiver.add(newer)
+        replica._disk_work.receiver.add(chunks[0])
+        self.assertIs(replica._disk_work.receiver.waiting, newer, "an older stream's")
         second = attrs.evolve(newer, offset=200)
-        replica._disk_work.arriving.add(second)
-        replica._disk_work.arriving.add(newer)
-        self.assertIs(replica._disk_work.arriving.waiting, second, "one that came before")
-        replica._disk_work.arriving.forget(second.last_index)
-        self.assertIsNone(replica._disk_work.arriving.waiting, "what is there already")
+        replica._disk_work.receiver.add(second)
+        replica._disk_work.receiver.add(newer)
+        self.assertIs(replica._disk_work.receiver.waiting, second, "one that came before")
+        replica._disk_work.receiver.forget(second.last_index)
+        self.assertIsNone(replica._disk_work.receiver.waiting, "what is there already")
 
     def test_a_piece_repeated_while_it_is_installed(self) -> None:
         """It would be answered as if nothing were there, and the leader would begin again."""
-        group, leader, behind, _ = self.left_behind(piece_bytes=200)
+        group, leader, behind, _ = self.left_behind(chunk_bytes=200)
         behind.disk.is_quick = False
         group.cut = set()
-        group.until(lambda: behind.replica.core._following.switching_to is not None, behind.disk)
-        last = [each for each in group.said if isinstance(each, SnapshotPiece)][-1]
+        group.until(lambda: behind.replica.core._following.installing_index is not None, behind.disk)
+        last = [each for each in group.said if isinstance(each, SnapshotChunk)][-1]
         behind.replica.receive(last)
         behind.disk.is_quick = True
         said = len(group.said)
@@ -416,7 +416,7 @@ class SnapshotTest(ReplicaTestCase):
 
     def test_what_is_left_to_send_goes_soon(self) -> None:
         """More than one turn may carry waits neither for the next tick nor for an answer."""
-        group = self.make(3, bounds=Bounds(append_entries=2, turn_entries=2))
+        group = self.make(3, bounds=Bounds(append_entries=2, ready_entries=2))
         leader = group.elect(0)
         group.tick(2)
         for _ in range(40):

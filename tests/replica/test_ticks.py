@@ -5,7 +5,7 @@ from typing import Any
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
-from madkv.raft.bounds import QUIET_HEARTBEAT_TICKS
+from madkv.raft.bounds import IDLE_HEARTBEAT_TICKS
 from madkv.replica.ticks import Ticks
 from tests.replica.stepped import ELECTION_TICKS_MAX, TICK_SECONDS, Group, ReplicaTestCase, put
 
@@ -74,7 +74,7 @@ class QuietGroupTest(ReplicaTestCase):
 
     def test_only_heartbeats_need_a_timer(self) -> None:
         group, woken = self.begin()
-        group.tick(10 * QUIET_HEARTBEAT_TICKS)
+        group.tick(10 * IDLE_HEARTBEAT_TICKS)
         self.assertEqual(woken, [0] * 10)
 
     def test_processes_that_were_all_stopped_keep_their_leader(self) -> None:
@@ -91,7 +91,7 @@ class QuietGroupTest(ReplicaTestCase):
         """The ticks that are over when it begins do not count for it."""
         group, woken = self.begin()
         group.until(lambda: bool(woken))
-        group.clock.advance((QUIET_HEARTBEAT_TICKS - 0.5) * TICK_SECONDS)
+        group.clock.advance((IDLE_HEARTBEAT_TICKS - 0.5) * TICK_SECONDS)
         leader = group.machines[0].replica
         group.cut = {1, 2}
         self.assertTrue(leader.transfer_leadership())

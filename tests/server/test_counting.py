@@ -121,7 +121,7 @@ def test_few_events_are_kept_and_each_says_how_long_ago_it_was() -> None:
     for number in range(EVENTS_KEPT + 5):
         events.add("lost", peer=number)
         clock.advance(1.5)
-    told = events.told()
+    told = events.recent()
     assert [each["peer"] for each in told] == list(range(5, EVENTS_KEPT + 5))
     assert told[-1] == {"ago": 1.5, "what": "lost", "peer": EVENTS_KEPT + 4}
 
@@ -145,7 +145,7 @@ class GroupCountingTest(ReplicaTestCase):
         core = leader.replica.core
         self.assertEqual((core.campaigns, core.elections_won, core.role), (1, 1, Role.LEADER))
         for machine in group.machines:
-            (event,) = machine.replica.events.told()
+            (event,) = machine.replica.events.recent()
             self.assertEqual((event["what"], event["term"], event["leader"]), ("leader", core.term, 0))
             self.assertEqual(machine.replica.leader_changes, 1)
         other = group.machines[1].replica.core
@@ -179,9 +179,9 @@ class GroupCountingTest(ReplicaTestCase):
         self.assertEqual((sent["snapshots_under_way"], received["snapshots_installed"]), (0, 1))
         self.assertGreater(received["snapshot_bytes_received"], 3000)
         self.assertGreaterEqual(sent["snapshot_bytes_sent"], received["snapshot_bytes_received"])
-        told = [(each["what"], each["peer"]) for each in leader.events.told() if "snapshot" in each["what"]]
+        told = [(each["what"], each["peer"]) for each in leader.events.recent() if "snapshot" in each["what"]]
         self.assertEqual(told, [("snapshot begun", 2), ("snapshot sent", 2)])
-        self.assertEqual(behind.events.told()[-1]["what"], "snapshot installed")
+        self.assertEqual(behind.events.recent()[-1]["what"], "snapshot installed")
 
     def test_a_snapshot_that_is_given_up(self) -> None:
         group = self.make(3, flush_writes=4, log_entries_kept=0, restart_ticks=0)
@@ -194,4 +194,4 @@ class GroupCountingTest(ReplicaTestCase):
         group.cut = {2}
         group.until(lambda: leader.counted["snapshots_under_way"] == 0)
         self.assertEqual((leader.counted["snapshots_sent"], leader.counted["snapshots_given_up"]), (0, 1))
-        self.assertEqual(leader.events.told()[-1]["what"], "snapshot given up")
+        self.assertEqual(leader.events.recent()[-1]["what"], "snapshot given up")

@@ -11,7 +11,7 @@ from madkv.limits import (
     SCAN_CURSORS_PER_CONNECTION_MAX,
 )
 from madkv.server.cursors import OpenReads
-from madkv.storage.memory import Cut, MemoryStore
+from madkv.storage.memory import MemoryStore, ReadView
 
 
 class OpenReadsTest(SynchronousTestCase):
@@ -19,7 +19,7 @@ class OpenReadsTest(SynchronousTestCase):
 
     def setUp(self) -> None:
         self.clock = Clock()
-        self.cuts: OpenReads[Cut] = OpenReads(self.clock)
+        self.cuts: OpenReads[ReadView] = OpenReads(self.clock)
         self.store = MemoryStore()
         for number in range(100):
             self.store.put(b"%02d" % number, b"v")
@@ -27,8 +27,8 @@ class OpenReadsTest(SynchronousTestCase):
     def tearDown(self) -> None:
         self.assertEqual(len(self.clock.getDelayedCalls()), len(self.cuts))
 
-    def cut(self) -> Cut:
-        return self.store.cut(b"", b"99")
+    def cut(self) -> ReadView:
+        return self.store.read_view(b"", b"99")
 
     def test_a_cursor_is_good_for_one_page(self) -> None:
         cut, owner = self.cut(), object()
@@ -76,7 +76,7 @@ class OpenReadsTest(SynchronousTestCase):
         self.assertEqual(len(self.cuts), SCAN_CURSORS_MAX)
         with self.assertRaises(ScanExpired):
             self.cuts.take(*kept[0])
-        self.assertEqual(len(self.store._cuts), SCAN_CURSORS_MAX, "a cut that is given up is closed")
+        self.assertEqual(len(self.store._views), SCAN_CURSORS_MAX, "a cut that is given up is closed")
         for cursor, owner in kept[1:]:
             self.assertTrue(self.cuts.take(cursor, owner).open)
         self.assertTrue(self.cuts.take(newest, newest_owner).open)

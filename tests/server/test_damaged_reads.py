@@ -22,7 +22,7 @@ class DamagedStore(MemoryStore):
     def get(self, key: bytes) -> bytes | None:
         raise Damaged("data.mdb: a record is damaged")
 
-    def cut(self, start: bytes, end: bytes) -> Any:
+    def read_view(self, start: bytes, end: bytes) -> Any:
         raise Damaged("data.mdb: a record is damaged")
 
 

@@ -290,7 +290,7 @@ class ServerProtocolTest(SynchronousTestCase):
 
     def test_a_read_that_wants_no_answer_is_not_made(self) -> None:
         """Nothing would hold it back: its sender has no answers to read."""
-        self.patch(self.store, "cut", lambda *_: self.fail("read for nobody"))
+        self.patch(self.store, "read_view", lambda *_: self.fail("read for nobody"))
         bounds = field(b"start", b"") + field(b"end", b"z")
         self.client.protocol.dataReceived(field(b"_command", codec.SCAN) + bounds + b"\0\0")
         self.assertEqual(self.client.answers(), [])
@@ -340,7 +340,7 @@ class ServerProtocolTest(SynchronousTestCase):
         answer = self.client.call(codec.SCAN, field(b"start", b"") + field(b"end", b"z"))
         self.assertEqual(answer[b"_error_code"], b"INTERNAL_ERROR")
         self.assertEqual(len(self.flushLoggedErrors(RuntimeError)), 1)
-        self.assertEqual(len(self.store._cuts), 0)
+        self.assertEqual(len(self.store._views), 0)
 
     def test_errors_that_the_replica_answers(self) -> None:
         client = Client(ServerFactory(self.clock, RefusingReplica(), b"s0", b""))
@@ -387,7 +387,7 @@ class ServerProtocolTest(SynchronousTestCase):
         self.assertEqual(self.client.call(codec.SCAN, bounds + cursor)[b"_error_code"], b"SCAN_EXPIRED")
         self.assertEqual(len(self.factory.cuts), 1)
         self.client.protocol.connectionLost()
-        self.assertEqual((len(self.factory.cuts), len(self.store._cuts)), (0, 0))
+        self.assertEqual((len(self.factory.cuts), len(self.store._views)), (0, 0))
 
     def test_no_page_is_made_for_a_scan_that_could_not_go_on(self) -> None:
         """It would take its time from the scans that are under way, until they are given up for one another."""
@@ -398,7 +398,7 @@ class ServerProtocolTest(SynchronousTestCase):
             self.assertIn(b"cursor", self.client.call(codec.SCAN, bounds))
         of_one_page = field(b"start", b"1") + field(b"end", b"2")
         self.assertIn(b"pairs", self.client.call(codec.SCAN, of_one_page))
-        self.patch(MemoryStore, "cut", None)
+        self.patch(MemoryStore, "read_view", None)
         self.refused(b"BUSY", "too many scans", codec.SCAN, bounds)
 
     def test_cursors_expire(self) -> None:
@@ -408,7 +408,7 @@ class ServerProtocolTest(SynchronousTestCase):
         cursor = field(b"cursor", self.client.call(codec.SCAN, bounds)[b"cursor"])
         self.clock.advance(SCAN_CURSOR_SECONDS_MAX + 0.1)
         self.assertEqual(self.client.call(codec.SCAN, bounds + cursor)[b"_error_code"], b"SCAN_EXPIRED")
-        self.assertEqual(len(self.store._cuts), 0)
+        self.assertEqual(len(self.store._views), 0)
 
 
 class InFlightTest(SynchronousTestCase):
@@ -611,7 +611,7 @@ class InFlightTest(SynchronousTestCase):
         self.client.protocol.connectionLost()
         self.finish()
         self.assertEqual(self.client.transport.value(), b"")
-        self.assertEqual((len(self.factory.cuts), len(self.replica.store._cuts)), (0, 0))
+        self.assertEqual((len(self.factory.cuts), len(self.replica.store._views)), (0, 0))
         self.assertEqual(self.clock.getDelayedCalls(), [])
 
     def test_a_replica_that_fails_keeps_nothing_in_flight(self) -> None:

@@ -73,7 +73,7 @@ class SnapshotTest(SynchronousTestCase):
     def test_a_stream_that_is_begun_again_is_of_use(self) -> None:
         """Its receiver has staged some pieces and is not heard for longer than a stream waits; nobody writes, so the
         next stream is of the same snapshot."""
-        scene = LoadedScene(flush_writes=5, log_entries_kept=0, piece_bytes=100)
+        scene = LoadedScene(flush_writes=5, log_entries_kept=0, chunk_bytes=100)
         scene.miss_writes(20)
         scene.network.cut.clear()
         follower = scene.replica(scene.follower)
@@ -91,7 +91,7 @@ class SnapshotTest(SynchronousTestCase):
         scene = LoadedScene(
             flush_writes=40,
             log_entries_kept=200,
-            piece_bytes=4000,
+            chunk_bytes=4000,
             bounds=Bounds(append_bytes=10_000, in_flight_bytes=40_000, apply_bytes=10_000),
         )
         scene.cut(scene.follower)
@@ -110,13 +110,13 @@ class SnapshotTest(SynchronousTestCase):
         scene = LoadedScene(
             flush_writes=40,
             log_entries_kept=200,
-            piece_bytes=4000,
+            chunk_bytes=4000,
             bounds=Bounds(append_bytes=10_000, in_flight_bytes=40_000, apply_bytes=10_000),
         )
         disk, run = scene.follower.disk, scene.follower.disk.run
 
         def installing_takes_long(*work: Any, **about: Any) -> None:
-            if core_of(scene.follower)._following.switching_to is not None:
+            if core_of(scene.follower)._following.installing_index is not None:
                 disk.hang(9)
             run(*work, **about)
 
@@ -129,7 +129,7 @@ class SnapshotTest(SynchronousTestCase):
 
     def test_a_receiver_whose_disk_hangs_holds_no_state_for_ever(self) -> None:
         """Its reactor answers heartbeats all the time."""
-        scene = LoadedScene(flush_writes=40, log_entries_kept=50, piece_bytes=4000)
+        scene = LoadedScene(flush_writes=40, log_entries_kept=50, chunk_bytes=4000)
         scene.miss_writes(380)
         scene.follower.disk.hang(10_000)
         scene.network.cut.clear()
@@ -142,7 +142,7 @@ class SnapshotTest(SynchronousTestCase):
         self.assertEqual(leader.counted["snapshots_given_up"], 1)
 
     def test_a_piece_that_takes_long_to_come_is_waited_for(self) -> None:
-        scene = LoadedScene(flush_writes=40, log_entries_kept=50, piece_bytes=4000)
+        scene = LoadedScene(flush_writes=40, log_entries_kept=50, chunk_bytes=4000)
         scene.miss_writes(380)
         send, free = scene.network.send, 0.0
 
@@ -163,7 +163,7 @@ class SnapshotTest(SynchronousTestCase):
         scene = LoadedScene(
             flush_writes=40,
             log_entries_kept=1000,
-            piece_bytes=4000,
+            chunk_bytes=4000,
             bounds=Bounds(append_bytes=5000, in_flight_bytes=5000, apply_bytes=10_000),
         )
         scene.cut(scene.follower)
@@ -188,7 +188,7 @@ class SnapshotTest(SynchronousTestCase):
     def test_a_receiver_that_is_too_slow_holds_no_more_than_its_share(self) -> None:
         """Each piece comes through before its stream is given up, and the whole would take for ever."""
         held_max = 100_000
-        scene = LoadedScene(flush_writes=5, log_entries_kept=50, log_bytes_held_max=held_max, piece_bytes=400)
+        scene = LoadedScene(flush_writes=5, log_entries_kept=50, log_bytes_held_max=held_max, chunk_bytes=400)
         scene.cut(scene.follower)
         scene.load(40, 100, 380)
         scene.passes(10)
@@ -283,4 +283,4 @@ class HangingDiskTest(SynchronousTestCase):
         scene.passes(60)
         core = core_of(scene.follower)
         self.assertNotEqual(core.hard_state, core.saved_hard_state)
-        self.assertLess(len(core.held) + len(core._under_way), 20)
+        self.assertLess(len(core.held) + len(core._awaiting_persist), 20)

@@ -19,7 +19,14 @@ from madkv.state.session_rows import TIME_KEY, encode_record, encode_session, en
 from madkv.storage import data_file
 from madkv.storage.batch import Batch
 from madkv.storage.check import PAGES_DAMAGED, Report, RowChecker, check_data, check_pages, identify
-from madkv.storage.directory import CREATING_FILE, DATA_FILE, IDENTITY_FILE, Directory, WrongDirectory, held_for_reading
+from madkv.storage.directory import (
+    CREATING_FILE,
+    DATA_FILE,
+    IDENTITY_FILE,
+    Directory,
+    WrongDirectory,
+    locked_for_reading,
+)
 from madkv.storage.durable import HARD_STATE_KEY, IDENTITY_KEY, META_KEY, TABLES, DurableStorage
 from madkv.storage.records import decode_meta, encode_entry, encode_hard_state, encode_meta, index_key, seal, unseal
 from madkv.storage.snapshot import SnapshotHead
@@ -121,7 +128,7 @@ def test_it_changes_nothing_where_nothing_may_be_changed(path: Path) -> None:
     os.chmod(path / DATA_FILE, 0o444)
     os.chmod(path, 0o555)
     try:
-        with held_for_reading(path):
+        with locked_for_reading(path):
             assert damage(path) == []
     finally:
         os.chmod(path, 0o755)
@@ -158,11 +165,11 @@ def test_it_is_sound_at_every_step(tmp_path: Path) -> None:
         store.close()
         assert damage(tmp_path / "a") == []
         store = opened(str(tmp_path / "a"))
-    head, pieces = store.open_snapshot().head, pieces_of(store.open_snapshot())
+    head, chunks = store.open_snapshot().head, pieces_of(store.open_snapshot())
     for log in ((), (*entries(1, 3), *entries(4, 6, 2), *entries(7, 9, 5))):
         if log:
             commit(other, Batch(TERM, log))
-        install(other, SnapshotHead(head.last_index, head.last_term, head.configuration), pieces)
+        install(other, SnapshotHead(head.last_index, head.last_term, head.configuration), chunks)
         other.close()
         assert damage(tmp_path / "b") == []
         (tmp_path / "b").rename(tmp_path / f"b{len(log)}")
@@ -426,10 +433,13 @@ def test_what_is_no_directory_of_a_node(tmp_path: Path) -> None:
 
 
 def test_a_directory_is_held_against_writers_and_not_against_readers(path: Path) -> None:
-    with held_for_reading(path), held_for_reading(path), pytest.raises(WrongDirectory, match="in use"):
+    with locked_for_reading(path), locked_for_reading(path), pytest.raises(WrongDirectory, match="in use"):
         opened(str(path))
     store = opened(str(path))
-    with pytest.raises(WrongDirectory, match="in use by another process; stop its node first"), held_for_reading(path):
+    with (
+        pytest.raises(WrongDirectory, match="in use by another process; stop its node first"),
+        locked_for_reading(path),
+    ):
         pass
     store.close()
 

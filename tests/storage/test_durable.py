@@ -219,7 +219,7 @@ class FailureTest(StoreCase):
 
     def test_near_the_end_of_the_map_writes_are_refused(self) -> None:
         self.store.file.map_bytes = 120_000
-        self.patch(data_file, "LOOK_BYTES", 1)
+        self.patch(data_file, "SIZE_CHECK_BYTES", 1)
         with self.assertRaisesRegex(StoreFull, "near the limit of 120,000"):
             for number in range(1, 20):
                 self.commit(entries=(entry(number, payload=b"x" * 4000),))
@@ -290,7 +290,7 @@ class FailureTest(StoreCase):
 class SnapshotTest(StoreCase):
     def setUp(self) -> None:
         super().setUp()
-        self.patch(snapshot, "PIECE_BYTES", 100)
+        self.patch(snapshot, "CHUNK_BYTES", 100)
         self.source = opened(fresh_path(self))
         self.pairs = {b"key%03d" % n: b"value %d" % n for n in range(60)}
         commit(
@@ -303,7 +303,7 @@ class SnapshotTest(StoreCase):
             ),
         )
         reader = self.source.open_snapshot()
-        self.head, self.pieces = reader.head, pieces_of(reader)
+        self.head, self.chunks = reader.head, pieces_of(reader)
         self.source.close()
 
     def assertInstalled(self, *later: object) -> None:
@@ -317,19 +317,19 @@ class SnapshotTest(StoreCase):
 
     def test_its_head_is_of_the_applied_index(self) -> None:
         self.assertEqual(self.head, SnapshotHead(10, 3, configuration(1, 2)))
-        self.assertGreater(len(self.pieces), 5)
-        self.assertTrue(all(len(piece) < 150 for _, piece in self.pieces))
+        self.assertGreater(len(self.chunks), 5)
+        self.assertTrue(all(len(chunk) < 150 for _, chunk in self.chunks))
 
     def test_a_piece_has_few_records_however_small(self) -> None:
         """Its leader makes it between other things."""
-        self.patch(snapshot, "PIECE_BYTES", 1 << 20)
-        self.patch(snapshot, "PIECE_RECORDS", 7)
+        self.patch(snapshot, "CHUNK_BYTES", 1 << 20)
+        self.patch(snapshot, "CHUNK_RECORDS", 7)
         self.commit(entries=entries(1, 1), pairs=self.pairs, applied_index=1)
-        pieces = pieces_of(self.store.open_snapshot())
-        self.assertEqual([len([*records_of(piece)]) for _, piece in pieces], [7] * 8 + [4])
+        chunks = pieces_of(self.store.open_snapshot())
+        self.assertEqual([len([*records_of(chunk)]) for _, chunk in chunks], [7] * 8 + [4])
 
     def test_into_an_empty_store(self) -> None:
-        install(self.store, self.head, self.pieces)
+        install(self.store, self.head, self.chunks)
         self.assertInstalled()
         self.commit(entries=entries(11, 12, 4), pairs={b"key000": None}, applied_index=12)
         del self.pairs[b"key000"]
@@ -337,13 +337,13 @@ class SnapshotTest(StoreCase):
 
     def test_over_other_data(self) -> None:
         self.commit(entries=entries(1, 3), pairs={b"other": b"1"}, sessions={b"x": b"y"}, applied_index=2)
-        install(self.store, self.head, self.pieces)
+        install(self.store, self.head, self.chunks)
         self.assertInstalled()
 
     def test_entries_after_it_stay_if_the_log_holds_its_last_one(self) -> None:
         later = (change(11, 3, 1), *entries(12, 15, 4))
         self.commit(entries=(*entries(1, 10, 3), *later), applied_index=2)
-        install(self.store, self.head, self.pieces)
+        install(self.store, self.head, self.chunks)
         self.assertInstalled(*later)
         self.assertEqual(self.store.configurations, [(10, configuration(1, 2)), (11, configuration(1))])
         self.commit(entries=entries(14, 14, 5))
@@ -351,7 +351,7 @@ class SnapshotTest(StoreCase):
 
     def test_entries_after_it_go_if_the_log_holds_another_there(self) -> None:
         self.commit(entries=entries(1, 15, 2), applied_index=2)
-        install(self.store, self.head, self.pieces)
+        install(self.store, self.head, self.chunks)
         self.assertInstalled()
         self.commit(entries=entries(11, 11, 4))
         self.assertInstalled(entry(11, 4))
@@ -359,13 +359,13 @@ class SnapshotTest(StoreCase):
     def test_an_install_that_is_done_and_not_taken_over_hides_nothing(self) -> None:
         """Entries that are committed are still applied while the writer installs; they are read from the log."""
         self.commit(entries=entries(1, 5), pairs={b"old": b"1"}, applied_index=2)
-        for offset, piece in self.pieces:
-            self.store.stage(self.head, offset, piece)
+        for offset, chunk in self.chunks:
+            self.store.stage(self.head, offset, chunk)
         self.store.install(self.head)
         self.assertEqual(log_of(self.store), list(entries(1, 5)))
         self.assertEqual([*self.store.walk(b"", b"z")], [(b"old", b"1")])
         reader = self.store.open_snapshot()
-        self.assertEqual((reader.head, pieces_of(reader)), (self.head, self.pieces), "all of it from one state")
+        self.assertEqual((reader.head, pieces_of(reader)), (self.head, self.chunks), "all of it from one state")
         self.store.installed(self.head)
         self.assertInstalled()
 
@@ -379,7 +379,7 @@ class SnapshotTest(StoreCase):
         self.store.written(batch)
 
     def test_pieces_lost_repeated_and_in_another_order(self) -> None:
-        (first, one), (second, two), (third, three), *rest = self.pieces
+        (first, one), (second, two), (third, three), *rest = self.chunks
         self.assertEqual(self.store.stage(self.head, second, two), 0)
         self.assertEqual(self.store.stage(self.head, first, one), second)
         self.assertEqual(self.store.stage(self.head, third, three), second)
@@ -392,22 +392,22 @@ class SnapshotTest(StoreCase):
         other = SnapshotHead(9, 3, configuration(1))
         record = snapshot._RECORD.pack(snapshot.PAIRS, 3, 1) + b"zzz1"
         self.assertEqual(self.store.stage(other, 0, record), len(record))
-        install(self.store, self.head, self.pieces)
+        install(self.store, self.head, self.chunks)
         self.assertInstalled()
 
     def test_start_up_throws_away_what_was_staged(self) -> None:
-        for offset, piece in self.pieces[:3]:
-            self.store.stage(self.head, offset, piece)
+        for offset, chunk in self.chunks[:3]:
+            self.store.stage(self.head, offset, chunk)
         self.assertEqual(self.seen(), (HardState(), 0, 0, 0, 0, [(0, configuration(1, 2, 3))], [], [], []))
         self.reopen()
         with self.store._env.begin() as txn:
             self.assertEqual([txn.stat(table)["entries"] for table in self.store._state_tables[1]], [0, 0])
-        self.assertEqual(self.store.stage(self.head, *self.pieces[3]), 0)
-        install(self.store, self.head, self.pieces)
+        self.assertEqual(self.store.stage(self.head, *self.chunks[3]), 0)
+        install(self.store, self.head, self.chunks)
         self.assertInstalled()
 
     def test_one_snapshot_after_another(self) -> None:
-        install(self.store, self.head, self.pieces)
+        install(self.store, self.head, self.chunks)
         other = SnapshotHead(20, 4, configuration(2))
         record = snapshot._RECORD.pack(snapshot.PAIRS, 3, 1) + b"zzz1"
         install(self.store, other, [(0, record)])
@@ -419,17 +419,17 @@ class SnapshotTest(StoreCase):
         for wrong in (b"\0", record[:-1], b"\7" + record[1:], record + record, snapshot._RECORD.pack(0, 0, 1) + b"1"):
             with self.assertRaises(ProtocolError):
                 self.store.stage(self.head, 0, wrong)
-        install(self.store, self.head, self.pieces)
+        install(self.store, self.head, self.chunks)
         self.assertInstalled()
 
     def test_it_stands_still_while_the_store_goes_on(self) -> None:
-        install(self.store, self.head, self.pieces)
+        install(self.store, self.head, self.chunks)
         reader = self.store.open_snapshot()
         for index in range(11, 40):
             changes = {b"key%03d" % (index - 11): None, b"new%d" % index: b"1"}
             sessions = {b"s1": None, b"s%d" % index: b"1"}
             self.commit(entries=entries(index, index, 3), pairs=changes, sessions=sessions, applied_index=index)
-        self.assertEqual((reader.head, pieces_of(reader)), (self.head, self.pieces))
+        self.assertEqual((reader.head, pieces_of(reader)), (self.head, self.chunks))
 
 
 class ThreadTest(StoreCase):
@@ -446,7 +446,7 @@ class ThreadTest(StoreCase):
             writer.start()
             while writer.is_alive():
                 values = {value for _, value in self.store.walk(b"", b"a")} | {self.store.get(b"7")}
-                self.store.end_turn()
+                self.store.release_reader()
                 found = int(max(value for value in values if value is not None))
                 self.assertEqual((len(values), found in (index - 1, index), found >= last), (1, True, True))
                 last = found

@@ -139,10 +139,10 @@ def test_too_few_open_files_are_not_damage(path: Path) -> None:
 
 def test_too_little_memory_is_not_damage(monkeypatch: pytest.MonkeyPatch) -> None:
     """A damaged length may ask for more than there is: then there is enough for a record."""
-    check._raise_if_of_system(MemoryError())
+    check._raise_if_system_error(MemoryError())
     monkeypatch.setattr(check, "RECORD_MEMORY_BYTES", 1 << 60)
     with pytest.raises(Unavailable, match="too little memory"):
-        check._raise_if_of_system(MemoryError())
+        check._raise_if_system_error(MemoryError())
 
 
 @pytest.mark.parametrize(("by", "status"), [("SIGKILL", 2), ("SIGTERM", 2), ("SIGBUS", 1)])

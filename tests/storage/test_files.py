@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from madkv.storage import directory, files
-from madkv.storage.directory import Directory, WrongDirectory, held_for_reading
+from madkv.storage.directory import Directory, WrongDirectory, locked_for_reading
 from madkv.storage.files import file_system, reserve, sync
 from tools.fixtures.stores import DISK, opened
 
@@ -92,7 +92,7 @@ def test_a_store_that_is_open_on_another_machine_is_refused(
     monkeypatch.setattr(directory, "file_system", lambda path: "nfs4")
     with pytest.raises(WrongDirectory, match="in use by another process, maybe on another machine"):
         opened(str(open_elsewhere))
-    with pytest.raises(WrongDirectory, match="maybe on another machine"), held_for_reading(open_elsewhere):
+    with pytest.raises(WrongDirectory, match="maybe on another machine"), locked_for_reading(open_elsewhere):
         pass
 
 

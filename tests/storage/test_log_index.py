@@ -23,19 +23,19 @@ def index_with(sizes: list[int], term: int = 1) -> LogIndex:
 class SizesTest(SynchronousTestCase):
     def test_a_log_is_cut_by_count(self) -> None:
         index = index_with([10] * 1000)
-        self.assertEqual(index.cut(100, 1 << 30), 900)
-        self.assertEqual(index.cut(5000, 1 << 30), 0, "all of it fits")
+        self.assertEqual(index.compaction_point(100, 1 << 30), 900)
+        self.assertEqual(index.compaction_point(5000, 1 << 30), 0, "all of it fits")
 
     def test_a_log_is_cut_by_bytes(self) -> None:
         index = index_with([872] * 1000)
-        cut = index.cut(5000, 100_000)
-        self.assertGreaterEqual(cut, 900)
-        self.assertLess(cut, 900 + 64)
-        self.assertEqual(index.cut(5000, 2_000_000), 0)
+        compaction_point = index.compaction_point(5000, 100_000)
+        self.assertGreaterEqual(compaction_point, 900)
+        self.assertLess(compaction_point, 900 + 64)
+        self.assertEqual(index.compaction_point(5000, 2_000_000), 0)
 
     def test_large_entries_are_marked_one_by_one(self) -> None:
         index = index_with([1_000_000] * 20)
-        self.assertEqual(index.cut(5000, 5_500_000), 15)
+        self.assertEqual(index.compaction_point(5000, 5_500_000), 15)
 
     def test_what_is_replaced_is_not_counted_twice(self) -> None:
         """A new leader's entries take the place of others, again and again."""
@@ -43,8 +43,8 @@ class SizesTest(SynchronousTestCase):
         for term in range(2, 40):
             for at in range(301, 501):
                 index.append(Entry(at, term, EntryKind.OPERATION, bytes(872)))
-        self.assertEqual(index.cut(5000, 520_000), 0)
-        self.assertGreater(index.cut(5000, 480_000), 0)
+        self.assertEqual(index.compaction_point(5000, 520_000), 0)
+        self.assertGreater(index.compaction_point(5000, 480_000), 0)
 
     def test_against_a_log_that_is_counted(self) -> None:
         """Any mixture of appending, replacing and cutting."""
@@ -69,11 +69,11 @@ class SizesTest(SynchronousTestCase):
                     first += gone
                     index.compact(first - 1)
                 bytes_kept = random.choice((1000, 30_000, 200_000))
-                cut = index.cut(1 << 30, bytes_kept)
-                self.assertGreaterEqual(cut, first - 1)
-                self.assertLessEqual(cut, index.last_index)
-                kept = sum(entry.size_bytes for entry in log[cut - first + 1 :])
-                one_less = sum(entry.size_bytes for entry in log[max(0, cut - first - 63) :])
+                compaction_point = index.compaction_point(1 << 30, bytes_kept)
+                self.assertGreaterEqual(compaction_point, first - 1)
+                self.assertLessEqual(compaction_point, index.last_index)
+                kept = sum(entry.size_bytes for entry in log[compaction_point - first + 1 :])
+                one_less = sum(entry.size_bytes for entry in log[max(0, compaction_point - first - 63) :])
                 self.assertLess(kept, bytes_kept + OFF_MAX)
-                if cut > first - 1:
+                if compaction_point > first - 1:
                     self.assertGreater(one_less, bytes_kept - OFF_MAX)

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from madkv.storage.batch import Table
-from madkv.storage.overlay import PAIR_OVERHEAD_BYTES, REMOVED_IN_A_ROW, Changed, OverlaidPairs, PairsCut, Walk
+from madkv.storage.overlay import PAIR_OVERHEAD_BYTES, TOMBSTONE_RUN, Changed, OverlaidPairs, OverlayReadView, Walk
 
 KEYS = st.sampled_from([b"a", b"b", b"ba", b"c", b"d"])
 BOUNDS = KEYS | st.sampled_from([b"", b"bb", b"\xff"])
@@ -93,11 +93,11 @@ def test_many_ranges_of_removed_keys_are_passed_only_once(reverse: bool) -> None
             assert [key for key, value in found if value is not None] == [b"%d/0500" % prefix]
         applied.put(b"1/%04d" % (2 * number), b"")
         applied.delete(b"1/%04d" % (2 * number))
-    assert store.walked < 3000 + 300 * 10 * REMOVED_IN_A_ROW, "all keys once, and then the ends of each row"
+    assert store.walked < 3000 + 300 * 10 * TOMBSTONE_RUN, "all keys once, and then the ends of each row"
     store.walked = 0
     for _ in range(100):
         assert list(applied.pairs(b"2/0501", b"20")) == []
-    assert store.walked < 100 * REMOVED_IN_A_ROW
+    assert store.walked < 100 * TOMBSTONE_RUN
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -145,7 +145,7 @@ class Layers(RuleBasedStateMachine):
         self.applied = OverlaidPairs(self.store)
         self.model: dict[bytes, bytes] = {}
         self.frozen: Table | None = None
-        self.cut: PairsCut | None = None
+        self.cut: OverlayReadView | None = None
         self.expected: list[tuple[bytes, bytes]] = []
 
     @initialize(held=st.dictionaries(KEYS, VALUES))
@@ -175,7 +175,7 @@ class Layers(RuleBasedStateMachine):
     @precondition(lambda self: self.cut is None)
     @rule()
     def take_a_cut(self) -> None:
-        self.cut, self.expected = self.applied.cut(), sorted(self.model.items())
+        self.cut, self.expected = self.applied.read_view(), sorted(self.model.items())
 
     @precondition(lambda self: self.cut is not None)
     @rule()

@@ -30,8 +30,8 @@ class Twins(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.path = mkdtemp(prefix="madkv-twins-")
-        self.limits = durable.REMOVED_ENTRIES_MAX, snapshot.PIECE_BYTES
-        durable.REMOVED_ENTRIES_MAX, snapshot.PIECE_BYTES = 3, 40
+        self.limits = durable.REMOVED_ENTRIES_MAX, snapshot.CHUNK_BYTES
+        durable.REMOVED_ENTRIES_MAX, snapshot.CHUNK_BYTES = 3, 40
         self.real = opened(self.path)
         self.twin = TwinStorage(TwinDisk(), configuration(1, 2, 3))
         self.under_way: Batch | SnapshotHead | None = None
@@ -46,7 +46,7 @@ class Twins(RuleBasedStateMachine):
             self.let_go_of_cuts()
         finally:
             self.real.close()
-            durable.REMOVED_ENTRIES_MAX, snapshot.PIECE_BYTES = self.limits
+            durable.REMOVED_ENTRIES_MAX, snapshot.CHUNK_BYTES = self.limits
             rmtree(self.path)
 
     def both(self, method: str, *arguments: Any) -> Any:
@@ -144,17 +144,17 @@ class Twins(RuleBasedStateMachine):
     @rule(data=st.data())
     def stage_any(self, data: st.DataObject) -> None:
         """Repeated, skipped, or the next."""
-        head, pieces = self.incoming
-        self.both("stage", head, *data.draw(st.sampled_from(pieces)))
+        head, chunks = self.incoming
+        self.both("stage", head, *data.draw(st.sampled_from(chunks)))
 
     @precondition(lambda self: self.incoming is not None and self.under_way is None)
     @rule(taken_over=st.booleans())
     def stage_all_and_install(self, taken_over: bool) -> None:
-        head, pieces = self.incoming
+        head, chunks = self.incoming
         if head.last_index <= self.twin.applied_index:
             return
-        for offset, piece in pieces:
-            self.both("stage", head, offset, piece)
+        for offset, chunk in chunks:
+            self.both("stage", head, offset, chunk)
         self.both("install", head)
         self.under_way, self.incoming = head, None
         if taken_over:
@@ -192,7 +192,7 @@ class Twins(RuleBasedStateMachine):
             for key in (b"a", b"ba"):
                 self.both("get", key)
                 self.both("exists", key)
-        real.end_turn()
+        real.release_reader()
 
 
 TestTwins = Twins.TestCase

@@ -9,7 +9,7 @@ from madkv.errors import ProtocolError
 from madkv.levels import LATEST
 from madkv.raft import messages
 from madkv.raft.configuration import Configuration, Member
-from madkv.raft.messages import Append, Entry, EntryKind, Heartbeat, Message, SnapshotPiece, Vote
+from madkv.raft.messages import Append, Entry, EntryKind, Heartbeat, Message, SnapshotChunk, Vote
 from madkv.state import operations
 from madkv.state.operations import CloseSession, RaiseLevel
 from madkv.wire.peer import INDEX_MAX, Encoder, decode
@@ -55,7 +55,7 @@ def messages_of(kind: type[Message]) -> st.SearchStrategy[Message]:
         return appends()
     values = {int: numbers, bool: st.booleans(), Member: members, bytes: st.binary(max_size=60)}
     fields = {field.name: values.get(field.type, configurations) for field in attrs.fields(kind)}
-    if kind is SnapshotPiece:
+    if kind is SnapshotChunk:
         fields["level"] = st.integers(1, LATEST)
     return st.builds(kind, **fields)
 
@@ -134,21 +134,21 @@ def test_messages_with_a_fault(message: Message, data: st.DataObject | None) -> 
     """Bytes changed, missing or added anywhere."""
     encoded = encode(message)
     # The data of a piece of a snapshot ends where the message does; everything else has its length.
-    least = len(encoded) - len(message.data) if isinstance(message, SnapshotPiece) else len(encoded)
+    least = len(encoded) - len(message.data) if isinstance(message, SnapshotChunk) else len(encoded)
     for cut in range(least):
         with pytest.raises(ProtocolError):
             decode(encoded[:cut])
     if data is not None:
         at = data.draw(st.integers(0, len(encoded) - 1))
         read_or_refuse(encoded[:at] + data.draw(st.binary(max_size=3)) + encoded[at + 1 :])
-    if not isinstance(message, SnapshotPiece):
+    if not isinstance(message, SnapshotChunk):
         with pytest.raises(ProtocolError):
             decode(encoded + b"\0")
 
 
 def test_every_bit_flipped() -> None:
     vote = Vote(sender=A, to=B, term=3, last_index=4, last_term=2, transfer=True)
-    piece = SnapshotPiece(
+    piece = SnapshotChunk(
         sender=A,
         to=B,
         term=3,

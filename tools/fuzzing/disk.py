@@ -12,7 +12,7 @@ from madkv.raft.messages import Entry, EntryKind, HardState
 from madkv.storage import records
 from madkv.storage.batch import Batch
 from madkv.storage.check import Report, check_pages
-from madkv.storage.directory import DATA_FILE, Identity, WrongDirectory, whole_disk_id
+from madkv.storage.directory import DATA_FILE, Identity, WrongDirectory, parse_disk_id
 from madkv.storage.index import LogIndex
 from madkv.storage.pages import used_bytes
 from tools.fixtures.stores import commit, entries, entry, opened
@@ -51,7 +51,7 @@ def identity(data: bytes) -> None:
         assert len(found.disk) == DISK_ID_BYTES
         assert Identity.from_json(found.to_json()) == found
         (found.cluster + found.node).encode()
-    disk = whole_disk_id(text)
+    disk = parse_disk_id(text)
     assert disk is None or len(disk) == DISK_ID_BYTES
 
 

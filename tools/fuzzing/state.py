@@ -174,8 +174,8 @@ def snapshots(data: bytes) -> None:
     assert found is not None, "what was staged can be read"
     tables = [[(key, value) for table, key, value in found if table == number] for number in (0, SESSIONS)]
     reader = SnapshotReader(SnapshotHead(1, 1, NOBODY), tables, 64)
-    pieces = [reader.piece]
+    pieces = [reader.chunk]
     while not reader.done:
         reader.next()
-        pieces.append(reader.piece)
+        pieces.append(reader.chunk)
     assert sorted(found) == sorted(record for piece in pieces for record in records_of(piece))

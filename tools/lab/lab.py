@@ -23,7 +23,7 @@ from tools.trace.wording import answer_text, call_text
 
 KEY = b"x"
 DISK_SECONDS_MIN, DISK_SECONDS_MAX = 0.01, 0.02
-TUNING = Tuning(tick_seconds=0.1, patience_seconds=0.001, bounds=Bounds(append_entries=1))
+TUNING = Tuning(tick_seconds=0.1, broadcast_after_seconds=0.001, bounds=Bounds(append_entries=1))
 """Each entry is sent to all replicas at once, in a message of its own, as a reader of the paper expects."""
 FOR_EVER_SECONDS = 1e6
 

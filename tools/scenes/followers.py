@@ -3,8 +3,8 @@
 from madkv.raft.bounds import Bounds
 from madkv.raft.configuration import Configuration
 from madkv.raft.core import Role
-from madkv.raft.messages import Append, AppendReply, Message, SnapshotPiece
-from madkv.replica.interfaces import PATIENCE_SECONDS
+from madkv.raft.messages import Append, AppendReply, Message, SnapshotChunk
+from madkv.replica.interfaces import BROADCAST_AFTER_SECONDS
 from madkv.state.operations import OpenSession
 from madkv.wire.writes import PUT, single
 from tools.scenes.scene import CLIENT_ID, KEY, SOON_SECONDS, Scene, core_of, on_stage
@@ -65,7 +65,7 @@ def message_comes_twice(scene: Scene) -> None:
     assert leader.replica is not None
     for value in (b"first", b"second"):
         leader.replica.propose(single(PUT, KEY, value), lambda outcome: None)
-    scene.passes(3 * PATIENCE_SECONDS)  # The leader may first ask the other one, which is cut off.
+    scene.passes(3 * BROADCAST_AFTER_SECONDS)  # The leader may first ask the other one, which is cut off.
     network.let_go(lambda message: isinstance(message, Append))
     assert scene.passes(SOON_SECONDS, lambda: core_of(follower).log.stable_index > first), "clients make no progress"
     network.let_go(lambda message: isinstance(message, Append) and message.entries[0].index == first)
@@ -100,13 +100,13 @@ def snapshot_comes_after_the_entries(scene: Scene) -> None:
 
     def brings(message: Message) -> type[Message] | None:
         """What brings entries or a snapshot to the follower."""
-        is_it = isinstance(message, SnapshotPiece) or (isinstance(message, Append) and message.entries)
+        is_it = isinstance(message, SnapshotChunk) or (isinstance(message, Append) and message.entries)
         return type(message) if message.to == follower.member and is_it else None
 
     network.holds = lambda message: isinstance(message, AppendReply) or brings(message) is not None
     assert scene.passes(2 * SOON_SECONDS, lambda: scene.world.counts["snapshots sent"] > 0), "clients make no progress"
     scene.passes(0.02)
-    for kind in (Append, SnapshotPiece):
+    for kind in (Append, SnapshotChunk):
         network.let_go(lambda message, kind=kind: brings(message) is kind)
         scene.passes(0.1)
     network.let_go(lambda message: isinstance(message, AppendReply))

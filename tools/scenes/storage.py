@@ -188,7 +188,7 @@ def snapshot_is_opened_during_a_write(stage: Stage) -> None:
         stage.tell("writes the data up to entry 2; the replica does not know yet that this is done")
         reader = store.open_snapshot()
         last = reader.head.last_index
-        pairs = {key: value for table, key, value in records_of(reader.piece) if table == PAIRS}
+        pairs = {key: value for table, key, value in records_of(reader.chunk) if table == PAIRS}
         reader.close()
         stage.tell(f"opens a snapshot up to entry {last}, in which {shown(KEY)} is {shown(pairs[KEY])}", Kind.SNAPSHOT)
         if pairs[KEY] != b"%d" % last:
@@ -216,7 +216,7 @@ def snapshot_of_a_newer_level_is_installed(stage: Stage) -> None:
     take(source, Batch(entries=(*ENTRIES, RAISING), sessions={LEVEL_KEY: encode_level(2)}, applied_index=3))
     reader = source.open_snapshot()
     store = open_store(stage.path / "store", sync=False)
-    take(store, Piece(reader.head, 0, reader.piece))
+    take(store, Piece(reader.head, 0, reader.chunk))
     stage.tell("takes in a snapshot of format level 2", Kind.SNAPSHOT)
     take(store, reader.head)
     stage.tell("switches to the snapshot", Kind.SNAPSHOT)

@@ -105,7 +105,7 @@ class TwinStorage(StoredState):
         """Return the whole table of sessions, which a replica reads at its start."""
         return list(self._tables[SESSIONS].items())
 
-    def end_turn(self) -> None:
+    def release_reader(self) -> None:
         """Do nothing: there are no transactions to end."""
 
     def write(self, batch: Batch) -> None:
@@ -125,7 +125,7 @@ class TwinStorage(StoredState):
         super().written(batch)
         self._log = self._disk.log
 
-    def open_snapshot(self, piece_bytes: int | None = None) -> SnapshotReader:
+    def open_snapshot(self, chunk_bytes: int | None = None) -> SnapshotReader:
         """Return a reader of the state on the disk, as of its applied index."""
         disk, meta = self._disk, self._disk.meta
         assert meta is not None
@@ -133,7 +133,7 @@ class TwinStorage(StoredState):
         term = disk.log[position - 1].term if position else meta.snapshot_term
         level = decode_level(disk.tables[SESSIONS].get(LEVEL_KEY))
         head = SnapshotHead(meta.applied_index, term, meta.applied_configuration, level=level)
-        return SnapshotReader(head, [list(table.items()) for table in disk.tables], piece_bytes)
+        return SnapshotReader(head, [list(table.items()) for table in disk.tables], chunk_bytes)
 
     def stage(self, head: SnapshotHead, offset: int, piece: bytes) -> int:
         """Store a piece of a snapshot. Return how many bytes of this snapshot are stored."""

@@ -10,7 +10,7 @@ from madkv.errors import WrongPartition
 from madkv.levels import LATEST, SESSION_LIMITS
 from madkv.raft.configuration import Configuration, Member
 from madkv.raft.core import Role
-from madkv.raft.messages import Append, Message, SnapshotPiece
+from madkv.raft.messages import Append, Message, SnapshotChunk
 from madkv.replica.interfaces import Tuning
 from madkv.replica.replica import Replica
 from madkv.state.operations import Operation, Outcome, Result, WriteBatch
@@ -114,7 +114,7 @@ class Machine:
         core, log = self.replica.core, self.replica.core.log
         known: tuple[Any, ...] = (
             *(core.hard_state, core.role, core.leader, core.led_term, core.configuration, core.is_voter),
-            *(core.commit_index, core.applied_index, core.forgotten_index),
+            *(core.commit_index, core.applied_index, core.lost_index),
             *(log.last_index, log.last_term, log.taken_index, log.stable_index),
         )
         if core.leading is not None:
@@ -126,7 +126,7 @@ class Machine:
             return
         self._known = known
         check_state(core)
-        assert not core.forgotten_index, "a sound disk is taken for one that was set back"
+        assert not core.lost_index, "a sound disk is taken for one that was set back"
         self._seen = check_step(self._seen, core)
         if core.commit_index > self._committed:
             first = max(self._committed + 1, core.log.first_index)
@@ -156,7 +156,7 @@ class Machine:
             size = MESSAGE_BYTES
             if isinstance(message, Append):
                 size += sum(entry.size_bytes for entry in message.entries)
-            elif isinstance(message, SnapshotPiece):
+            elif isinstance(message, SnapshotChunk):
                 size += len(message.data)
                 group.world.counts["snapshot pieces"] += 1
             group.network.send(self.number, message.to.replica, partial(group.deliver, message), size)

@@ -456,7 +456,7 @@ def draw_tuning(chance: Random) -> Tuning:
         unapplied_entries=chance.choice((0, 5, 10_000)),
         reads_slice_seconds=chance.choice((0.0, 1.0)),
         uncommitted_bytes_max=chance.choice((300, 1 << 20, 1 << 20)),
-        piece_bytes=chance.choice((1, 300, 1 << 20)),
+        chunk_bytes=chance.choice((1, 300, 1 << 20)),
         bounds=_draw_bounds(chance),
         restart_ticks=chance.choice((0, 0, 10_000)),  # If the log were always kept, snapshots would be rare.
     )
@@ -468,8 +468,8 @@ def _draw_bounds(chance: Random) -> Bounds:
         append_bytes=append_bytes,
         append_entries=chance.choice((1, 3, 1024)),
         in_flight_bytes=append_bytes * chance.choice((1, 4)),
-        turn_bytes=chance.choice((200, 1 << 20)),
-        turn_entries=chance.choice((1, 4, 2048)),
+        ready_bytes=chance.choice((200, 1 << 20)),
+        ready_entries=chance.choice((1, 4, 2048)),
         apply_bytes=chance.choice((200, 1 << 20)),
         tail_bytes_kept=chance.choice((0, 1000, 1 << 20)),
     )

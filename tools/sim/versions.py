@@ -13,7 +13,7 @@ from twisted.python.failure import Failure
 
 from madkv.errors import MadKVError
 from madkv.levels import LATEST, LEVEL_KEY, decode_raise
-from madkv.raft.messages import Append, EntryKind, Message, SnapshotPiece
+from madkv.raft.messages import Append, EntryKind, Message, SnapshotChunk
 from madkv.replica.group_level import GroupLevel
 from madkv.state.leases import is_row
 from madkv.state.operations import WriteBatch, decode
@@ -38,13 +38,13 @@ KINDS_KNOWN[3] = KINDS_KNOWN[2] | {26}
 
 def is_readable(message: Message, known_level: int) -> bool:
     """Return whether a version can read a message. Otherwise it closes the connection."""
-    if isinstance(message, SnapshotPiece) and message.level <= known_level < LATEST:
+    if isinstance(message, SnapshotChunk) and message.level <= known_level < LATEST:
         _check_rows([key for table, key, _ in records_of(message.data) if table == SESSIONS], known_level)
     if isinstance(message, Append):
         return all(
             entry.kind is not EntryKind.LEVEL or decode_raise(entry.payload) <= known_level for entry in message.entries
         )
-    return not isinstance(message, SnapshotPiece) or message.level <= known_level
+    return not isinstance(message, SnapshotChunk) or message.level <= known_level
 
 
 def check_disk(platter: TwinDisk, known_level: int) -> None:

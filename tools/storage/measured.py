@@ -145,8 +145,8 @@ def _read_snapshot(store: DurableStorage, take: Callable[[bytes], object]) -> tu
     began, size = time.perf_counter(), 0
     reader = store.open_snapshot()
     while True:
-        take(reader.piece)
-        size += len(reader.piece)
+        take(reader.chunk)
+        size += len(reader.chunk)
         if reader.done:
             break
         reader.next()

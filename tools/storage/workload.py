@@ -20,7 +20,7 @@ from madkv.storage.batch import Batch, Table
 from madkv.storage.snapshot import SnapshotHead, SnapshotReader
 from tools.sim.fake_storage import TwinDisk, TwinStorage
 
-PIECE_BYTES = 4096
+CHUNK_BYTES = 4096
 KEYS = 150
 SESSIONS = 12
 VALUE_BYTES = (0, 20, 200, 900, 900, 6000)
@@ -217,10 +217,10 @@ class Workload:
         head = SnapshotHead(index, term, configuration((1, 2)))
         made = self._pairs(self._random.choice((3, 40))), self._sessions(index)
         tables = [[(key, value) for key, value in sorted(table.items()) if value is not None] for table in made]
-        with mock.patch.object(snapshot, "PIECE_BYTES", PIECE_BYTES):
+        with mock.patch.object(snapshot, "CHUNK_BYTES", CHUNK_BYTES):
             reader = SnapshotReader(head, tables)
-            steps: list[Piece | SnapshotHead] = [Piece(head, reader.offset, reader.piece)]
+            steps: list[Piece | SnapshotHead] = [Piece(head, reader.offset, reader.chunk)]
             while not reader.done:
                 reader.next()
-                steps.append(Piece(head, reader.offset, reader.piece))
+                steps.append(Piece(head, reader.offset, reader.chunk))
         return [*steps, head]

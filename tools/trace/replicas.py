@@ -12,7 +12,7 @@ from madkv.raft.messages import (
     Entry,
     Heartbeat,
     Message,
-    SnapshotPiece,
+    SnapshotChunk,
     TimeoutNow,
     Vote,
     VoteReply,
@@ -80,7 +80,7 @@ class Observed:
         """Note a message that the replica is about to handle."""
         self._message = message
         core = self.core
-        if isinstance(message, Append | Heartbeat | SnapshotPiece) and core is not None and message.term >= core.term:
+        if isinstance(message, Append | Heartbeat | SnapshotChunk) and core is not None and message.term >= core.term:
             self._heard_ns, self._since = self._story.now_ns(), ""
         if isinstance(message, VoteReply) and message.granted:
             self._votes.add(message.sender)

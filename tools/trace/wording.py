@@ -16,7 +16,7 @@ from madkv.raft.messages import (
     Message,
     PreVote,
     PreVoteReply,
-    SnapshotPiece,
+    SnapshotChunk,
     SnapshotReply,
     TimeoutNow,
     Vote,
@@ -265,7 +265,7 @@ def message_text(message: Message) -> str:
             return f"heartbeat {message.round} answered in term {message.term}"
         case TimeoutNow():
             return "TimeoutNow: stand for election, I hand over"
-        case SnapshotPiece():
+        case SnapshotChunk():
             part = "last piece" if message.done else f"piece at {message.offset}"
             return f"InstallSnapshot: {part} of the state up to entry {message.last_index}"
         case SnapshotReply():
@@ -304,9 +304,9 @@ def objection(core: RaftCore, message: Vote | PreVote, name: NameOf) -> str:
         return "it was asked on the disk that it has lost"
     if core.term >= campaign_term + (not is_pre):
         return f"it is in term {core.term} already"
-    if is_pre and core._is_voting:
+    if is_pre and core._is_persisting_vote:
         return "its disk has yet to save another vote, which may decide an election"
-    if is_pre and leader is not None and core._hears_leader():
+    if is_pre and leader is not None and core._has_live_leader():
         return f"it hears its leader, {name(leader)}"
     if not is_pre and core.term == campaign_term:
         voted_for = core.hard_state.voted_for
@@ -314,7 +314,7 @@ def objection(core: RaftCore, message: Vote | PreVote, name: NameOf) -> str:
             return f"it follows {name(leader)}, the leader of that term"
         if voted_for is not None and voted_for != message.sender:
             return f"it has voted for {'itself' if voted_for == core.member else name(voted_for)} in that term"
-    if core.forgotten_index:
+    if core.lost_index:
         return "its disk was set back, and it may have forgotten what it promised"
     if not core.log.is_up_to_date(message.last_index, message.last_term):
         return f"its own log is newer: it {_end(core.log.last_index, core.log.last_term)}"

@@ -15,7 +15,7 @@ from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
 from madkv.errors import Locked
 from madkv.levels import PART_LIMITS
-from madkv.replica.interfaces import Machine
+from madkv.replica.interfaces import FSM
 from madkv.server.txn.resolve import Ending
 from madkv.state.executor import LOCKED
 from madkv.state.prepared import Pending
@@ -73,7 +73,7 @@ class LockedCalls:
         self.ending = Ending(clock)
         self._ends: dict[TransactionId, _End] = {}
 
-    def attach(self, machine: Machine) -> None:
+    def attach(self, machine: FSM) -> None:
         """Use the parts of this state machine."""
         assert isinstance(machine, StateMachine)
         self.pending = self.ending.pending = machine.pending

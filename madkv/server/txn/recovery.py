@@ -19,7 +19,7 @@ from madkv.client.core.driver import Driver
 from madkv.client.core.inflight import CallsInFlight
 from madkv.errors import MadKVError
 from madkv.limits import SETTLE_STEPS_MAX
-from madkv.replica.proposals import told
+from madkv.replica.proposals import result_of
 from madkv.replica.replica import Replica
 from madkv.state.operations import Settle
 from madkv.state.prepared import Decision, Pending
@@ -169,7 +169,7 @@ class Settling:
             for has_committed, each in zip(answers, transactions, strict=True)
         ]
         for some in self._pending.divided(ends):
-            await told(self._replica.propose, Settle(some))
+            await result_of(self._replica.propose, Settle(some))
 
     async def _end(self, partition: int, decisions: list[Decision]) -> None:
         """Let a group end its parts of committed transactions. Forget those that have ended everywhere."""
@@ -184,7 +184,7 @@ class Settling:
                 del self._ended[decision]
                 forgotten.append((FORGET, TransactionId(self._partition, *decision)))
         if forgotten:
-            await told(self._replica.propose, Settle(tuple(forgotten)))
+            await result_of(self._replica.propose, Settle(tuple(forgotten)))
 
 
 def _ignore() -> None:

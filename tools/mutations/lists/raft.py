@@ -43,7 +43,7 @@ MUTATIONS: list[Mistake] = [
         [
             (
                 "self.send(VoteReply, message.sender, granted=granted)",
-                "self.now.append(VoteReply(self.member, message.sender, self.term, granted))",
+                "self.outbox.append(VoteReply(self.member, message.sender, self.term, granted))",
             ),
         ],
     ),
@@ -110,8 +110,11 @@ MUTATIONS: list[Mistake] = [
         "another election while the own vote is being saved",
         "core.py",
         [
-            (" or (self.role is Role.CANDIDATE and self._is_voting):", ":"),
-            ("        if self._may_campaign() and not self._is_voting:\n", "        if self._may_campaign():\n"),
+            (" or (self.role is Role.CANDIDATE and self._is_persisting_vote):", ":"),
+            (
+                "        if self._may_campaign() and not self._is_persisting_vote:\n",
+                "        if self._may_campaign():\n",
+            ),
         ],
     ),
     (
@@ -312,7 +315,7 @@ MUTATIONS: list[Mistake] = [
         "leadership.py",
         [
             (
-                "if state.elapsed >= ELECTION_TICKS and not state.may_others_write:",
+                "if state.elapsed >= ELECTION_TICKS and not state.peers_may_be_writing:",
                 "if state.elapsed >= ELECTION_TICKS:",
             ),
         ],

@@ -11,7 +11,7 @@ import attrs
 
 from madkv.raft.configuration import Member
 from madkv.raft.core import RaftCore, Role
-from madkv.raft.messages import Message, SnapshotPiece, SnapshotReply
+from madkv.raft.messages import Message, SnapshotChunk, SnapshotReply
 from madkv.raft.progress import Flow
 from madkv.replica.events import Events
 from madkv.storage.snapshot import SnapshotHead, SnapshotReader
@@ -20,7 +20,7 @@ RESEND_TICKS = 4
 """A piece is sent again after so many ticks without progress, and again each time that this number has doubled."""
 SILENT_TICKS_MAX = 100
 """A stream ends after so many ticks without progress or any other message: its receiver seems to have failed."""
-STILL_TICKS_MAX = 10_000
+NO_PROGRESS_TICKS_MAX = 10_000
 """A stream ends after so many ticks without progress (ten minutes), even if the receiver sends other messages. Its disk
 hangs, and the state that is kept open here gets old."""
 
@@ -66,7 +66,7 @@ class SnapshotStreams:
         self._events.add("snapshot begun", peer=to.replica, index=stream.reader.head.last_index)
         if self._core.leading is not None:
             self._core.leading.snapshot_started(to, stream.reader.head.last_index)
-        self._send_piece(to, stream)
+        self._send_chunk(to, stream)
 
     def replied(self, message: SnapshotReply) -> None:
         """Send the next piece if the peer has staged the current one."""
@@ -76,10 +76,10 @@ class SnapshotStreams:
         if message.stream != stream.number:
             return
         reader = stream.reader
-        if message.offset == reader.offset + len(reader.piece) and not reader.done:
+        if message.offset == reader.offset + len(reader.chunk) and not reader.done:
             reader.next()
             stream.still_ticks, stream.resend_at = 0, RESEND_TICKS
-            self._send_piece(message.sender, stream)
+            self._send_chunk(message.sender, stream)
         elif message.offset == 0 and reader.offset:
             self._give_up(message.sender)  # The peer has lost its earlier pieces, and the reader cannot go back.
 
@@ -92,13 +92,13 @@ class SnapshotStreams:
             stream.still_ticks += 1
             # A peer that answers may need long for a piece: on the last one it installs the whole snapshot.
             silent_ticks = self._core.ticks - self._core.progress[to].heard_tick
-            if min(stream.still_ticks, silent_ticks) >= SILENT_TICKS_MAX or stream.still_ticks >= STILL_TICKS_MAX:
+            if min(stream.still_ticks, silent_ticks) >= SILENT_TICKS_MAX or stream.still_ticks >= NO_PROGRESS_TICKS_MAX:
                 self._give_up(to)
             elif stream.still_ticks >= stream.resend_at:
                 stream.resend_at *= 2
-                self._send_piece(to, stream)
+                self._send_chunk(to, stream)
 
-    def give_up_before(self, index: int) -> None:
+    def abort_before(self, index: int) -> None:
         """End streams whose snapshot ends before `index`, since the log that their receivers need next is being cut."""
         for to, stream in list(self._streams.items()):
             if stream.reader.head.last_index < index:
@@ -117,9 +117,9 @@ class SnapshotStreams:
             and progress.snapshot_index == stream.reader.head.last_index
         )
 
-    def _send_piece(self, to: Member, stream: _Stream) -> None:
+    def _send_chunk(self, to: Member, stream: _Stream) -> None:
         core, reader, head = self._core, stream.reader, stream.reader.head
-        piece = SnapshotPiece(
+        chunk = SnapshotChunk(
             sender=core.member,
             to=to,
             term=core.term,
@@ -128,12 +128,12 @@ class SnapshotStreams:
             last_term=head.last_term,
             configuration=head.configuration,
             offset=reader.offset,
-            data=reader.piece,
+            data=reader.chunk,
             done=reader.done,
             level=head.level,
         )
-        self._send([piece])
-        self.sent_bytes += len(piece.data)
+        self._send([chunk])
+        self.sent_bytes += len(chunk.data)
 
     def _no_more_wanted(self, to: Member, stream: _Stream) -> None:
         """End a stream that the peer no longer needs.
@@ -151,7 +151,7 @@ class SnapshotStreams:
         self.given_up += 1
         self._events.add("snapshot given up", peer=to.replica)
         if self._core.leading is not None:
-            self._core.leading.snapshot_given_up(to)
+            self._core.leading.snapshot_aborted(to)
         self._end(to)
 
     def _end(self, to: Member) -> None:
@@ -160,34 +160,34 @@ class SnapshotStreams:
             stream.reader.close()
 
 
-def head_of(piece: SnapshotPiece) -> SnapshotHead:
+def head_of(chunk: SnapshotChunk) -> SnapshotHead:
     """Return the head of the snapshot that a piece belongs to."""
-    stream = piece.term, piece.stream
-    return SnapshotHead(piece.last_index, piece.last_term, piece.configuration, stream, piece.level)
+    stream = chunk.term, chunk.stream
+    return SnapshotHead(chunk.last_index, chunk.last_term, chunk.configuration, stream, chunk.level)
 
 
-class ArrivingPieces:
+class ChunkReceiver:
     """The piece that waits for a follower's disk. One is enough, since the leader sends one at a time."""
 
     def __init__(self) -> None:
-        self.waiting: SnapshotPiece | None = None
+        self.waiting: SnapshotChunk | None = None
         self.received_bytes = 0
         self._newest = 0, 0  # (term, number) of the newest stream so far
 
-    def add(self, piece: SnapshotPiece) -> None:
+    def add(self, chunk: SnapshotChunk) -> None:
         """Keep a piece, unless a newer stream or a later piece has already arrived."""
-        self.received_bytes += len(piece.data)
-        stream = piece.term, piece.stream
+        self.received_bytes += len(chunk.data)
+        stream = chunk.term, chunk.stream
         waiting = self.waiting
-        if stream < self._newest or (waiting is not None and stream == self._newest and piece.offset < waiting.offset):
+        if stream < self._newest or (waiting is not None and stream == self._newest and chunk.offset < waiting.offset):
             return
-        self._newest, self.waiting = stream, piece
+        self._newest, self.waiting = stream, chunk
 
-    def take(self) -> SnapshotPiece:
+    def take(self) -> SnapshotChunk:
         """Remove and return the piece that waits."""
-        piece, self.waiting = self.waiting, None
-        assert piece is not None
-        return piece
+        chunk, self.waiting = self.waiting, None
+        assert chunk is not None
+        return chunk
 
     def forget(self, last_index: int) -> None:
         """Drop the piece if its snapshot ends at `last_index` or before, since this replica now has all of that."""
