@@ -15,13 +15,13 @@ import struct
 import attrs
 
 from madkv.limits import (
+    ATTEMPT_SECONDS_MAX,
     BOX_OVERHEAD_BYTES,
     IDLE_SECONDS_MAX,
     KIB,
     MIB,
     PAGE_BYTES_MAX,
     SESSION_CALLS_MAX,
-    TRY_SECONDS_MAX,
     UNSENT_BYTES_MAX,
     VALUE_BYTES_MAX,
 )
@@ -96,23 +96,23 @@ LEASE_LIMITS = LeaseLimits()
 
 
 @attrs.frozen
-class PartLimits:
+class PrepareLimits:
     """Limits of a group's parts of transactions across groups, which exist since level 4. Beyond them, the answer to a
     PREPARE is Busy."""
 
-    parts_max: int = 1000
+    transactions_max: int = 1000
     ranges_max: int = 1000
     """Ranges that all parts have read."""
     bytes_max: int = 64 * MIB
     """All parts together. The last one may exceed this."""
 
 
-PART_LIMITS = PartLimits()
+PREPARE_LIMITS = PrepareLimits()
 
 assert set(SESSION_LIMITS) == set(range(1, LATEST + 1))
 for _limits in SESSION_LIMITS.values():
     assert _limits.calls_max >= SESSION_CALLS_MAX, "clients may have this many calls in flight"
-    assert 1000 * TRY_SECONDS_MAX < _limits.unused_ms < _limits.life_ms
+    assert 1000 * ATTEMPT_SECONDS_MAX < _limits.unused_ms < _limits.life_ms
     assert _limits.life_ms <= 1000 * IDLE_SECONDS_MAX, "an idle connection outlives its session"
     assert _limits.own_record_bytes_max + VALUE_BYTES_MAX + PAGE_BYTES_MAX + BOX_OVERHEAD_BYTES <= UNSENT_BYTES_MAX, (
         "the answers of one session and one page fit"

@@ -32,22 +32,23 @@ TLS_CONNECTION_BYTES = 44 * KIB
 NODE_MEMORY_BYTES = 512 * MIB
 """The memory that a node needs at most, whatever its connections do. This does not include the pages of its files, nor
 the data of sessions and scans, which have their own limits."""
-FILES_KEPT = 576
+FILES_RESERVED = 576
 """Open files that are reserved for everything except clients' connections: the store, the log, libraries, ports,
 connections between replicas, connections without an accepted certificate, and HTTP connections."""
 CONNECTIONS_MIN = 64
 """If the open files do not suffice for this many connections, the node does not start."""
-HELD_BYTES_MAX = 128 * MIB
+BUFFERED_BYTES_MAX = 128 * MIB
 """Data of all connections to a port that is not dealt with yet: partial boxes, boxes that wait, and unread answers.
 Beyond this, connections are closed. Those that have made no progress for longest come first."""
 UNSENT_BYTES_MAX = 16 * MIB
 """Answers that one client has not read yet. Beyond this, its connection is closed."""
-HOLDERS_AT_ANY_PACE = 8
+UNTHROTTLED_CONNECTIONS_MAX = 8
 LONG_BOX_BYTES_PER_SECOND = 32 * MIB
-LONG_BOX_SECONDS_AHEAD = 0.01
-"""If more than HOLDERS_AT_ANY_PACE connections hold data, a port limits how fast it reads boxes that take several
-reads: all of them together at LONG_BOX_BYTES_PER_SECOND, and at most LONG_BOX_SECONDS_AHEAD ahead of that pace. So long
-boxes take turns, and short ones do not wait long."""
+LONG_BOX_BURST_SECONDS = 0.01
+"""If more than UNTHROTTLED_CONNECTIONS_MAX connections hold data, a port limits how fast it reads boxes that take
+several reads: all of them together at LONG_BOX_BYTES_PER_SECOND, and at most LONG_BOX_BURST_SECONDS ahead of that pace.
+So long boxes take turns, and short ones do not wait long.
+"""
 LONG_BOX_BYTES = 32 * KIB
 """A partial box is long if this much of it has arrived."""
 HANDSHAKE_SECONDS_MAX = 30.0
@@ -56,21 +57,21 @@ IDLE_SECONDS_MAX = 3600.0
 """How long a connection may send nothing after its first data."""
 UNREAD_SECONDS_MAX = 60.0
 """How long a client may read nothing while answers wait for it."""
-GIVE_WAY_SECONDS = 10.0
+EVICT_IDLE_SECONDS = 10.0
 """When all connections are in use, an idle one may be closed for a new one. It must have been idle for this long, and
 belong to the host with the most connections. If the new one is from another host, that host must have fewer than half
 as many."""
-GIVE_WAY_MAX = 16
-GIVE_WAY_SEARCH_SECONDS = 1.0
-"""A search for such connections returns at most GIVE_WAY_MAX, and the next one starts GIVE_WAY_SEARCH_SECONDS later at
+EVICT_BATCH_MAX = 16
+EVICT_SCAN_SECONDS = 1.0
+"""A search for such connections returns at most EVICT_BATCH_MAX, and the next one starts EVICT_SCAN_SECONDS later at
 the earliest. It looks at all connections, which takes about 10 ms for 12,000."""
 SWEEP_SECONDS = 10.0
 """The interval at which all connections are checked. The time limits above are only as precise as this."""
-LASTING_SECONDS = 10.0
+TRANSIENT_SECONDS_MAX = 10.0
 """Trouble that usually passes by itself, such as a peer that restarts, is a warning if it lasts for this time."""
-LEADERLESS_LINE_SECONDS = 5.0
+LEADERLESS_LOG_SECONDS = 5.0
 """A replica logs a line after this time without a leader, and then whenever the time has doubled."""
-SAME_LINE_SECONDS = 1.0
+LOG_THROTTLE_SECONDS = 1.0
 """The shortest time between two log lines about connections that were refused or closed because of a limit."""
 
 # --- Peers -----------------------------------------------------------------------------------------------------------
@@ -86,11 +87,11 @@ PEER_UNACKNOWLEDGED_SECONDS_MAX = 2.0
 """If the peer's machine does not acknowledge data within this time, the connection is closed and a new one is tried."""
 PEER_REFUSALS_KEPT = 16
 """How many log lines about refused peers are remembered, so that each is logged once."""
-STRANGER_SECONDS_MAX = 10.0
+UNIDENTIFIED_SECONDS_MAX = 10.0
 """How long a connection to a replica may take to identify itself."""
-STRANGERS_MAX = 64
+UNIDENTIFIED_MAX = 64
 """Connections to a replica that have not identified themselves yet. For a further one, the oldest is closed."""
-STRANGER_BOX_BYTES_MAX = 256 * KIB
+UNIDENTIFIED_BOX_BYTES_MAX = 256 * KIB
 """One box on such a connection. An Introduce with the most servers and split keys fits."""
 MEMBER_CONNECTIONS_MAX = 4
 """Connections in the name of one replica, each from another disk. For a further one, the oldest is closed."""
@@ -98,12 +99,12 @@ MEMBER_CONNECTIONS_MAX = 4
 # --- TLS --------------------------------------------------------------------------------------------------------------
 TLS_HANDSHAKE_SECONDS_MAX = 5.0
 """How long it may take until the other side's certificate is accepted."""
-TLS_STRANGERS_MAX = 128
+TLS_UNVERIFIED_MAX = 128
 """Connections to one port without an accepted certificate. For a further one, the oldest is closed."""
 TLS_REFUSALS_KEPT = 64
 """How many refusals a port remembers, so that each is logged once for each host."""
 CERTIFICATE_DAYS_MIN = 30
-CERTIFICATE_LIFE_MIN = 0.1
+CERTIFICATE_FRACTION_MIN = 0.1
 """A node warns when its certificate is valid for fewer days than this, and for less than this part of its lifetime."""
 
 # --- Scans -----------------------------------------------------------------------------------------------------------
@@ -147,11 +148,11 @@ CALL_BYTES_SHARE = CALL_BYTES_MAX // CALL_BYTES_PER_CONNECTION_MAX - 1
 """A connection may use 1/CALLS_SHARE of the calls that are left, and 1/CALL_BYTES_SHARE of the bytes. If it is the only
 one with calls, that is exactly its limit above."""
 
-GETS_TOGETHER_MAX = 64
+READ_KEYS_MAX = 64
 """Keys in one Read. A server reads them in less than a millisecond if they are in memory."""
 LARGE_CALL_BYTES = 64 * KIB
-LARGE_RESTS_MAX = 4
-LARGE_REST_SECONDS_MAX = 0.5
+LARGE_PAUSE_FACTOR_MAX = 4
+LARGE_PAUSE_SECONDS_MAX = 0.5
 """A call of at least LARGE_CALL_BYTES is large. While other connections have small calls in flight, large calls run one
 at a time, with a pause after each. `madkv.rpc.backpressure` describes how these limits determine the pause."""
 
@@ -207,7 +208,7 @@ is probably slower than writes arrive."""
 CHANGES_BYTES_MAX = 32 * MIB
 CHANGE_OVERHEAD_BYTES = 200
 """The memory for the latest changes, which a replica keeps for watchers: keys, values, and this overhead for each."""
-CHANGES_LOOKED_AT = 4096
+CHANGES_SCANNED_MAX = 4096
 """Changes that are examined for one answer. This takes a few hundred microseconds."""
 WATCH_SECONDS_MAX = 10
 """How long a server waits for a change before it answers that there was none."""
@@ -229,7 +230,7 @@ TURN_SECONDS_MAX = 0.25
 """How long a transaction in its turn keeps other writes to its keys waiting."""
 TURN_WAIT_SECONDS = 1.0
 """How long a server waits before it answers that a turn has not begun. The client asks again, and keeps its place."""
-TURNS_TOGETHER_SECONDS = 0.1
+TURN_STREAK_SECONDS = 0.1
 """If turns have followed each other for this long, their keys then stay open for a quarter of that time."""
 TURNS_MAX = 1024
 TURN_RANGE_KEYS = 16
@@ -252,16 +253,16 @@ TOKEN_MAX = 2**62
 CONNECT_SECONDS_MAX = 2.0
 NEXT_ADDRESS_SECONDS = 0.25
 """How long to wait for one address of a host before trying the next one (RFC 8305)."""
-TRY_SECONDS_MAX = 5.0
+ATTEMPT_SECONDS_MAX = 5.0
 """How long a call waits for the next byte from the server. Then its connection is closed, and the same call is tried
 again. A large call may take longer, see SLOWEST_BYTES_PER_SECOND."""
-FIRST_TRY_SECONDS = 1.5
+FIRST_ATTEMPT_SECONDS = 1.5
 """The same for the first try in a cluster, where another replica may answer. After each time-out it doubles, up to
-TRY_SECONDS_MAX. Otherwise a server that is only slow could never answer in time."""
+ATTEMPT_SECONDS_MAX. Otherwise a server that is only slow could never answer in time."""
 SLOWEST_BYTES_PER_SECOND = 64 * KIB
 """The slowest link for which large calls get enough time. On a slower one, they may start again and again."""
-LOOK_SECONDS_MIN = 3.0
-LOOK_SECONDS_MAX = 10.0
+MAP_REFRESH_SECONDS_MIN = 3.0
+MAP_REFRESH_SECONDS_MAX = 10.0
 """How long a call waits for a group before its client asks for the partition map again: the first time, and at most.
 This is longer than an election. The failed machine may also have been a manager's, and it takes time to ask that
 one."""
@@ -274,20 +275,20 @@ CONFLICT_SECONDS_MIN = 0.002
 CONFLICT_SECONDS_MAX = 0.1
 """The longest wait of a transaction after its first conflict, and after many. Other clients continue meanwhile, so a
 transaction that waits longer may starve."""
-SAME_NOTICE_SECONDS = 60.0
+NOTICE_THROTTLE_SECONDS = 60.0
 """The shortest time between two equal notices about a busy group."""
-LOCK_TRY_SECONDS = 5.0
+LOCK_ATTEMPT_SECONDS = 5.0
 """How long one attempt to get a lock may take, even if the client does not want to wait. A replica whose machine has
 failed costs CONNECT_SECONDS_MAX."""
 CONTENDED_SECONDS = 1.0
 """How long after a conflict the client's next transactions take a turn for the same keys at once."""
 CONTENDED_MAX = 64
 """Keys and ranges for which a client remembers that."""
-LOOK_SECONDS = 0.5
+LOCK_POLL_SECONDS = 0.5
 """The interval at which the holder of a lock looks whether a server without managers is still there."""
 RELEASE_SECONDS_MAX = 3.0
 """How long a client tries to release a lock or a lease. After that, it lets the lease expire."""
-BUSY_TRIES_MAX = 4
+BUSY_ATTEMPTS_MAX = 4
 """After this many Busy answers, a call tries another replica, which names the leader if the busy one does not lead."""
 OUT_OF_FILES_SECONDS = 5.0
 """How long a call waits until its process can open a file for a connection. Then it fails."""
@@ -300,7 +301,7 @@ PAIR_OVERHEAD_BYTES = 6
 PAGE_BYTES_MAX = SCAN_PAGE_BYTES + SCAN_PAGE_PAIRS * PAIR_OVERHEAD_BYTES + KEY_BYTES_MAX + VALUE_BYTES_MAX
 """An encoded page: SCAN_PAGE_BYTES, and the pair that reaches this size."""
 BOX_OVERHEAD_BYTES = 4 * KIB
-CHANGES_ANSWER_BYTES_MAX = BOX_BYTES_MAX - BOX_OVERHEAD_BYTES
+CHANGES_RESPONSE_BYTES_MAX = BOX_BYTES_MAX - BOX_OVERHEAD_BYTES
 """Changes in one answer to a watcher. If a single log entry changes more, watchers have to read all pairs again."""
 CALL_OVERHEAD_BYTES = KIB
 """A generous estimate of what a call adds to the log in addition to its key and value."""
@@ -310,30 +311,30 @@ assert 2 * KEY_BYTES_MAX + VALUE_BYTES_MAX + BOX_OVERHEAD_BYTES <= LINE_BYTES_MA
 assert CALLS_PER_CONNECTION_MAX <= SESSION_CALLS_MAX <= CALLS_MAX
 assert CALLS_PER_CONNECTION_MAX * (CALLS_SHARE + 1) == CALLS_MAX
 assert CALL_BYTES_PER_CONNECTION_MAX * (CALL_BYTES_SHARE + 1) == CALL_BYTES_MAX
-assert TLS_CONNECTIONS_MAX * TLS_CONNECTION_BYTES + HELD_BYTES_MAX < NODE_MEMORY_BYTES * 4 // 5
+assert TLS_CONNECTIONS_MAX * TLS_CONNECTION_BYTES + BUFFERED_BYTES_MAX < NODE_MEMORY_BYTES * 4 // 5
 assert CONNECTIONS_MIN < TLS_CONNECTIONS_MAX < CONNECTIONS_MAX < CALLS_MAX, "each connection may have a call in flight"
 assert (
-    STRANGERS_MAX
+    UNIDENTIFIED_MAX
     + MEMBER_CONNECTIONS_MAX * (REPLICAS_MAX - 1)
     + REPLICAS_MAX
-    + 2 * TLS_STRANGERS_MAX  # one port for clients and one for peers
+    + 2 * TLS_UNVERIFIED_MAX  # one port for clients and one for peers
     + 2 * HTTP_CONNECTIONS_MAX  # and as many connections to other nodes, to ask for their status
-    + GIVE_WAY_MAX  # they stay open until the reactor's next turn
-) <= FILES_KEPT - 64, "connections that reach all these limits still leave files for the node itself"
+    + EVICT_BATCH_MAX  # they stay open until the reactor's next turn
+) <= FILES_RESERVED - 64, "connections that reach all these limits still leave files for the node itself"
 assert VALUE_BYTES_MAX + BOX_OVERHEAD_BYTES <= CALL_BYTES_PER_CONNECTION_MAX
 assert LONG_BOX_BYTES < LARGE_CALL_BYTES < VALUE_BYTES_MAX
-assert LARGE_REST_SECONDS_MAX < FIRST_TRY_SECONDS
+assert LARGE_PAUSE_SECONDS_MAX < FIRST_ATTEMPT_SECONDS
 assert CALL_BYTES_MAX + CALLS_MAX * CALL_OVERHEAD_BYTES <= UNCOMMITTED_BYTES_MAX, "calls alone do not reach it"
-assert UNSENT_BYTES_MAX + BOX_BYTES_MAX <= HELD_BYTES_MAX // 4
+assert UNSENT_BYTES_MAX + BOX_BYTES_MAX <= BUFFERED_BYTES_MAX // 4
 assert VALUE_BYTES_MAX / SLOWEST_BYTES_PER_SECOND < BOX_SECONDS_MAX
-assert TRY_SECONDS_MAX < SWEEP_SECONDS < HANDSHAKE_SECONDS_MAX < UNREAD_SECONDS_MAX < IDLE_SECONDS_MAX
+assert ATTEMPT_SECONDS_MAX < SWEEP_SECONDS < HANDSHAKE_SECONDS_MAX < UNREAD_SECONDS_MAX < IDLE_SECONDS_MAX
 assert 2 * PARTITIONS_MAX * KEY_BYTES_MAX + PARTITIONS_MAX * REPLICAS_MAX * (HOST_CHARACTERS_MAX + 16) <= (
-    STRANGER_BOX_BYTES_MAX - BOX_OVERHEAD_BYTES
+    UNIDENTIFIED_BOX_BYTES_MAX - BOX_OVERHEAD_BYTES
 )
 assert LOG_BYTES_KEPT < LOG_BYTES_HELD_MAX
 assert PEER_BOX_BYTES_MAX // AMP_VALUE_BYTES_MAX + 8 <= BOX_FIELDS_MAX
 assert PEER_CONNECT_SECONDS_MAX <= RETRY_SECONDS_MAX, "a peer that is reachable again is connected in about this time"
-assert RETRY_SECONDS_MAX < FIRST_TRY_SECONDS <= TRY_SECONDS_MAX
-assert TURN_WAIT_SECONDS + TURN_SECONDS_MAX < FIRST_TRY_SECONDS
+assert RETRY_SECONDS_MAX < FIRST_ATTEMPT_SECONDS <= ATTEMPT_SECONDS_MAX
+assert TURN_WAIT_SECONDS + TURN_SECONDS_MAX < FIRST_ATTEMPT_SECONDS
 assert SCAN_PAGE_PAIRS <= SCAN_PAGE_KEYS_WALKED
 assert BACKUP_IDLE_SECONDS_MAX < BACKUP_SECONDS_MAX

@@ -8,7 +8,7 @@ certificate also has the node's addresses, as IP addresses and DNS names. docs/t
 from collections.abc import Iterable, Mapping
 
 from madkv.errors import InvalidArgument, Rejected, TLSError
-from madkv.limits import CERTIFICATE_DAYS_MIN, CERTIFICATE_LIFE_MIN
+from madkv.limits import CERTIFICATE_DAYS_MIN, CERTIFICATE_FRACTION_MIN
 from madkv.os_errors import reason
 
 OPTIONS = ("tls-ca", "tls-cert", "tls-key")
@@ -180,7 +180,7 @@ def due(begins: float, expires: float) -> float:
     That is the last tenth of its lifetime, but at most 30 days. So a certificate of 24 hours causes no warning if a
     service renews it after 16 hours, for example.
     """
-    return expires - min(CERTIFICATE_DAYS_MIN * DAY_SECONDS, (expires - begins) * CERTIFICATE_LIFE_MIN)
+    return expires - min(CERTIFICATE_DAYS_MIN * DAY_SECONDS, (expires - begins) * CERTIFICATE_FRACTION_MIN)
 
 
 def span(seconds: int) -> str:

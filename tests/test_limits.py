@@ -29,7 +29,7 @@ UNITS["days"] = UNITS["day"]
 """All other words after a number count as 1."""
 NUMBER = re.compile(r"(?<![\w-])(\d{1,3}(?:,\d{3})+|\d+(?:\.\d+)?)(?: (%|\w+))?")
 SESSIONS = levels.SESSION_LIMITS[levels.LATEST]
-LEASES, PARTS = levels.LEASE_LIMITS, levels.PART_LIMITS
+LEASES, PARTS = levels.LEASE_LIMITS, levels.PREPARE_LIMITS
 
 
 def read_bytes():
@@ -52,24 +52,24 @@ TIED = {
     "a transaction": (TRANSACTION_BYTES_MAX, read_bytes(), TRANSACTION_READ_BYTES_MAX),
     "life of a lock or lease": (LEASE_SECONDS_MIN, LEASE_SECONDS_MAX),
     "leases, and keys that are bound": (LEASES.leases_max,),
-    "parts of": (PARTS.parts_max, PARTS.ranges_max, PARTS.bytes_max),
+    "parts of": (PARTS.transactions_max, PARTS.ranges_max, PARTS.bytes_max),
     "life of a key that expires": (LEASE_SECONDS_MIN, EXPIRY_SECONDS_MAX, LEASES.expiring_keys_max),
     "partitions; replicas": (PARTITIONS_MAX, *range(1, REPLICAS_MAX + 1, 2)),
     # Connections
-    "to the client port": (CONNECTIONS_MAX, TLS_CONNECTIONS_MAX, FILES_KEPT, TLS_CONNECTION_BYTES),
-    "idle, while all connections": (GIVE_WAY_SECONDS, GIVE_WAY_MAX / GIVE_WAY_SEARCH_SECONDS),
+    "to the client port": (CONNECTIONS_MAX, TLS_CONNECTIONS_MAX, FILES_RESERVED, TLS_CONNECTION_BYTES),
+    "idle, while all connections": (EVICT_IDLE_SECONDS, EVICT_BATCH_MAX / EVICT_SCAN_SECONDS),
     "without any message": (HANDSHAKE_SECONDS_MAX, IDLE_SECONDS_MAX),
     "with a partial message": (BOX_SECONDS_MAX, SLOWEST_BYTES_PER_SECOND),
     "whose client does not read": (UNREAD_SECONDS_MAX, UNSENT_BYTES_MAX),
-    "with TLS, to any port": (TLS_HANDSHAKE_SECONDS_MAX, TLS_STRANGERS_MAX),
-    "of replicas, before they say": (STRANGER_SECONDS_MAX, STRANGERS_MAX, STRANGER_BOX_BYTES_MAX),
+    "with TLS, to any port": (TLS_HANDSHAKE_SECONDS_MAX, TLS_UNVERIFIED_MAX),
+    "of replicas, before they say": (UNIDENTIFIED_SECONDS_MAX, UNIDENTIFIED_MAX, UNIDENTIFIED_BOX_BYTES_MAX),
     "in the name of one replica": (MEMBER_CONNECTIONS_MAX,),
-    "When a node starts": tuple(FILES_KEPT + n for n in (CONNECTIONS_MAX, TLS_CONNECTIONS_MAX, CONNECTIONS_MIN)),
+    "When a node starts": tuple(FILES_RESERVED + n for n in (CONNECTIONS_MAX, TLS_CONNECTIONS_MAX, CONNECTIONS_MIN)),
     # Work in flight
     "calls in flight, all": (CALLS_MAX, CALL_BYTES_MAX),
     "calls in flight, one": (CALLS_PER_CONNECTION_MAX, CALL_BYTES_PER_CONNECTION_MAX),
-    "large calls": (LARGE_CALL_BYTES, LARGE_REST_SECONDS_MAX, VALUE_BYTES_MAX),
-    "messages that take several reads": (HOLDERS_AT_ANY_PACE, LONG_BOX_BYTES_PER_SECOND),
+    "large calls": (LARGE_CALL_BYTES, LARGE_PAUSE_SECONDS_MAX, VALUE_BYTES_MAX),
+    "messages that take several reads": (UNTHROTTLED_CONNECTIONS_MAX, LONG_BOX_BYTES_PER_SECOND),
     "writes in one log entry": (
         *(ENTRY_WRITES_MAX, ENTRY_BYTES_MAX, ENTRY_READS_MAX),
         *(2 * KIB, ENTRY_LONG_WRITES_MAX, ENTRY_READS_MAX),
@@ -83,7 +83,7 @@ TIED = {
     "A node takes at most": (NODE_MEMORY_BYTES,),
     "sessions of a partition": (SESSIONS.sessions_max, SESSIONS_PER_CONNECTION_MAX),
     "recorded answers": (SESSIONS.record_bytes_max, SESSIONS.own_record_bytes_max, 2 * SESSIONS.record_bytes_max),
-    "partial messages, waiting": (HELD_BYTES_MAX,),
+    "partial messages, waiting": (BUFFERED_BYTES_MAX,),
     "old values for open scans": (MemoryStore()._undo_bytes_max,),
     "latest changes": (CHANGES_BYTES_MAX, BOX_BYTES_MAX),
     # Disk
@@ -116,7 +116,7 @@ def test_each_number_of_the_page_is_that_of_the_code():
 SAID = {
     "clients": (
         f"up to {SESSION_CALLS_MAX:,} writes are in flight",
-        f"does not answer for {FIRST_TRY_SECONDS} s",
+        f"does not answer for {FIRST_ATTEMPT_SECONDS} s",
         f"deletes up to {RANGE_DELETE_PAIRS_MAX:,} pairs at a time",
     ),
     "coordination": (
@@ -125,7 +125,7 @@ SAID = {
     ),
     "guarantees": (
         f"at the same speed, to {100 * CLOCK_ERROR:g} %",
-        f"was waiting for it about {FIRST_TRY_SECONDS} s more",
+        f"was waiting for it about {FIRST_ATTEMPT_SECONDS} s more",
         f"up to {PARTITIONS_MAX} partitions, each of up to {environment.MAP_BYTES // GIB // 1024} TiB",
     ),
     "monitoring": (

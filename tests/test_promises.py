@@ -14,7 +14,7 @@ from twisted.internet.testing import StringTransport
 from madkv.client.coordination.locks import AsyncLock
 from madkv.errors import Busy, UnknownSession
 from madkv.levels import LATEST
-from madkv.limits import FIRST_TRY_SECONDS, MIB
+from madkv.limits import FIRST_ATTEMPT_SECONDS, MIB
 from madkv.rpc.admission import Admission
 from madkv.rpc.backpressure import LargeRequestThrottle, Throttled
 from madkv.rpc.client import RPCClientProtocol
@@ -99,7 +99,7 @@ def test_a_lock_is_not_held_too_long_if_the_clock_of_its_client_is_slow():
 def test_a_watch_leaves_a_dead_machine_after_about_twelve_seconds():
     """But a server may wait for ten seconds before it answers that nothing has changed."""
     clock = Clock()
-    connection = RPCClientProtocol(clock, FIRST_TRY_SECONDS)
+    connection = RPCClientProtocol(clock, FIRST_ATTEMPT_SECONDS)
     connection.makeConnection(StringTransport())
     connection.call(codec.WATCH, b"").addErrback(lambda _: None)
     clock.advance(11)

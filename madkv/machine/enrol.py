@@ -16,7 +16,7 @@ from madkv.client.certificates import DIRECTORY_VARIABLE
 from madkv.client.io.event_loop import Loop, Unreachable
 from madkv.console import fail, say
 from madkv.errors import InvalidArgument, MadKVError, Rejected
-from madkv.limits import TRY_SECONDS_MAX
+from madkv.limits import ATTEMPT_SECONDS_MAX
 from madkv.machine.join import wait_for
 from madkv.pki.authority import CA, USUAL_CLIENT, files
 from madkv.pki.invitations import Secret, fingerprint
@@ -85,10 +85,10 @@ def introduce_itself(directory: Path) -> None:
 def _ask(address: Address, mine: TLSFiles, fields: bytes) -> Box:
     """Send a request to the machine that has made the invitation. Its certificate must be of the CA."""
     loop = Loop(connector(mine))
-    loop.deadline = time.monotonic() + 2 * TRY_SECONDS_MAX
+    loop.deadline = time.monotonic() + 2 * ATTEMPT_SECONDS_MAX
 
     async def work() -> Box:
-        connection = await loop.connect(address, TRY_SECONDS_MAX)
+        connection = await loop.connect(address, ATTEMPT_SECONDS_MAX)
         return await connection.call(codec.CERTIFY, fields)
 
     try:

@@ -15,7 +15,7 @@ import attrs
 
 from madkv.addresses import Address, parse_addresses, show_address, show_nodes
 from madkv.errors import InvalidArgument, MadKVError, NotSeen, Rejected, Removed
-from madkv.limits import TRY_SECONDS_MAX
+from madkv.limits import ATTEMPT_SECONDS_MAX
 from madkv.node_id import parse_node
 from madkv.operate.groups import PAUSE_SECONDS, Groups
 from madkv.os_errors import holder_of_port
@@ -52,7 +52,7 @@ def wait_for(machines: Sequence[Address]) -> None:
         errors: list[OSError] = []
         for address in machines:
             try:
-                socket.create_connection(address, TRY_SECONDS_MAX).close()
+                socket.create_connection(address, ATTEMPT_SECONDS_MAX).close()
                 return
             except OSError as error:
                 errors.append(error)

@@ -29,9 +29,9 @@ from madkv.limits import (
     PEER_BOX_BYTES_MAX,
     PEER_REFUSALS_KEPT,
     REPLICAS_MAX,
-    STRANGER_BOX_BYTES_MAX,
-    STRANGER_SECONDS_MAX,
-    STRANGERS_MAX,
+    UNIDENTIFIED_BOX_BYTES_MAX,
+    UNIDENTIFIED_MAX,
+    UNIDENTIFIED_SECONDS_MAX,
 )
 from madkv.node.peers import PeerLinks
 from madkv.raft.configuration import DISK_ID_BYTES, Member
@@ -51,7 +51,7 @@ gets as the answer."""
 class PeerProtocol(BoxProtocol):
     """A connection on which a peer sends its messages, or a manager introduces itself."""
 
-    box_bytes_max = STRANGER_BOX_BYTES_MAX
+    box_bytes_max = UNIDENTIFIED_BOX_BYTES_MAX
 
     def __init__(self, factory: "PeerFactory", reactor: Any) -> None:
         super().__init__(reactor)
@@ -61,10 +61,10 @@ class PeerProtocol(BoxProtocol):
         self._stranger: IDelayedCall | None = None
 
     def connectionMade(self) -> None:
-        """Register the connection. It must identify itself within STRANGER_SECONDS_MAX."""
+        """Register the connection. It must identify itself within UNIDENTIFIED_SECONDS_MAX."""
         super().connectionMade()
         self._factory.joined(self)
-        self._stranger = self._clock.callLater(STRANGER_SECONDS_MAX, self._still_a_stranger)
+        self._stranger = self._clock.callLater(UNIDENTIFIED_SECONDS_MAX, self._still_a_stranger)
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         """Forget the connection."""
@@ -162,7 +162,7 @@ class PeerProtocol(BoxProtocol):
 
     def _still_a_stranger(self) -> None:
         self._stranger = None
-        self.drop(f"no PeerHello for {STRANGER_SECONDS_MAX:g} seconds")
+        self.drop(f"no PeerHello for {UNIDENTIFIED_SECONDS_MAX:g} seconds")
 
     def _no_stranger(self) -> None:
         if self._stranger is not None:
@@ -176,7 +176,7 @@ class PeerProtocol(BoxProtocol):
         factory = self._factory
         assert factory.introduce is not None
         if self._stranger is not None:
-            self._stranger.reset(STRANGER_SECONDS_MAX)
+            self._stranger.reset(UNIDENTIFIED_SECONDS_MAX)
         self.hold()
         try:
             try:
@@ -258,7 +258,7 @@ class PeerFactory(Factory):
         A replica identifies itself at once, so clients that connect and send nothing cannot keep it out.
         """
         self.connections[protocol] = None
-        if len(self._strangers) >= STRANGERS_MAX:
+        if len(self._strangers) >= UNIDENTIFIED_MAX:
             oldest = next(iter(self._strangers))
             del self._strangers[oldest]
             self.closings.emit(f"closed the connection of {oldest.peer}: too many connections have not sent PeerHello")

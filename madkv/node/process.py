@@ -26,7 +26,7 @@ from twisted.python.failure import Failure
 
 from madkv.addresses import show_address
 from madkv.errors import MadKVError
-from madkv.limits import CONNECTIONS_MAX, CONNECTIONS_MIN, FILES_KEPT, TLS_CONNECTIONS_MAX
+from madkv.limits import CONNECTIONS_MAX, CONNECTIONS_MIN, FILES_RESERVED, TLS_CONNECTIONS_MAX
 from madkv.monitor.option import http_port
 from madkv.node.logs import last_line, observe, observer_of
 from madkv.node.options import NodeOptions
@@ -199,13 +199,13 @@ class Process(MultiService):
     def _fit_into_file_limit(self) -> None:
         """Raise the limit of open files. If it is still too low, accept fewer connections: each one needs a file."""
         usual = self.connections_max
-        files = raise_file_limit(usual + FILES_KEPT)
-        if files == resource.RLIM_INFINITY or files >= usual + FILES_KEPT:
+        files = raise_file_limit(usual + FILES_RESERVED)
+        if files == resource.RLIM_INFINITY or files >= usual + FILES_RESERVED:
             return
-        self.connections_max = files - FILES_KEPT
+        self.connections_max = files - FILES_RESERVED
         if self.connections_max < CONNECTIONS_MIN:
             self.refuse(
-                f"{files:,} open files are too few, {CONNECTIONS_MIN + FILES_KEPT:,} are needed: see ulimit -Hn"
+                f"{files:,} open files are too few, {CONNECTIONS_MIN + FILES_RESERVED:,} are needed: see ulimit -Hn"
             )
         self.log.warn(
             "{files:,} open files allow {these:,} connections of clients, not {usual:,}: see ulimit -Hn",

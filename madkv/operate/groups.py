@@ -13,7 +13,7 @@ from madkv.client.core.scan import Piece
 from madkv.client.io.event_loop import Loop, Unreachable
 from madkv.console import tell
 from madkv.errors import InternalError, Interrupted, MadKVError, NotSeen, ProtocolError, Rejected, UnknownCommand, shown
-from madkv.limits import KEY_BYTES_MAX, TRY_SECONDS_MAX
+from madkv.limits import ATTEMPT_SECONDS_MAX, KEY_BYTES_MAX
 from madkv.partitions import PartitionMap
 from madkv.status.survey import Look, look_by_managers
 from madkv.tls import TLSFiles
@@ -56,7 +56,7 @@ class _Loop(Loop):
 
     async def connect(self, address: Address, try_seconds: float) -> Caller:
         """Connect to an address."""
-        return await super().connect(address, TRY_SECONDS_MAX)
+        return await super().connect(address, ATTEMPT_SECONDS_MAX)
 
 
 class Groups:

@@ -1,12 +1,12 @@
 """Checks the rows of a node's table of sessions, as its next start would read them. Pure."""
 
 from madkv.errors import MadKVError
-from madkv.levels import LEVEL_KEY, PART_LIMITS, decode_level
+from madkv.levels import LEVEL_KEY, PREPARE_LIMITS, decode_level
 from madkv.manager.placement import ClusterFSM
 from madkv.node_id import is_node, parse_node
 from madkv.ranges import Ownership
 from madkv.state.leases import Leases, is_row
-from madkv.state.prepared import Pending
+from madkv.state.prepared import PreparedTransactions
 from madkv.state.session_rows import OWNERSHIP_KEY, TIME_KEY, decode_record, decode_session, decode_time, split_key
 from madkv.storage.check import RowChecker
 
@@ -34,7 +34,7 @@ class ServerRows:
             decode_level(row)
         elif is_row(key):
             self._leases.append((key, row))
-        elif Pending.is_row(key):
+        elif PreparedTransactions.is_row(key):
             self._parts.append((key, row))
         else:
             index, sequence = split_key(key)
@@ -50,7 +50,7 @@ class ServerRows:
         """Check all rows together. Raises ValueError for a record without a session, a session that is newer than the
         data, and leases or parts of transactions that contradict each other."""
         Leases.of(self._leases)
-        Pending.of(self._parts, PART_LIMITS)
+        PreparedTransactions.of(self._parts, PREPARE_LIMITS)
         if lost := self._recorded - self._indexes:
             raise ValueError(f"a record belongs to session {min(lost)}, which does not exist")
         if self._indexes and max(self._indexes) > applied_index:

@@ -26,7 +26,7 @@ from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.logger import Logger
 
 from madkv.errors import Busy, Interrupted, NotLeader
-from madkv.limits import FIRST_TRY_SECONDS
+from madkv.limits import FIRST_ATTEMPT_SECONDS
 from madkv.raft.bounds import IDLE_HEARTBEAT_TICKS
 from madkv.raft.configuration import Configuration, Member
 from madkv.raft.core import RaftCore
@@ -201,7 +201,7 @@ class Replica:
         If a batch takes long, clients send its writes again. In another entry, these would take as long.
         """
         last = self._proposals.entries
-        if last and self._time.now_ms() - last[-1].time_ms >= FIRST_TRY_SECONDS * 1000:
+        if last and self._time.now_ms() - last[-1].time_ms >= FIRST_ATTEMPT_SECONDS * 1000:
             self._was_slow = True
             self._turn_later()  # Apply the batch first, so that retries are recognised.
             return

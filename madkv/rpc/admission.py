@@ -18,17 +18,17 @@ from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.logger import Logger
 
 from madkv.limits import (
-    GIVE_WAY_MAX,
-    GIVE_WAY_SEARCH_SECONDS,
-    GIVE_WAY_SECONDS,
+    BUFFERED_BYTES_MAX,
+    EVICT_BATCH_MAX,
+    EVICT_IDLE_SECONDS,
+    EVICT_SCAN_SECONDS,
     HANDSHAKE_SECONDS_MAX,
-    HELD_BYTES_MAX,
-    HOLDERS_AT_ANY_PACE,
     IDLE_SECONDS_MAX,
+    LONG_BOX_BURST_SECONDS,
     LONG_BOX_BYTES_PER_SECOND,
-    LONG_BOX_SECONDS_AHEAD,
     SWEEP_SECONDS,
     UNREAD_SECONDS_MAX,
+    UNTHROTTLED_CONNECTIONS_MAX,
 )
 from madkv.rpc.log_throttle import ThrottledLog
 
@@ -54,7 +54,7 @@ class Admission:
 
     log = Logger()
 
-    def __init__(self, clock: IReactorTime, connections_max: int, bytes_max: int = HELD_BYTES_MAX) -> None:
+    def __init__(self, clock: IReactorTime, connections_max: int, bytes_max: int = BUFFERED_BYTES_MAX) -> None:
         self._clock = clock
         self.connections_max = connections_max
         """The limit. It may be lowered before the port is opened."""
@@ -98,10 +98,10 @@ class Admission:
         """
         now = self._clock.seconds()
         if now >= self._next_search:
-            self._next_search = now + GIVE_WAY_SEARCH_SECONDS
+            self._next_search = now + EVICT_SCAN_SECONDS
             [(self._most, _)] = self._hosts.most_common(1)
             idle = [each for each, seen in self._seen.items() if seen.host == self._most and self._is_idle(each, now)]
-            self._idle = nsmallest(GIVE_WAY_MAX, idle, key=lambda each: self._seen[each].heard)[::-1]
+            self._idle = nsmallest(EVICT_BATCH_MAX, idle, key=lambda each: self._seen[each].heard)[::-1]
         while self._idle and (host == self._most or self._hosts[self._most] > 2 * self._hosts[host]):
             connection = self._idle.pop()
             if self._is_idle(connection, now):
@@ -113,7 +113,7 @@ class Admission:
         seen = self._seen.get(connection)
         return (
             seen is not None
-            and now - seen.heard >= GIVE_WAY_SECONDS
+            and now - seen.heard >= EVICT_IDLE_SECONDS
             and not (connection.was_heard or connection in self._held or connection.has_calls)
         )
 
@@ -152,11 +152,11 @@ class Admission:
 
         If only a few connections hold something, return 0: they are slowed down enough by the handling of their boxes.
         """
-        if len(self._held) <= HOLDERS_AT_ANY_PACE:
+        if len(self._held) <= UNTHROTTLED_CONNECTIONS_MAX:
             return 0.0
         now = self._clock.seconds()
         self._next_part = max(self._next_part, now) + size_bytes / LONG_BOX_BYTES_PER_SECOND
-        return self._next_part - LONG_BOX_SECONDS_AHEAD - now
+        return self._next_part - LONG_BOX_BURST_SECONDS - now
 
     def _shed(self) -> None:
         # Connections may hold less than they have reported.

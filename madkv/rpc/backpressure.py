@@ -5,8 +5,8 @@ arrive at the same time. Together with a write of 1 MiB, a commit takes dozens o
 sends only large writes could slow down all others that much.
 
 Therefore, while other connections have small calls in flight, only one large call runs at a time, and a pause follows
-it. The pause is as long as the call took, times the number of those small calls, but at most times LARGE_RESTS_MAX.
-Without calls from others, large calls do not wait.
+it. The pause is as long as the call took, times the number of those small calls, but at most times
+LARGE_PAUSE_FACTOR_MAX. Without calls from others, large calls do not wait.
 """
 
 from typing import TYPE_CHECKING
@@ -20,8 +20,8 @@ from madkv.limits import (
     CALLS_MAX,
     CALLS_SHARE,
     LARGE_CALL_BYTES,
-    LARGE_REST_SECONDS_MAX,
-    LARGE_RESTS_MAX,
+    LARGE_PAUSE_FACTOR_MAX,
+    LARGE_PAUSE_SECONDS_MAX,
 )
 
 if TYPE_CHECKING:
@@ -69,8 +69,8 @@ class LargeRequestThrottle:
         self._others = max(self._others, others)
         if not self.in_flight:
             now = self._clock.seconds()
-            rest = (now - self._began) * min(self._others, LARGE_RESTS_MAX)
-            self._rests_until = now + min(rest, LARGE_REST_SECONDS_MAX)
+            rest = (now - self._began) * min(self._others, LARGE_PAUSE_FACTOR_MAX)
+            self._rests_until = now + min(rest, LARGE_PAUSE_SECONDS_MAX)
             self._arrange()
 
     def leave(self, connection: "BoxProtocol") -> None:

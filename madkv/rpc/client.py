@@ -6,7 +6,7 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.internet.protocol import connectionDone
 from twisted.python.failure import Failure
 
-from madkv.limits import TRY_SECONDS_MAX
+from madkv.limits import ATTEMPT_SECONDS_MAX
 from madkv.rpc.protocol import BoxProtocol, why_lost
 from madkv.wire.pending_calls import Caller
 
@@ -27,7 +27,7 @@ class RPCClientProtocol(BoxProtocol, Caller):
     lost = CallLost
     box_received = Caller.box_received
 
-    def __init__(self, clock: IReactorTime, try_seconds: float = TRY_SECONDS_MAX) -> None:
+    def __init__(self, clock: IReactorTime, try_seconds: float = ATTEMPT_SECONDS_MAX) -> None:
         """Prepare a connection; Caller describes `try_seconds`."""
         BoxProtocol.__init__(self, clock)
         Caller.__init__(self, try_seconds)

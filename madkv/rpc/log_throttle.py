@@ -7,14 +7,14 @@ from typing import Any
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.logger import Logger
 
-from madkv.limits import LASTING_SECONDS, LEADERLESS_LINE_SECONDS, SAME_LINE_SECONDS
+from madkv.limits import LEADERLESS_LOG_SECONDS, LOG_THROTTLE_SECONDS, TRANSIENT_SECONDS_MAX
 
 REASONS_KEPT = 4
 """The attempts to reach one node may fail for different reasons in turn."""
 
 
 class ThrottledLog:
-    """Logs at most one line in SAME_LINE_SECONDS, with the number of lines that were left out before it."""
+    """Logs at most one line in LOG_THROTTLE_SECONDS, with the number of lines that were left out before it."""
 
     def __init__(self, clock: IReactorTime, log: Logger) -> None:
         self._clock = clock
@@ -29,7 +29,7 @@ class ThrottledLog:
             self._left_out += 1
             return
         more = f" ({self._left_out:,} more since the last such line)" if self._left_out else ""
-        self._next, self._left_out = now + SAME_LINE_SECONDS, 0
+        self._next, self._left_out = now + LOG_THROTTLE_SECONDS, 0
         self._log.info("{line}{more}", line=line, more=more)
 
 
@@ -59,7 +59,7 @@ class DeduplicatedLog:
 class TransientFailureLog:
     """Logs faults that usually pass by themselves, such as a peer that restarts.
 
-    They are information at first, and warnings when there has been one or another for LASTING_SECONDS.
+    They are information at first, and warnings when there has been one or another for TRANSIENT_SECONDS_MAX.
     """
 
     def __init__(self, clock: IReactorTime, log: Logger) -> None:
@@ -73,7 +73,7 @@ class TransientFailureLog:
         now = self._clock.seconds()
         if self._since is None:
             self._since = now
-        is_lasting = now - self._since >= LASTING_SECONDS
+        is_lasting = now - self._since >= TRANSIENT_SECONDS_MAX
         said = self._said.setdefault(what, deque(maxlen=REASONS_KEPT))
         if (line, is_lasting) not in said:
             said.append((line, is_lasting))
@@ -91,7 +91,7 @@ class TransientFailureLog:
 
 
 class RepeatingWarning:
-    """Logs a warning while something lasts: after LEADERLESS_LINE_SECONDS, and then whenever that time has doubled."""
+    """Logs a warning while something lasts: after LEADERLESS_LOG_SECONDS, and then whenever that time has doubled."""
 
     def __init__(self, clock: IReactorTime, log: Logger, line: str, **facts: Any) -> None:
         """`line` may contain `{seconds}`, the time since the beginning, and the other `facts`."""
@@ -104,7 +104,7 @@ class RepeatingWarning:
     def begin(self) -> None:
         """Count the time from now on."""
         self.end()
-        self._wait(LEADERLESS_LINE_SECONDS, LEADERLESS_LINE_SECONDS)
+        self._wait(LEADERLESS_LOG_SECONDS, LEADERLESS_LOG_SECONDS)
 
     def end(self) -> None:
         """Log nothing more."""

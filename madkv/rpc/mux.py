@@ -15,7 +15,7 @@ from twisted.internet.interfaces import IAddress, IDelayedCall, IReactorTime
 from twisted.internet.protocol import Factory
 
 from madkv.errors import ProtocolError
-from madkv.limits import HANDSHAKE_SECONDS_MAX, STRANGERS_MAX
+from madkv.limits import HANDSHAKE_SECONDS_MAX, UNIDENTIFIED_MAX
 from madkv.rpc.protocol import BoxProtocol
 from madkv.wire import codec
 from madkv.wire.boxes import COMMAND, Box, field, parse_boxes
@@ -83,7 +83,7 @@ class _Unrouted(BoxProtocol):
             self._overdue = self._clock.callLater(HANDSHAKE_SECONDS_MAX, self.abandon)
             late = self._door.late
             late[self] = None
-            if len(late) > STRANGERS_MAX:
+            if len(late) > UNIDENTIFIED_MAX:
                 next(iter(late)).abandon()
 
     def abandon(self) -> None:

@@ -29,7 +29,7 @@ from zope.interface import implementer
 from madkv.addresses import Address
 from madkv.alternative_names import URI, alternative_names, texts
 from madkv.errors import TLSError
-from madkv.limits import TLS_HANDSHAKE_SECONDS_MAX, TLS_REFUSALS_KEPT, TLS_STRANGERS_MAX
+from madkv.limits import TLS_HANDSHAKE_SECONDS_MAX, TLS_REFUSALS_KEPT, TLS_UNVERIFIED_MAX
 from madkv.rpc.log_throttle import DeduplicatedLog
 from madkv.rpc.protocol import send_now, unsent_in
 from madkv.rpc.tls_context import Wanted, read_context, reason_of
@@ -305,7 +305,7 @@ class _Factory(TLSMemoryBIOFactory):
     def joined(self, transport: _Transport) -> None:
         """Register a new connection. If there are too many without a certificate, close the oldest."""
         self.strangers[transport] = None
-        if len(self.strangers) > TLS_STRANGERS_MAX:
+        if len(self.strangers) > TLS_UNVERIFIED_MAX:
             oldest = next(iter(self.strangers))
             del self.strangers[oldest]
             oldest.give_up("too many connections have shown no certificate yet")

@@ -22,8 +22,8 @@ from madkv.ranges import Ownership
 from madkv.replica.proposals import result_of
 from madkv.rpc.log_throttle import ThrottledLog
 from madkv.rpc.protocol import BoxProtocol
-from madkv.server.cursors import OpenReads
-from madkv.server.txn.lock_waits import LockedCalls
+from madkv.server.cursors import Cursors
+from madkv.server.txn.lock_waits import LockWaits
 from madkv.server.watches import Watches
 from madkv.state.state_machine import StateMachine
 from madkv.storage.memory import next_page
@@ -51,20 +51,20 @@ class _Backup:
 
 @attrs.define(eq=False, slots=False)
 class Backups:
-    """The backups of one replica. Each waits in `OpenReads` for the client to ask for the next page."""
+    """The backups of one replica. Each waits in `Cursors` for the client to ask for the next page."""
 
     log = Logger()
 
     _clock: IReactorTime
     _host: ReplicaHost
     _ownership: Callable[[], Ownership]
-    _locked: LockedCalls
+    _locked: LockWaits
     _in_thread: Callable[[Callable[[], Page]], Deferred[Page]]
     """Calls a function on another thread."""
 
     def __attrs_post_init__(self) -> None:
         self._beginnings = ThrottledLog(self._clock, self.log)
-        self._waiting = OpenReads(self._clock)
+        self._waiting = Cursors(self._clock)
         self._beginning = 0
         self._reading = 0
         """How many threads are reading a page. A cut must not be closed until its thread has finished."""
@@ -90,8 +90,8 @@ class Backups:
         try:
             # Wait until this replica has confirmed that it leads and has applied all acknowledged writes.
             await self._read()
-            if self._locked.pending.parts:  # their transactions may have been acknowledged, too
-                await self._locked.present_parts()
+            if self._locked.prepared.transactions:  # their transactions may have been acknowledged, too
+                await self._locked.wait_for_prepared()
                 await self._read()
         finally:
             self._beginning -= 1
@@ -103,7 +103,7 @@ class Backups:
         assert term is not None, "the term of the last applied entry is known"
         machine = host.fsm
         assert isinstance(machine, StateMachine)
-        bound, token = frozenset(machine.leases.bound), machine.leases.token
+        bound, token = frozenset(machine.leases.attached), machine.leases.token
         cut = host.pairs.read_view()
         # The owner of a lease does not renew it in the cluster that the backup is restored to.
         pairs = (pair for pair in cut if pair[0] not in bound)

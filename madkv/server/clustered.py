@@ -23,10 +23,10 @@ from madkv.raft.configuration import Configuration, Member
 from madkv.ranges import NOTHING, Ownership
 from madkv.replica.interfaces import FSM, TICK_SECONDS
 from madkv.server.backups import Backups
-from madkv.server.reachability import Findable
+from madkv.server.reachability import ReachabilityCheck
 from madkv.server.registration import AGAIN_SECONDS, Assignment, Claim, Registration
 from madkv.server.service import ServerFactory
-from madkv.server.txn.recovery import OtherPartitions, Settling
+from madkv.server.txn.recovery import OtherPartitions, Recovery
 from madkv.state.operations import Own
 from madkv.state.state_machine import StateMachine
 from madkv.storage.overlay import OverlaidPairs
@@ -66,11 +66,13 @@ class ClusteredServer(Node):
         self._registration: Registration | None = None
         self._assignment: Assignment | None = None
         self._lacks_vote = False  # whether its disk had no vote yet at the last look
-        self._settling: Settling | None = None
-        self._findable = Findable(reactor, setup.node, self._transfer_leader, lambda: len(service.connections))
+        self._recovery: Recovery | None = None
+        self._reachability = ReachabilityCheck(
+            reactor, setup.node, self._transfer_leader, lambda: len(service.connections)
+        )
         self._reported = NO_MEMBERS
         self._answered = 0.0  # when a manager has last accepted it
-        service.may_tell = self._may_tell
+        service.may_announce_map = self._may_announce_map
         self._is_known = False  # whether a manager has accepted this server since the process started
 
     # --- Life -------------------------------------------------------------------------------------------------------
@@ -88,7 +90,7 @@ class ClusteredServer(Node):
             ),
             identity.cluster,
             self._has_vote,
-            lambda: self._host is not None and self._host.leads and self._findable.asks(),
+            lambda: self._host is not None and self._host.leads and self._reachability.asks(),
             self._accepted,
             self._rejected,
             self.tls,
@@ -100,12 +102,12 @@ class ClusteredServer(Node):
         """Stop the registration and all backups, then close the node."""
         if self._registration is not None:
             await self._registration.stop()
-        self._findable.stop()
-        if self._settling is not None:
-            await self._settling.stop()
+        self._reachability.stop()
+        if self._recovery is not None:
+            await self._recovery.stop()
         if self._service.backups is not None:
             await self._service.backups.close()
-        self._service.locked.ending.propose()
+        self._service.lock_waits.resolver.propose()
         await super().close()
 
     def create_fsm(self, pairs: OverlaidPairs) -> FSM:
@@ -115,14 +117,14 @@ class ClusteredServer(Node):
     def attach(self, host: ReplicaHost) -> None:
         """Answer clients with this replica."""
         self._service.replica, self._service.level = host.replica, host.level
-        self._service.locked.attach(host.fsm)
+        self._service.lock_waits.attach(host.fsm)
         host.links.hello_fields, host.links.on_hello = self._service.hello_fields, self._peer_greeted
         self._service.watches.attach(host.replica, self._service.cluster, self.setup.group.encode())
-        self._service.leader_silence = lambda: host.replica.core.elapsed * TICK_SECONDS
+        self._service.since_leader_contact = lambda: host.replica.core.elapsed * TICK_SECONDS
         assert isinstance(host.fsm, StateMachine)
         others = OtherPartitions(self.driver(), self._known_managers)
-        self._settling = Settling(self.reactor, host.replica, host.fsm.pending, self.setup.partition, others)
-        self._service.backups = Backups(self.reactor, host, self._owned, self._service.locked, deferToThread)
+        self._recovery = Recovery(self.reactor, host.replica, host.fsm.prepared, self.setup.partition, others)
+        self._service.backups = Backups(self.reactor, host, self._owned, self._service.lock_waits, deferToThread)
         self._service.transfer_leader = host.transfer_leader
         self._service.raise_level, host.level.following = host.level.raise_to, self._skipped_tokens
 
@@ -172,7 +174,7 @@ class ClusteredServer(Node):
         self._reported = members.get("ready", NO_MEMBERS)
         return members
 
-    def _may_tell(self) -> bool:
+    def _may_announce_map(self) -> bool:
         answered_lately = self.reactor.seconds() - self._answered < 2 * AGAIN_SECONDS
         return answered_lately and self._host is not None and self._host.leads
 
@@ -193,15 +195,15 @@ class ClusteredServer(Node):
             self.process.fail(Rejected(str(why)))
         elif self._host is not None and self._host.leads and not by_strangers:
             # Its disk was given up while it was silent. Only a leader that the managers accept can replace the disk.
-            self._findable.give_way(tuple(sorted(self._host.links.replicas)))
+            self._reachability.give_way(tuple(sorted(self._host.links.replicas)))
 
     def leadership_changed(self) -> None:
         """End waiting watches. Update what the group owns soon, but not within the replica's current step."""
-        self._service.watches.end_waits()
+        self._service.watches.wake_all()
         self.reactor.callLater(0, self._update_ownership)
-        self._findable.began()
-        if self._settling is not None:
-            self._settling.wake()
+        self._reachability.began()
+        if self._recovery is not None:
+            self._recovery.wake()
         if self._host is not None and self._host.leads and self._registration is not None:
             self._registration.wake()
 
@@ -229,7 +231,7 @@ class ClusteredServer(Node):
         host, assignment = self._host, self._assignment
         if host is None or assignment is None or not host.leads:
             return
-        self._findable.answered(assignment.missed, assignment.found)
+        self._reachability.answered(assignment.missed, assignment.found)
         stepped = self._reconfigure_towards(assignment.wanted, assignment.left)
         # While a learner should get a vote, or managers do not know yet that it has one or has caught up, look often:
         # then it is only a little behind between two looks.
@@ -256,11 +258,13 @@ class ClusteredServer(Node):
                 facts["standby"] = True
             facts["leases"] = len(self._machine.leases)
             facts |= self._service.watches.counted
-            facts["transactions"] = len(self._machine.pending.parts) + len(self._machine.pending.decided)
-            if self._settling is not None:
-                facts["transaction_seconds"] = int(self._settling.oldest_seconds)
-                facts["transaction_groups"] = ", ".join(map(group_name, self._settling.awaited))
-            facts["transaction_waits"] = len(self._service.locked)
+            facts["transactions"] = len(self._machine.prepared.transactions) + len(
+                self._machine.prepared.commit_records
+            )
+            if self._recovery is not None:
+                facts["transaction_seconds"] = int(self._recovery.oldest_seconds)
+                facts["transaction_groups"] = ", ".join(map(group_name, self._recovery.awaited))
+            facts["transaction_waits"] = len(self._service.lock_waits)
             owned = self._owned()
             facts["epoch"] = owned.epoch
             facts["ranges"] = [[each.start.decode("latin-1"), None if each.end is None else each.end.decode("latin-1")]

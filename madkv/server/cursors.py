@@ -22,7 +22,7 @@ class _Kept:
     expiry: IDelayedCall
 
 
-class OpenReads:
+class Cursors:
     """Open reads by cursor. A cursor is a number that is valid for one page, on the connection that received it.
 
     Each read has a method `close`, which releases what it holds.

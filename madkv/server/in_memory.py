@@ -79,7 +79,7 @@ class ServerInMemory(Node):
         """Answer clients with this replica."""
         boot = host.member.disk
         self._service.replica, self._service.boot = host.replica, boot.hex().encode()
-        self._service.locked.attach(host.fsm)
+        self._service.lock_waits.attach(host.fsm)
         self._service.watches.attach(host.replica, boot)
 
     def startService(self) -> None:

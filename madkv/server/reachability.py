@@ -23,7 +23,7 @@ election, or when all connections are in use, the managers may not get one. The 
 
 
 @attrs.define(eq=False, slots=False)
-class Findable:
+class ReachabilityCheck:
     """Notes whether clients find this server while it leads, and transfers the leadership if they do not."""
 
     log = Logger()

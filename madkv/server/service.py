@@ -19,10 +19,10 @@ from madkv.replica.interfaces import READS_SLICE_SECONDS
 from madkv.replica.replica import Replica
 from madkv.rpc.server import RPCServerFactory
 from madkv.server.backups import Backups
-from madkv.server.cursors import OpenReads
+from madkv.server.cursors import Cursors
 from madkv.server.pages import Pairs, read_page
-from madkv.server.txn.lock_waits import PATIENT_WAITS, Blocked, LockedCalls, check_free
-from madkv.server.txn.turns import Gate, Get
+from madkv.server.txn.lock_waits import STARVATION_WAITS, Blocked, LockWaits, check_free
+from madkv.server.txn.turns import Get, TurnQueue
 from madkv.server.watches import Watches
 from madkv.server.writing import WritingProtocol
 from madkv.state.executor import not_owned
@@ -68,7 +68,7 @@ class ServerProtocol(WritingProtocol):
         """Free what was kept for this client."""
         super().connectionLost(reason)
         service = self._service
-        for kept in (service.cuts, service.watches, service.gate, service.backups):
+        for kept in (service.cursors, service.watches, service.turn_queue, service.backups):
             if kept is not None:
                 kept.close_all_of(self)
         unanswered, self._unanswered = self._unanswered, []
@@ -93,12 +93,12 @@ class ServerProtocol(WritingProtocol):
         check_key(key)
 
         def answer(tag: bytes, pairs: Pairs) -> bytes:
-            ending = self._service.locked.ending
-            if not ending.pending.parts:
+            resolver = self._service.lock_waits.resolver
+            if not resolver.prepared.transactions:
                 return codec.answer_value(tag, pairs.get(key))
-            if (transaction := ending.undecided(key)) is not None:
+            if (transaction := resolver.undecided(key)) is not None:
                 raise Blocked(transaction, [(key, key + b"\0")])
-            return codec.answer_value(tag, ending.value_of(key, pairs.get))
+            return codec.answer_value(tag, resolver.value_of(key, pairs.get))
 
         is_checked = box.get(b"unchecked") != b"True"
         self._read(tag, key, answer, len(key), self._service.times["get"], is_checked=is_checked)
@@ -109,14 +109,14 @@ class ServerProtocol(WritingProtocol):
 
         def answer(tag: bytes, pairs: Pairs) -> bytes:
             blocked: list[bytes] = []
-            get, ending = pairs.get, self._service.locked.ending
-            if ending.pending.parts:
+            get, resolver = pairs.get, self._service.lock_waits.resolver
+            if resolver.prepared.transactions:
                 if needs_position:  # the values must be those of this position
-                    check_free(ending.pending, *map(key_range, keys))
-                blocked = [key for key in keys if ending.undecided(key) is not None]
+                    check_free(resolver.prepared, *map(key_range, keys))
+                blocked = [key for key in keys if resolver.undecided(key) is not None]
                 if len(blocked) == len(keys):
-                    check_free(ending.pending, *map(key_range, keys))
-                get = partial(ending.value_of, get=get)
+                    check_free(resolver.prepared, *map(key_range, keys))
+                get = partial(resolver.value_of, get=get)
             position = field(b"position", self._service.watches.position) if needs_position else b""
             return self._values_answer(keys, began, tag, get, position, blocked)
 
@@ -167,9 +167,9 @@ class ServerProtocol(WritingProtocol):
                 # A transaction must not be held back until this replica leads: only a leader checks the level.
                 self._answer_turn(tag, keys, True)
             else:
-                self._service.gate.ask(owner, ranges, partial(self._answer_turn, tag, keys))
+                self._service.turn_queue.ask(owner, ranges, partial(self._answer_turn, tag, keys))
         else:
-            self._service.gate.end(owner)
+            self._service.turn_queue.end(owner)
             self._respond(tag, codec.answer(tag, b""))
 
     def _answer_turn(self, tag: bytes, keys: list[bytes], may_try: bool) -> None:
@@ -182,11 +182,13 @@ class ServerProtocol(WritingProtocol):
         if isinstance(result, MadKVError):
             answer = self._error_response(tag, self._refusal(result))
             if isinstance(result, NotLeader):
-                self._service.gate.end_all()
+                self._service.turn_queue.end_all()
         else:
-            pending = self._service.locked.pending
-            blocked = [key for key in keys if pending.writer_of(key) is not None] if pending.parts else []
-            answer = self._values_answer(keys, began, tag, self._service.gate.expected(result.get), blocked=blocked)
+            prepared = self._service.lock_waits.prepared
+            blocked = [key for key in keys if prepared.writer_of(key) is not None] if prepared.transactions else []
+            answer = self._values_answer(
+                keys, began, tag, self._service.turn_queue.expected(result.get), blocked=blocked
+            )
         self._respond(tag, answer)
 
     def _scan(self, tag: bytes, box: Box) -> None:
@@ -201,7 +203,7 @@ class ServerProtocol(WritingProtocol):
             self._read(tag, asked.start, partial(self._stretch_answer, asked), len(start) + len(end), times)
         elif b"cursor" in box:
             began = self._seconds()
-            cut = self._service.cuts.take(take_integer(box, b"cursor"), self)
+            cut = self._service.cursors.take(take_integer(box, b"cursor"), self)
             self._respond(tag, self._page_answer(tag, cut))
             times.add(self._seconds() - began)
         else:
@@ -234,18 +236,18 @@ class ServerProtocol(WritingProtocol):
     def _page_of(self, pairs: Pairs, asked: PageRange, owned: KeyRange) -> tuple[list[codec.Pair], bytes | None]:
         """Return what `read_page` does, unless a transaction will write a key of the page."""
         page, rest = read_page(pairs, asked, owned, self._service.scan_page_pairs)
-        if (pending := self._service.locked.pending).parts:
+        if (prepared := self._service.lock_waits.prepared).transactions:
             if asked.reverse:
-                check_free(pending, (asked.start if rest is None else rest, asked.before))
+                check_free(prepared, (asked.start if rest is None else rest, asked.before))
             else:
-                check_free(pending, (asked.start, asked.before if rest is None else rest))
+                check_free(prepared, (asked.start, asked.before if rest is None else rest))
         return page, rest
 
     def _first_page_answer(self, start: bytes, end: bytes, tag: bytes, pairs: MemoryStore) -> bytes:
-        if (pending := self._service.locked.pending).parts:
-            check_free(pending, (start, end + b"\0"))
+        if (prepared := self._service.lock_waits.prepared).transactions:
+            check_free(prepared, (start, end + b"\0"))
         if pairs.count(start, end) > SCAN_PAGE_PAIRS:
-            self._service.cuts.check_room(self)  # before the page is encoded, since that takes time from other calls
+            self._service.cursors.check_room(self)  # before the page is encoded, since that takes time from other calls
         return self._page_answer(tag, pairs.read_view(start, end))
 
     def _page_answer(self, tag: bytes, cut: ReadView) -> bytes:
@@ -254,7 +256,7 @@ class ServerProtocol(WritingProtocol):
             if cut.done or not self.open:
                 cut.close()
             else:
-                fields += codec.integer(b"cursor", self._service.cuts.keep(cut, self))
+                fields += codec.integer(b"cursor", self._service.cursors.keep(cut, self))
             return codec.answer(tag, fields)
         except BaseException:
             cut.close()
@@ -290,7 +292,7 @@ class ServerProtocol(WritingProtocol):
         Add its time to `times`. Without `times`, `answer_of` counts it.
         """
         if self._epoch != self._service.epoch:
-            self.tell_of_new_map()
+            self.announce_new_map()
         if not tag:
             return  # The client wants no answer. Without answers, nothing would limit how many reads it can make.
         self._quota.begin(size_bytes, calls)
@@ -329,8 +331,8 @@ class ServerProtocol(WritingProtocol):
             raise
         except Blocked as blocked:
             read.waited_for |= {blocked.transaction}
-            needed = blocked.ranges if len(read.waited_for) > PATIENT_WAITS else ()
-            if self._service.locked.wait(blocked.transaction, read.began, partial(self._look_again, read), needed):
+            needed = blocked.ranges if len(read.waited_for) > STARVATION_WAITS else ()
+            if self._service.lock_waits.wait(blocked.transaction, read.began, partial(self._look_again, read), needed):
                 return
             answer = self._error_response(read.tag, blocked)
         except Exception as error:
@@ -395,14 +397,14 @@ class ServerFactory(RPCServerFactory):
         self.replica: Replica = replica
         self.role = b"solo" if ownership is None else b"server"
         self.ownership = ownership
-        self.leader_silence: Callable[[], float] = lambda: 0.0
+        self.since_leader_contact: Callable[[], float] = lambda: 0.0
         """Returns the seconds since this server has heard from its group's leader."""
         self.level: GroupLevel | None = None
         """None until the replica starts, and always on a server without a disk, which has the latest level."""
-        self.cuts = OpenReads(clock)
+        self.cursors = Cursors(clock)
         self.watches = Watches(clock)
-        self.gate = Gate(clock)
-        self.locked = LockedCalls(clock)
+        self.turn_queue = TurnQueue(clock)
+        self.lock_waits = LockWaits(clock)
         self.partition = 0
         """The number of its group."""
         self.backups: Backups | None = None
@@ -410,7 +412,7 @@ class ServerFactory(RPCServerFactory):
         self.scan_page_pairs = SCAN_PAGE_PAIRS
         self.epoch = 0
         """The epoch of the partition map; 0 until it is known, and always on a server without managers."""
-        self.may_tell: Callable[[], bool] = lambda: False
+        self.may_announce_map: Callable[[], bool] = lambda: False
         """Returns whether clients may be told of a newer map: this server leads, and managers can answer them."""
         self.managers: tuple[str, ...] = ()
         """The addresses of the managers; empty without any."""

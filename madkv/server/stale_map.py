@@ -20,7 +20,7 @@ TELL_SECONDS = 0.3
 """For how long a client gets the newer epoch. One refusal is not enough: not every call leads to a new map."""
 
 
-class OldMap:
+class StaleMapDetector:
     """Remembers where a replica that does not lead has sent the client of one connection."""
 
     __slots__ = ("_leader", "_refused", "_sent")

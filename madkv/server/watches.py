@@ -145,7 +145,7 @@ class Watches:
         assert isinstance(machine, StateMachine)
         self._replica, self._machine = replica, machine
         self._names = b"\0".join(names)
-        machine.changes.added = self._note
+        machine.history.added = self._note
 
     @property
     def waiting(self) -> int:
@@ -155,7 +155,7 @@ class Watches:
     @property
     def counted(self) -> dict[str, int]:
         """Return the counts for Status."""
-        return {"watches": self.waiting, "changes": 0 if self._machine is None else self._machine.changes.count}
+        return {"watches": self.waiting, "changes": 0 if self._machine is None else self._machine.history.count}
 
     # --- Waiting ----------------------------------------------------------------------------------------------------
 
@@ -182,9 +182,9 @@ class Watches:
         if replica is None or machine is None or not replica.leads:
             return False
         index = self._index_of(asked.after)
-        if index is None or not machine.changes.reach <= index <= machine.last_applied:
+        if index is None or not machine.history.horizon <= index <= machine.last_applied:
             return False
-        found, looked_at = machine.changes.after(index, asked.start, asked.before, 1)
+        found, looked_at = machine.history.after(index, asked.start, asked.before, 1)
         if found or looked_at is not None:
             return False
         asked.after = self._position(machine.last_applied)
@@ -197,7 +197,7 @@ class Watches:
             return
         assert self._machine is not None
         if changed is None:
-            self.end_waits()
+            self.wake_all()
             return
         for key, _ in changed:
             for waiting in waits.of(key):
@@ -228,7 +228,7 @@ class Watches:
             self._ready.popleft().ready(False)
         self._answer_soon()
 
-    def end_waits(self) -> None:
+    def wake_all(self) -> None:
         """Answer all waiting watches. Call this when another replica may have become the leader."""
         for waiting in self._waits.all():
             self._end(waiting)
@@ -257,13 +257,13 @@ class Watches:
         """Encode the answer to a watch, at a moment when reading its `first_key` is linearizable."""
         machine = self._machine
         assert machine is not None
-        index, changes = self._index_of(asked.after), machine.changes
-        if index is None or not changes.reach <= index <= machine.last_applied:
+        index, changes = self._index_of(asked.after), machine.history
+        if index is None or not changes.horizon <= index <= machine.last_applied:
             fields = blob(b"changes", b"") + field(b"position", self._position(machine.last_applied))
             return codec.answer(tag, fields + field(b"fresh", b"True"))
-        if machine.pending.parts and not asked.seconds:
+        if machine.prepared.transactions and not asked.seconds:
             # A scan asks whether its pairs are those of one moment. A part may have committed already.
-            check_free(machine.pending, (asked.start, asked.before))
+            check_free(machine.prepared, (asked.start, asked.before))
         entries, looked_at = changes.after(index, asked.start, asked.before, SCAN_PAGE_BYTES)
         position = self._position(machine.last_applied if looked_at is None else looked_at)
         fields = blob(b"changes", encode_changes(entries)) + field(b"position", position)

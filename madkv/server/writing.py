@@ -14,7 +14,7 @@ from madkv.limits import CLIENT_ID_BYTES, SESSIONS_PER_CONNECTION_MAX
 from madkv.replica.proposals import result_of
 from madkv.rpc.protocol import BATCH_RESPONSES
 from madkv.rpc.server import RPCServerProtocol
-from madkv.server.stale_map import OldMap
+from madkv.server.stale_map import StaleMapDetector
 from madkv.server.txn.lock_waits import Blocked
 from madkv.server.txn.turns import Turn
 from madkv.state.operations import CloseSession, OpenSession, Outcome, Settle
@@ -23,7 +23,7 @@ from madkv.wire.boxes import Box, blob, field
 from madkv.wire.codec import take_blob, take_bytes, take_integer, take_session
 from madkv.wire.outcomes import ASK_AGAIN, answer_writes, encode_outcomes
 from madkv.wire.transactions import Verdict, encode_expiring, encode_verdict
-from madkv.wire.two_phase import ASK, FORGET, Step, take_steps
+from madkv.wire.two_phase import FORGET, QUERY_STATUS, Step, take_steps
 from madkv.wire.validation import check_values
 from madkv.wire.writes import (
     ADD,
@@ -49,7 +49,7 @@ if TYPE_CHECKING:
 WritesAnswer = Callable[[bytes, list[Outcome]], bytes]
 """Encodes the answer to writes, given their tag and outcomes."""
 NO_TURNS: dict[int, int] = {}
-ACROSS_LEVEL = 4
+TWO_PHASE_LEVEL = 4
 NEWER_KINDS = {
     **dict.fromkeys(range(TRANSACT, PREPARE), "a transaction, lease or range delete"),
     **dict.fromkeys((PREPARE, COMMIT), "a transaction across partitions"),
@@ -68,7 +68,7 @@ class WritingProtocol(RPCServerProtocol):
         super().__init__(service, clock)
         self._seconds = clock.seconds
         self._client_ids: set[bytes] = set()  # clients that have opened sessions on this connection
-        self._map = OldMap()
+        self._map = StaleMapDetector()
         self._epoch = service.epoch  # of the map that this client is likely to have
         self._responders |= {
             codec.WRITE: self._write_together,
@@ -102,18 +102,18 @@ class WritingProtocol(RPCServerProtocol):
     def _settle(self, tag: bytes, box: Box) -> None:
         """End parts of transactions across partitions."""
         steps, service = take_steps(take_blob(box, b"steps")), self._service
-        if tag or not service.locked.ending.add(steps, service.replica.propose):
+        if tag or not service.lock_waits.resolver.add(steps, service.replica.propose):
             self._start(partial(self._settle_now, steps), service.times["settle"], tag, box)
 
     async def _settle_now(self, steps: list[Step], _: Box) -> bytes:
         """Return the answer to each step. A call without steps asks whether the group can have such transactions."""
         service = self._service
         if service.level is not None:
-            await service.level.require(ACROSS_LEVEL, NEWER_KINDS[COMMIT])
+            await service.level.require(TWO_PHASE_LEVEL, NEWER_KINDS[COMMIT])
         for action, transaction in steps:
-            if action in (ASK, FORGET) and (partition := transaction.partition) != service.partition:
+            if action in (QUERY_STATUS, FORGET) and (partition := transaction.partition) != service.partition:
                 raise InvalidArgument(f"partition {partition} decides this transaction, not {service.partition}")
-        answers = [await self._executed(Settle(some)) for some in service.locked.pending.divided(steps)]
+        answers = [await self._executed(Settle(some)) for some in service.lock_waits.prepared.divided(steps)]
         return field(b"answers", b"".join(answers))
 
     async def _executed(self, operation: OpenSession | CloseSession | Settle) -> Any:
@@ -125,13 +125,13 @@ class WritingProtocol(RPCServerProtocol):
 
     # --- New maps ---------------------------------------------------------------------------------------------------
 
-    def tell_of_new_map(self) -> None:
+    def announce_new_map(self) -> None:
         """Raise WrongPartition once, so that the client asks for the new map while this server still answers.
 
         A client that knows only one machine could not find the others when that one has failed.
         """
         service = self._service
-        if self._epoch and not service.may_tell():
+        if self._epoch and not service.may_announce_map():
             return
         known, self._epoch = self._epoch, service.epoch
         if known:
@@ -155,7 +155,7 @@ class WritingProtocol(RPCServerProtocol):
         check_values(writes)
         level, needed = self._service.level, level_of(newest)
         # The newest kinds may wait here until this replica leads, so it is not enough to ask whether it leads now.
-        return level is not None and (level.is_missing(needed) or level.level < needed == ACROSS_LEVEL)
+        return level is not None and (level.is_missing(needed) or level.level < needed == TWO_PHASE_LEVEL)
 
     async def _refuse(self, kind: int, _: Box) -> bytes:
         """Answer a single write that needs a higher format level."""
@@ -223,11 +223,11 @@ class WritingProtocol(RPCServerProtocol):
         `turns` has the turns in which these writes themselves are made, by their sequence numbers.
         """
         if self._epoch != self._service.epoch:
-            self.tell_of_new_map()
-        gate, locked, turn = self._service.gate, self._service.locked, None
-        if gate.turns or locked.pending.parts:
+            self.announce_new_map()
+        turn_queue, locked, turn = self._service.turn_queue, self._service.lock_waits, None
+        if turn_queue.turns or locked.prepared.transactions:
             over = [
-                gate.turn_over(write, (self, turns.get(write[1], 0))) or locked.holder_for(write)
+                turn_queue.turn_over(write, (self, turns.get(write[1], 0))) or locked.holder_for(write)
                 for write in writes.writes
             ]
             refused = [
@@ -256,38 +256,38 @@ class WritingProtocol(RPCServerProtocol):
     def _propose_now(
         self, tag: bytes, writes: Writes, answer_of: WritesAnswer, began: float, turns: dict[int, int]
     ) -> None:
-        gate, locked = self._service.gate, self._service.locked
-        if locked.pending.parts and self._service.replica.leads:
+        turn_queue, locked = self._service.turn_queue, self._service.lock_waits
+        if locked.prepared.transactions and self._service.replica.leads:
             holders = [locked.holder_for(write) for write in writes.writes]
             if holders[0] is not None and (None not in holders or not tag):
                 again = partial(self._propose_now, tag, writes, answer_of, began, turns)
                 if not locked.wait(holders[0], began, again):
                     self._written(tag, writes, answer_of, began, [Blocked(each or holders[0]) for each in holders])
                 return
-        if locked.ending.waiting:
-            locked.ending.propose()
-        if gate.turns:
-            gate.passed(writes, self, turns)
+        if locked.resolver.waiting:
+            locked.resolver.propose()
+        if turn_queue.turns:
+            turn_queue.passed(writes, self, turns)
         try:
             self._service.replica.propose(writes, partial(self._written, tag, writes, answer_of, began))
         except Exception as error:
-            gate.applied(writes)
+            turn_queue.applied(writes)
             self._quota.end(len(writes.data), len(writes.writes))
             self._respond(tag, self._error_response(tag, error))
         for kind, sequence, _, _ in writes.writes if turns else ():
             if sequence in turns:
                 owner = self, turns[sequence]
                 if kind in (PREPARE, COMMIT):
-                    gate.use(owner)
+                    turn_queue.use(owner)
                 else:
-                    gate.end(owner, is_used=True)
+                    turn_queue.end(owner, is_used=True)
 
     def _written(
         self, tag: bytes, writes: Writes, answer_of: WritesAnswer, began: float, result: list[Outcome] | MadKVError
     ) -> None:
         """Answer writes that were applied or refused."""
-        if self._service.gate.in_flight:
-            self._service.gate.applied(writes)
+        if self._service.turn_queue.in_flight:
+            self._service.turn_queue.applied(writes)
         if isinstance(result, MadKVError):
             answer = self._error_response(tag, self._refusal(result))
         else:
@@ -311,7 +311,7 @@ class WritingProtocol(RPCServerProtocol):
     def _refusal(self, refusal: MadKVError) -> MadKVError:
         """Return the error to answer with when the replica has refused a call."""
         if isinstance(refusal, NotLeader) and (ownership := self._service.ownership) is not None:
-            return self._map.answer(refusal, self._seconds(), ownership().epoch, self._service.leader_silence)
+            return self._map.answer(refusal, self._seconds(), ownership().epoch, self._service.since_leader_contact)
         return refusal
 
     def _end_call(self, tag: bytes, answer: bytes, size_bytes: int, calls: int) -> None:

@@ -9,11 +9,11 @@ from contextlib import closing
 from typing import NamedTuple, Protocol
 
 from madkv.errors import Busy, InvalidArgument, Locked, WrongPartition, shown
-from madkv.levels import LeaseLimits, PartLimits
+from madkv.levels import LeaseLimits, PrepareLimits
 from madkv.ranges import EVERYTHING, KeyRange, Ownership
 from madkv.state.leases import Leases
 from madkv.state.operations import Outcome
-from madkv.state.prepared import Decision, Pending
+from madkv.state.prepared import CommitId, PreparedTransactions
 from madkv.wire.changes import Change as Changed
 from madkv.wire.transactions import (
     KEPT,
@@ -32,7 +32,7 @@ from madkv.wire.transactions import (
     encode_number,
     encode_verdict,
 )
-from madkv.wire.two_phase import Part, TransactionId, decode_commit, decode_prepare
+from madkv.wire.two_phase import PreparedTransaction, TransactionId, decode_commit, decode_prepare
 from madkv.wire.writes import ADD, COMMIT, DELETE_RANGE, GRANT, PREPARE, PUT_FOR, RENEW, REVOKE, TRANSACT
 
 LOCKED = "a transaction across partitions has locked the key"
@@ -76,25 +76,25 @@ class Entry(NamedTuple):
     """Collects all changes of pairs, for watchers."""
 
 
-class Coordination:
+class Executor:
     """Executes these writes, and keeps the group's leases and its parts of transactions across groups.
 
     An entry may contain a thousand writes, and the replica does nothing else while it applies them. So there are limits
     on what all writes of an entry read and delete together.
     """
 
-    def __init__(self, pairs: Pairs, limits: LeaseLimits, part_limits: PartLimits) -> None:
+    def __init__(self, pairs: Pairs, limits: LeaseLimits, prepare_limits: PrepareLimits) -> None:
         self._pairs = pairs
         self._limits = limits
         self.level = 1
         """The group's format level."""
         self.leases = Leases()
-        self.pending = Pending(part_limits)
+        self.prepared = PreparedTransactions(prepare_limits)
         # What the entry `_index` may still do:
         self._index = 0
         self._deletes_left = self._delete_bytes_left = self._read_bytes_left = 0
 
-    def execute(self, kind: int, key: bytes, value: bytes, entry: Entry, decision: Decision) -> Outcome:
+    def execute(self, kind: int, key: bytes, value: bytes, entry: Entry, decision: CommitId) -> Outcome:
         """Execute a write of one of these kinds, whose key the group owns. An error means that nothing has changed.
 
         `decision` has the session and the number of the write.
@@ -126,7 +126,7 @@ class Coordination:
             if kind == RENEW:
                 leases.renew(number, now_ms)
                 return True
-            if self.pending.parts:  # the keys must be gone when the owner gets the answer
+            if self.prepared.transactions:  # the keys must be gone when the owner gets the answer
                 if self._read_bytes_left <= 0:
                     return Busy(TOO_MUCH_READ)
                 keys = leases.keys_of(number)
@@ -134,17 +134,17 @@ class Coordination:
                 if any(map(self._is_held, keys)):
                     return Locked(LOCKED)
             leases.revoke(number)
-            self.end_leases(entry)
+            self.expire_leases(entry)
             return True
         leases.raise_token(number)
         return True
 
-    def end_leases(self, entry: Entry) -> None:
+    def expire_leases(self, entry: Entry) -> None:
         """Delete the keys of leases that have ended, within the limits. Later entries delete the rest."""
         self._begin(entry)
         if self._deletes_left <= 0 or self._delete_bytes_left <= 0:
             return
-        for key in self.leases.ended_keys(entry.time_ms, self._is_held):
+        for key in self.leases.expired_keys(entry.time_ms, self._is_held):
             self._deletes_left -= 1
             if key is not None:
                 self._delete_bytes_left -= len(self._pairs.get(key) or b"")
@@ -170,7 +170,7 @@ class Coordination:
         ownership = entry.ownership
         if ownership is not EVERYTHING and (elsewhere := _first_not_owned(checks, changes, ownership)) is not None:
             return InvalidArgument(f"a transaction needs keys of one partition; {elsewhere[:40]!r} belongs to another")
-        if self.pending.parts and self.pending.conflict(checks, changes) is not None:
+        if self.prepared.transactions and self.prepared.conflict(checks, changes) is not None:
             return Locked(LOCKED)
         refusal = self._refusal(checks, changes, entry)
         return encode_verdict(Verdict(self._change(changes, entry))) if refusal is None else refusal
@@ -188,7 +188,7 @@ class Coordination:
                 return encode_verdict(Verdict(lost_lease=change.lease))
             if change.lease == KEPT and not self._pairs.exists(change.key):
                 return encode_verdict(Verdict(lost_lease=NONE_TO_KEEP))
-        if any(change.binds for change in changes) and self._binds_too_many(changes):
+        if any(change.attaches for change in changes) and self._binds_too_many(changes):
             return Busy(f"no more than {self._limits.bound_keys_max:,} keys can be bound to leases")
         return None
 
@@ -201,10 +201,10 @@ class Coordination:
     def _change(self, changes: list[Change], entry: Entry) -> int:
         """Make the changes of a transaction. Return its token; 0 if it has bound no key to a lease."""
         leases, changed = self.leases, entry.changed
-        token = leases.next_token() if any(change.binds for change in changes) else 0
+        token = leases.next_token() if any(change.attaches for change in changes) else 0
         for place, (key, value, lease, is_stamped) in enumerate(changes):
             if lease != KEPT:
-                leases.unbind(key)
+                leases.detach(key)
             if value is not None:
                 stored = encode_number(token) + value if is_stamped else value
                 self._pairs.put(key, stored)
@@ -212,15 +212,15 @@ class Coordination:
             elif self._pairs.delete(key):
                 changed.append((key, None))
             if lease not in (0, KEPT):
-                leases.bind(key, lease, (token, place))
+                leases.attach(key, lease, (token, place))
         return token
 
     def _binds_too_many(self, changes: list[Change]) -> bool:
         leases = self.leases
-        new = sum(change.binds for change in changes)
-        if len(leases.bound) - leases.expiring + self.pending.binding + new <= self._limits.bound_keys_max:
+        new = sum(change.attaches for change in changes)
+        if len(leases.attached) - leases.expiring + self.prepared.attaching + new <= self._limits.bound_keys_max:
             return False
-        changed = {change.key for change in changes if change.key in leases.bound and not leases.expires(change.key)}
+        changed = {change.key for change in changes if change.key in leases.attached and not leases.expires(change.key)}
         return self.level < 4 or new > len(changed)
 
     def _conflict(self, checks: Checks) -> bytes | None:
@@ -258,22 +258,22 @@ class Coordination:
 
     # --- Transactions across groups -----------------------------------------------------------------------------------
 
-    def _prepare(self, part: Part, value: bytes, entry: Entry) -> Outcome:
+    def _prepare(self, part: PreparedTransaction, value: bytes, entry: Entry) -> Outcome:
         """Check a part, and lock its keys."""
         if _first_not_owned(part.checks, part.changes, entry.ownership) is not None:
             return not_owned(entry.ownership)
-        if self.pending.is_full(part):
+        if self.prepared.is_full(part):
             return Busy("too many transactions across partitions have parts here")
         refusal = self._refusal_or_lock(part.checks, part.changes, entry)
         if refusal is not None:
             return refusal
-        if part.transaction in self.pending.parts:  # a client sends each part once
+        if part.transaction in self.prepared.transactions:  # a client sends each part once
             return encode_verdict(Verdict(conflict=(part.checks or part.changes)[0].key))
-        self.pending.add(part, value)
+        self.prepared.add(part, value)
         return encode_verdict(Verdict())
 
     def _commit(
-        self, partitions: list[int], checks: Checks, changes: list[Change], entry: Entry, decision: Decision
+        self, partitions: list[int], checks: Checks, changes: list[Change], entry: Entry, decision: CommitId
     ) -> Outcome:
         """Decide a transaction. If it commits, all groups with parts will make their changes."""
         if _first_not_owned(checks, changes, entry.ownership) is not None:
@@ -281,35 +281,35 @@ class Coordination:
         refusal = self._refusal_or_lock(checks, changes, entry)
         if refusal is not None:
             return refusal
-        self.pending.decide(decision, partitions)
+        self.prepared.decide(decision, partitions)
         return encode_verdict(Verdict(self._change(changes, entry)))
 
     def _refusal_or_lock(self, checks: Checks, changes: list[Change], entry: Entry) -> Outcome:
         """Do the same as `_refusal`. A lock is a conflict: if transactions waited here, they could wait in a circle."""
-        found = self.pending.conflict(checks, changes) if self.pending.parts else None
+        found = self.prepared.conflict(checks, changes) if self.prepared.transactions else None
         if found is not None:
             return encode_verdict(Verdict(conflict=found[0]))
         return self._refusal(checks, changes, entry)
 
-    def end_part(self, transaction: TransactionId, commits: bool, entry: Entry) -> None:
+    def resolve(self, transaction: TransactionId, commits: bool, entry: Entry) -> None:
         """Remove a part, if it is here. If the transaction has committed, make its changes.
 
         A lease may have ended since the PREPARE. Then the keys that the part would bind to it are deleted.
         """
-        part = self.pending.remove(transaction)
+        part = self.prepared.remove(transaction)
         if part is not None and commits:
             changes = [Change(each.key, None) if self._has_lost(each, entry) else each for each in part.changes]
             self._change(changes, entry)
 
-    def parts_ended(self, entry: Entry) -> None:
+    def after_resolution(self, entry: Entry) -> None:
         """Delete the keys of ended leases that were locked until now."""
         if self.leases:
             self.leases.try_again()
-            self.end_leases(entry)
+            self.expire_leases(entry)
 
     def _is_held(self, key: bytes) -> bool:
         """Return whether a part locks a key, so that it cannot be deleted."""
-        return bool(self.pending.parts) and self.pending.holder_of(key) is not None
+        return bool(self.prepared.transactions) and self.prepared.holder_of(key) is not None
 
     def _put_for(self, key: bytes, life_ms: int, value: bytes, entry: Entry) -> Outcome:
         """Set the value of a key that expires after its life."""
@@ -325,7 +325,7 @@ class Coordination:
         leases, keys_max = self.leases, self._limits.expiring_keys_max
         if leases.expiring - leases.expires(key) >= keys_max:
             return Busy(f"{keys_max:,} other keys expire, which is the limit of a partition")
-        leases.unbind(key)
+        leases.detach(key)
         leases.expire(key, life_ms, entry.time_ms)
         return None
 
@@ -338,7 +338,7 @@ class Coordination:
         ends_here = stretch.end is None or (before is not None and before <= stretch.end)
         rest = None if ends_here else stretch.end
         until = before if ends_here else stretch.end
-        if self.pending.parts and (held := self.pending.first_held(start, until)) is not None:
+        if self.prepared.transactions and (held := self.prepared.first_locked(start, until)) is not None:
             if held == start:
                 return Locked(LOCKED)
             rest = until = held
@@ -354,7 +354,7 @@ class Coordination:
         self._deletes_left -= len(keys)
         self._delete_bytes_left = bytes_left
         for key in keys:
-            self.leases.unbind(key)
+            self.leases.detach(key)
             self._delete(key, entry)
         return encode_deleted(len(keys), rest)
 

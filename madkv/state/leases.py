@@ -48,7 +48,7 @@ class Leases:
     def __init__(self) -> None:
         self.token = 0
         """The last number that was given to a lease, or to a transaction that bound a key. It never decreases."""
-        self.bound: dict[bytes, int] = {}
+        self.attached: dict[bytes, int] = {}
         """The lease of each bound key."""
         self._leases: dict[int, Lease] = {}
         self._by_end: SortedList = SortedList()  # (end, number) of each lease, except those in `_held`
@@ -67,7 +67,7 @@ class Leases:
         return len(self._leases) - len(self._ownerless)
 
     @property
-    def first_end_ms(self) -> int | None:
+    def next_expiry_ms(self) -> int | None:
         """The end of the lease that ends first; None if there are no leases."""
         return self._by_end[0][0] if self._by_end else None
 
@@ -111,7 +111,7 @@ class Leases:
         """End a lease. Its keys are deleted before those of others that have ended."""
         self._set_end(number, 0)
 
-    def ended_keys(self, now_ms: int, is_held: Callable[[bytes], bool]) -> Iterator[bytes | None]:
+    def expired_keys(self, now_ms: int, is_held: Callable[[bytes], bool]) -> Iterator[bytes | None]:
         """Unbind the keys of leases that have ended, one with each step, and then remove the leases.
 
         Yield the key to delete, or None after a lease was removed. The order is part of the replicated state: leases by
@@ -125,7 +125,7 @@ class Leases:
                 if is_held(key):
                     waits = True
                     continue
-                del self.bound[key]
+                del self.attached[key]
                 self._note_unbound(lease, lease.keys.pop(key))
                 yield key
             if waits:
@@ -135,7 +135,7 @@ class Leases:
                 yield None
 
     def try_again(self) -> None:
-        """Let `ended_keys` return keys that were held before."""
+        """Let `expired_keys` return keys that were held before."""
         if self._held:
             self._by_end.update(self._held)
             self._held = []
@@ -159,7 +159,7 @@ class Leases:
 
     def expires(self, key: bytes) -> bool:
         """Return whether a key expires by itself."""
-        number = self.bound.get(key)
+        number = self.attached.get(key)
         return number is not None and not self._leases[number].life_ms
 
     def expire(self, key: bytes, life_ms: int, now_ms: int) -> None:
@@ -171,19 +171,19 @@ class Leases:
             self._leases[number] = Lease(0, 0)
             self._by_end.add((0, number))
             self._set_end(number, ends_ms)
-        self.bind(key, number, (self.next_token(), 0))
+        self.attach(key, number, (self.next_token(), 0))
 
-    def bind(self, key: bytes, number: int, binding: Binding) -> None:
+    def attach(self, key: bytes, number: int, binding: Binding) -> None:
         """Bind a key that is not bound to a lease."""
         lease = self._leases[number]
-        self.bound[key] = number
+        self.attached[key] = number
         lease.keys[key] = binding
         self.expiring += not lease.life_ms
         self.changed_rows[_BOUND_KEY.pack(b"b", *binding)] = _BOUND.pack(number) + key
 
-    def unbind(self, key: bytes) -> None:
+    def detach(self, key: bytes) -> None:
         """Remove the binding of a key, if it has one."""
-        number = self.bound.pop(key, None)
+        number = self.attached.pop(key, None)
         if number is not None:
             lease = self._leases[number]
             self._note_unbound(lease, lease.keys.pop(key))
@@ -205,7 +205,7 @@ class Leases:
     def of(rows: Iterable[tuple[bytes, bytes]]) -> "Leases":
         """Return the leases in these rows. Raises ValueError for rows that `take_changes` did not make."""
         leases = Leases()
-        bound: list[tuple[Binding, int, bytes]] = []
+        attached: list[tuple[Binding, int, bytes]] = []
         for key, row in rows:
             if key == TOKEN_KEY and len(row) == _TOKEN.size:
                 leases.token = _TOKEN.unpack(row)[0]
@@ -213,14 +213,14 @@ class Leases:
                 leases._leases[_LEASE_KEY.unpack(key)[1]] = Lease(*_LEASE.unpack(row))
             elif key[:1] == b"b" and len(key) == _BOUND_KEY.size and len(row) > _BOUND.size:
                 _, token, place = _BOUND_KEY.unpack(key)
-                bound.append(((token, place), _BOUND.unpack_from(row)[0], row[_BOUND.size :]))
+                attached.append(((token, place), _BOUND.unpack_from(row)[0], row[_BOUND.size :]))
             else:
                 raise ValueError(f"a row of leases has the invalid key {key!r}")
-        for binding, number, key in sorted(bound):
-            if number not in leases._leases or key in leases.bound:
+        for binding, number, key in sorted(attached):
+            if number not in leases._leases or key in leases.attached:
                 raise ValueError(f"a key is bound twice, or to lease {number}, which does not exist")
-            leases.bind(key, number, binding)
-        if max([*leases._leases, *[token for (token, _), _, _ in bound]], default=0) > leases.token:
+            leases.attach(key, number, binding)
+        if max([*leases._leases, *[token for (token, _), _, _ in attached]], default=0) > leases.token:
             raise ValueError("a lease or a bound key has a number above the token counter")
         leases._by_end.update((lease.ends_ms, number) for number, lease in leases._leases.items())
         leases._ownerless = {lease.ends_ms: number for number, lease in leases._leases.items() if not lease.life_ms}

@@ -10,27 +10,34 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from sortedcontainers import SortedDict
 
-from madkv.levels import PartLimits
+from madkv.levels import PrepareLimits
 from madkv.limits import ENTRY_BYTES_MAX
 from madkv.wire.transactions import Change, Checks
-from madkv.wire.two_phase import Part, Step, TransactionId, decode_partitions, decode_prepare, encode_partitions
+from madkv.wire.two_phase import (
+    PreparedTransaction,
+    Step,
+    TransactionId,
+    decode_partitions,
+    decode_prepare,
+    encode_partitions,
+)
 
-Decision = tuple[int, int]
+CommitId = tuple[int, int]
 """The session and the number of a COMMIT."""
 _NUMBERS_BYTES = 16
 
 
-class Pending:
+class PreparedTransactions:
     """All parts and decisions of one group."""
 
-    def __init__(self, limits: PartLimits) -> None:
+    def __init__(self, limits: PrepareLimits) -> None:
         self.limits = limits
-        self.parts: dict[TransactionId, Part] = {}
+        self.transactions: dict[TransactionId, PreparedTransaction] = {}
         """While there are none, no other attribute has to be looked at."""
-        self.decided: dict[Decision, list[int]] = {}
+        self.commit_records: dict[CommitId, list[int]] = {}
         """The committed transactions that have parts in these groups."""
         self.size_bytes = 0
-        self.binding = 0
+        self.attaching = 0
         """How many keys the parts will bind to leases."""
         self._sizes: dict[TransactionId, int] = {}
         self._writers: SortedDict[bytes, TransactionId] = SortedDict()  # by the keys that parts will write
@@ -68,7 +75,7 @@ class Pending:
             found = next((each for start, before, each in self._ranges if _is_within(key, start, before)), None)
         return found
 
-    def first_held(self, start: bytes, before: bytes | None) -> bytes | None:
+    def first_locked(self, start: bytes, before: bytes | None) -> bytes | None:
         """Return the first key with start <= key < before that cannot be written. None as `before`: no end."""
         found = [next(keys.irange(start, before, (True, False)), None) for keys in (self._writers, self._readers)]
         for read_from, read_before, _ in self._ranges:
@@ -91,28 +98,28 @@ class Pending:
 
     # --- Parts --------------------------------------------------------------------------------------------------------
 
-    def is_full(self, part: Part) -> bool:
+    def is_full(self, part: PreparedTransaction) -> bool:
         """Return whether there is no place for another part like this one."""
         limits = self.limits
         ranges = sum(check.is_range for check in part.checks)
         return (
-            len(self.parts) >= limits.parts_max
+            len(self.transactions) >= limits.transactions_max
             or self.size_bytes >= limits.bytes_max
             or bool(ranges and len(self._ranges) + ranges > limits.ranges_max)
         )
 
-    def add(self, part: Part, value: bytes) -> None:
+    def add(self, part: PreparedTransaction, value: bytes) -> None:
         """Keep a part whose locks are free. `value` is that of its PREPARE."""
         self._lock(part, len(value))
         self.added()
         self._change(b"p" + part.transaction.encode(), value)
 
-    def _lock(self, part: Part, size_bytes: int) -> None:
+    def _lock(self, part: PreparedTransaction, size_bytes: int) -> None:
         transaction = part.transaction
-        self.parts[transaction] = part
+        self.transactions[transaction] = part
         self._sizes[transaction] = size_bytes
         self.size_bytes += size_bytes
-        self.binding += sum(change.binds for change in part.changes)
+        self.attaching += sum(change.attaches for change in part.changes)
         for change in part.changes:
             self._writers[change.key] = transaction
         for check in part.checks:
@@ -121,9 +128,9 @@ class Pending:
             else:
                 self._readers.setdefault(check.key, []).append(transaction)
 
-    def remove(self, transaction: TransactionId) -> Part | None:
+    def remove(self, transaction: TransactionId) -> PreparedTransaction | None:
         """Remove a part with its locks, and return it. None if it is not here."""
-        part = self.parts.pop(transaction, None)
+        part = self.transactions.pop(transaction, None)
         if part is None:
             return None
         for change in part.changes:
@@ -137,7 +144,7 @@ class Pending:
                 if not readers:
                     del self._readers[check.key]
         self.size_bytes -= self._sizes.pop(transaction)
-        self.binding -= sum(change.binds for change in part.changes)
+        self.attaching -= sum(change.attaches for change in part.changes)
         self._change(b"p" + transaction.encode(), None)
         self.has_ended.append(transaction)
         return part
@@ -163,20 +170,20 @@ class Pending:
 
     # --- Decisions ----------------------------------------------------------------------------------------------------
 
-    def decide(self, decision: Decision, partitions: list[int]) -> None:
+    def decide(self, decision: CommitId, partitions: list[int]) -> None:
         """Remember that a transaction has committed, until all its parts have ended."""
-        self.decided[decision] = partitions
+        self.commit_records[decision] = partitions
         self.added()
         self._change(_decision_key(decision), encode_partitions(partitions))
 
-    def forget(self, decision: Decision) -> None:
+    def forget(self, decision: CommitId) -> None:
         """Forget a decision, if it is here."""
-        if self.decided.pop(decision, None) is not None:
+        if self.commit_records.pop(decision, None) is not None:
             self._change(_decision_key(decision), None)
 
     # --- Rows ---------------------------------------------------------------------------------------------------------
 
-    def adopt(self, other: "Pending") -> None:
+    def adopt(self, other: "PreparedTransactions") -> None:
         """Become the same as a new object, whose rows have come from a snapshot."""
         self.__dict__.update({**other.__dict__, "added": self.added, "ended": self.ended})
 
@@ -195,22 +202,22 @@ class Pending:
         return key[:1] in (b"p", b"d")
 
     @staticmethod
-    def of(rows: Iterable[tuple[bytes, bytes]], limits: PartLimits) -> "Pending":
+    def of(rows: Iterable[tuple[bytes, bytes]], limits: PrepareLimits) -> "PreparedTransactions":
         """Return the parts and decisions in these rows. Raises ValueError for rows that `take_changes` did not make."""
-        pending = Pending(limits)
+        prepared = PreparedTransactions(limits)
         for key, row in rows:
             if key[:1] == b"p":
                 part = decode_prepare(row)
                 if part.transaction != TransactionId.decode(key[1:]):
                     raise ValueError("a part of a transaction has the row of another one")
-                if pending.conflict(part.checks, part.changes) is not None:
+                if prepared.conflict(part.checks, part.changes) is not None:
                     raise ValueError("two parts of transactions lock the same key")
-                pending._lock(part, len(row))
+                prepared._lock(part, len(row))
             elif len(key) == 1 + _NUMBERS_BYTES:
-                pending.decided[int.from_bytes(key[1:9]), int.from_bytes(key[9:])] = decode_partitions(row)
+                prepared.commit_records[int.from_bytes(key[1:9]), int.from_bytes(key[9:])] = decode_partitions(row)
             else:
                 raise ValueError(f"a row of transactions has the invalid key {key!r}")
-        return pending
+        return prepared
 
 
 def _nothing() -> None:
@@ -221,7 +228,7 @@ def _ignore(transactions: list[TransactionId]) -> None:
     """Do nothing: no calls wait for parts."""
 
 
-def _decision_key(decision: Decision) -> bytes:
+def _decision_key(decision: CommitId) -> bytes:
     session, number = decision
     return b"d" + session.to_bytes(8) + number.to_bytes(8)
 

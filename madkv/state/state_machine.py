@@ -10,16 +10,16 @@ from madkv.errors import InvalidArgument, Locked, MadKVError, UnknownSession, Wr
 from madkv.levels import (
     LEASE_LIMITS,
     LEVEL_KEY,
-    PART_LIMITS,
+    PREPARE_LIMITS,
     SESSION_LIMITS,
     LeaseLimits,
-    PartLimits,
+    PrepareLimits,
     SessionLimits,
     decode_level,
     encode_level,
 )
 from madkv.ranges import EVERYTHING, KeyRange, Ownership
-from madkv.state.executor import LOCKED, Coordination, Entry, Pairs, not_owned
+from madkv.state.executor import LOCKED, Entry, Executor, Pairs, not_owned
 from madkv.state.leases import Leases, is_row
 from madkv.state.operations import (
     CloseSession,
@@ -33,15 +33,15 @@ from madkv.state.operations import (
     Tick,
     WriteBatch,
 )
-from madkv.state.prepared import Pending
+from madkv.state.prepared import PreparedTransactions
 from madkv.state.session_rows import OWNERSHIP_KEY, TIME_KEY, decode_time, encode_time
 from madkv.state.sessions import Sessions
-from madkv.state.watch_history import Change, Changes
+from madkv.state.watch_history import Change, WatchHistory
 from madkv.wire.transactions import Verdict, encode_verdict
-from madkv.wire.two_phase import ASK, END_COMMITTED, FORGET, TransactionId
+from madkv.wire.two_phase import FORGET, QUERY_STATUS, RESOLVE_COMMIT, TransactionId
 from madkv.wire.writes import COMMIT, DELETE, PUT, SWAP, Writes
 
-Decoded = tuple[Sessions, Leases, Pending, int, Ownership, int]
+Decoded = tuple[Sessions, Leases, PreparedTransactions, int, Ownership, int]
 """Sessions, leases, parts of transactions, time, ownership and format level."""
 _NEVER = encode_verdict(Verdict(conflict=b""))
 """The answer to a COMMIT that will not be executed, because a part has asked before it came."""
@@ -59,7 +59,7 @@ class StateMachine:
         first_ownership: Ownership = EVERYTHING,
         session_limits: Mapping[int, SessionLimits] = SESSION_LIMITS,
         lease_limits: LeaseLimits = LEASE_LIMITS,
-        part_limits: PartLimits = PART_LIMITS,
+        prepare_limits: PrepareLimits = PREPARE_LIMITS,
     ) -> None:
         """`first_ownership` applies until an operation changes it. `session_limits` has the limits by level."""
         self._pairs = pairs
@@ -67,10 +67,10 @@ class StateMachine:
         self.level = 1
         """The group's format level, as of `last_applied`. It never decreases."""
         self._sessions = Sessions(session_limits[1])
-        self._coordination = Coordination(pairs, lease_limits, part_limits)
-        self.leases = self._coordination.leases
+        self._executor = Executor(pairs, lease_limits, prepare_limits)
+        self.leases = self._executor.leases
         """The group's leases, for reading only."""
-        self.pending = self._coordination.pending
+        self.prepared = self._executor.prepared
         """The group's parts of transactions across groups, for reading only. It is always the same object."""
         self._ownership_changed = False
         self._first_ownership = first_ownership
@@ -80,7 +80,7 @@ class StateMachine:
         """The group's time: the latest that an applied operation has carried. It never goes back."""
         self.last_applied = 0
         """The index of the last applied entry. It grows by one."""
-        self.changes = Changes()
+        self.history = WatchHistory()
         """The latest changes of the pairs, for watchers."""
         self._changed: list[Change] = []  # made by the entry that is being applied
 
@@ -96,7 +96,7 @@ class StateMachine:
             self.time_ms = time_ms
             self._sessions.expire(time_ms)
             if self.leases:
-                self._coordination.end_leases(self._entry)
+                self._executor.expire_leases(self._entry)
         result: Result
         if isinstance(operation, WriteBatch):
             result = []
@@ -106,10 +106,10 @@ class StateMachine:
         else:
             result = self._perform(index, operation)
         if self._changed:
-            self.changes.add(index, self._changed)
+            self.history.add(index, self._changed)
             self._changed = []
-        if self.pending.has_ended:
-            self.pending.tell()
+        if self.prepared.has_ended:
+            self.prepared.tell()
         return result
 
     def _perform(self, index: int, operation: Operation) -> Outcome:
@@ -126,28 +126,28 @@ class StateMachine:
             return None
         if isinstance(operation, Settle):
             answers = bytes([self._settle(*step) for step in operation.steps])
-            self._coordination.parts_ended(self._entry)
+            self._executor.after_resolution(self._entry)
             return answers
         assert isinstance(operation, Own)
         if operation.ownership.epoch > self.ownership.epoch:
             self.ownership = operation.ownership
             self._ownership_changed = True
-            self.changes.added(None)
+            self.history.added(None)
         return None
 
     def _settle(self, action: int, transaction: TransactionId) -> bool:
-        """Do one step that ends a transaction. Return whether it has committed, for ASK."""
+        """Do one step that ends a transaction. Return whether it has committed, for QUERY_STATUS."""
         _, session, sequence = transaction
-        if action == ASK:
+        if action == QUERY_STATUS:
             # If its COMMIT was not executed, it will now be answered with a conflict.
-            if (session, sequence) in self.pending.decided:
+            if (session, sequence) in self.prepared.commit_records:
                 return True
             answer = self._sessions.forbid(session, sequence, _NEVER, self.time_ms)
             return isinstance(answer, bytes) and answer[:1] == _DONE
         if action == FORGET:
-            self.pending.forget((session, sequence))
+            self.prepared.forget((session, sequence))
         else:
-            self._coordination.end_part(transaction, action == END_COMMITTED, self._entry)
+            self._executor.resolve(transaction, action == RESOLVE_COMMIT, self._entry)
         return False
 
     @property
@@ -157,13 +157,13 @@ class StateMachine:
     @property
     def tick_due_ms(self) -> int | None:
         """The group's time at which it needs another entry so that leases can end. None if there are no leases."""
-        first_end_ms = self.leases.first_end_ms
-        return None if first_end_ms is None else min(first_end_ms, self.time_ms + TICK_MS)
+        next_expiry_ms = self.leases.next_expiry_ms
+        return None if next_expiry_ms is None else min(next_expiry_ms, self.time_ms + TICK_MS)
 
     def _set_level(self, level: int) -> None:
         self.level = level
         self._sessions.limits = self._session_limits[level]
-        self._coordination.level = level
+        self._executor.level = level
 
     def skip(self, index: int) -> None:
         """Note that an entry without an operation was passed."""
@@ -184,7 +184,7 @@ class StateMachine:
         """Return the rows that have changed since the last call, but not pairs. The value of a removed row is None."""
         rows = self._sessions.take_changes()
         rows.update(self.leases.take_changes())
-        rows.update(self.pending.take_changes())
+        rows.update(self.prepared.take_changes())
         rows[TIME_KEY] = encode_time(self.time_ms)
         if self._ownership_changed:
             rows[OWNERSHIP_KEY] = self.ownership.encode()
@@ -195,11 +195,11 @@ class StateMachine:
 
     def has_changed(self, rows: int, size_bytes: int) -> bool:
         """Return whether `take_changes` would return about so many rows or bytes."""
-        pending = self.pending
+        prepared = self.prepared
         return (
             self._sessions.has_changed(rows, size_bytes)
-            or len(self.leases.changed_rows) + len(pending.changed_rows) >= rows
-            or pending.changed_bytes >= size_bytes
+            or len(self.leases.changed_rows) + len(prepared.changed_rows) >= rows
+            or prepared.changed_bytes >= size_bytes
         )
 
     def decode_rows(self, rows: Iterable[tuple[bytes, bytes]]) -> Decoded:
@@ -213,19 +213,19 @@ class StateMachine:
         time_ms = 0 if time_row is None else decode_time(time_row)
         ownership = self._first_ownership if ownership_row is None else Ownership.decode(ownership_row)
         leases = Leases.of([(key, table.pop(key)) for key in list(filter(is_row, table))])
-        parts = [(key, table.pop(key)) for key in list(filter(Pending.is_row, table))]
+        parts = [(key, table.pop(key)) for key in list(filter(PreparedTransactions.is_row, table))]
         sessions = Sessions.of(table.items(), self._session_limits[level])
-        return sessions, leases, Pending.of(parts, self.pending.limits), time_ms, ownership, level
+        return sessions, leases, PreparedTransactions.of(parts, self.prepared.limits), time_ms, ownership, level
 
     def restore(self, decoded: Decoded, last_applied: int) -> None:
         """Adopt a decoded state. The pairs must already be those of `last_applied`."""
         self._sessions, self.leases, parts, self.time_ms, self.ownership, level = decoded
-        self._coordination.leases = self.leases
-        self.pending.adopt(parts)
+        self._executor.leases = self.leases
+        self.prepared.adopt(parts)
         self._set_level(level)
         self._ownership_changed = False
         self.last_applied = last_applied
-        self.changes.clear(last_applied)
+        self.history.clear(last_applied)
 
     def _execute_owned(self, writes: Writes) -> list[Outcome]:
         """Execute those of the writes whose keys the group owns.
@@ -250,8 +250,8 @@ class StateMachine:
     def _execute(self, writes: Writes) -> list[Outcome]:
         """Execute those of the writes that have not been executed before."""
         sessions, pairs, now_ms, changed = self._sessions, self._pairs, self.time_ms, self._changed
-        leases, parts = self.leases, self.pending.parts
-        bound = leases.bound
+        leases, parts = self.leases, self.prepared.transactions
+        bound = leases.attached
         session = sessions.admit(writes, now_ms) if writes.session else None
         if isinstance(session, UnknownSession):
             return [session] * len(writes.writes)
@@ -267,11 +267,11 @@ class StateMachine:
                 if refusal is not None:
                     outcomes.append(refusal)
                     continue
-            if parts and kind <= DELETE and self.pending.holder_of(key) is not None:
+            if parts and kind <= DELETE and self.prepared.holder_of(key) is not None:
                 outcomes.append(Locked(LOCKED))
                 continue
             if bound and kind <= DELETE:
-                leases.unbind(key)
+                leases.detach(key)
             outcome: Outcome
             if kind == PUT:
                 outcome = pairs.exists(key)
@@ -286,7 +286,7 @@ class StateMachine:
                 if outcome:
                     changed.append((key, None))
             else:
-                outcome = self._coordination.execute(kind, key, value, self._entry, (writes.session, sequence))
+                outcome = self._executor.execute(kind, key, value, self._entry, (writes.session, sequence))
                 if isinstance(outcome, MadKVError):  # It was not executed, so the client may send it again.
                     outcomes.append(outcome)
                     continue

@@ -3,11 +3,11 @@
 import struct
 
 from madkv.errors import InvalidArgument
-from madkv.limits import GETS_TOGETHER_MAX, KEY_BYTES_MAX
+from madkv.limits import KEY_BYTES_MAX, READ_KEYS_MAX
 
 
 def encode_keys(keys: list[bytes]) -> bytes:
-    """Encode 1 to GETS_TOGETHER_MAX keys."""
+    """Encode 1 to READ_KEYS_MAX keys."""
     count = len(keys)
     return struct.pack(f">{count + 1}H", count, *map(len, keys)) + b"".join(keys)
 
@@ -16,8 +16,8 @@ def take_keys(data: bytes) -> list[bytes]:
     """Decode the keys that a client has sent. Raises InvalidArgument."""
     count = int.from_bytes(data[:2])
     at = 2 + 2 * count
-    if not 0 < count <= GETS_TOGETHER_MAX or at > len(data):
-        raise InvalidArgument(f"the argument 'keys' is malformed: it has 1 to {GETS_TOGETHER_MAX} keys, not {count}")
+    if not 0 < count <= READ_KEYS_MAX or at > len(data):
+        raise InvalidArgument(f"the argument 'keys' is malformed: it has 1 to {READ_KEYS_MAX} keys, not {count}")
     keys: list[bytes] = []
     for size in struct.unpack_from(f">{count}H", data, 2):
         keys.append(data[at : at + size])

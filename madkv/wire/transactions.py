@@ -140,7 +140,7 @@ class Change(NamedTuple):
     """Whether the transaction's token (8 bytes) is stored before the value. This requires a lease."""
 
     @property
-    def binds(self) -> bool:
+    def attaches(self) -> bool:
         """Return whether this binds the key to another lease."""
         return self.lease not in (0, KEPT)
 

@@ -20,19 +20,19 @@ from madkv.errors import InvalidArgument
 from madkv.limits import PARTITIONS_MAX, SETTLE_STEPS_MAX
 from madkv.wire.transactions import Change, Checks, decode_transaction, encode_transaction
 
-ASK, END_COMMITTED, END_DROPPED, FORGET = range(1, 5)
+QUERY_STATUS, RESOLVE_COMMIT, RESOLVE_ABORT, FORGET = range(1, 5)
 """What a step of `Settle` does.
 
-ASK goes to the deciding group. It answers whether the transaction has committed, and if not, makes sure that it never
-will. END_COMMITTED makes the changes of a part, and END_DROPPED does not; both remove the part. FORGET goes to the
-deciding group when all parts have ended.
+QUERY_STATUS goes to the deciding group. It answers whether the transaction has committed, and if not, makes sure that
+it never will. RESOLVE_COMMIT makes the changes of a part, and RESOLVE_ABORT does not; both remove the part. FORGET goes
+to the deciding group when all parts have ended.
 """
 
 _ID = struct.Struct(">HQQ")
 _PART = struct.Struct(">HQQB")  # id, patience
 _STEP = struct.Struct(">BHQQ")  # action, id
 _PARTITIONS = struct.Struct(">Q")
-ID_BYTES, PART_BYTES, STEP_BYTES, PARTITIONS_BYTES = _ID.size, _PART.size, _STEP.size, _PARTITIONS.size
+ID_BYTES, PREPARE_BYTES, STEP_BYTES, PARTITIONS_BYTES = _ID.size, _PART.size, _STEP.size, _PARTITIONS.size
 assert PARTITIONS_MAX <= 8 * PARTITIONS_BYTES
 
 
@@ -60,32 +60,32 @@ class TransactionId(NamedTuple):
 
 
 Step = tuple[int, TransactionId]
-"""ASK, END_COMMITTED, END_DROPPED or FORGET, and the transaction."""
+"""QUERY_STATUS, RESOLVE_COMMIT, RESOLVE_ABORT or FORGET, and the transaction."""
 
 
-class Part(NamedTuple):
+class PreparedTransaction(NamedTuple):
     """What a transaction has read and changes in a group that does not decide."""
 
     transaction: TransactionId
-    patience_seconds: int
+    recovery_seconds: int
     """After this time, the group asks what has become of the transaction: 1 to 255. The first attempt has 1, and each
     further one twice as much. Otherwise, slow disks could end every attempt."""
     checks: Checks
     changes: list[Change]
 
 
-def encode_prepare(part: Part) -> bytes:
+def encode_prepare(part: PreparedTransaction) -> bytes:
     """Encode the value of a PREPARE."""
-    head = _PART.pack(*part.transaction, part.patience_seconds)
+    head = _PART.pack(*part.transaction, part.recovery_seconds)
     return head + encode_transaction(part.checks, part.changes)
 
 
-def decode_prepare(value: bytes) -> Part:
+def decode_prepare(value: bytes) -> PreparedTransaction:
     """Decode a PREPARE. Raises ValueError for other data."""
-    transaction, patience = TransactionId.decode(value[:ID_BYTES]), value[ID_BYTES:PART_BYTES]
+    transaction, patience = TransactionId.decode(value[:ID_BYTES]), value[ID_BYTES:PREPARE_BYTES]
     if patience in (b"", b"\0"):
         raise ValueError("a part without patience")
-    return Part(transaction, patience[0], *decode_transaction(value[PART_BYTES:]))
+    return PreparedTransaction(transaction, patience[0], *decode_transaction(value[PREPARE_BYTES:]))
 
 
 def encode_partitions(partitions: Iterable[int]) -> bytes:
@@ -121,7 +121,7 @@ def decode_steps(data: bytes) -> list[Step]:
     if len(data) % STEP_BYTES:
         raise ValueError("the steps are cut short")
     found = [(data[at], TransactionId.decode(data[at + 1 : at + STEP_BYTES])) for at in range(0, len(data), STEP_BYTES)]
-    if not all(ASK <= action <= FORGET for action, _ in found):
+    if not all(QUERY_STATUS <= action <= FORGET for action, _ in found):
         raise ValueError("a step of an unknown kind")
     return found
 

@@ -29,7 +29,7 @@ from madkv.raft.configuration import Member
 from madkv.ranges import KeyRange, Ownership
 from madkv.replica.proposals import Answered
 from madkv.server.service import ServerFactory
-from madkv.server.txn.lock_waits import LockedCalls
+from madkv.server.txn.lock_waits import LockWaits
 from madkv.server.watches import Watches
 from madkv.state.operations import CloseSession, OpenSession, Operation, Own, RaiseLevel
 from tests.client.proxy import Proxy, always_pass
@@ -135,14 +135,14 @@ class Group:
         self.replica.propose(RaiseLevel(LATEST), lambda outcome: None)
         self.watches = Watches(network)
         self.watches.attach(self.replica, CLUSTER.encode(), b"s%d" % partition)
-        locked = LockedCalls(network)
+        locked = LockWaits(network)
         locked.attach(self.machine)
         self.servers: list[Listening] = []
         for number in range(replicas):
             node = f"s{partition}.{number}".encode()
             factory = ServerFactory(network, Seat(self, number), node, b"", ownership=lambda: self.machine.ownership)
             factory.cluster = CLUSTER.encode()
-            factory.watches, factory.locked, factory.partition = self.watches, locked, partition
+            factory.watches, factory.lock_waits, factory.partition = self.watches, locked, partition
             self.servers.append(Listening(factory))
 
     def refusal_of(self, number: int) -> MadKVError | None:
@@ -257,7 +257,7 @@ class Cluster:
         for group in self.groups:
             for server in group.servers:
                 await server.down()
-            group.servers[0].factory.locked.ending.propose()
+            group.servers[0].factory.lock_waits.resolver.propose()
             group.replica.stop()
         for manager in self.managers:
             await manager.down()

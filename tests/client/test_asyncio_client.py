@@ -21,7 +21,7 @@ from madkv.client.core import inflight
 from madkv.client.io import aio_connection
 from madkv.client.io.aio_connection import AsyncConnection, CallLost, connect
 from madkv.errors import Abandoned, InvalidArgument
-from madkv.limits import BOX_BYTES_MAX, SESSION_CALLS_MAX, TRY_SECONDS_MAX, VALUE_BYTES_MAX
+from madkv.limits import ATTEMPT_SECONDS_MAX, BOX_BYTES_MAX, SESSION_CALLS_MAX, VALUE_BYTES_MAX
 from madkv.wire import codec
 from madkv.wire.boxes import COMMAND, Box, blob, field, parse_boxes
 from tests.client.proxy import Fate, LoseOnce, Proxy, is_written
@@ -104,7 +104,7 @@ async def a_port() -> AsyncIterator[Port]:
 
 
 @asynccontextmanager
-async def a_connection(try_seconds: float = TRY_SECONDS_MAX) -> AsyncIterator[tuple[AsyncConnection, Peer]]:
+async def a_connection(try_seconds: float = ATTEMPT_SECONDS_MAX) -> AsyncIterator[tuple[AsyncConnection, Peer]]:
     async with a_port() as port:
         connection = await connect(port.address, try_seconds)
         peer = await port.peer()
@@ -226,7 +226,7 @@ async def test_an_answer_that_comes_in_pieces() -> None:
             while len(connection._partial) < at + len(piece) and not first.done():
                 await asyncio.sleep(0)
             if at < 3 * 65_537:
-                skip(TRY_SECONDS_MAX / 2)  # together, this is more than the time limit of a call
+                skip(ATTEMPT_SECONDS_MAX / 2)  # together, this is more than the time limit of a call
         assert codec.take_value(await first) == value
         assert codec.take_value(await second) == b"last"
 
@@ -301,7 +301,7 @@ async def test_one_notice_for_all_calls_that_wait() -> None:
         for _ in range(3):
             peer = await port.peer()
             await peer.asked()
-            skip(TRY_SECONDS_MAX)
+            skip(ATTEMPT_SECONDS_MAX)
             await peer.is_left()
         peer = await port.greeted()
         for _ in gets:
@@ -328,7 +328,7 @@ async def test_the_error_is_that_of_the_first_address(monkeypatch: pytest.Monkey
     closed = parse_address(free_address())
     resolve(monkeypatch, (closed, socket.AF_INET), (closed, LACKING))
     with pytest.raises(ConnectionRefusedError):
-        await connect(parse_address(TWO), TRY_SECONDS_MAX)
+        await connect(parse_address(TWO), ATTEMPT_SECONDS_MAX)
 
 
 @ON_ASYNCIO

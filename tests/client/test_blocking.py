@@ -60,7 +60,7 @@ def greet(connection: socket.socket) -> None:
 
 def test_a_try_has_a_time_limit_and_the_user_is_told_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """First the server accepts the connection and never answers. Then it answers only the handshake."""
-    monkeypatch.setattr(router, "TRY_SECONDS_MAX", 0.1)
+    monkeypatch.setattr(router, "ATTEMPT_SECONDS_MAX", 0.1)
     tries = 0
 
     def behave(connection: socket.socket) -> None:
@@ -214,7 +214,7 @@ def test_the_client_waits_between_sessions_that_are_lost_at_once() -> None:
 
 def test_the_reader_of_the_answers_closes_its_end(monkeypatch: pytest.MonkeyPatch) -> None:
     """The call ends at once, and not at the end of the try, also while the client connects."""
-    monkeypatch.setattr(router, "TRY_SECONDS_MAX", 3600.0)
+    monkeypatch.setattr(router, "ATTEMPT_SECONDS_MAX", 3600.0)
     reading, writing = os.pipe()
     greeted = threading.Event()
 
@@ -404,7 +404,7 @@ def test_each_pair_comes_once_when_an_iterator_is_interrupted_at_any_line(server
 
 def test_a_large_value_passes_a_slow_link(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
     """The value takes longer than the time limit of a try. The try continues while bytes arrive."""
-    monkeypatch.setattr(router, "TRY_SECONDS_MAX", 0.3)
+    monkeypatch.setattr(router, "ATTEMPT_SECONDS_MAX", 0.3)
     monkeypatch.setattr(pending_calls, "SLOWEST_BYTES_PER_SECOND", 512 * 1024)
     value = bytes(range(256)) * 4096
     with SlowLink(server.host, server.port, bytes_per_second=1_000_000) as link, BlockingClient(link.address) as client:

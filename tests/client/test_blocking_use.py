@@ -169,7 +169,7 @@ def test_the_error_says_whether_the_put_of_a_lock_was_sent(
     server: ServerProcess, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The client gives up because the server no longer answers."""
-    monkeypatch.setattr(router, "TRY_SECONDS_MAX", SECONDS)
+    monkeypatch.setattr(router, "ATTEMPT_SECONDS_MAX", SECONDS)
     with BlockingClient(proxy.address, timeout=SECONDS) as client, client.lock(b"use.lock", seconds=60) as lock:
         lock.put(b"use.bound", b"1")
         proxy.decide = hold_writes

@@ -10,7 +10,7 @@ import pytest
 from madkv.client.coordination.blocking import BlockingTransaction
 from madkv.client.coordination.transactions import Transaction, compare_and_swap, transact
 from madkv.errors import InvalidArgument, LockLost, Rejected, TimedOut
-from madkv.limits import CONTENDED_SECONDS, GETS_TOGETHER_MAX, TRANSACTION_BYTES_MAX, VALUE_BYTES_MAX
+from madkv.limits import CONTENDED_SECONDS, READ_KEYS_MAX, TRANSACTION_BYTES_MAX, VALUE_BYTES_MAX
 from madkv.wire.pages import PageRange
 from madkv.wire.turns import key_range
 from tests.client.coroutines import finished
@@ -132,7 +132,7 @@ def test_after_a_conflict_a_writer_takes_its_turn(steps: Played) -> None:
 
 def test_after_a_conflict_a_reader_reads_everything_at_once(steps: Played) -> None:
     """It does not delay writers before its fourth try."""
-    keys = [b"%d" % number for number in range(GETS_TOGETHER_MAX)]
+    keys = [b"%d" % number for number in range(READ_KEYS_MAX)]
     tries = 0
 
     def look(txn: BlockingTransaction, tries_max: int) -> None:

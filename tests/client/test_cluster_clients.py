@@ -227,7 +227,7 @@ async def test_the_next_leader_repeats_a_lost_answer(face: str, impatient: None)
 @pytest_twisted.ensureDeferred
 async def test_the_client_leaves_a_leader_that_is_stopped(face: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Like a stopped process, it accepts connections and does not answer. Meanwhile there is another leader."""
-    monkeypatch.setattr(router, "FIRST_TRY_SECONDS", 0.2)
+    monkeypatch.setattr(router, "FIRST_ATTEMPT_SECONDS", 0.2)
     async with Cluster(*THREE, replicas=3) as cluster:
         with proxy_before(cluster, 0, 0) as proxy:
             cluster.cut(*THREE)
@@ -244,7 +244,7 @@ async def test_a_call_without_patience_does_not_keep_the_next_at_a_stopped_leade
     face: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The user gives up each call before the client would try another replica."""
-    monkeypatch.setattr(router, "FIRST_TRY_SECONDS", 60.0)
+    monkeypatch.setattr(router, "FIRST_ATTEMPT_SECONDS", 60.0)
     given = {"timeout": 1.0} if face == "blocking" else {}
     held = threading.Event()
 
@@ -453,7 +453,7 @@ async def test_news_of_another_map_do_not_make_calls_wait_for_managers(
     face: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Only addresses have changed, so the present map still works."""
-    monkeypatch.setattr(groups, "FIRST_TRY_SECONDS", 0.05)
+    monkeypatch.setattr(groups, "FIRST_ATTEMPT_SECONDS", 0.05)
     async with Cluster(*THREE) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         await store.put(b"a", b"1")
         await cluster.managers[0].down()

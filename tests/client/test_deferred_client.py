@@ -25,15 +25,15 @@ from madkv.errors import (
     UnknownSession,
 )
 from madkv.limits import (
+    ATTEMPT_SECONDS_MAX,
     CLOSE_SECONDS_MAX,
     CONNECT_SECONDS_MAX,
-    FIRST_TRY_SECONDS,
-    LOCK_TRY_SECONDS,
+    FIRST_ATTEMPT_SECONDS,
+    LOCK_ATTEMPT_SECONDS,
     MIB,
     RETRY_SECONDS_MAX,
     SESSION_CALLS_MAX,
     SLOWEST_BYTES_PER_SECOND,
-    TRY_SECONDS_MAX,
 )
 from madkv.partitions import PartitionMap
 from madkv.rpc.client import RPCClientProtocol
@@ -97,11 +97,11 @@ class CallerTests(SynchronousTestCase):
     def test_no_answer_in_time(self) -> None:
         """The time limit is that of the oldest waiting call, and not of the connection."""
         first = self.caller.call(codec.GET, b"")
-        self.clock.advance(TRY_SECONDS_MAX - 1)
+        self.clock.advance(ATTEMPT_SECONDS_MAX - 1)
         second = self.caller.call(codec.GET, b"")
         self.caller.dataReceived(codec.answer(b"1", b""))
         self.successResultOf(first)
-        self.clock.advance(TRY_SECONDS_MAX - 0.5)
+        self.clock.advance(ATTEMPT_SECONDS_MAX - 0.5)
         self.assertFalse(self.transport.disconnecting)
         self.clock.advance(0.51)
         self.assertTrue(self.transport.disconnecting)
@@ -111,7 +111,7 @@ class CallerTests(SynchronousTestCase):
     def test_a_large_call_gets_the_time_that_a_slow_link_needs(self) -> None:
         """Otherwise the client would close the connection and send the call again, forever."""
         self.caller.call(codec.PUT, blob(b"value", b"v" * MIB)).addErrback(lambda _: None)
-        self.clock.advance(MIB / SLOWEST_BYTES_PER_SECOND + TRY_SECONDS_MAX)
+        self.clock.advance(MIB / SLOWEST_BYTES_PER_SECOND + ATTEMPT_SECONDS_MAX)
         self.assertFalse(self.transport.disconnecting)
         self.clock.advance(0.1)
         self.assertTrue(self.transport.disconnecting)
@@ -125,7 +125,7 @@ class CallerTests(SynchronousTestCase):
             self.caller.dataReceived(codec.answer(b"%d" % number, b""))
             self.successResultOf(call)
         waiting = self.caller.call(codec.GET, field(b"key", b"k"))
-        self.clock.pump([0.1] * int(10 * TRY_SECONDS_MAX + 5))
+        self.clock.pump([0.1] * int(10 * ATTEMPT_SECONDS_MAX + 5))
         self.assertTrue(self.transport.disconnecting)
         self.assertNoResult(waiting)
         self.caller.connectionLost(Failure(ConnectionDone()))
@@ -138,7 +138,7 @@ class CallerTests(SynchronousTestCase):
             self.clock.advance(0.001)
             self.caller.dataReceived(codec.answer(b"%d" % (number + 1), b""))
             self.successResultOf(calls[number])
-        self.clock.pump([0.1] * int(10 * (TRY_SECONDS_MAX + 1.1 * size_bytes / SLOWEST_BYTES_PER_SECOND)))
+        self.clock.pump([0.1] * int(10 * (ATTEMPT_SECONDS_MAX + 1.1 * size_bytes / SLOWEST_BYTES_PER_SECOND)))
         self.assertTrue(self.transport.disconnecting)
         self.caller.connectionLost(Failure(ConnectionDone()))
         for call in calls[250:]:
@@ -148,7 +148,7 @@ class CallerTests(SynchronousTestCase):
         got = self.caller.call(codec.GET, b"")
         answer = codec.answer(b"1", field(b"value", b"v" * 20))
         for byte in answer:
-            self.clock.advance(TRY_SECONDS_MAX - 1)
+            self.clock.advance(ATTEMPT_SECONDS_MAX - 1)
             self.caller.dataReceived(bytes([byte]))
         self.assertEqual(self.successResultOf(got)[b"value"], b"v" * 20)
 
@@ -226,7 +226,7 @@ class TimeTests(OnItsOwnNetwork):
         for tries in range(1, 4):
             self.assertEqual(len(self.reactor.tcpClients), tries)
             protocol, transport = self.connection()
-            self.reactor.advance(TRY_SECONDS_MAX - 0.01)
+            self.reactor.advance(ATTEMPT_SECONDS_MAX - 0.01)
             self.assertFalse(transport.disconnecting)
             self.reactor.advance(0.02)
             self.assertTrue(transport.disconnecting)
@@ -376,7 +376,7 @@ class TimeTests(OnItsOwnNetwork):
     def test_a_lock_waits_only_for_its_time_for_a_server_that_does_not_answer(self) -> None:
         lock = Deferred.fromCoroutine(self.client.lock(b"l", wait=0).__aenter__())
         self.connection()
-        self.reactor.advance(LOCK_TRY_SECONDS - 0.1)
+        self.reactor.advance(LOCK_ATTEMPT_SECONDS - 0.1)
         self.assertNoResult(lock)
         self.reactor.advance(0.1)
         self.failureResultOf(lock, LockTimedOut)
@@ -583,7 +583,7 @@ class ReadsOfAClusterTests(OnItsOwnNetwork):
     def test_a_read_goes_to_another_replica_if_the_leader_does_not_answer(self) -> None:
         protocol, transport = self.read_once()
         reads = [self.client.get(b"k") for _ in range(3)]
-        self.reactor.advance(FIRST_TRY_SECONDS + 0.01)
+        self.reactor.advance(FIRST_ATTEMPT_SECONDS + 0.01)
         self.assertFalse(protocol.open)
         protocol, transport = self.at(1)
         boxes, _ = split_boxes(transport.value())
@@ -601,8 +601,10 @@ class PatienceTests(SynchronousTestCase):
         reactor = MemoryReactorClock()
         reactor.running = True
         greetings: list[Box] = []
-        link = Link(ReactorDriver(reactor), ("127.0.0.1", 3777), "s0", FIRST_TRY_SECONDS, greetings.append, self.fail)
-        for seconds in (FIRST_TRY_SECONDS, 2 * FIRST_TRY_SECONDS, TRY_SECONDS_MAX, TRY_SECONDS_MAX):
+        link = Link(
+            ReactorDriver(reactor), ("127.0.0.1", 3777), "s0", FIRST_ATTEMPT_SECONDS, greetings.append, self.fail
+        )
+        for seconds in (FIRST_ATTEMPT_SECONDS, 2 * FIRST_ATTEMPT_SECONDS, ATTEMPT_SECONDS_MAX, ATTEMPT_SECONDS_MAX):
             connecting = Deferred.fromCoroutine(link.connecting.wait())
             protocol, transport = self.connection(reactor)
             reactor.advance(seconds - 0.01)
@@ -616,7 +618,7 @@ class PatienceTests(SynchronousTestCase):
             protocol, transport = self.connection(reactor)
             protocol.connectionLost(Failure(ConnectionLost()))
             self.failureResultOf(connecting, ConnectionLost)
-        self.assertEqual(protocol.try_seconds, FIRST_TRY_SECONDS)
+        self.assertEqual(protocol.try_seconds, FIRST_ATTEMPT_SECONDS)
         self.assertEqual((greetings, link.connection), ([], None))
 
     def connection(self, reactor: MemoryReactorClock) -> tuple[RPCClientProtocol, StringTransport]:

@@ -11,7 +11,7 @@ from madkv.client.core import router
 from madkv.client.core.router import Tries
 from madkv.errors import NotLeader, TimedOut, WrongPartition
 from madkv.partitions import MANAGERS
-from madkv.server.stale_map import BACK_SECONDS_MAX, BACK_SECONDS_MIN, TELL_SECONDS, OldMap
+from madkv.server.stale_map import BACK_SECONDS_MAX, BACK_SECONDS_MIN, TELL_SECONDS, StaleMapDetector
 from tests.client.cluster_in_process import FACES, THREE, ClientOf, Cluster
 
 
@@ -20,7 +20,7 @@ from tests.client.cluster_in_process import FACES, THREE, ClientOf, Cluster
 @pytest_twisted.ensureDeferred
 async def test_a_leader_has_moved(face: str, is_told_only: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """The other replicas name it, and say that the map is old. Older clients ask for a new map only then."""
-    monkeypatch.setattr(router, "FIRST_TRY_SECONDS", 60.0)  # on a busy machine, the client would ask again
+    monkeypatch.setattr(router, "FIRST_ATTEMPT_SECONDS", 60.0)  # on a busy machine, the client would ask again
     if is_told_only:
         monkeypatch.setattr(Tries, "may_have_moved", lambda self: False)
     async with Cluster(*THREE, replicas=3) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
@@ -116,7 +116,7 @@ class OldMapTest(SynchronousTestCase):
         self, *seconds: float, epoch: int = 2, silence: float = 0.0, leaders: tuple[int | None, ...] = ()
     ) -> str:
         """Refuse a call at each of these times. Return `l` for an answer that names the leader, `m` for an old map."""
-        told, found = OldMap(), ""
+        told, found = StaleMapDetector(), ""
         for at, now in enumerate(seconds):
             refusal = NotLeader("no", leaders[at] if leaders else 1)
             answer = told.answer(refusal, 100 + now, epoch, lambda: silence)

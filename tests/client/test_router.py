@@ -19,12 +19,12 @@ from madkv.errors import (
     WrongPartition,
 )
 from madkv.limits import (
-    BUSY_TRIES_MAX,
+    ATTEMPT_SECONDS_MAX,
+    BUSY_ATTEMPTS_MAX,
     ELECTION_RETRY_SECONDS_MAX,
-    FIRST_TRY_SECONDS,
+    FIRST_ATTEMPT_SECONDS,
     RETRY_SECONDS_MAX,
     RETRY_SECONDS_MIN,
-    TRY_SECONDS_MAX,
 )
 from madkv.partitions import MANAGERS, PartitionMap
 from madkv.wire import codec
@@ -243,21 +243,21 @@ class TriesTests(SynchronousTestCase):
             tries.choose()
             tries.failed(why)
             seconds.append(tries.try_seconds)
-        first = FIRST_TRY_SECONDS
-        self.assertEqual(seconds, [first, 2 * first, 2 * first, TRY_SECONDS_MAX, TRY_SECONDS_MAX])
-        self.assertEqual(Tries(Router("s:1", None), 0).try_seconds, TRY_SECONDS_MAX)
+        first = FIRST_ATTEMPT_SECONDS
+        self.assertEqual(seconds, [first, 2 * first, 2 * first, ATTEMPT_SECONDS_MAX, ATTEMPT_SECONDS_MAX])
+        self.assertEqual(Tries(Router("s:1", None), 0).try_seconds, ATTEMPT_SECONDS_MAX)
 
     def test_a_call_waits_for_a_busy_leader(self) -> None:
         """The others could only name it, and further calls would add to its load."""
         tries = Tries(self.router, 0)
         asked, waits = list[int](), list[float]()
-        while len(waits) < 5 * BUSY_TRIES_MAX:
+        while len(waits) < 5 * BUSY_ATTEMPTS_MAX:
             asked.append(tries.choose())
             seconds = tries.failed(NotLeader("", 1) if asked[-1] != 1 else Busy())
             self.assertEqual(seconds > 0, asked[-1] == 1)
             waits += [seconds] if seconds else []
         self.assertEqual(waits, [min(RETRY_SECONDS_MIN * 2**count, RETRY_SECONDS_MAX) for count in range(len(waits))])
-        self.assertEqual(asked, [0, *[1] * BUSY_TRIES_MAX, *[2, *[1] * BUSY_TRIES_MAX] * 4])
+        self.assertEqual(asked, [0, *[1] * BUSY_ATTEMPTS_MAX, *[2, *[1] * BUSY_ATTEMPTS_MAX] * 4])
 
     def test_a_call_leaves_a_busy_replica_that_is_not_the_leader(self) -> None:
         tries, seconds = Tries(self.router, 0), 0.0

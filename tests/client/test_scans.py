@@ -10,7 +10,7 @@ from twisted.internet.defer import Deferred, gatherResults
 from madkv.client.core import scan
 from madkv.client.core.scan import Keys, Piece
 from madkv.errors import InvalidArgument, Rejected, WrongPartition
-from madkv.limits import GETS_TOGETHER_MAX
+from madkv.limits import READ_KEYS_MAX
 from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field
 from madkv.wire.changes import Change, encode_changes
@@ -142,7 +142,7 @@ async def test_a_read_ends_while_others_write_without_a_pause(face: str, method:
             assert int(found.get(b"a", b"0")) - int(found.get(b"q", b"0")) in (0, 1)
         is_over = True
         await gatherResults(busy)
-        while any(group.servers[0].factory.gate.turns for group in cluster.groups):
+        while any(group.servers[0].factory.turn_queue.turns for group in cluster.groups):
             await turn()  # the keys stay open for a moment
 
 
@@ -151,7 +151,7 @@ async def test_a_scan_and_a_transaction_do_not_wait_for_each_other(monkeypatch: 
     """Both take their turns in the order of the groups. So the scan has none while it waits at the first group."""
     monkeypatch.setattr(scan, "ROUNDS_WITHOUT_TURN", 1)
     async with Cluster(*THREE) as cluster, ClientOf("deferred", managers=cluster.managers_text) as store:
-        gates = [group.servers[0].factory.gate for group in cluster.groups]
+        gates = [group.servers[0].factory.turn_queue for group in cluster.groups]
         transaction = "its connection", 1
         gates[0].ask(transaction, [(b"a", b"b")], lambda may_try: None)
         before_next_read(cluster.groups[2], lambda: store.put(b"c", b"a change in the first group"))
@@ -194,7 +194,7 @@ async def test_keys_move_to_other_partitions_during_a_read(face: str, method: st
 @pytest_twisted.ensureDeferred
 async def test_get_many(face: str) -> None:
     async with Cluster(*MANY) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
-        keys = [b"%c%d" % (97 + number % 26, number) for number in range(5 * GETS_TOGETHER_MAX)]
+        keys = [b"%c%d" % (97 + number % 26, number) for number in range(5 * READ_KEYS_MAX)]
         for key in keys[::7]:
             await store.put(key, key)
         found = await store.get_many(iter([*keys, keys[0]]))

@@ -132,7 +132,7 @@ async def test_places_are_given_in_the_order_of_arrival(face: str) -> None:
             working = []
             for number in range(6):
                 working.append(Deferred.fromCoroutine(work(number)))
-                while len(group.machine.leases.bound) < 3 + number:
+                while len(group.machine.leases.attached) < 3 + number:
                     await turn()
             assert not order
             for each in held:

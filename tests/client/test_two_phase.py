@@ -16,7 +16,7 @@ from madkv.limits import SESSION_CALLS_MAX
 from madkv.server.txn import lock_waits
 from madkv.state.operations import Settle
 from madkv.wire.transactions import Change, Checks
-from madkv.wire.two_phase import END_COMMITTED, Part, TransactionId, encode_prepare
+from madkv.wire.two_phase import RESOLVE_COMMIT, PreparedTransaction, TransactionId, encode_prepare
 from madkv.wire.writes import COMMIT, PREPARE, PUT, Writes, single
 from tests.client.cluster_in_process import (
     FACES,
@@ -53,7 +53,7 @@ def moving(face: str, one: bytes = b"a", other: bytes = b"q") -> Callable[[Any],
 
 async def settled(cluster: Cluster) -> None:
     """Wait until no part of a transaction is left. These groups have no server that ends them by itself."""
-    while any(group.machine.pending.parts for group in cluster.groups):
+    while any(group.machine.prepared.transactions for group in cluster.groups):
         await turn()
 
 
@@ -168,12 +168,12 @@ async def test_writes_to_a_locked_key_do_not_keep_those_to_other_keys_waiting(
     async with Cluster(*THREE) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         await store.put(b"b", b"0")
         group, transaction = cluster.groups[0], TransactionId(2, 1, 1)
-        part = encode_prepare(Part(transaction, 1, Checks(), [Change(b"a", b"10")]))
+        part = encode_prepare(PreparedTransaction(transaction, 1, Checks(), [Change(b"a", b"10")]))
         group.replica.propose(single(PREPARE, b"a", part), lambda outcome: None)
         waiting = store.add(b"a")
         others = [store.add(b"b") for _ in range(2 * SESSION_CALLS_MAX)]
         await gatherResults(others).addTimeout(30, network)
-        group.replica.propose(Settle(((END_COMMITTED, transaction),)), lambda outcome: None)
+        group.replica.propose(Settle(((RESOLVE_COMMIT, transaction),)), lambda outcome: None)
         assert (await waiting, await store.get(b"b")) == (11, b"%d" % len(others))
 
 
@@ -191,7 +191,7 @@ async def test_a_cancelled_transaction_leaves_no_locks(face: str) -> None:
                 txn.put(key, b"never")
 
         running = store.transact(three)
-        while not cluster.groups[1].machine.pending.parts:
+        while not cluster.groups[1].machine.prepared.transactions:
             await turn()
         running.cancel()
         await failure_of(running)
@@ -214,7 +214,7 @@ async def test_a_closed_client_gives_up_its_transaction(face: str) -> None:
             while not happened:
                 await turn()
         assert isinstance(await error, Abandoned)
-        assert [group.machine.pending.decided for group in cluster.groups] == [{}, {}, {}]
+        assert [group.machine.prepared.commit_records for group in cluster.groups] == [{}, {}, {}]
 
 
 @FACES
@@ -282,7 +282,7 @@ async def test_a_conflict_ends_the_turns_in_all_partitions() -> None:
         move = moving("deferred")
 
         async def look(txn: Any) -> int:
-            turns.append([each for group in (first, last) for _, each in group.servers[0].factory.gate.turns])
+            turns.append([each for group in (first, last) for _, each in group.servers[0].factory.turn_queue.turns])
             return int(await move(txn))
 
         on_write(last, PREPARE, partial(put, last, b"q", b"5"))

@@ -149,7 +149,7 @@ async def test_a_copy_equals_the_store(face: str) -> None:
                 for group in cluster.groups:
                     await group.move_lead(seed % 3)
             assert copy.starts == 1, "no change was lost, so the watch must not start again"
-            cluster.groups[1].machine.changes.clear(cluster.groups[1].machine.last_applied)
+            cluster.groups[1].machine.history.clear(cluster.groups[1].machine.last_applied)
             await write(writer, expected, 6, range(600, 660))
             await writer.put(b"z", b"1")
 
@@ -170,7 +170,7 @@ async def test_ranges_that_have_other_owners(face: str) -> None:
         assert (await watcher.next()).is_start
         moved = watcher.next()
         cluster.cut([b"", b"b"], [1, 2])
-        cluster.groups[1].watches.end_waits()
+        cluster.groups[1].watches.wake_all()
         assert (await moved).is_start
         await store.put(b"m", b"1")
         assert await watcher.next() == (b"m", b"1")
@@ -263,7 +263,7 @@ def test_a_timeout_does_not_limit_the_wait_for_a_change(server: ServerProcess, m
     """It limits the wait for a server that does not answer. The next wait continues at the same place."""
     monkeypatch.setattr(watches, "WATCH_SECONDS_MAX", 1)
     monkeypatch.setattr(pending_calls, "WATCH_SECONDS_MAX", 1)
-    monkeypatch.setattr(router, "TRY_SECONDS_MAX", 1.2)
+    monkeypatch.setattr(router, "ATTEMPT_SECONDS_MAX", 1.2)
     with (
         Proxy(server.host, server.port) as proxy,
         BlockingClient(server.address) as other,

@@ -73,7 +73,7 @@ async def test_a_copy_that_takes_them_together_is_always_a_state_of_each_partiti
                     later = machine.last_applied + 5
                     while machine.last_applied < later:
                         await turn()
-                    machine.changes.clear(machine.last_applied)
+                    machine.history.clear(machine.last_applied)
                 assert [len({copy[key] for key in keys}) for keys in OWNED] == [1, 1, 1]
 
 

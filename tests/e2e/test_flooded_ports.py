@@ -12,7 +12,7 @@ import pytest
 
 from madkv.addresses import parse_address
 from madkv.client.blocking import BlockingClient
-from madkv.limits import CONNECTIONS_MIN, FILES_KEPT
+from madkv.limits import CONNECTIONS_MIN, FILES_RESERVED
 from madkv.node_id import Node
 from madkv.wire import codec
 from tests.processes import StoreProcess, wait_until_it_survives, with_files
@@ -21,7 +21,7 @@ from tools.harness.cluster import Cluster
 pytestmark = pytest.mark.full
 
 HELLO = codec.request(1, codec.HELLO, codec.hello_fields())
-FILES = FILES_KEPT + CONNECTIONS_MIN
+FILES = FILES_RESERVED + CONNECTIONS_MIN
 
 
 class SmallCluster(Cluster):

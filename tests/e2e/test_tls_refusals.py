@@ -15,7 +15,7 @@ from madkv.addresses import Address, parse_address
 from madkv.client.blocking import BlockingClient
 from madkv.client.io.tls import why_failed
 from madkv.errors import MadKVError, Rejected, TLSError
-from madkv.limits import TLS_STRANGERS_MAX
+from madkv.limits import TLS_UNVERIFIED_MAX
 from madkv.local.cluster import twistd
 from madkv.tls import TLSFiles
 from madkv.wire import codec
@@ -176,7 +176,7 @@ def test_one_that_says_nothing_is_let_go(server: ServerProcess) -> None:
 
 def test_those_that_say_nothing_keep_nobody_out(server: ServerProcess, certificates: Certificates) -> None:
     """Nor does a port keep more of them than its bound."""
-    silent = [socket.create_connection((server.host, server.port)) for _ in range(TLS_STRANGERS_MAX + 1)]
+    silent = [socket.create_connection((server.host, server.port)) for _ in range(TLS_UNVERIFIED_MAX + 1)]
     try:
         with BlockingClient(server.address, tls=certificates.of("client")) as client:
             client.put(b"key", b"before")

@@ -11,13 +11,13 @@ from madkv.errors import Busy, Rejected
 from madkv.limits import (
     BOX_BYTES_MAX,
     BOX_SECONDS_MAX,
+    LOG_THROTTLE_SECONDS,
     MEMBER_CONNECTIONS_MAX,
     PEER_REFUSALS_KEPT,
     REPLICAS_MAX,
-    SAME_LINE_SECONDS,
-    STRANGER_BOX_BYTES_MAX,
-    STRANGER_SECONDS_MAX,
-    STRANGERS_MAX,
+    UNIDENTIFIED_BOX_BYTES_MAX,
+    UNIDENTIFIED_MAX,
+    UNIDENTIFIED_SECONDS_MAX,
 )
 from madkv.node.peer_port import PeerFactory, PeerProtocol
 from madkv.node.peers import PeerLinks
@@ -88,7 +88,7 @@ class IncomingTest(LogCase):
         protocol.dataReceived(data[100:])
         self.assertEqual(self.received, sent)
         self.assertEqual(transport.value(), b"")
-        self.clock.advance(STRANGER_SECONDS_MAX * 10)
+        self.clock.advance(UNIDENTIFIED_SECONDS_MAX * 10)
         self.assertFalse(transport.disconnecting, "silence is no fault")
 
     def test_who_is_refused(self) -> None:
@@ -159,7 +159,7 @@ class IncomingTest(LogCase):
             codec.request(2, codec.PEER_HELLO, hello_fields()),
             b"GET / HTTP/1.1\r\n",
         ):
-            self.clock.advance(SAME_LINE_SECONDS)
+            self.clock.advance(LOG_THROTTLE_SECONDS)
             self.lines.clear()
             protocol, transport = self.peer()
             protocol.dataReceived(data + raft_box(heartbeat(1, 0)))
@@ -187,7 +187,7 @@ class IncomingTest(LogCase):
 
     def test_who_does_not_say_who_it_is(self) -> None:
         _, transport = self.connect()
-        self.clock.advance(STRANGER_SECONDS_MAX - 0.1)
+        self.clock.advance(UNIDENTIFIED_SECONDS_MAX - 0.1)
         self.assertFalse(transport.disconnecting)
         self.clock.advance(0.2)
         self.assertTrue(transport.disconnecting)
@@ -220,18 +220,18 @@ class IncomingTest(LogCase):
     def test_the_oldest_of_too_many_strangers_goes(self) -> None:
         """Whoever says nothing keeps no replica out, however many of it there are."""
         _, member_transport = self.peer(2)
-        strangers = [self.connect()[1] for _ in range(STRANGERS_MAX)]
+        strangers = [self.connect()[1] for _ in range(UNIDENTIFIED_MAX)]
         self.assertFalse(any(each.disconnecting for each in strangers))
         _, transport = self.peer(1)
-        self.assertEqual([each.disconnecting for each in strangers], [True] + [False] * (STRANGERS_MAX - 1))
-        more = [self.connect()[1] for _ in range(3 * STRANGERS_MAX)]
-        self.assertEqual(sum(not each.disconnecting for each in more), STRANGERS_MAX)
+        self.assertEqual([each.disconnecting for each in strangers], [True] + [False] * (UNIDENTIFIED_MAX - 1))
+        more = [self.connect()[1] for _ in range(3 * UNIDENTIFIED_MAX)]
+        self.assertEqual(sum(not each.disconnecting for each in more), UNIDENTIFIED_MAX)
         self.assertFalse(transport.disconnecting or member_transport.disconnecting)
         self.assertEqual(self.logged("too many connections have not sent PeerHello"), 1)
 
     def test_a_stranger_has_no_use_for_a_long_box(self) -> None:
         protocol, transport = self.connect()
-        protocol.dataReceived(raft_box(snapshot_piece(1, 0, b"x" * STRANGER_BOX_BYTES_MAX))[:-9])
+        protocol.dataReceived(raft_box(snapshot_piece(1, 0, b"x" * UNIDENTIFIED_BOX_BYTES_MAX))[:-9])
         self.assertTrue(transport.disconnecting)
 
     def test_half_a_box_of_a_member_is_not_waited_for(self) -> None:
@@ -272,9 +272,9 @@ class IncomingTest(LogCase):
         self.factory.links = None
         self.introduction = later = Deferred()
         protocol, transport = self.connect()
-        self.clock.advance(STRANGER_SECONDS_MAX - 1)
+        self.clock.advance(UNIDENTIFIED_SECONDS_MAX - 1)
         protocol.dataReceived(codec.request(1, codec.INTRODUCE, b""))
-        self.clock.advance(STRANGER_SECONDS_MAX - 1)
+        self.clock.advance(UNIDENTIFIED_SECONDS_MAX - 1)
         self.assertFalse(transport.disconnecting)
         later.callback(field(b"replica", b"0"))
         self.assertEqual(self.answer_on(transport)[b"replica"], b"0")

@@ -38,7 +38,7 @@ class Bank(Cluster):
                 pairs=group.pairs,
                 storage=SimpleNamespace(file=SimpleNamespace(used_bytes=0)),
             )
-            backups = Backups(network, host, service.ownership, service.locked, deferToThread)
+            backups = Backups(network, host, service.ownership, service.lock_waits, deferToThread)
             for server in group.servers:
                 server.factory.backups = backups
 
@@ -111,7 +111,7 @@ async def test_a_backup_ends_while_others_write_without_a_pause(tmp_path: Path) 
         is_over = True
         await gatherResults(busy)
         assert len(balances) == 3, "the money moved"
-        while any(group.servers[0].factory.gate.turns for group in bank.groups):
+        while any(group.servers[0].factory.turn_queue.turns for group in bank.groups):
             await turn()  # the keys stay open for a moment
 
 
@@ -158,7 +158,7 @@ async def test_a_leader_is_lost_while_partitions_are_read(
             asked.append(waits)
             if asked == [True, True]:
                 await bank.transfer()
-                while bank.groups[2].machine.pending.parts:
+                while bank.groups[2].machine.prepared.transactions:
                     await turn()
                 await bank.groups[2].move_lead(1)
             return await go_on(cursor, owner, waits=waits)

@@ -34,7 +34,7 @@ from madkv.wire.transactions import (
     encode_number,
     encode_transaction,
 )
-from madkv.wire.two_phase import Part, TransactionId, encode_commit, encode_prepare
+from madkv.wire.two_phase import PreparedTransaction, TransactionId, encode_commit, encode_prepare
 from madkv.wire.writes import COMMIT, GRANT, PREPARE, TRANSACT
 from tests.processes import StoreProcess, madkv
 from tools.harness import released
@@ -167,7 +167,7 @@ async def _use_all(store: StoreProcess) -> None:
         for function in (bind, keep):
             await client.transact(function)
         changes = [Change(b"bound", b"1", await lease.number_for(b"leased")), Change(b"expiring", b"2", KEPT)]
-        part = Part(TransactionId(1, 1, 1), 255, Checks(), changes)
+        part = PreparedTransaction(TransactionId(1, 1, 1), 255, Checks(), changes)
         for kind, value in (
             (COMMIT, encode_commit([1], Checks(), [Change(b"decided", b"1")])),
             (PREPARE, encode_prepare(part)),

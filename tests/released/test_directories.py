@@ -23,7 +23,7 @@ from madkv.storage.directory import IDENTITY_FILE, Directory
 from madkv.storage.durable import DurableStorage
 from madkv.storage.overlay import OverlaidPairs
 from madkv.wire.transactions import encode_number
-from madkv.wire.two_phase import END_COMMITTED, TransactionId
+from madkv.wire.two_phase import RESOLVE_COMMIT, TransactionId
 from tests.needs import need
 from tests.processes import madkv
 from tests.released.directories import GONE_ON, JOINED, LEFT, LOCKED, NODES, OPEN, PAIRS, SECOND, TOGETHER, archive_of
@@ -78,7 +78,7 @@ def test_a_server(directories: Path, level: int) -> None:
         assert isinstance(machine, StateMachine)
         locked = {LOCKED: encode_number(2)} if level > 2 else {}
         assert dict(pairs.pairs(b"", b"\xff" * 9)) == PAIRS | locked
-        assert (machine.leases.bound, machine.leases.token) == (({LOCKED: 1}, 2) if locked else ({}, 0))
+        assert (machine.leases.attached, machine.leases.token) == (({LOCKED: 1}, 2) if locked else ({}, 0))
         assert machine.level == level
         assert len(machine._sessions) == 1
         flushed(store, machine, pairs)
@@ -117,15 +117,15 @@ def test_a_machine_that_another_one_has_left(tmp_path: Path) -> None:
         store, machine, pairs = opened(tmp_path / "s0.0")
         assert isinstance(machine, StateMachine)
         assert dict(pairs.pairs(b"", b"\xff" * 9)) == OPEN
-        assert machine.leases.bound.keys() == {b"counter", b"expiring", b"leased"}
-        assert (machine.leases.expiring, machine.pending.binding) == (2, 1)
-        assert [*machine.pending.decided.values()] == [[1]]
+        assert machine.leases.attached.keys() == {b"counter", b"expiring", b"leased"}
+        assert (machine.leases.expiring, machine.prepared.attaching) == (2, 1)
+        assert [*machine.prepared.commit_records.values()] == [[1]]
         flushed(store, machine, pairs)
     store, machine, pairs = opened(tmp_path / "s0.0")
     assert isinstance(machine, StateMachine)
-    machine.apply(machine.last_applied + 1, machine.time_ms, Settle(((END_COMMITTED, TransactionId(1, 1, 1)),)))
+    machine.apply(machine.last_applied + 1, machine.time_ms, Settle(((RESOLVE_COMMIT, TransactionId(1, 1, 1)),)))
     assert dict(pairs.pairs(b"", b"\xff" * 9)) == OPEN | {b"bound": b"1", b"expiring": b"2"}
-    assert machine.leases.bound.keys() == {b"bound", b"counter", b"expiring", b"leased"}
+    assert machine.leases.attached.keys() == {b"bound", b"counter", b"expiring", b"leased"}
     store.close()
 
 
@@ -148,7 +148,7 @@ def test_what_the_second_released_version_has_written(level_before: int, tmp_pat
     bound = {LOCKED: encode_number(2), b"held": encode_number(4) + b"holder", b"leased": b"value"}
     since_level_3 = TOGETHER | bound if level_before > 2 else {}
     assert dict(pairs.pairs(b"", b"\xff" * 9)) == GONE_ON | since_level_3
-    assert machine.leases.bound == ({LOCKED: 1, b"held": 3, b"leased": 5} if since_level_3 else {})
+    assert machine.leases.attached == ({LOCKED: 1, b"held": 3, b"leased": 5} if since_level_3 else {})
     assert machine.level == level_before and machine._sessions
     flushed(store, machine, pairs)
 

@@ -15,7 +15,7 @@ from madkv.wire.transactions import (
     encode_range_delete,
     encode_transaction,
 )
-from madkv.wire.two_phase import END_COMMITTED, TransactionId
+from madkv.wire.two_phase import RESOLVE_COMMIT, TransactionId
 from madkv.wire.writes import DELETE, DELETE_RANGE, PUT, SWAP, TRANSACT, Write, Writes, single
 from tests.replica.stepped import Group, Machine, ReplicaTestCase, put
 
@@ -120,7 +120,7 @@ class BatchesTest(ReplicaTestCase):
         """Otherwise these would wait until the disks have committed it."""
         _, leader, session = self.begin()
         entries = leader.replica.core.log.last_index
-        leader.replica.propose(Settle(((END_COMMITTED, TransactionId(7, 1, 1)),)), self.answers.append)
+        leader.replica.propose(Settle(((RESOLVE_COMMIT, TransactionId(7, 1, 1)),)), self.answers.append)
         self.ask(leader, puts(session, 1, b"a"))
         leader.replica._clock.advance(0)
         self.assertEqual(leader.replica.core.log.last_index, entries + 2)

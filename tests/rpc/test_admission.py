@@ -7,18 +7,18 @@ from twisted.logger import Logger
 
 from madkv.limits import (
     BOX_SECONDS_MAX,
-    GIVE_WAY_SECONDS,
+    EVICT_IDLE_SECONDS,
     HANDSHAKE_SECONDS_MAX,
-    HOLDERS_AT_ANY_PACE,
     IDLE_SECONDS_MAX,
     KIB,
+    LOG_THROTTLE_SECONDS,
+    LONG_BOX_BURST_SECONDS,
     LONG_BOX_BYTES,
     LONG_BOX_BYTES_PER_SECOND,
-    LONG_BOX_SECONDS_AHEAD,
-    SAME_LINE_SECONDS,
     SWEEP_SECONDS,
     UNREAD_SECONDS_MAX,
     UNSENT_BYTES_MAX,
+    UNTHROTTLED_CONNECTIONS_MAX,
 )
 from madkv.rpc.admission import Admission
 from madkv.rpc.log_throttle import DeduplicatedLog
@@ -98,7 +98,7 @@ class AdmissionTest(LogCase):
         waits.calls = 1
         holds.dataReceived(box()[:-1])
         self.assertFalse(self.admission.admits(ELSEWHERE), "it takes time to be idle")
-        self.clock.advance(GIVE_WAY_SECONDS)
+        self.clock.advance(EVICT_IDLE_SECONDS)
         talks.dataReceived(box())
         for closed in self.open[3:7]:
             self.assertFalse(self.is_closing(closed))
@@ -114,14 +114,14 @@ class AdmissionTest(LogCase):
         for _ in range(CONNECTIONS_MAX):
             self.connect()
         self.assertFalse(self.admission.admits(HERE))
-        self.clock.advance(GIVE_WAY_SECONDS)
+        self.clock.advance(EVICT_IDLE_SECONDS)
         self.assertTrue(self.admission.admits(HERE))
         self.assertEqual([protocol for protocol in self.open if self.is_closing(protocol)], self.open[:1])
 
     def test_one_that_has_spoken_since_it_was_looked_at_stays(self) -> None:
         for _ in range(CONNECTIONS_MAX):
             self.connect()
-        self.clock.advance(GIVE_WAY_SECONDS)
+        self.clock.advance(EVICT_IDLE_SECONDS)
         self.assertTrue(self.admission.admits(ELSEWHERE))
         self.connect(ELSEWHERE)
         for protocol in self.open[1:9]:
@@ -134,7 +134,7 @@ class AdmissionTest(LogCase):
     def test_not_all_connections_are_looked_at_for_each_refusal(self) -> None:
         for _ in range(CONNECTIONS_MAX):
             self.connect()
-        self.clock.advance(GIVE_WAY_SECONDS)
+        self.clock.advance(EVICT_IDLE_SECONDS)
         looks: list[Taker] = []
         self.patch(Taker, "has_calls", property(lambda protocol: looks.append(protocol) is None))
         for _ in range(1000):
@@ -147,7 +147,7 @@ class AdmissionTest(LogCase):
         for _ in range(1000):
             self.admission.admits(HERE)
         self.assertEqual(self.logged("refused a connection: there are 10 already, which is the limit"), 1)
-        self.clock.advance(SAME_LINE_SECONDS)
+        self.clock.advance(LOG_THROTTLE_SECONDS)
         self.admission.admits(HERE)
         self.assertEqual(self.logged("refused a connection"), 2)
         self.assertEqual(self.logged("(999 more since the last such line)"), 1)
@@ -160,7 +160,7 @@ class AdmissionTest(LogCase):
             self.close(protocol)
         self.assertEqual(self.logged("closed the connection of"), 1)
         self.assertEqual(self.logged("not an AMP box"), 1)
-        self.clock.advance(SAME_LINE_SECONDS)
+        self.clock.advance(LOG_THROTTLE_SECONDS)
         self.connect().dataReceived(b"\0\0")
         self.assertEqual(self.logged("an empty box (999 more since the last such line)"), 1)
 
@@ -173,7 +173,7 @@ class AdmissionTest(LogCase):
         for number in range(1000):
             lines.say(number % 9, f"another line {number}")
         self.assertEqual(self.logged("another line"), 1)
-        self.clock.advance(SAME_LINE_SECONDS)
+        self.clock.advance(LOG_THROTTLE_SECONDS)
         lines.say(9, "the last one")
         self.assertEqual(self.logged("the last one ("), 1)
 
@@ -223,7 +223,7 @@ class AdmissionTest(LogCase):
         self.assertEqual(self.admission.held_bytes, 0)
 
     def test_long_boxes_on_many_connections_come_in_turns(self) -> None:
-        few = [self.connect() for _ in range(HOLDERS_AT_ANY_PACE)]
+        few = [self.connect() for _ in range(UNTHROTTLED_CONNECTIONS_MAX)]
         for protocol in few:
             for _ in range(3):
                 protocol.dataReceived(PART)
@@ -233,7 +233,7 @@ class AdmissionTest(LogCase):
         self.assertEqual(self.admission.held_bytes, 0)
 
     def test_those_with_short_boxes_do_not_wait_for_them(self) -> None:
-        many = [self.connect() for _ in range(HOLDERS_AT_ANY_PACE + 2)]
+        many = [self.connect() for _ in range(UNTHROTTLED_CONNECTIONS_MAX + 2)]
         for protocol in many:
             for _ in range(LONG_BOX_BYTES * 2 // len(PART)):
                 protocol.dataReceived(PART)
@@ -244,7 +244,7 @@ class AdmissionTest(LogCase):
         short = many[0]
         short.dataReceived(b"\0\0" + box() * 3)
         self.assertEqual(short.transport.producerState, "producing")
-        self.clock.advance(40 * len(PART) / LONG_BOX_BYTES_PER_SECOND + LONG_BOX_SECONDS_AHEAD)
+        self.clock.advance(40 * len(PART) / LONG_BOX_BYTES_PER_SECOND + LONG_BOX_BURST_SECONDS)
         self.assertEqual(late.transport.producerState, "producing")
 
     # --- Silence ----------------------------------------------------------------------------------------------------

@@ -6,7 +6,7 @@ from twisted.internet.task import Clock
 from twisted.logger import Logger, formatEvent
 from twisted.trial.unittest import SynchronousTestCase
 
-from madkv.limits import LASTING_SECONDS
+from madkv.limits import TRANSIENT_SECONDS_MAX
 from madkv.rpc.log_throttle import RepeatingWarning, TransientFailureLog
 
 
@@ -23,7 +23,7 @@ class LinesTest(SynchronousTestCase):
 
     def test_trouble_is_a_warning_when_it_lasts(self) -> None:
         trouble = TransientFailureLog(self.clock, self.log)
-        for _ in range(int(LASTING_SECONDS)):
+        for _ in range(int(TRANSIENT_SECONDS_MAX)):
             trouble.emit("a", "it starts")
             self.clock.advance(1)
         self.assertEqual(self.take(), [("info", "it starts")])
@@ -39,7 +39,7 @@ class LinesTest(SynchronousTestCase):
     def test_trouble_whose_reasons_alternate_is_logged_once(self) -> None:
         """A refusal may arrive before the end of its connection, or be lost with it."""
         trouble = TransientFailureLog(self.clock, self.log)
-        for _ in range(3 * int(LASTING_SECONDS)):
+        for _ in range(3 * int(TRANSIENT_SECONDS_MAX)):
             for line in ("refused", "lost"):
                 trouble.emit("a", line)
             self.clock.advance(1)

@@ -7,7 +7,7 @@ from twisted.internet.task import Clock
 from twisted.internet.testing import StringTransport
 from twisted.trial.unittest import SynchronousTestCase
 
-from madkv.limits import HANDSHAKE_SECONDS_MAX, STRANGERS_MAX, SWEEP_SECONDS
+from madkv.limits import HANDSHAKE_SECONDS_MAX, SWEEP_SECONDS, UNIDENTIFIED_MAX
 from madkv.rpc.admission import Admission
 from madkv.rpc.mux import FIRST_BYTES_MAX, Mux
 from madkv.wire import codec
@@ -107,13 +107,13 @@ class DoorTests(SynchronousTestCase):
     def test_a_flood_of_clients_keeps_no_replica_out(self) -> None:
         for _ in range(CONNECTIONS):
             self.connect()
-        late = [self.connect() for _ in range(STRANGERS_MAX)]
+        late = [self.connect() for _ in range(UNIDENTIFIED_MAX)]
         replica = self.connect()
-        self.assertEqual([each.disconnected for each in late], [True] + [False] * (STRANGERS_MAX - 1))
+        self.assertEqual([each.disconnected for each in late], [True] + [False] * (UNIDENTIFIED_MAX - 1))
         replica.protocol.dataReceived(codec.request(1, codec.PEER_HELLO, hello_fields(group="s1")))
         self.assertEqual(len(self.peers[b"s1"].got), 1)
         self.assertFalse(replica.disconnected)
-        self.assertEqual((self.door.admission.count, len(self.door.late)), (CONNECTIONS, STRANGERS_MAX - 1))
+        self.assertEqual((self.door.admission.count, len(self.door.late)), (CONNECTIONS, UNIDENTIFIED_MAX - 1))
         for each in late:
             each.protocol.connectionLost()
         self.assertEqual(len(self.door.late), 0)

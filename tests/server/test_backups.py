@@ -17,7 +17,7 @@ from madkv.ranges import KeyRange, Ownership
 from madkv.server import backups
 from madkv.server.backups import Backups
 from madkv.server.service import ServerFactory
-from madkv.server.txn.lock_waits import LOOK_SECONDS
+from madkv.server.txn.lock_waits import POLL_SECONDS
 from madkv.state.operations import Own, RaiseLevel, Settle
 from madkv.storage.memory import next_page
 from madkv.storage.records import Damaged
@@ -25,7 +25,7 @@ from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field
 from madkv.wire.changes import WatchRange, decode_changes
 from madkv.wire.transactions import Change, Checks, encode_number, encode_transaction
-from madkv.wire.two_phase import END_COMMITTED, Part, TransactionId, encode_prepare
+from madkv.wire.two_phase import RESOLVE_COMMIT, PreparedTransaction, TransactionId, encode_prepare
 from madkv.wire.writes import GRANT, PREPARE, TRANSACT, single
 from tools.fixtures.connections import Client
 from tools.fixtures.replicas import Alone
@@ -77,7 +77,9 @@ class BackupsTest(SynchronousTestCase):
             group="s0", replica=self.replica, fsm=self.machine, pairs=pairs, storage=SimpleNamespace(file=self.file)
         )
         self.reads: list[Callable[[], None]] = []
-        self.backups = Backups(self.clock, host, lambda: self.machine.ownership, self.factory.locked, self.in_thread)
+        self.backups = Backups(
+            self.clock, host, lambda: self.machine.ownership, self.factory.lock_waits, self.in_thread
+        )
         self.holds_reads = False
         self.factory.backups = self.backups
         self.factory.watches.attach(self.replica, b"s0")
@@ -153,19 +155,19 @@ class BackupsTest(SynchronousTestCase):
     def test_a_transaction_that_another_group_has_committed_is_complete(self) -> None:
         """It was acknowledged, and this group does not know that yet."""
         self.put(b"c1", b"old")
-        self.factory.locked.attach(self.machine)
+        self.factory.lock_waits.attach(self.machine)
         answers: list[Any] = []
-        part = Part(TransactionId(7, 1, 1), 1, Checks(), [Change(b"c1", b"new")])
+        part = PreparedTransaction(TransactionId(7, 1, 1), 1, Checks(), [Change(b"c1", b"new")])
         for operation in (RaiseLevel(LATEST), single(PREPARE, b"c1", encode_prepare(part))):
             self.replica.propose(operation, answers.append)
         self.client.send(codec.BACKUP)
         self.assertEqual(self.client.answers(), [])
-        self.replica.propose(Settle(((END_COMMITTED, part.transaction),)), answers.append)
+        self.replica.propose(Settle(((RESOLVE_COMMIT, part.transaction),)), answers.append)
         (box,) = self.client.answers()
         self.assertEqual(self.rest(box), {b"c1": b"new"})
         self.replica.propose(single(PREPARE, b"c1", encode_prepare(part)), answers.append)
         self.client.send(codec.BACKUP)
-        self.clock.pump([LOOK_SECONDS] * 5)
+        self.clock.pump([POLL_SECONDS] * 5)
         self.assert_error(self.client.answers()[0], b"BUSY")
 
     def test_a_group_without_pairs(self) -> None:

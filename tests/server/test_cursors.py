@@ -10,7 +10,7 @@ from madkv.limits import (
     SCAN_CURSORS_MAX,
     SCAN_CURSORS_PER_CONNECTION_MAX,
 )
-from madkv.server.cursors import OpenReads
+from madkv.server.cursors import Cursors
 from madkv.storage.memory import MemoryStore, ReadView
 
 
@@ -19,7 +19,7 @@ class OpenReadsTest(SynchronousTestCase):
 
     def setUp(self) -> None:
         self.clock = Clock()
-        self.cuts: OpenReads[ReadView] = OpenReads(self.clock)
+        self.cuts: Cursors[ReadView] = Cursors(self.clock)
         self.store = MemoryStore()
         for number in range(100):
             self.store.put(b"%02d" % number, b"v")

@@ -9,8 +9,8 @@ from twisted.trial.unittest import SynchronousTestCase
 from madkv.errors import Busy, NotLeader, Rejected
 from madkv.limits import VALUE_BYTES_MAX
 from madkv.server.service import ServerFactory
-from madkv.server.txn.lock_waits import LOOK_SECONDS, PATIENT_WAITS, WAIT_SECONDS
-from madkv.server.txn.resolve import END_SECONDS
+from madkv.server.txn.lock_waits import POLL_SECONDS, STARVATION_WAITS, WAIT_SECONDS
+from madkv.server.txn.resolve import PIGGYBACK_SECONDS
 from madkv.storage.memory import MemoryStore
 from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field, join_blob
@@ -18,11 +18,11 @@ from madkv.wire.keys import encode_keys
 from madkv.wire.outcomes import ASK_AGAIN, decode_outcomes
 from madkv.wire.transactions import Change, Checks, Verdict, decode_verdict, encode_range_delete, encode_transaction
 from madkv.wire.two_phase import (
-    ASK,
-    END_COMMITTED,
-    END_DROPPED,
     FORGET,
-    Part,
+    QUERY_STATUS,
+    RESOLVE_ABORT,
+    RESOLVE_COMMIT,
+    PreparedTransaction,
     TransactionId,
     encode_commit,
     encode_prepare,
@@ -43,7 +43,7 @@ class LockedTest(SynchronousTestCase):
         store = MemoryStore()
         replica = started_replica(store, self.clock)
         self.factory = ServerFactory(self.clock, replica, b"s0", b"boot")
-        self.factory.locked.attach(replica.state_machine)
+        self.factory.lock_waits.attach(replica.state_machine)
         self.factory.watches.attach(replica, b"log")
         self.client, self.other = Client(self.factory), Client(self.factory)
         self.session = int(self.client.call(codec.OPEN_SESSION, field(b"client_id", b"c" * 16))[b"session"])
@@ -51,13 +51,13 @@ class LockedTest(SynchronousTestCase):
         self.write(*[(PUT, key, b"1") for key in (b"a", b"b", b"c")])
         checks = Checks()
         checks.value_check(b"a", b"1")
-        part = encode_prepare(Part(PREPARED, 1, checks, [Change(b"b", b"2")]))
+        part = encode_prepare(PreparedTransaction(PREPARED, 1, checks, [Change(b"b", b"2")]))
         self.assertEqual(decode_verdict(self.write((PREPARE, b"a", part))[0]), Verdict())
 
     def tearDown(self) -> None:
         for protocol in list(self.factory.connections):
             protocol.connectionLost()
-        self.clock.advance(LOOK_SECONDS)
+        self.clock.advance(POLL_SECONDS)
         self.assertEqual(self.clock.getDelayedCalls(), [])
         self.assertEqual(self.factory.in_flight.count, 0)
 
@@ -91,8 +91,8 @@ class LockedTest(SynchronousTestCase):
         ):
             self.client.send(command, fields)
         self.assertEqual(self.client.answers(), [])
-        self.assertEqual(len(self.factory.locked), 6)
-        self.settle((END_COMMITTED, PREPARED))
+        self.assertEqual(len(self.factory.lock_waits), 6)
+        self.settle((RESOLVE_COMMIT, PREPARED))
         value, values, *pages = self.client.answers()
         self.assertEqual(value[b"value"], b"2")
         self.assertEqual(decode_outcomes(values[b"outcomes"], 1), [b"2"])
@@ -103,20 +103,20 @@ class LockedTest(SynchronousTestCase):
         """There is always another one when the last one ends."""
         self.other.send(codec.SCAN, field(b"start", b"a") + field(b"end", b"z"))
         last = PREPARED
-        for number, key in enumerate([b"c", b"b"] * PATIENT_WAITS, 2):
-            part = Part(TransactionId(7, 1, number), 1, Checks(), [Change(key, b"%d" % number)])
+        for number, key in enumerate([b"c", b"b"] * STARVATION_WAITS, 2):
+            part = PreparedTransaction(TransactionId(7, 1, number), 1, Checks(), [Change(key, b"%d" % number)])
             outcomes = self.write((PREPARE, key, encode_prepare(part)), (PUT, b"d", b"1"))
             self.assertEqual(self.other.answers(), [])
             if outcomes[1] is ASK_AGAIN:
                 break
-            self.other.send(codec.SETTLE, blob(b"steps", encode_steps([(END_COMMITTED, last)])))
+            self.other.send(codec.SETTLE, blob(b"steps", encode_steps([(RESOLVE_COMMIT, last)])))
             self.other.answers()
             last = part.transaction
         self.assertEqual(decode_verdict(outcomes[0]), Verdict(conflict=key))
-        self.assertEqual(number, 2 + PATIENT_WAITS)
-        elsewhere = Part(TransactionId(7, 1, 99), 1, Checks(), [Change(b"zz", b"")])
+        self.assertEqual(number, 2 + STARVATION_WAITS)
+        elsewhere = PreparedTransaction(TransactionId(7, 1, 99), 1, Checks(), [Change(b"zz", b"")])
         self.assertEqual(decode_verdict(self.write((PREPARE, b"zz", encode_prepare(elsewhere)))[0]), Verdict())
-        self.other.send(codec.SETTLE, blob(b"steps", encode_steps([(END_COMMITTED, last)])))
+        self.other.send(codec.SETTLE, blob(b"steps", encode_steps([(RESOLVE_COMMIT, last)])))
         self.assertIn(b"pairs", self.other.answers()[0])
 
     def end(self, *steps: tuple[int, TransactionId]) -> None:
@@ -126,31 +126,31 @@ class LockedTest(SynchronousTestCase):
     def test_a_committed_part_ends_with_the_next_write(self) -> None:
         replica = self.factory.replica
         entries = replica.last_applied
-        self.end((END_COMMITTED, PREPARED))
+        self.end((RESOLVE_COMMIT, PREPARED))
         self.assertEqual(self.client.call(codec.GET, field(b"key", b"b"))[b"value"], b"2")
         answer = self.client.call(codec.READ, blob(b"keys", encode_keys([b"b", b"a"])))
         self.assertEqual(decode_outcomes(answer[b"outcomes"], 2), [b"2", b"1"])
         self.assertEqual(replica.last_applied, entries, "reads do not need its end")
-        part = encode_prepare(Part(TransactionId(7, 1, 2), 1, Checks(), [Change(b"b", b"3")]))
+        part = encode_prepare(PreparedTransaction(TransactionId(7, 1, 2), 1, Checks(), [Change(b"b", b"3")]))
         self.assertEqual(decode_verdict(self.write((PREPARE, b"b", part))[0]), Verdict(), "the lock is gone")
         self.assertEqual(replica.last_applied, entries + 2)
         self.client.send(codec.GET, field(b"key", b"b"))
         self.assertEqual(self.client.answers(), [], "the next part has not committed yet")
 
     def test_a_committed_part_ends_soon(self) -> None:
-        self.end((END_COMMITTED, PREPARED))
-        self.clock.advance(END_SECONDS)
-        self.assertFalse(self.factory.locked.pending.parts)
+        self.end((RESOLVE_COMMIT, PREPARED))
+        self.clock.advance(PIGGYBACK_SECONDS)
+        self.assertFalse(self.factory.lock_waits.prepared.transactions)
 
     def test_reads_of_a_moment_end_committed_parts_before(self) -> None:
         """The part makes its change after this position."""
-        self.end((END_COMMITTED, PREPARED))
+        self.end((RESOLVE_COMMIT, PREPARED))
         keys = blob(b"keys", encode_keys([b"b"])) + field(b"positioned", b"True")
         self.assertEqual(decode_outcomes(self.client.call(codec.READ, keys)[b"outcomes"], 1), [b"2"])
-        self.assertFalse(self.factory.locked.pending.parts)
+        self.assertFalse(self.factory.lock_waits.prepared.transactions)
 
     def test_a_dropped_part_ends_at_once(self) -> None:
-        self.end((END_DROPPED, PREPARED))
+        self.end((RESOLVE_ABORT, PREPARED))
         self.assertEqual(self.client.call(codec.GET, field(b"key", b"b"))[b"value"], b"1")
 
     def test_reads_of_other_keys_do_not_wait(self) -> None:
@@ -175,7 +175,7 @@ class LockedTest(SynchronousTestCase):
         ):
             self.send(write)
         self.assertEqual(self.client.answers(), [])
-        self.settle((END_DROPPED, PREPARED))
+        self.settle((RESOLVE_ABORT, PREPARED))
         self.assertEqual(len(self.client.answers()), 4)
 
     def test_writes_to_other_keys_do_not_wait(self) -> None:
@@ -190,7 +190,7 @@ class LockedTest(SynchronousTestCase):
             self.assertEqual(answer.get(b"unexecuted"), flag)
 
     def test_prepares_and_commits_never_wait(self) -> None:
-        part = encode_prepare(Part(TransactionId(7, 1, 2), 1, Checks(), [Change(b"a", b"3")]))
+        part = encode_prepare(PreparedTransaction(TransactionId(7, 1, 2), 1, Checks(), [Change(b"a", b"3")]))
         commit = encode_commit([1], Checks(), [Change(b"b", b"3")])
         outcomes = self.write((PREPARE, b"a", part), (COMMIT, b"b", commit))
         self.assertEqual([decode_verdict(each).conflict for each in outcomes], [b"a", b"b"])
@@ -201,10 +201,10 @@ class LockedTest(SynchronousTestCase):
         self.other.send(codec.PUT, field(b"key", b"b") + blob(b"value", b"3"))
         self.other.send(codec.GET, field(b"key", b"b"))
         self.other.send(codec.WATCH, field(b"start", b"") + field(b"after", b"x"))
-        self.clock.pump([LOOK_SECONDS] * int(WAIT_SECONDS / LOOK_SECONDS - 1))
+        self.clock.pump([POLL_SECONDS] * int(WAIT_SECONDS / POLL_SECONDS - 1))
         self.assertEqual(len(self.other.answers()), 1, "the watch, which begins again")
         self.assertEqual(self.client.answers(), [])
-        self.clock.advance(LOOK_SECONDS)
+        self.clock.advance(POLL_SECONDS)
         (refusal,) = self.outcomes()
         self.assertIsInstance(refusal, Busy)
         self.assertEqual(str(refusal), "a transaction across partitions has locked the key until s7 decides it")
@@ -220,7 +220,7 @@ class LockedTest(SynchronousTestCase):
 
         replica: Any = SimpleNamespace(leads=False, propose=refuse, peek=refuse)
         self.factory.replica = replica
-        self.clock.advance(LOOK_SECONDS)
+        self.clock.advance(POLL_SECONDS)
         self.assertEqual([answer[b"_error_code"] for answer in self.client.answers()], [b"NOT_LEADER"] * 2)
 
     # --- Watches ------------------------------------------------------------------------------------------------------
@@ -233,7 +233,7 @@ class LockedTest(SynchronousTestCase):
         self.assertEqual(self.client.answers(), [], "a part will write")
         others = field(b"start", b"c") + field(b"after", position)
         self.assertEqual(join_blob(self.other.call(codec.WATCH, others), b"changes"), b"")
-        self.settle((END_COMMITTED, PREPARED))
+        self.settle((RESOLVE_COMMIT, PREPARED))
         (answer,) = self.client.answers()
         self.assertIn(b"b", join_blob(answer, b"changes") or b"")
 
@@ -244,12 +244,12 @@ class LockedTest(SynchronousTestCase):
         self.write((COMMIT, b"c", commit))
         ids = [TransactionId(0, self.session, number) for number in (self.number, self.number + 1)]
         self.assertEqual(self.settle()[b"answers"], b"")
-        self.assertEqual(self.settle(*[(ASK, each) for each in ids])[b"answers"], b"\1\0")
+        self.assertEqual(self.settle(*[(QUERY_STATUS, each) for each in ids])[b"answers"], b"\1\0")
         self.assertEqual(self.settle((FORGET, ids[0]), (FORGET, ids[0]))[b"answers"], b"\0\0")
 
     def test_questions_for_another_partition(self) -> None:
         """Their numbers would belong to calls of other clients here."""
-        for action in (ASK, FORGET):
+        for action in (QUERY_STATUS, FORGET):
             answer = self.settle((action, TransactionId(1, self.session, 9)))
             self.assertIn(b"partition 1 decides this transaction, not 0", answer[b"_error_description"])
 
@@ -261,7 +261,7 @@ class LockedTest(SynchronousTestCase):
         self.factory.level = level
         self.assertEqual(self.settle()[b"_error_code"], b"REFUSED")
         transaction = encode_transaction(Checks(), [Change(b"c", b"3")])
-        part = encode_prepare(Part(TransactionId(7, 1, 2), 1, Checks(), [Change(b"c", b"3")]))
+        part = encode_prepare(PreparedTransaction(TransactionId(7, 1, 2), 1, Checks(), [Change(b"c", b"3")]))
         done, put, refused = self.write((TRANSACT, b"c", transaction), (PUT, b"c", b"4"), (PREPARE, b"c", part))
         self.assertTrue(decode_verdict(done).is_done and put)
         self.assertEqual(str(refused), "a transaction across partitions needs format level 4: run finish-upgrade")

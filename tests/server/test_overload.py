@@ -10,10 +10,10 @@ from madkv.client.aio import AsyncClient
 from madkv.client.blocking import BlockingClient
 from madkv.limits import (
     BOX_BYTES_MAX,
+    BUFFERED_BYTES_MAX,
     CALL_BYTES_MAX,
     CONNECTIONS_MIN,
-    FILES_KEPT,
-    HELD_BYTES_MAX,
+    FILES_RESERVED,
     KIB,
     MIB,
     TLS_CONNECTIONS_MAX,
@@ -32,7 +32,7 @@ LARGE = b"v" * MIB
 
 
 def test_connections_beyond_the_bound_are_closed_and_those_within_stay() -> None:
-    with ServerProcess(files=FILES_KEPT + CONNECTIONS) as server, ExitStack() as stack, witness(server):
+    with ServerProcess(files=FILES_RESERVED + CONNECTIONS) as server, ExitStack() as stack, witness(server):
         assert server.wait_for(r"676 open files allow 100 connections of clients, not 12,000: see ulimit -Hn")
         connections = [stack.enter_context(raw(server)) for _ in range(CONNECTIONS - 1)]
         for connection in connections:
@@ -56,14 +56,14 @@ def test_connections_beyond_the_bound_are_closed_and_those_within_stay() -> None
 def test_there_are_fewer_connections_with_tls(tmp_path: Path) -> None:
     """Each takes ten times the memory."""
     words = Certificates(tmp_path, ["s0"]).words("s0")
-    with ServerProcess(*words, files=FILES_KEPT + CONNECTIONS) as server:
+    with ServerProcess(*words, files=FILES_RESERVED + CONNECTIONS) as server:
         assert server.wait_for(r"676 open files allow 100 connections of clients, not 6,000: see ulimit -Hn")
-    with ServerProcess(*words, files=FILES_KEPT + TLS_CONNECTIONS_MAX) as server:
+    with ServerProcess(*words, files=FILES_RESERVED + TLS_CONNECTIONS_MAX) as server:
         assert "open files" not in server.output
 
 
 def test_a_server_with_too_few_files_does_not_start() -> None:
-    files = FILES_KEPT + CONNECTIONS_MIN - 1
+    files = FILES_RESERVED + CONNECTIONS_MIN - 1
     with Process(with_files(files, server_command("--listen", "127.0.0.1:0"))) as server:
         assert server.wait() == 1
     assert server.lines["stderr"][-1] == "madkv-server: 639 open files are too few, 640 are needed: see ulimit -Hn"
@@ -71,7 +71,7 @@ def test_a_server_with_too_few_files_does_not_start() -> None:
 
 def test_half_boxes_of_many_connections_leave_memory_bounded() -> None:
     half = codec.request(1, codec.PUT, field(b"key", b"half") + blob(b"value", b"v" * (BOX_BYTES_MAX - 8 * KIB)))[:-9]
-    count = 2 * HELD_BYTES_MAX // len(half)
+    count = 2 * BUFFERED_BYTES_MAX // len(half)
     with ServerProcess() as server, ExitStack() as stack, witness(server):
         before = server.memory_bytes()
         connections = [stack.enter_context(raw(server)) for _ in range(count)]
@@ -84,12 +84,12 @@ def test_half_boxes_of_many_connections_leave_memory_bounded() -> None:
         with BlockingClient(server.address) as client:
             client.put(b"k", LARGE)
             assert client.get(b"k") == LARGE
-        assert server.memory_bytes() - before < HELD_BYTES_MAX + 48 * MIB
+        assert server.memory_bytes() - before < BUFFERED_BYTES_MAX + 48 * MIB
 
 
 def test_large_values_that_many_ask_for_and_do_not_read_leave_memory_bounded() -> None:
     """Each asks for one, in a few bytes; all of it comes within a turn or two of the reactor."""
-    count = 5 * HELD_BYTES_MAX // MIB
+    count = 5 * BUFFERED_BYTES_MAX // MIB
     with ServerProcess() as server, ExitStack() as stack:
         load(server, [(b"large", LARGE)])
         before = server.memory_bytes()
@@ -99,7 +99,7 @@ def test_large_values_that_many_ask_for_and_do_not_read_leave_memory_bounded() -
         for connection in connections:
             connection.closed_by_server()  # or it has begun to answer
         assert "unfinished data of all connections took too much memory" in server.output
-        assert server.memory_bytes() - before < HELD_BYTES_MAX + 64 * MIB
+        assert server.memory_bytes() - before < BUFFERED_BYTES_MAX + 64 * MIB
 
 
 def test_swaps_whose_answers_nobody_reads_leave_memory_bounded() -> None:
@@ -127,12 +127,12 @@ def test_one_that_floods_with_large_values_leaves_room_for_others() -> None:
                 connection.send(codec.request(number + 1, codec.PUT, put))
         for connection in connections:
             assert [connection.box()[b"_answer"] for _ in range(20)] == [b"%d" % (n + 1) for n in range(20)]
-        assert server.memory_bytes() < HELD_BYTES_MAX + CALL_BYTES_MAX + 200 * MIB
+        assert server.memory_bytes() < BUFFERED_BYTES_MAX + CALL_BYTES_MAX + 200 * MIB
 
 
 def test_clients_that_are_refused_at_first_get_in_when_there_is_room() -> None:
     noticed: list[str] = []
-    with ServerProcess(files=FILES_KEPT + CONNECTIONS_MIN) as server, ExitStack() as stack:
+    with ServerProcess(files=FILES_RESERVED + CONNECTIONS_MIN) as server, ExitStack() as stack:
         connections: list[RawConnection] = []
 
         def fill() -> None:

@@ -4,7 +4,7 @@ from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.errors import NotLeader, Rejected
-from madkv.server.reachability import AGAIN_SECONDS, CLIENTS_MIN, Findable
+from madkv.server.reachability import AGAIN_SECONDS, CLIENTS_MIN, ReachabilityCheck
 
 
 class FindableTest(SynchronousTestCase):
@@ -13,7 +13,7 @@ class FindableTest(SynchronousTestCase):
         self.connections = 0
         self.asked: list[int] = []
         self.refusals: dict[int, Exception] = {}
-        self.findable = Findable(self.clock, "s0.1", self.transfer, lambda: self.connections)
+        self.findable = ReachabilityCheck(self.clock, "s0.1", self.transfer, lambda: self.connections)
 
     async def transfer(self, replica: int) -> int:
         self.asked.append(replica)

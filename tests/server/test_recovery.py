@@ -7,14 +7,14 @@ from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock
 
 from madkv.errors import Interrupted
-from madkv.server.txn.recovery import DECISION_SECONDS, LOOK_SECONDS, Settling
+from madkv.server.txn.recovery import COMMIT_RECORD_SECONDS, POLL_SECONDS, Recovery
 from madkv.state.operations import OpenSession
 from madkv.storage.memory import MemoryStore
 from madkv.wire.transactions import Change, Checks
 from madkv.wire.two_phase import (
-    ASK,
-    END_COMMITTED,
-    Part,
+    QUERY_STATUS,
+    RESOLVE_COMMIT,
+    PreparedTransaction,
     Step,
     TransactionId,
     encode_commit,
@@ -47,9 +47,9 @@ class Group:
         self.clock = Clock()
         self.store = MemoryStore()
         self.replica: Any = started_replica(self.store, self.clock)
-        self.pending = self.replica.state_machine.pending
+        self.prepared = self.replica.state_machine.prepared
         self.others = Others()
-        self.settling = Settling(self.clock, self.replica, self.pending, 3, self.others)  # type: ignore[arg-type]
+        self.recovery = Recovery(self.clock, self.replica, self.prepared, 3, self.others)  # type: ignore[arg-type]
         self.session = self.done(OpenSession(b"c" * 16))
         self.number = 0
 
@@ -64,7 +64,7 @@ class Group:
 
     def prepare(self, transaction: TransactionId, patience: int = 1) -> None:
         key = b"%d" % transaction.sequence
-        self.call(PREPARE, encode_prepare(Part(transaction, patience, Checks(), [Change(key, b"new")])))
+        self.call(PREPARE, encode_prepare(PreparedTransaction(transaction, patience, Checks(), [Change(key, b"new")])))
 
     def commit(self, *partitions: int) -> TransactionId:
         self.call(COMMIT, encode_commit(partitions, Checks(), [Change(b"k", b"v")]))
@@ -81,7 +81,7 @@ class Group:
 def running_group() -> Any:
     group = Group()
     yield group
-    Deferred.fromCoroutine(group.settling.stop())
+    Deferred.fromCoroutine(group.recovery.stop())
     assert group.others.is_closed
     group.replica.stop()
     assert group.clock.getDelayedCalls() == []
@@ -91,57 +91,57 @@ def test_an_old_part_ends_as_its_transaction_did(group: Group) -> None:
     one, two, three = (TransactionId(partition, 9, number) for number, partition in ((1, 0), (2, 0), (3, 1)))
     for each in (one, two, three):
         group.prepare(each)
-    group.clock.advance(LOOK_SECONDS)
+    group.clock.advance(POLL_SECONDS)
     assert not group.others.asked, "its client may still live"
-    group.clock.advance(LOOK_SECONDS)
-    group.answer(0, [(ASK, one), (ASK, two)], b"\1\0")
-    group.answer(1, [(ASK, three)], b"\1")
+    group.clock.advance(POLL_SECONDS)
+    group.answer(0, [(QUERY_STATUS, one), (QUERY_STATUS, two)], b"\1\0")
+    group.answer(1, [(QUERY_STATUS, three)], b"\1")
     assert dict(group.store.pairs(b"", None)) == {b"1": b"new", b"3": b"new"}
-    assert not group.pending.parts
+    assert not group.prepared.transactions
 
 
 def test_a_later_attempt_has_more_time(group: Group) -> None:
     """Otherwise slow disks would let the servers end every attempt."""
     one = TransactionId(0, 9, 1)
     group.prepare(one, patience=4)
-    group.clock.pump([LOOK_SECONDS] * 4)
+    group.clock.pump([POLL_SECONDS] * 4)
     assert not group.others.asked
-    group.clock.advance(LOOK_SECONDS)
-    group.answer(0, [(ASK, one)], b"\0")
+    group.clock.advance(POLL_SECONDS)
+    group.answer(0, [(QUERY_STATUS, one)], b"\0")
 
 
 def test_a_partition_that_does_not_answer_delays_no_other(group: Group) -> None:
     one, two = TransactionId(0, 9, 1), TransactionId(1, 9, 2)
     group.prepare(one)
-    group.clock.pump([LOOK_SECONDS] * 9)
+    group.clock.pump([POLL_SECONDS] * 9)
     assert len(group.others.asked) == 1, "it is asked once at a time"
-    assert (group.settling.oldest_seconds, group.settling.awaited) == (8, [0])
+    assert (group.recovery.oldest_seconds, group.recovery.awaited) == (8, [0])
     group.prepare(two)
-    group.clock.pump([LOOK_SECONDS] * 2)
+    group.clock.pump([POLL_SECONDS] * 2)
     assert group.others.asked[1][0] == 1
     group.others.asked.pop(0)[2].errback(Interrupted("it has failed"))
-    group.answer(1, [(ASK, two)], b"\1")
-    group.clock.advance(LOOK_SECONDS)
-    group.answer(0, [(ASK, one)], b"\1")
-    assert not group.pending.parts
-    assert (group.settling.oldest_seconds, group.settling.awaited) == (0, [])
+    group.answer(1, [(QUERY_STATUS, two)], b"\1")
+    group.clock.advance(POLL_SECONDS)
+    group.answer(0, [(QUERY_STATUS, one)], b"\1")
+    assert not group.prepared.transactions
+    assert (group.recovery.oldest_seconds, group.recovery.awaited) == (0, [])
 
 
 def test_a_decision_is_forgotten_when_all_parts_have_ended(group: Group) -> None:
     one = group.commit(0, 1)
     two = group.commit(1)
-    group.clock.pump([LOOK_SECONDS] * int(DECISION_SECONDS / LOOK_SECONDS + 1))
-    group.answer(0, [(END_COMMITTED, one)], b"\0")
-    assert len(group.pending.decided) == 2
-    group.answer(1, [(END_COMMITTED, one), (END_COMMITTED, two)], b"\0\0")
-    assert not group.pending.decided
+    group.clock.pump([POLL_SECONDS] * int(COMMIT_RECORD_SECONDS / POLL_SECONDS + 1))
+    group.answer(0, [(RESOLVE_COMMIT, one)], b"\0")
+    assert len(group.prepared.commit_records) == 2
+    group.answer(1, [(RESOLVE_COMMIT, one), (RESOLVE_COMMIT, two)], b"\0\0")
+    assert not group.prepared.commit_records
 
 
 def test_a_server_without_transactions_has_nothing_to_do(group: Group) -> None:
     """An idle process must not wake up for nothing."""
     one = group.commit(0)
-    group.pending.forget(one[1:])
-    group.clock.advance(LOOK_SECONDS)
+    group.prepared.forget(one[1:])
+    group.clock.advance(POLL_SECONDS)
     calls = len(group.clock.getDelayedCalls())
     group.prepare(TransactionId(0, 9, 1))
     assert len(group.clock.getDelayedCalls()) == calls + 1

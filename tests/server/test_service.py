@@ -14,8 +14,8 @@ from madkv.limits import (
     CALL_BYTES_PER_CONNECTION_MAX,
     CALLS_MAX,
     CALLS_PER_CONNECTION_MAX,
-    GETS_TOGETHER_MAX,
     MIB,
+    READ_KEYS_MAX,
     SCAN_CURSOR_SECONDS_MAX,
     SCAN_CURSORS_PER_CONNECTION_MAX,
     SCAN_PAGE_PAIRS,
@@ -104,7 +104,7 @@ class ServerProtocolTest(SynchronousTestCase):
         self.replica.stop()
         self.assertEqual(self.clock.getDelayedCalls(), [])
         self.assertEqual(
-            (self.factory.in_flight.count, self.factory.in_flight.size_bytes, len(self.factory.cuts)), (0, 0, 0)
+            (self.factory.in_flight.count, self.factory.in_flight.size_bytes, len(self.factory.cursors)), (0, 0, 0)
         )
         self.assertEqual(self.store._undo_bytes, 0)
 
@@ -174,7 +174,7 @@ class ServerProtocolTest(SynchronousTestCase):
         self.assertEqual(read(b"a", b"large", b"none"), [b"1", ASK_AGAIN, ASK_AGAIN], "a mebibyte is enough")
         self.assertEqual(read(b"large", b"a"), [b"v" * MIB, ASK_AGAIN])
         self.assertEqual(sum(self.factory.times["get"].counts), 5, "each get counts once, when it is answered")
-        many = [b"k%d" % number for number in range(GETS_TOGETHER_MAX)]
+        many = [b"k%d" % number for number in range(READ_KEYS_MAX)]
         self.assertEqual(read(*many), [None] * len(many))
         for keys, words in (
             ([*many, b"k"], "1 to 64 keys, not 65"),
@@ -385,9 +385,9 @@ class ServerProtocolTest(SynchronousTestCase):
         self.assertEqual(other.call(codec.SCAN, bounds + cursor)[b"_error_code"], b"SCAN_EXPIRED")
         self.assertIn(b"pairs", self.client.call(codec.SCAN, bounds + cursor))
         self.assertEqual(self.client.call(codec.SCAN, bounds + cursor)[b"_error_code"], b"SCAN_EXPIRED")
-        self.assertEqual(len(self.factory.cuts), 1)
+        self.assertEqual(len(self.factory.cursors), 1)
         self.client.protocol.connectionLost()
-        self.assertEqual((len(self.factory.cuts), len(self.store._views)), (0, 0))
+        self.assertEqual((len(self.factory.cursors), len(self.store._views)), (0, 0))
 
     def test_no_page_is_made_for_a_scan_that_could_not_go_on(self) -> None:
         """It would take its time from the scans that are under way, until they are given up for one another."""
@@ -611,7 +611,7 @@ class InFlightTest(SynchronousTestCase):
         self.client.protocol.connectionLost()
         self.finish()
         self.assertEqual(self.client.transport.value(), b"")
-        self.assertEqual((len(self.factory.cuts), len(self.replica.store._views)), (0, 0))
+        self.assertEqual((len(self.factory.cursors), len(self.replica.store._views)), (0, 0))
         self.assertEqual(self.clock.getDelayedCalls(), [])
 
     def test_a_replica_that_fails_keeps_nothing_in_flight(self) -> None:

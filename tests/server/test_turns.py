@@ -8,7 +8,7 @@ from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.errors import NotLeader
-from madkv.limits import TURN_RANGES_MAX, TURN_SECONDS_MAX, TURN_WAIT_SECONDS, TURNS_MAX, TURNS_TOGETHER_SECONDS
+from madkv.limits import TURN_RANGES_MAX, TURN_SECONDS_MAX, TURN_STREAK_SECONDS, TURN_WAIT_SECONDS, TURNS_MAX
 from madkv.server.service import ServerFactory
 from madkv.server.txn import turns
 from madkv.wire import codec
@@ -16,7 +16,7 @@ from madkv.wire.boxes import blob, field
 from madkv.wire.outcomes import ASK_AGAIN, decode_outcomes
 from madkv.wire.transactions import Change, Checks, decode_verdict, encode_range_delete, encode_transaction
 from madkv.wire.turns import Range, key_range, read_request
-from madkv.wire.two_phase import Part, TransactionId, encode_prepare
+from madkv.wire.two_phase import PreparedTransaction, TransactionId, encode_prepare
 from madkv.wire.writes import ADD, DELETE_RANGE, PREPARE, PUT, TRANSACT, Write, encode_writes, level_of, turns_field
 from tests.server.test_service import LaterReplica
 from tools.fixtures.connections import Client
@@ -75,7 +75,7 @@ class GateTest(SynchronousTestCase):
         self.clock = Clock()
         self.replica = LaterReplica()
         self.factory = ServerFactory(self.clock, self.replica, b"s0", b"boot")
-        self.gate = self.factory.gate
+        self.turn_queue = self.factory.turn_queue
         self.one, self.two, self.three = [Competitor(self.factory, number) for number in range(3)]
 
     def tearDown(self) -> None:
@@ -86,7 +86,7 @@ class GateTest(SynchronousTestCase):
         while self.replica.waiting:
             self.replica.go_on()
         self.assertEqual(self.clock.getDelayedCalls(), [])
-        self.assertEqual((self.gate.turns, self.gate.in_flight, self.factory.in_flight.count), ({}, {}, 0))
+        self.assertEqual((self.turn_queue.turns, self.turn_queue.in_flight, self.factory.in_flight.count), ({}, {}, 0))
 
     def test_turns_come_in_order_and_share_an_entry(self) -> None:
         """Each client gets the value that the counter will have, although nothing is applied yet."""
@@ -150,7 +150,7 @@ class GateTest(SynchronousTestCase):
 
     def test_parts_of_a_transaction_across_partitions(self) -> None:
         """Its turn goes on until the client ends it. Parts of others do not wait, since they have locks elsewhere."""
-        part = partial(Part, checks=Checks(), changes=[Change(b"n", b"1")], patience_seconds=1)
+        part = partial(PreparedTransaction, checks=Checks(), changes=[Change(b"n", b"1")], recovery_seconds=1)
         self.one.ask()
         self.one.answers()
         self.two.write((PREPARE, b"n", encode_prepare(part(TransactionId(1, 1, 1)))))
@@ -214,12 +214,12 @@ class GateTest(SynchronousTestCase):
         """A program may use compare_and_swap in a loop, or an older version of the client."""
         self.one.ask()
         self.two.ask()
-        self.clock.advance(TURNS_TOGETHER_SECONDS)
+        self.clock.advance(TURN_STREAK_SECONDS)
         self.one.add(self.one.outcomes()[0])
         self.replica.go_on()
         self.assertEqual(self.two.answers(), [])
         self.three.add(b"1", turn=0)
-        self.clock.advance(TURNS_TOGETHER_SECONDS / 4)
+        self.clock.advance(TURN_STREAK_SECONDS / 4)
         self.assertEqual(self.two.answers(), [], "it waits for the transaction, since its outcome is not known")
         self.replica.go_on()
         self.assertEqual((self.three.conflict(), self.two.outcomes()), (None, [b"2"]))
@@ -264,7 +264,7 @@ class GateTest(SynchronousTestCase):
         self.replica.go_on()
         self.clock.advance(TURN_SECONDS_MAX)
         self.assertEqual([each.answers()[0][b"_error_code"] for each in waiting], [b"NOT_LEADER"] * len(waiting))
-        self.assertEqual(self.gate.turns, {})
+        self.assertEqual(self.turn_queue.turns, {})
 
     def test_a_held_write_is_made_once_when_the_leadership_is_lost(self) -> None:
         """Its turn is over then, but its keys stay open for a moment."""
@@ -338,4 +338,4 @@ class GateTest(SynchronousTestCase):
         for listed in (b"", b"1", b"1:2:3", b"a:b"):
             answer = self.one.call(codec.WRITE, writes + field(b"turns", listed))
             self.assertEqual(answer[b"_error_code"], b"INVALID_ARGUMENT")
-        self.assertEqual(self.gate.turns, {})
+        self.assertEqual(self.turn_queue.turns, {})

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
-from madkv.limits import CALLS_PER_CONNECTION_MAX, CHANGES_BYTES_MAX, CHANGES_LOOKED_AT, VALUE_BYTES_MAX
+from madkv.limits import CALLS_PER_CONNECTION_MAX, CHANGES_BYTES_MAX, CHANGES_SCANNED_MAX, VALUE_BYTES_MAX
 from madkv.ranges import KeyRange, Ownership
 from madkv.server import watches
 from madkv.server.clustered import _Starting
@@ -111,7 +111,7 @@ class WatchTest(SynchronousTestCase):
         """So that the next answer need not look at the same changes again."""
         position = self.begin(b"a", b"b")
         self.send(position, b"a", b"b")
-        for number in range(CHANGES_LOOKED_AT + 1):
+        for number in range(CHANGES_SCANNED_MAX + 1):
             self.put(b"c%d" % number)
         self.clock.advance(3)
         self.assertEqual(self.client.answers(), [])
@@ -124,7 +124,7 @@ class WatchTest(SynchronousTestCase):
     def test_an_answer_says_whether_there_is_more(self) -> None:
         """Otherwise a client could take the first part of all changes for the whole."""
         position = self.begin(b"a", b"b")
-        for number in range(CHANGES_LOOKED_AT):
+        for number in range(CHANGES_SCANNED_MAX):
             self.put(b"c%d" % number)
         self.put(b"a")
         box = self.watch(position, b"a", b"b", 0)
@@ -172,7 +172,7 @@ class WatchTest(SynchronousTestCase):
         self.send(position)
         self.assertEqual((self.client.answers(), self.factory.watches.waiting), ([], 1))
         self.factory.replica = _Starting()
-        self.factory.watches.end_waits()
+        self.factory.watches.wake_all()
         self.clock.advance(0)
         (refusal,) = self.client.answers()
         self.assertEqual(refusal[b"_error_code"], b"NOT_LEADER")

@@ -16,9 +16,9 @@ from twisted.internet.defer import Deferred
 from madkv.server import service, watches
 from madkv.server.service import ServerProtocol
 from madkv.server.txn.recovery import OtherPartitions
-from madkv.server.txn.resolve import Ending
-from madkv.state.prepared import Pending
-from madkv.wire.two_phase import ASK
+from madkv.server.txn.resolve import Resolver
+from madkv.state.prepared import PreparedTransactions
+from madkv.wire.two_phase import QUERY_STATUS
 from tools.sim.__main__ import be_silent
 from tools.sim.coordination import ACCOUNTS, CoordinationStorm, Worker
 
@@ -30,7 +30,7 @@ def _read_on(self: Any, keys: Any, began: Any, tag: Any, get: Any, fields: Any =
 
 
 async def _settle_without_asking(self: Any, partition: int, steps: Any) -> bytes:
-    return bytes(len(steps)) if steps[0][0] == ASK else await _settle(self, partition, steps)
+    return bytes(len(steps)) if steps[0][0] == QUERY_STATUS else await _settle(self, partition, steps)
 
 
 class Bank(CoordinationStorm):
@@ -58,12 +58,12 @@ MISTAKES: dict[str, list[tuple[Any, str, Callable[..., Any]]]] = {
         (service, "check_free", lambda *_: None),
         (watches, "check_free", lambda *_: None),
         (ServerProtocol, "_values_answer", _read_on),
-        (Ending, "undecided", lambda *_: None),
-        (Ending, "value_of", lambda self, key, get: get(key)),
+        (Resolver, "undecided", lambda *_: None),
+        (Resolver, "value_of", lambda self, key, get: get(key)),
     ],
-    "transactions ignore parts": [(Pending, "conflict", lambda *_: None)],
+    "transactions ignore parts": [(PreparedTransactions, "conflict", lambda *_: None)],
     "parts end by themselves": [(OtherPartitions, "settle", _settle_without_asking)],
-    "no decision is remembered": [(Pending, "decide", lambda *_: None)],
+    "no decision is remembered": [(PreparedTransactions, "decide", lambda *_: None)],
 }
 
 

@@ -17,7 +17,7 @@ from madkv.wire.transactions import (
     encode_range_delete,
     encode_transaction,
 )
-from madkv.wire.two_phase import Part, TransactionId, encode_commit, encode_prepare
+from madkv.wire.two_phase import PreparedTransaction, TransactionId, encode_commit, encode_prepare
 from madkv.wire.writes import ADD, COMMIT, DELETE_RANGE, KINDS, PREPARE, PUT_FOR, TRANSACT
 from tests.raft.group import Group
 from tools.fixtures.writes import entry
@@ -130,7 +130,7 @@ def test_every_kind_of_write_has_words():
     values = {
         TRANSACT: encode_transaction(Checks(), changes),
         DELETE_RANGE: encode_range_delete(None, 5),
-        PREPARE: encode_prepare(Part(TransactionId(1, 2, 3), 1, Checks(), changes)),
+        PREPARE: encode_prepare(PreparedTransaction(TransactionId(1, 2, 3), 1, Checks(), changes)),
         COMMIT: encode_commit([1], Checks(), changes),
         ADD: encode_addition(7, 0),
         PUT_FOR: encode_expiring(b"v", 1500),

@@ -191,7 +191,7 @@ def test_a_counter_is_text_and_counts_a_retry_once(group: Machine) -> None:
     assert group.pairs()[b"n"] == b"-2"
     group.apply(entry(PUT, b"n", b"%d" % (2**63 - 2)))
     assert group.apply(entry(ADD, b"n", b"1")) == b"9223372036854775807"
-    changes, _ = group.machine.changes.after(0, b"n", b"o", 1000)
+    changes, _ = group.machine.history.after(0, b"n", b"o", 1000)
     assert [change for _, changed in changes for change in changed][-1] == (b"n", b"9223372036854775807")
 
 
@@ -358,7 +358,7 @@ def test_a_later_write_removes_the_binding(group: Machine, later: Operation) -> 
     group.bind(b"k", group.grant())
     group.apply(later)
     group.restart()
-    assert group.machine.leases.bound == {}
+    assert group.machine.leases.attached == {}
     pairs = group.pairs()
     group.pass_ms(20_000)
     assert group.pairs() == pairs
@@ -527,10 +527,10 @@ def test_replicas_come_to_the_same(steps: list[tuple[int, Operation]], restarted
         assert outcomes[0] == outcomes[1]
         assert steady.pairs() == restarted.pairs()
         leases = steady.machine.leases
-        assert {key for lease in leases._leases.values() for key in lease.keys} == leases.bound.keys()
-        assert leases.bound.keys() <= steady.pairs().keys()
+        assert {key for lease in leases._leases.values() for key in lease.keys} == leases.attached.keys()
+        assert leases.attached.keys() <= steady.pairs().keys()
     copy: dict[bytes, bytes] = {}
-    for _, changed in steady.machine.changes.after(0, b"", None, 1 << 20)[0]:
+    for _, changed in steady.machine.history.after(0, b"", None, 1 << 20)[0]:
         for key, value in changed:
             if value is None:
                 del copy[key]

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from madkv.errors import Busy, Locked, StaleCall, UnknownSession, WrongPartition
-from madkv.levels import LeaseLimits, PartLimits
+from madkv.levels import LeaseLimits, PrepareLimits
 from madkv.operate.rows import ServerRows
 from madkv.ranges import KeyRange, Ownership
 from madkv.state.operations import CloseSession, OpenSession, Operation, Own, Settle, Tick
@@ -20,11 +20,11 @@ from madkv.wire.transactions import (
     encode_transaction,
 )
 from madkv.wire.two_phase import (
-    ASK,
-    END_COMMITTED,
-    END_DROPPED,
     FORGET,
-    Part,
+    QUERY_STATUS,
+    RESOLVE_ABORT,
+    RESOLVE_COMMIT,
+    PreparedTransaction,
     TransactionId,
     encode_commit,
     encode_prepare,
@@ -33,14 +33,14 @@ from madkv.wire.writes import ADD, COMMIT, DELETE, DELETE_RANGE, PREPARE, PUT, P
 from tests.state.machine import Machine
 from tools.fixtures.writes import entry
 
-LIMITS = PartLimits(parts_max=3, ranges_max=2, bytes_max=500)
+LIMITS = PrepareLimits(transactions_max=3, ranges_max=2, bytes_max=500)
 
 
 class Group(Machine):
     """A group with a session, and the keys a to d."""
 
     def __init__(self) -> None:
-        super().__init__(part_limits=LIMITS, lease_limits=LeaseLimits(bound_keys_max=3))
+        super().__init__(prepare_limits=LIMITS, lease_limits=LeaseLimits(bound_keys_max=3))
         for key in (b"a", b"b", b"c", b"d"):
             self.apply(entry(PUT, key, b"1"))
         self.session: int = self.apply(OpenSession(b"c" * 16))
@@ -53,7 +53,9 @@ class Group(Machine):
         return decode_verdict(outcome) if isinstance(outcome, bytes) else outcome
 
     def prepare(self, transaction: int, checks: Checks | None = None, *changes: Change, number: int = 0) -> Any:
-        part = Part(TransactionId(7, 1, transaction), 1, Checks() if checks is None else checks, list(changes))
+        part = PreparedTransaction(
+            TransactionId(7, 1, transaction), 1, Checks() if checks is None else checks, list(changes)
+        )
         return self.call(PREPARE, encode_prepare(part), number)
 
     def commit(self, checks: Checks, *changes: Change, number: int = 0) -> Any:
@@ -64,7 +66,7 @@ class Group(Machine):
         return bool(answer)
 
     def ask(self, number: int, session: int = 0) -> bool:
-        (answer,) = self.apply(Settle(((ASK, TransactionId(7, session or self.session, number)),)))
+        (answer,) = self.apply(Settle(((QUERY_STATUS, TransactionId(7, session or self.session, number)),)))
         return bool(answer)
 
 
@@ -116,21 +118,21 @@ def test_what_a_part_locks(group: Group, restarts: bool) -> None:
     assert group.prepare(3, Checks(), Change(b"a", None)) == Verdict(conflict=b"a")
     assert group.commit(read(b"b")) == Verdict(conflict=b"b")
     assert group.commit(Checks(), Change(b"cc", b"3")) == Verdict(conflict=b"cc")
-    group.settle(END_COMMITTED, 1)
+    group.settle(RESOLVE_COMMIT, 1)
     assert group.pairs()[b"b"] == b"2"
     assert group.apply(entry(PUT, b"b", b"3"))
     assert isinstance(group.apply(entry(PUT, b"a", b"3")), Locked), "the other part has read it, too"
-    group.settle(END_DROPPED, 2)
+    group.settle(RESOLVE_ABORT, 2)
     for operation in refused:
         assert not isinstance(group.apply(operation), Locked)
-    assert not group.machine.pending.parts and not group.machine.pending.size_bytes
+    assert not group.machine.prepared.transactions and not group.machine.prepared.size_bytes
 
 
 def test_a_refused_write_can_be_repeated_after_the_end(group: Group) -> None:
     group.prepare(1, None, Change(b"a", b"2"))
     put = entry(SWAP, b"a", b"3", group.session, 2, 1)
     assert isinstance(group.apply(put), Locked)
-    group.settle(END_COMMITTED, 1)
+    group.settle(RESOLVE_COMMIT, 1)
     assert group.apply(put) == b"2"
     assert group.apply(put) == b"2"
 
@@ -138,7 +140,7 @@ def test_a_refused_write_can_be_repeated_after_the_end(group: Group) -> None:
 def test_a_range_delete_goes_on_up_to_a_lock(group: Group) -> None:
     group.prepare(1, read(b"c"))
     assert group.delete_range(b"a", None) == (2, b"c")
-    group.settle(END_DROPPED, 1)
+    group.settle(RESOLVE_ABORT, 1)
     group.prepare(2, read_range(b"cc", b"x", b"d"))
     assert group.delete_range(b"a", None) == (1, b"cc")
     assert group.pairs().keys() == {b"d"}
@@ -150,9 +152,9 @@ def test_checks_that_do_not_hold_are_a_conflict(group: Group) -> None:
     assert group.prepare(1, read(b"a")) == Verdict()
     assert group.prepare(1, read(b"a")) == Verdict(conflict=b"a")
     assert group.prepare(1, read(b"a"), number=2) == Verdict(), "a retry gets the first answer"
-    group.settle(END_COMMITTED, 1)
+    group.settle(RESOLVE_COMMIT, 1)
     assert group.prepare(1, read(b"a"), number=2) == Verdict()
-    assert not group.machine.pending.parts, "a late copy does not come back"
+    assert not group.machine.prepared.transactions, "a late copy does not come back"
 
 
 def test_keys_of_other_groups(group: Group) -> None:
@@ -174,9 +176,9 @@ def test_limits(group: Group) -> None:
     assert group.prepare(3, read(b"a")).is_done
     assert group.prepare(4, None, Change(b"x", b"v" * 500)).is_done
     assert isinstance(group.prepare(5, read(b"a")), Busy)
-    group.settle(END_DROPPED, 1)
+    group.settle(RESOLVE_ABORT, 1)
     assert isinstance(group.prepare(5, read(b"a"), number=5), Busy), "too many bytes"
-    group.settle(END_DROPPED, 4)
+    group.settle(RESOLVE_ABORT, 4)
     assert group.prepare(5, read(b"a"), number=5).is_done
 
 
@@ -200,7 +202,7 @@ def test_a_key_of_an_ended_lease_waits_for_the_part_that_has_read_it(
     assert locked in group.pairs() and free not in group.pairs()
     assert group.machine.tick_due_ms is None, "time alone does not end the wait"
     assert not group.renew(lease), "the lease has ended all the same"
-    group.settle(END_COMMITTED, 1)
+    group.settle(RESOLVE_COMMIT, 1)
     assert locked not in group.pairs()
     assert not group.machine.leases
 
@@ -213,7 +215,7 @@ def test_an_owner_ends_its_lease_when_no_part_locks_its_keys(group: Group) -> No
     group.prepare(1, read(b"lock2", b"bound"), Change(b"a", b"2"))
     assert isinstance(group.revoke(lease), Locked)
     assert {b"lock", b"lock2"} <= group.pairs().keys()
-    group.settle(END_COMMITTED, 1)
+    group.settle(RESOLVE_COMMIT, 1)
     assert group.revoke(lease) is True
     assert not {b"lock", b"lock2"} & group.pairs().keys()
 
@@ -227,7 +229,7 @@ def test_a_part_can_replace_a_bound_key(group: Group, expires: bool, commits: bo
         group.bind(b"lock", group.grant(1))
     group.prepare(1, None, Change(b"lock", b"mine"))
     group.pass_ms(2000)
-    group.settle(END_COMMITTED if commits else END_DROPPED, 1)
+    group.settle(RESOLVE_COMMIT if commits else RESOLVE_ABORT, 1)
     group.pass_ms(1)
     assert group.pairs().get(b"lock") == (b"mine" if commits else None)
     assert not group.machine.leases
@@ -245,7 +247,7 @@ def test_a_part_binds_keys_to_a_lease(group: Group, ends: str, restarts: bool) -
         group.pass_ms(4000)
     if restarts:
         group.restart()
-    group.settle(END_COMMITTED, 1)
+    group.settle(RESOLVE_COMMIT, 1)
     expected = {} if ends else {b"new": b"2", b"a": b"2"}
     assert {key: value for key, value in group.pairs().items() if key in (b"new", b"a")} == expected
     group.pass_ms(4000)
@@ -257,7 +259,7 @@ def test_a_part_does_not_bind_keys_to_an_ended_lease(group: Group) -> None:
     lease = group.grant(1)
     group.pass_ms(2000)
     assert group.prepare(1, None, Change(b"a", b"2", lease)) == Verdict(lost_lease=lease)
-    assert not group.machine.pending.parts
+    assert not group.machine.prepared.transactions
 
 
 @pytest.mark.parametrize("restarts", [False, True])
@@ -269,11 +271,11 @@ def test_parts_reserve_places_for_the_keys_that_they_bind(group: Group, restarts
         group.restart()
     assert isinstance(group.prepare(2, None, Change(b"d", b"2", lease)), Busy)
     assert group.prepare(2, None, Change(b"a", b"2", lease)).is_done, "it is bound already"
-    group.settle(END_DROPPED, 1)
+    group.settle(RESOLVE_ABORT, 1)
     assert group.prepare(3, None, Change(b"d", b"2", lease)).is_done
-    group.settle(END_COMMITTED, 2)
-    group.settle(END_COMMITTED, 3)
-    assert len(group.machine.leases.bound) == 2
+    group.settle(RESOLVE_COMMIT, 2)
+    group.settle(RESOLVE_COMMIT, 3)
+    assert len(group.machine.leases.attached) == 2
     assert group.bind(b"x", lease).is_done
 
 
@@ -288,7 +290,7 @@ def test_a_part_keeps_the_lease_of_a_key(group: Group, expires: bool, is_late: b
     if is_late:
         group.pass_ms(2000)
         assert b"a" in group.pairs()
-    group.settle(END_COMMITTED, 1)
+    group.settle(RESOLVE_COMMIT, 1)
     assert group.pairs().get(b"a") == (None if is_late else b"2")
     group.pass_ms(2000)
     assert b"a" not in group.pairs()
@@ -303,14 +305,14 @@ def test_a_commit_is_remembered_without_its_session(group: Group, restarts: bool
     assert group.commit(read(b"a"), Change(b"a", b"2")) == Verdict()
     assert group.pairs()[b"a"] == b"2"
     decision = group.session, 1
-    assert group.machine.pending.decided == {decision: [2, 7]}
+    assert group.machine.prepared.commit_records == {decision: [2, 7]}
     group.apply(CloseSession(group.session))
     if restarts:
         group.restart()
     assert group.ask(1)
     group.apply(Settle(((FORGET, TransactionId(7, *decision)),)))
     assert not group.ask(1)
-    assert not group.machine.pending.decided
+    assert not group.machine.prepared.commit_records
 
 
 @pytest.mark.parametrize("restarts", [False, True])
@@ -370,7 +372,7 @@ def test_rows_that_contradict_each_other(group: Group) -> None:
         rows.add(key, row)
     rows.finish(group.machine.last_applied)
     ((key, row),) = [(key, row) for key, row in group.rows.items() if key[:1] == b"p"]
-    other = encode_prepare(Part(TransactionId(7, 1, 2), 1, Checks(), [Change(b"a", b"2")]))
+    other = encode_prepare(PreparedTransaction(TransactionId(7, 1, 2), 1, Checks(), [Change(b"a", b"2")]))
     for wrong, why in (
         ({key: other}, "the row of another one"),
         ({key[:-1] + b"\2": other}, "lock the same key"),
@@ -387,9 +389,9 @@ def test_rows_that_contradict_each_other(group: Group) -> None:
 
 def test_steps_are_divided_by_what_they_write(group: Group) -> None:
     """A replica does nothing else while it applies an entry."""
-    group.machine.pending.limits = PartLimits()
+    group.machine.prepared.limits = PrepareLimits()
     for number in range(1, 5):
         assert group.prepare(number, None, Change(b"%d" % number, b"v" * 400_000)).is_done
-    steps = [(END_COMMITTED, TransactionId(7, 1, number)) for number in range(1, 9)]
-    assert [len(some) for some in group.machine.pending.divided(steps)] == [2, 6]
-    assert list(group.machine.pending.divided([])) == []
+    steps = [(RESOLVE_COMMIT, TransactionId(7, 1, number)) for number in range(1, 9)]
+    assert [len(some) for some in group.machine.prepared.divided(steps)] == [2, 6]
+    assert list(group.machine.prepared.divided([])) == []

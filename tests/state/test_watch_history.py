@@ -2,10 +2,10 @@
 
 import pytest
 
-from madkv.limits import CHANGES_ANSWER_BYTES_MAX, CHANGES_BYTES_MAX, CHANGES_LOOKED_AT
+from madkv.limits import CHANGES_BYTES_MAX, CHANGES_RESPONSE_BYTES_MAX, CHANGES_SCANNED_MAX
 from madkv.state.operations import OpenSession, WriteBatch
 from madkv.state.state_machine import StateMachine
-from madkv.state.watch_history import Changes
+from madkv.state.watch_history import WatchHistory
 from madkv.storage.memory import MemoryStore
 from madkv.wire.writes import DELETE, PUT, SWAP, Writes
 from tools.fixtures.writes import entry
@@ -24,46 +24,46 @@ def test_the_state_machine_notes_what_changed() -> None:
     writes = [(SWAP, 2, b"b", b"2"), (DELETE, 3, b"a", b""), (PUT, 4, b"c", b"3"), (PUT, 5, b"c", b"")]
     machine.apply(5, 0, WriteBatch([Writes(1, 1, writes)]))
     both = [(2, [(b"a", b"1")]), (5, [(b"b", b"2"), (b"a", None), (b"c", b"3"), (b"c", b"")])]
-    changes = machine.changes
+    changes = machine.history
     assert changes.after(0, *ALL) == (both, None)
     assert changes.after(2, *ALL) == (both[1:], None)
     assert changes.after(5, *ALL) == ([], None)
     assert changes.after(0, b"b", b"c", 1 << 18) == ([(5, [(b"b", b"2")])], None)
     assert changes.count == 5
     machine.restore(machine.decode_rows([]), 7)
-    assert (changes.reach, changes.count, changes.size_bytes) == (7, 0, 0)
+    assert (changes.horizon, changes.count, changes.size_bytes) == (7, 0, 0)
 
 
 def test_the_oldest_entries_are_forgotten() -> None:
-    """And `reach` is the last one of these: what follows it is complete."""
-    changes = Changes()
+    """And `horizon` is the last one of these: what follows it is complete."""
+    changes = WatchHistory()
     value = bytes(1 << 16)
     last = 3 * CHANGES_BYTES_MAX // len(value)
     for index in range(1, last + 1):
         changes.add(index, [(b"key", value)])
         assert changes.size_bytes <= CHANGES_BYTES_MAX
     kept = []
-    position: int | None = changes.reach
+    position: int | None = changes.horizon
     while position is not None:
         found, position = changes.after(position, *ALL)
         kept += [index for index, _ in found]
-    assert kept == list(range(changes.reach + 1, last + 1))
+    assert kept == list(range(changes.horizon + 1, last + 1))
     assert len(kept) == changes.count > CHANGES_BYTES_MAX // len(value) * 9 // 10
 
 
 def test_an_entry_that_no_answer_can_hold() -> None:
     """Nothing before it may be given out as if nothing followed."""
-    changes = Changes()
+    changes = WatchHistory()
     changes.add(1, [(b"a", b"1")])
     changes.add(2, [(b"%d" % number, bytes(1 << 20)) for number in range(2)])
-    assert (changes.reach, changes.count) == (2, 0)
+    assert (changes.horizon, changes.count) == (2, 0)
     changes.add(3, [(b"a", b"2")])
     assert changes.after(2, *ALL) == ([(3, [(b"a", b"2")])], None)
 
 
 @pytest.mark.parametrize("size", [1, 1 << 10, 1 << 19, (1 << 20) - 100])
 def test_answers_are_bounded_and_end_between_entries(size: int) -> None:
-    changes = Changes()
+    changes = WatchHistory()
     entries = [(index, [(b"%d" % number, bytes(size)) for number in range(index % 2 + 1)]) for index in range(1, 16)]
     for each in entries:
         changes.add(*each)
@@ -72,18 +72,18 @@ def test_answers_are_bounded_and_end_between_entries(size: int) -> None:
     while position is not None:
         found, position = changes.after(position, *ALL)
         assert sum(len(key) + len(value or b"") for _, changed in found for key, value in changed) <= (
-            CHANGES_ANSWER_BYTES_MAX
+            CHANGES_RESPONSE_BYTES_MAX
         )
         assert position is None or position == found[-1][0]
         got += found
-    expected = [each for each in entries if sum(len(value) for _, value in each[1]) < CHANGES_ANSWER_BYTES_MAX]
-    assert got == [each for each in expected if each[0] > changes.reach]
+    expected = [each for each in entries if sum(len(value) for _, value in each[1]) < CHANGES_RESPONSE_BYTES_MAX]
+    assert got == [each for each in expected if each[0] > changes.horizon]
 
 
 def test_an_answer_looks_at_so_many_changes() -> None:
     """Also when it finds none: a thousand watchers come back after a leader change."""
-    changes = Changes()
-    for index in range(1, 2 * CHANGES_LOOKED_AT):
+    changes = WatchHistory()
+    for index in range(1, 2 * CHANGES_SCANNED_MAX):
         changes.add(index, [(b"a", b"")])
-    assert changes.after(0, b"b", None, 1 << 18) == ([], CHANGES_LOOKED_AT)
-    assert changes.after(CHANGES_LOOKED_AT, b"b", None, 1 << 18) == ([], None)
+    assert changes.after(0, b"b", None, 1 << 18) == ([], CHANGES_SCANNED_MAX)
+    assert changes.after(CHANGES_SCANNED_MAX, b"b", None, 1 << 18) == ([], None)

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from madkv.errors import InvalidArgument
-from madkv.limits import FILES_KEPT
+from madkv.limits import FILES_RESERVED
 from madkv.local.cluster import ClusterError
 from madkv.node_id import parse_node
 from madkv.partitions import PartitionMap
@@ -96,7 +96,7 @@ def test_which_servers_are_killed() -> None:
 
 
 def test_as_many_idle_connections_as_the_machine_allows(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(flood.resource, "getrlimit", lambda which: (100, FILES_KEPT + 600))
+    monkeypatch.setattr(flood.resource, "getrlimit", lambda which: (100, FILES_RESERVED + 600))
     assert (flood.idle_possible(10_000), flood.idle_possible(20)) == (500, 20)
 
 

@@ -8,11 +8,11 @@ from madkv.errors import StaleCall, UnknownSession
 from madkv.state.operations import CloseSession, OpenSession, Settle
 from madkv.wire.transactions import Change, Checks, decode_verdict
 from madkv.wire.two_phase import (
-    ASK,
-    END_COMMITTED,
-    END_DROPPED,
     FORGET,
-    Part,
+    QUERY_STATUS,
+    RESOLVE_ABORT,
+    RESOLVE_COMMIT,
+    PreparedTransaction,
     TransactionId,
     encode_commit,
     encode_prepare,
@@ -85,10 +85,10 @@ class RealGroups:
             self.groups[what[0]].pass_ms(11_000)
         elif kind == "ASK":
             model_id, has_committed = what
-            assert self.settle(model_id[0], ASK, model_id) is has_committed
+            assert self.settle(model_id[0], QUERY_STATUS, model_id) is has_committed
         elif kind == "END":
             at, model_id, commits = what
-            self.settle(at, END_COMMITTED if commits else END_DROPPED, model_id)
+            self.settle(at, RESOLVE_COMMIT if commits else RESOLVE_ABORT, model_id)
         else:
             assert kind == "FORGET"
             self.settle(what[0][0], FORGET, what[0])
@@ -101,7 +101,7 @@ class RealGroups:
             checks.value_check(KEY, b"%d" % part.read if part.read else None)
         changes = [] if part.new is None else [Change(KEY, b"%d" % part.new, part.binds and self.leases[at])]
         if kind == "PREPARE":
-            write = PREPARE, KEY, encode_prepare(Part(self.id_of(part.id), 1, checks, changes))
+            write = PREPARE, KEY, encode_prepare(PreparedTransaction(self.id_of(part.id), 1, checks, changes))
         else:
             write = COMMIT, KEY, encode_commit(others, checks, changes)
         outcome = self.groups[at].apply(entry(*write, self.sessions[at, name], number, number))
@@ -113,12 +113,12 @@ class RealGroups:
     def compare(self, world: World) -> None:
         """Check that all groups have the state of the model's."""
         for real, group in zip(self.groups, world.groups, strict=True):
-            pending = real.machine.pending
+            prepared = real.machine.prepared
             assert real.pairs() == ({KEY: b"%d" % group.value} if group.value else {})
-            assert pending.parts.keys() == {self.id_of(part.id) for part in group.parts}
-            assert pending.decided == {self.id_of(each)[1:]: list(others) for each, others in group.decided}
-            assert (pending.writer_of(KEY) is None) is all(part.new is None for part in group.parts)
-            assert (pending.holder_of(KEY) is None) is (not group.parts)
+            assert prepared.transactions.keys() == {self.id_of(part.id) for part in group.parts}
+            assert prepared.commit_records == {self.id_of(each)[1:]: list(others) for each, others in group.decided}
+            assert (prepared.writer_of(KEY) is None) is all(part.new is None for part in group.parts)
+            assert (prepared.holder_of(KEY) is None) is (not group.parts)
 
 
 @pytest.mark.parametrize("scene", [scene for scene in SCENES if "scan" not in scene])

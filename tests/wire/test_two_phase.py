@@ -8,9 +8,9 @@ from madkv.errors import InvalidArgument
 from madkv.limits import PARTITIONS_MAX, SETTLE_STEPS_MAX
 from madkv.wire.transactions import Checks
 from madkv.wire.two_phase import (
-    ASK,
     FORGET,
-    Part,
+    QUERY_STATUS,
+    PreparedTransaction,
     TransactionId,
     decode_commit,
     decode_partitions,
@@ -26,7 +26,7 @@ from tests.wire.test_transactions import CHANGES, KEYS, VALUES
 
 NUMBERS = st.integers(1, 2**64 - 1)
 IDS = st.builds(TransactionId, st.integers(0, PARTITIONS_MAX - 1), NUMBERS, NUMBERS)
-STEPS = st.tuples(st.integers(ASK, FORGET), IDS)
+STEPS = st.tuples(st.integers(QUERY_STATUS, FORGET), IDS)
 PARTITIONS = st.sets(st.integers(0, PARTITIONS_MAX - 1))
 
 
@@ -34,7 +34,7 @@ PARTITIONS = st.sets(st.integers(0, PARTITIONS_MAX - 1))
 def test_parts_and_commits_come_back(transaction, partitions, key, value, changes):
     checks = Checks()
     checks.value_check(key, value)
-    part = Part(transaction, 30, checks, changes)
+    part = PreparedTransaction(transaction, 30, checks, changes)
     assert decode_prepare(encode_prepare(part)) == part
     assert decode_commit(encode_commit(partitions, checks, changes)) == (sorted(partitions), checks, changes)
 
@@ -49,18 +49,18 @@ def test_the_bytes_are_those_of_the_documentation():
     transaction = TransactionId(2, 7, 9)
     assert transaction.encode() == bytes.fromhex("0002 0000000000000007 0000000000000009")
     assert encode_steps([(FORGET, transaction)]) == b"\4" + transaction.encode()
-    assert encode_prepare(Part(transaction, 4, Checks(), [])) == transaction.encode() + b"\4" + bytes(8)
+    assert encode_prepare(PreparedTransaction(transaction, 4, Checks(), [])) == transaction.encode() + b"\4" + bytes(8)
     assert encode_partitions([0, 9]) == bytes.fromhex("0000000000000201")
 
 
 @pytest.mark.parametrize(
     ("data", "why"),
     [
-        (encode_steps([(ASK, TransactionId(0, 1, 1))])[:-1], "cut short"),
+        (encode_steps([(QUERY_STATUS, TransactionId(0, 1, 1))])[:-1], "cut short"),
         (encode_steps([(FORGET + 1, TransactionId(0, 1, 1))]), "a step of an unknown kind"),
-        (encode_steps([(ASK, TransactionId(PARTITIONS_MAX, 1, 1))]), "no transaction has the id"),
-        (encode_steps([(ASK, TransactionId(0, 0, 1))]), "no transaction has the id"),
-        (encode_steps([(ASK, TransactionId(0, 1, 1))]) * (SETTLE_STEPS_MAX + 1), "at most 1,000 are allowed"),
+        (encode_steps([(QUERY_STATUS, TransactionId(PARTITIONS_MAX, 1, 1))]), "no transaction has the id"),
+        (encode_steps([(QUERY_STATUS, TransactionId(0, 0, 1))]), "no transaction has the id"),
+        (encode_steps([(QUERY_STATUS, TransactionId(0, 1, 1))]) * (SETTLE_STEPS_MAX + 1), "at most 1,000 are allowed"),
     ],
 )
 def test_steps_that_a_server_refuses(data, why):

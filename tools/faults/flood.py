@@ -6,7 +6,7 @@ import resource
 import time
 from collections.abc import Iterator
 
-from madkv.limits import CONNECTIONS_MAX, FILES_KEPT
+from madkv.limits import CONNECTIONS_MAX, FILES_RESERVED
 from tools.common.entry_point import need_linux
 from tools.common.transcript import Transcript
 from tools.faults.case import Case, at_least_one, run_case
@@ -22,7 +22,7 @@ SHARE_MIN = 0.5
 def idle_possible(wanted: int) -> int:
     """Return how many idle connections a process may have here, and the server takes."""
     _, files = resource.getrlimit(resource.RLIMIT_NOFILE)
-    room = CONNECTIONS_MAX if files == resource.RLIM_INFINITY else min(CONNECTIONS_MAX, files - FILES_KEPT)
+    room = CONNECTIONS_MAX if files == resource.RLIM_INFINITY else min(CONNECTIONS_MAX, files - FILES_RESERVED)
     return max(1, min(wanted, room * 5 // 6))
 
 

@@ -14,7 +14,7 @@ from twisted.internet.testing import MemoryReactorClock, StringTransport
 from twisted.logger import LogEvent, globalLogPublisher
 
 from madkv.levels import SessionLimits
-from madkv.limits import BOX_SECONDS_MAX, STRANGER_SECONDS_MAX
+from madkv.limits import BOX_SECONDS_MAX, UNIDENTIFIED_SECONDS_MAX
 from madkv.manager.bootstrap import Bootstrap, IntroduceRequest
 from madkv.node.peer_port import PeerFactory
 from madkv.node.peers import PeerLinks
@@ -173,7 +173,7 @@ def _server(data: bytes, clock: Clock, replica: Replica, factory: ServerFactory)
     draw = Draw(data)
     pairs: dict[bytes, bytes] = {}
     factory.watches.attach(replica, b"")
-    factory.locked.attach(replica.state_machine)
+    factory.lock_waits.attach(replica.state_machine)
     with nothing_unforeseen():
         garbage, honest = Garbage(factory), Talker(factory)
         session = codec.take_answer_integer(honest.call(codec.OPEN_SESSION, field(b"client_id", b"h" * 16)), b"session")
@@ -221,7 +221,7 @@ def _server(data: bytes, clock: Clock, replica: Replica, factory: ServerFactory)
         garbage.close()
         honest.close()
         replica.stop()
-    assert not len(factory.cuts)
+    assert not len(factory.cursors)
     _check_ended(factory, clock)
 
 
@@ -396,7 +396,7 @@ def peers(data: bytes) -> None:
         assert all(each.to == member(0) and each.sender.replica in (1, 2) for each in received)
         assert len(links.incoming) <= 2
         assert not honest.is_dropped
-        clock.advance(STRANGER_SECONDS_MAX + BOX_SECONDS_MAX)
+        clock.advance(UNIDENTIFIED_SECONDS_MAX + BOX_SECONDS_MAX)
         garbage.close()
         honest.close()
         introduction.stop()

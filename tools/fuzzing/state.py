@@ -84,7 +84,7 @@ def coordination(data: bytes) -> None:
     rows = [(key, row) for key, row in machine.take_changes().items() if row is not None]
     machine.restore(machine.decode_rows(rows), len(steps))
     machine.apply(len(steps) + 1, 2**40, Tick())
-    assert not (machine.leases or machine.leases.bound)
+    assert not (machine.leases or machine.leases.attached)
 
 
 def _session_key(draw: Draw) -> bytes:

@@ -43,7 +43,7 @@ class Server:
         self.factory.watches.attach(self.replica, b"")
         store = SimpleNamespace(file=SimpleNamespace(used_bytes=0))
         host: Any = SimpleNamespace(group="s0", replica=self.replica, fsm=self.machine, pairs=pairs, storage=store)
-        self.factory.backups = Backups(clock, host, lambda: self.machine.ownership, self.factory.locked, _at_once)
+        self.factory.backups = Backups(clock, host, lambda: self.machine.ownership, self.factory.lock_waits, _at_once)
         self.client = Client(self.factory)
 
     def tell(self, text: str) -> None:
@@ -75,7 +75,7 @@ def _at_once(work: Callable[[], Any]) -> Deferred[Any]:
 def changes_are_forgotten(stage: Stage) -> None:
     """A server keeps the latest changes only. Clients go on with their watches from older and newer positions."""
     server = Server(stage)
-    server.machine.changes.bytes_max = 3 * CHANGE_OVERHEAD_BYTES
+    server.machine.history.bytes_max = 3 * CHANGE_OVERHEAD_BYTES
     positions = []
     for value in range(5):
         positions.append(server.watch(None)[1])

@@ -299,7 +299,7 @@ class CoordinationStorm(ClusterStorm):
         for group in self.partitions:
             replica = None if group.leader is None else group.leader.replica
             machine: Any = None if replica is None else replica.state_machine
-            if machine is None or machine.pending.parts or machine.pending.decided:
+            if machine is None or machine.prepared.transactions or machine.prepared.commit_records:
                 found.append(group.name)
         return found
 
@@ -312,5 +312,5 @@ class CoordinationStorm(ClusterStorm):
                 return [first]
             machine: Any = leader.replica.state_machine
             found = [key for key, _ in leader.pairs.pairs(first, first + b"\xff")]
-            left += [key for key in found if machine.pending.holder_of(key) is None]
+            left += [key for key in found if machine.prepared.holder_of(key) is None]
         return left

@@ -312,8 +312,8 @@ class SimulatedServer(_Simulated, server.ClusteredServer):
 
         noted: Any = NotedPairs(pairs, group.truth, moment)
         machine: Any = super().create_fsm(noted)
-        machine.changes.looked_at_max = self._service.scan_page_pairs
-        machine.changes.bytes_max = CHANGES_BYTES * machine.changes.looked_at_max
+        machine.history.scanned_max = self._service.scan_page_pairs
+        machine.history.bytes_max = CHANGES_BYTES * machine.history.scanned_max
         return machine
 
     def driver(self) -> ReactorDriver:

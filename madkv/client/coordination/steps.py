@@ -21,9 +21,9 @@ from madkv.errors import Abandoned, TimedOut
 from madkv.limits import (
     CONTENDED_MAX,
     CONTENDED_SECONDS,
-    GETS_TOGETHER_MAX,
-    LOCK_TRY_SECONDS,
-    LOOK_SECONDS,
+    LOCK_ATTEMPT_SECONDS,
+    LOCK_POLL_SECONDS,
+    READ_KEYS_MAX,
     TURN_RANGES_MAX,
 )
 from madkv.wire import codec
@@ -113,9 +113,9 @@ class Steps:
     async def rest(self, seconds: float) -> bool:
         """Wait, and look at the connection from time to time."""
         connection = self._calls.at_hand(0) if self._calls.router.is_single else None
-        while connection is not None and seconds > LOOK_SECONDS:
-            await self.pause(LOOK_SECONDS)
-            seconds -= LOOK_SECONDS
+        while connection is not None and seconds > LOCK_POLL_SECONDS:
+            await self.pause(LOCK_POLL_SECONDS)
+            seconds -= LOCK_POLL_SECONDS
             if not connection.open:
                 return True
         await self.pause(seconds)
@@ -139,7 +139,7 @@ class Steps:
 
         stops = [
             driver.call_later(seconds, lambda: impatient.setdefault(give_up)),
-            driver.call_later(max(seconds + 1, LOCK_TRY_SECONDS), give_up),
+            driver.call_later(max(seconds + 1, LOCK_ATTEMPT_SECONDS), give_up),
         ]
         try:
             result: T = await running.wait()
@@ -241,8 +241,8 @@ class Turn:
         ahead: Ahead = {}
         for _, (own, held) in sorted(by_group.items()):
             own = own or [held[0][0]]
-            for at in range(0, len(own), GETS_TOGETHER_MAX):
-                values = await self._steps.values(own[at : at + GETS_TOGETHER_MAX], [] if at else held)
+            for at in range(0, len(own), READ_KEYS_MAX):
+                values = await self._steps.values(own[at : at + READ_KEYS_MAX], [] if at else held)
                 moment = None if held and not at else len(ahead)
                 ahead.update({key: (moment, value) for key, value in values.items()})
         return ahead

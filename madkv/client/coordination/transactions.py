@@ -52,7 +52,7 @@ from madkv.wire.transactions import (
     encode_transaction,
 )
 from madkv.wire.turns import Range, key_range
-from madkv.wire.two_phase import PART_BYTES
+from madkv.wire.two_phase import PREPARE_BYTES
 from madkv.wire.writes import ADD, DELETE_RANGE, PUT_FOR, TRANSACT
 
 T = TypeVar("T")
@@ -337,7 +337,7 @@ async def execute(steps: Steps, checks: Checks, changes: list[Change]) -> Verdic
 
 async def _execute_across(steps: Steps, shares: dict[int, Share], patience_seconds: int) -> Verdict:
     """Do the same with keys of several groups."""
-    _check_size(sum([len(encode_transaction(*share)) + PART_BYTES for share in shares.values()]))
+    _check_size(sum([len(encode_transaction(*share)) + PREPARE_BYTES for share in shares.values()]))
     try:
         return await steps.execute_across(shares, patience_seconds)
     except Rejected as why:

@@ -23,9 +23,9 @@ from madkv.wire.boxes import blob
 from madkv.wire.pending_calls import Caller
 from madkv.wire.transactions import Change, Checks, Verdict, decode_verdict
 from madkv.wire.two_phase import (
-    END_COMMITTED,
-    END_DROPPED,
-    Part,
+    RESOLVE_ABORT,
+    RESOLVE_COMMIT,
+    PreparedTransaction,
     TransactionId,
     encode_commit,
     encode_prepare,
@@ -111,7 +111,7 @@ async def _execute(
         transaction = TransactionId(decider, *await writer.reserve(commit))
         for group in others:
             prepare = _write(calls, PREPARE, shares[group])
-            prepare.value = encode_prepare(Part(transaction, patience_seconds, *shares[group]))
+            prepare.value = encode_prepare(PreparedTransaction(transaction, patience_seconds, *shares[group]))
             prepare.turn = turns.get(group, 0)
             prepares.append(prepare)
             calls.writer(group).add(prepare)
@@ -120,7 +120,7 @@ async def _execute(
         for write in (commit, *prepares):
             write.give_up()
         if transaction is not None:
-            _end(calls, END_DROPPED, transaction, others)
+            _end(calls, RESOLVE_ABORT, transaction, others)
         if isinstance(error, _NotReady):
             return error.verdict
         raise
@@ -132,7 +132,7 @@ async def _execute(
         calls.give_up(commit)
         raise
     verdict = _verdict(commit, outcome)
-    _end(calls, END_COMMITTED if verdict.is_done else END_DROPPED, transaction, others)
+    _end(calls, RESOLVE_COMMIT if verdict.is_done else RESOLVE_ABORT, transaction, others)
     return verdict
 
 

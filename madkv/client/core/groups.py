@@ -11,7 +11,7 @@ from itertools import count
 
 from madkv.client.core.router import RETRYABLE, Router, Tries
 from madkv.errors import Abandoned, Busy, TimedOut, WrongPartition
-from madkv.limits import FIRST_TRY_SECONDS, SAME_NOTICE_SECONDS, TRY_SECONDS_MAX
+from madkv.limits import ATTEMPT_SECONDS_MAX, FIRST_ATTEMPT_SECONDS, NOTICE_THROTTLE_SECONDS
 from madkv.partitions import MANAGERS, group_name
 from madkv.wire import codec
 
@@ -93,7 +93,7 @@ class Link:
     """The connection to one address, which is made again if it is lost.
 
     All calls share its time limit. If a connection is closed because no answer came in time, the next one to the same
-    address waits twice as long, up to TRY_SECONDS_MAX. So a server that is slow for all clients can still answer.
+    address waits twice as long, up to ATTEMPT_SECONDS_MAX. So a server that is slow for all clients can still answer.
     """
 
     def __init__(
@@ -122,7 +122,7 @@ class Link:
     async def _connect(self) -> Caller:
         last, seconds = self._last, self._first_try_seconds
         if last is not None and last.is_overdue:
-            seconds = min(2 * last.try_seconds, TRY_SECONDS_MAX)
+            seconds = min(2 * last.try_seconds, ATTEMPT_SECONDS_MAX)
         connection = await self._driver.connect(self._address, seconds)
         self._last, connection.told = connection, self._told
         try:
@@ -320,14 +320,14 @@ class Groups:
     ) -> None:
         """Wait before the next try. Notify the user, unless a notice has named the group since its last answer.
 
-        If a group is too busy for some calls, and answers others, the same line comes every SAME_NOTICE_SECONDS.
+        If a group is too busy for some calls, and answers others, the same line comes every NOTICE_THROTTLE_SECONDS.
         """
         now = self.driver.now()
         self.last_wait = f"{tries.whom()}: {why}"
         if tries.group not in self._waited_for:
             self._waited_for[tries.group] = now
             line = tries.notice(why)
-            if not isinstance(why, Busy) or now - self._busy_since.get(line, -math.inf) >= SAME_NOTICE_SECONDS:
+            if not isinstance(why, Busy) or now - self._busy_since.get(line, -math.inf) >= NOTICE_THROTTLE_SECONDS:
                 self.notice(line)
                 if isinstance(why, Busy):
                     self._busy_since = {line: now}
@@ -397,7 +397,7 @@ class Groups:
         map from them tries it again soon, and gets the new one in the background.
         """
         has_map = self.router.map is not None and self.router.map.epoch
-        await self._learning.wait(seconds_max=FIRST_TRY_SECONDS if has_map else None)
+        await self._learning.wait(seconds_max=FIRST_ATTEMPT_SECONDS if has_map else None)
 
     async def _learn_map(self) -> None:
         """Ask the managers until one of them returns a current map."""

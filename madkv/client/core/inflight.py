@@ -13,7 +13,7 @@ from madkv.client.core.router import Router, pace_of
 from madkv.client.core.scan import Part, Piece, keys_by_group, read_at_one_point
 from madkv.client.core.writer import MAY_STILL_HAPPEN, Write, Writer
 from madkv.errors import MadKVError, WrongPartition
-from madkv.limits import CLOSE_SECONDS_MAX, GETS_TOGETHER_MAX
+from madkv.limits import CLOSE_SECONDS_MAX, READ_KEYS_MAX
 from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field
 from madkv.wire.keys import encode_keys
@@ -69,7 +69,7 @@ class Gets:
         if self._groups.is_copied():
             return  # the parent process made these gets before a fork, and sends them
         queue, self._queue = self._queue, []
-        self._send(queue, GETS_TOGETHER_MAX)
+        self._send(queue, READ_KEYS_MAX)
 
     def _send(self, gets: list[Get], together: int) -> None:
         """Send gets, so many in each message."""

@@ -31,15 +31,15 @@ from madkv.errors import (
     shown,
 )
 from madkv.limits import (
-    BUSY_TRIES_MAX,
+    ATTEMPT_SECONDS_MAX,
+    BUSY_ATTEMPTS_MAX,
     ELECTION_RETRY_SECONDS_MAX,
-    FIRST_TRY_SECONDS,
-    LOOK_SECONDS_MAX,
-    LOOK_SECONDS_MIN,
+    FIRST_ATTEMPT_SECONDS,
+    MAP_REFRESH_SECONDS_MAX,
+    MAP_REFRESH_SECONDS_MIN,
     OUT_OF_FILES_SECONDS,
     RETRY_SECONDS_MAX,
     RETRY_SECONDS_MIN,
-    TRY_SECONDS_MAX,
 )
 from madkv.partitions import MANAGERS, PartitionMap
 from madkv.wire import codec
@@ -132,7 +132,7 @@ class Router:
         See `Tries.may_have_moved` for a call that is not given up.
         """
         since = self.given_up.get(group)
-        if since is None or now - since < LOOK_SECONDS_MIN:
+        if since is None or now - since < MAP_REFRESH_SECONDS_MIN:
             return False
         del self.given_up[group]
         return True
@@ -282,7 +282,7 @@ class Tries:
         self._is_answered = False  # whether a follower has answered since the last wait
         self._busy_answers = 0
         self._waited_seconds = 0.0
-        self._look_after = LOOK_SECONDS_MIN  # the seconds of waiting after which `may_have_moved` returns True
+        self._look_after = MAP_REFRESH_SECONDS_MIN  # the seconds of waiting after which `may_have_moved` returns True
         self._has_looked = False  # whether the client has asked for new addresses because only wrong nodes answered
         self._strangers: set[int] | None = None  # the replicas in whose place a wrong node gave the last answer
         self.group = group
@@ -290,7 +290,7 @@ class Tries:
         """The replica of the last try."""
         self.is_unreached = False
         """Whether no replica has answered since the last wait."""
-        self.try_seconds = TRY_SECONDS_MAX if router.is_single else FIRST_TRY_SECONDS
+        self.try_seconds = ATTEMPT_SECONDS_MAX if router.is_single else FIRST_ATTEMPT_SECONDS
         """How long the next try may take without receiving a byte of an answer."""
 
     def choose(self) -> int:
@@ -329,14 +329,14 @@ class Tries:
             # would add to its load. But a replica can also be too busy to check whether it leads. So after some of
             # these answers, the next try begins with another replica, which names the leader.
             self._busy_answers += 1
-            if self._busy_answers % BUSY_TRIES_MAX == 0:
+            if self._busy_answers % BUSY_ATTEMPTS_MAX == 0:
                 self._router.turn_from(self.group, replica, (replica + 1) % count)
             self._is_answered = self.is_unreached = False
             return self.wait_seconds()
         self._tried.append(replica)
         all_tried = len(self._tried) >= count
         if isinstance(why, TimeoutError):
-            self.try_seconds = min(2 * self.try_seconds, TRY_SECONDS_MAX)
+            self.try_seconds = min(2 * self.try_seconds, ATTEMPT_SECONDS_MAX)
         following = (replica + 1) % count
         self.is_unreached = not self._is_answered and not isinstance(why, (Refused, Interrupted))
         if isinstance(why, NotLeader):
@@ -374,7 +374,7 @@ class Tries:
         waited = self._waited_seconds
         if waited < self._look_after or self.group == MANAGERS or self._router.is_single:
             return False
-        self._look_after = waited + min(max(waited, LOOK_SECONDS_MIN), LOOK_SECONDS_MAX)
+        self._look_after = waited + min(max(waited, MAP_REFRESH_SECONDS_MIN), MAP_REFRESH_SECONDS_MAX)
         return True
 
     def news(self, why: Exception) -> str | None:

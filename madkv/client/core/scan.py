@@ -16,7 +16,7 @@ Servers of earlier versions send no position. Their pages stay as they are.
 from __future__ import annotations
 
 from madkv.errors import MadKVError, ProtocolError, TooOld, WrongPartition
-from madkv.limits import GETS_TOGETHER_MAX
+from madkv.limits import READ_KEYS_MAX
 from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field
 from madkv.wire.keys import encode_keys
@@ -251,13 +251,13 @@ class Keys(Part):
         return [*{**self._values, **self._changed}.items()]
 
     def _reading(self) -> tuple[bytes, bytes]:
-        keys = blob(b"keys", encode_keys(self._left[:GETS_TOGETHER_MAX]))
+        keys = blob(b"keys", encode_keys(self._left[:READ_KEYS_MAX]))
         return codec.READ, keys + field(b"positioned", b"True")
 
     def _take_values(self, answer: Box) -> bool:
         if b"position" not in answer:
             raise TooOld(TOO_OLD)
-        asked, rest = self._left[:GETS_TOGETHER_MAX], self._left[GETS_TOGETHER_MAX:]
+        asked, rest = self._left[:READ_KEYS_MAX], self._left[READ_KEYS_MAX:]
         outcomes = decode_outcomes(codec.take_answer_blob(answer, b"outcomes"), len(asked))
         for at, outcome in enumerate(outcomes):
             if isinstance(outcome, MadKVError):

@@ -14,11 +14,11 @@ from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
 from madkv.errors import Locked
-from madkv.levels import PART_LIMITS
+from madkv.levels import PREPARE_LIMITS
 from madkv.replica.interfaces import FSM
-from madkv.server.txn.resolve import Ending
+from madkv.server.txn.resolve import Resolver
 from madkv.state.executor import LOCKED
-from madkv.state.prepared import Pending
+from madkv.state.prepared import PreparedTransactions
 from madkv.state.state_machine import StateMachine
 from madkv.wire.transactions import decode_range_delete, decode_transaction
 from madkv.wire.two_phase import TransactionId, decode_prepare
@@ -26,11 +26,11 @@ from madkv.wire.writes import ADD, DELETE, DELETE_RANGE, PUT_FOR, TRANSACT, Writ
 
 WAIT_SECONDS = 1.0
 """How long a call waits. Then the client is told to send it again, before it takes the server for dead."""
-LOOK_SECONDS = 0.25
+POLL_SECONDS = 0.25
 """How often calls look at the time while they wait."""
 
 
-PATIENT_WAITS = 3
+STARVATION_WAITS = 3
 """For how many parts, one after the other, a read waits before it keeps further parts away from its keys."""
 Range = tuple[bytes, bytes | None]
 """The keys with start <= key < before; None: no end."""
@@ -45,10 +45,10 @@ class Blocked(Locked):
         self.ranges = ranges
 
 
-def check_free(pending: Pending, *ranges: Range) -> None:
+def check_free(prepared: PreparedTransactions, *ranges: Range) -> None:
     """Raise Blocked if a part will write a key in these ranges."""
     for start, before in ranges:
-        transaction = pending.writer_in(start, before)
+        transaction = prepared.writer_in(start, before)
         if transaction is not None:
             raise Blocked(transaction, ranges)
 
@@ -63,21 +63,21 @@ class _End:
     """The ranges of reads that have waited for several parts."""
 
 
-class LockedCalls:
+class LockWaits:
     """The waiting calls of one server."""
 
     def __init__(self, clock: IReactorTime) -> None:
         self._clock = clock
-        self.pending = Pending(PART_LIMITS)
+        self.prepared = PreparedTransactions(PREPARE_LIMITS)
         """The parts of the group. While there are none, no method has to be called."""
-        self.ending = Ending(clock)
+        self.resolver = Resolver(clock)
         self._ends: dict[TransactionId, _End] = {}
 
     def attach(self, machine: FSM) -> None:
         """Use the parts of this state machine."""
         assert isinstance(machine, StateMachine)
-        self.pending = self.ending.pending = machine.pending
-        self.pending.ended = self._ended
+        self.prepared = self.resolver.prepared = machine.prepared
+        self.prepared.ended = self._ended
 
     def __len__(self) -> int:
         """Return how many calls wait."""
@@ -93,18 +93,18 @@ class LockedCalls:
         """
         if self._clock.seconds() - began >= WAIT_SECONDS:
             return False
-        self.ending.propose()
+        self.resolver.propose()
         end = self._ends.get(transaction)
         if end is None:
-            timer = self._clock.callLater(LOOK_SECONDS, self._ended, [transaction])
+            timer = self._clock.callLater(POLL_SECONDS, self._ended, [transaction])
             end = self._ends[transaction] = _End([], timer, [])
         end.again.append(again)
         end.needed += needed
         return True
 
-    async def present_parts(self) -> None:
+    async def wait_for_prepared(self) -> None:
         """Wait until all parts that are here now have ended. Raises Locked."""
-        began, parts = self._clock.seconds(), self.pending.parts
+        began, parts = self._clock.seconds(), self.prepared.transactions
         for transaction in list(parts):
             while transaction in parts:
                 ended: Deferred[None] = Deferred()
@@ -135,12 +135,12 @@ class LockedCalls:
     def holder_for(self, write: Write) -> TransactionId | None:
         """Return a transaction whose end this write has to wait for."""
         kind, _, key, value = write
-        pending = self.pending
+        prepared = self.prepared
         if kind <= DELETE or kind in (ADD, PUT_FOR):
-            return pending.holder_of(key)
+            return prepared.holder_of(key)
         if kind == TRANSACT:
-            found = pending.conflict(*decode_transaction(value))
+            found = prepared.conflict(*decode_transaction(value))
             return None if found is None else found[1]
-        if kind == DELETE_RANGE and pending.first_held(key, decode_range_delete(value)[1]) == key:
-            return pending.holder_of(key)
+        if kind == DELETE_RANGE and prepared.first_locked(key, decode_range_delete(value)[1]) == key:
+            return prepared.holder_of(key)
         return None

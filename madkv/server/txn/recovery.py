@@ -22,13 +22,13 @@ from madkv.limits import SETTLE_STEPS_MAX
 from madkv.replica.proposals import result_of
 from madkv.replica.replica import Replica
 from madkv.state.operations import Settle
-from madkv.state.prepared import Decision, Pending
+from madkv.state.prepared import CommitId, PreparedTransactions
 from madkv.wire import codec
 from madkv.wire.boxes import blob
-from madkv.wire.two_phase import ASK, END_COMMITTED, END_DROPPED, FORGET, Step, TransactionId, encode_steps
+from madkv.wire.two_phase import FORGET, QUERY_STATUS, RESOLVE_ABORT, RESOLVE_COMMIT, Step, TransactionId, encode_steps
 
-LOOK_SECONDS = 1.0
-DECISION_SECONDS = 3.0
+POLL_SECONDS = 1.0
+COMMIT_RECORD_SECONDS = 3.0
 """How old a decision is when its group ends the parts. Usually the client does this at once."""
 
 
@@ -68,32 +68,32 @@ class OtherPartitions:
 
 
 @attrs.define(eq=False, slots=False)
-class Settling:
+class Recovery:
     """The settling of one server. It does something only while there are parts or decisions, and the server leads."""
 
     log = Logger()
 
     _clock: IReactorTime
     _replica: Replica
-    _pending: Pending
+    _prepared: PreparedTransactions
     _partition: int
     _others: OtherPartitions
 
     def __attrs_post_init__(self) -> None:
         self._next: IDelayedCall | None = None
-        self._seen: dict[TransactionId | Decision, float] = {}  # when this leader has first seen them
+        self._seen: dict[TransactionId | CommitId, float] = {}  # when this leader has first seen them
         self._works: dict[tuple[str, int], Deferred[None]] = {}  # by their kind and partition
-        self._ended: defaultdict[Decision, set[int]] = defaultdict(set)  # partitions that have ended their parts
-        self._pending.added = self.wake
+        self._ended: defaultdict[CommitId, set[int]] = defaultdict(set)  # partitions that have ended their parts
+        self._prepared.added = self.wake
 
     def wake(self) -> None:
         """Look again soon, because there is a part or a decision, or another leader."""
         if self._next is None:
-            self._next = self._clock.callLater(LOOK_SECONDS, self._look)
+            self._next = self._clock.callLater(POLL_SECONDS, self._look)
 
     async def stop(self) -> None:
         """End all work. The next leader continues."""
-        self._pending.added = _ignore
+        self._prepared.added = _ignore
         if self._next is not None:
             self._next.cancel()
             self._next = None
@@ -108,8 +108,8 @@ class Settling:
         return max((now - self._seen.get(each, now) for each in self._open), default=0.0)
 
     @property
-    def _open(self) -> list[TransactionId | Decision]:
-        return [*self._pending.parts, *self._pending.decided]
+    def _open(self) -> list[TransactionId | CommitId]:
+        return [*self._prepared.transactions, *self._prepared.commit_records]
 
     @property
     def awaited(self) -> list[int]:
@@ -118,7 +118,7 @@ class Settling:
 
     def _look(self) -> None:
         self._next = None
-        pending, now = self._pending, self._clock.seconds()
+        prepared, now = self._prepared, self._clock.seconds()
         if not self._replica.leads:
             self._seen.clear()
             return
@@ -126,12 +126,12 @@ class Settling:
         if self._seen:
             self.wake()
         asks: defaultdict[int, list[TransactionId]] = defaultdict(list)
-        for transaction, part in pending.parts.items():
-            if now - self._seen[transaction] >= part.patience_seconds:
+        for transaction, part in prepared.transactions.items():
+            if now - self._seen[transaction] >= part.recovery_seconds:
                 asks[transaction.partition].append(transaction)
-        ends: defaultdict[int, list[Decision]] = defaultdict(list)
-        for decision, partitions in pending.decided.items():
-            if now - self._seen[decision] >= DECISION_SECONDS:
+        ends: defaultdict[int, list[CommitId]] = defaultdict(list)
+        for decision, partitions in prepared.commit_records.items():
+            if now - self._seen[decision] >= COMMIT_RECORD_SECONDS:
                 for partition in partitions:
                     if partition not in self._ended[decision]:
                         ends[partition].append(decision)
@@ -163,24 +163,24 @@ class Settling:
 
     async def _ask(self, partition: int, transactions: list[TransactionId]) -> None:
         """Ask the deciding group about parts, and end them."""
-        answers = await self._others.settle(partition, [(ASK, each) for each in transactions])
+        answers = await self._others.settle(partition, [(QUERY_STATUS, each) for each in transactions])
         ends = [
-            (END_COMMITTED if has_committed else END_DROPPED, each)
+            (RESOLVE_COMMIT if has_committed else RESOLVE_ABORT, each)
             for has_committed, each in zip(answers, transactions, strict=True)
         ]
-        for some in self._pending.divided(ends):
+        for some in self._prepared.divided(ends):
             await result_of(self._replica.propose, Settle(some))
 
-    async def _end(self, partition: int, decisions: list[Decision]) -> None:
+    async def _end(self, partition: int, decisions: list[CommitId]) -> None:
         """Let a group end its parts of committed transactions. Forget those that have ended everywhere."""
         await self._others.settle(
-            partition, [(END_COMMITTED, TransactionId(self._partition, *each)) for each in decisions]
+            partition, [(RESOLVE_COMMIT, TransactionId(self._partition, *each)) for each in decisions]
         )
         forgotten: list[Step] = []
         for decision in decisions:
             ended = self._ended[decision]
             ended.add(partition)
-            if ended.issuperset(self._pending.decided.get(decision, ())):
+            if ended.issuperset(self._prepared.commit_records.get(decision, ())):
                 del self._ended[decision]
                 forgotten.append((FORGET, TransactionId(self._partition, *decision)))
         if forgotten:

@@ -10,23 +10,23 @@ from typing import Any
 
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
-from madkv.levels import PART_LIMITS
+from madkv.levels import PREPARE_LIMITS
 from madkv.state.operations import Settle
-from madkv.state.prepared import Pending
-from madkv.wire.two_phase import END_COMMITTED, Step, TransactionId
+from madkv.state.prepared import PreparedTransactions
+from madkv.wire.two_phase import RESOLVE_COMMIT, Step, TransactionId
 
-END_SECONDS = 0.01
+PIGGYBACK_SECONDS = 0.01
 """How long an end waits for a write."""
 
 Propose = Callable[[Settle, Callable[[Any], None]], None]
 
 
-class Ending:
+class Resolver:
     """The parts that are about to end at one server."""
 
     def __init__(self, clock: IReactorTime) -> None:
         self._clock = clock
-        self.pending = Pending(PART_LIMITS)
+        self.prepared = PreparedTransactions(PREPARE_LIMITS)
         """All parts of the group."""
         self.waiting: dict[TransactionId, None] = {}
         """Those whose ends wait for the next write. While there are none, `propose` does nothing."""
@@ -36,8 +36,8 @@ class Ending:
 
     def add(self, steps: Sequence[Step], propose: Propose) -> bool:
         """End parts soon, by `propose`. Return False, and do nothing, if these are not all committed parts of here."""
-        parts = self.pending.parts
-        if not all(action == END_COMMITTED and each in parts for action, each in steps):
+        parts = self.prepared.transactions
+        if not all(action == RESOLVE_COMMIT and each in parts for action, each in steps):
             return False
         self._values = {each: values for each, values in self._values.items() if each in parts}
         for _, each in steps:
@@ -47,7 +47,7 @@ class Ending:
             self.waiting[each] = None
         self._propose = propose
         if self._timer is None:
-            self._timer = self._clock.callLater(END_SECONDS, self.propose)
+            self._timer = self._clock.callLater(PIGGYBACK_SECONDS, self.propose)
         return True
 
     def propose(self) -> None:
@@ -58,17 +58,17 @@ class Ending:
             self._timer.cancel()
         self._timer = None
         waiting, self.waiting = self.waiting, {}
-        for steps in self.pending.divided([(END_COMMITTED, each) for each in waiting]):
+        for steps in self.prepared.divided([(RESOLVE_COMMIT, each) for each in waiting]):
             self._propose(Settle(steps), _ignore)
 
     def undecided(self, key: bytes) -> TransactionId | None:
         """Return a transaction that may write a key, so that its value is unknown until the part has ended."""
-        transaction = self.pending.writer_of(key)
+        transaction = self.prepared.writer_of(key)
         return None if transaction in self._values else transaction
 
     def value_of(self, key: bytes, get: Callable[[bytes], bytes | None]) -> bytes | None:
         """Return the value of a key that is not `undecided`. `get` returns it as far as entries are applied."""
-        transaction = self.pending.writer_of(key)
+        transaction = self.prepared.writer_of(key)
         return get(key) if transaction is None else self._values[transaction][key]
 
 

@@ -27,9 +27,9 @@ from madkv.limits import (
     KEY_BYTES_MAX,
     TURN_RANGE_KEYS,
     TURN_SECONDS_MAX,
+    TURN_STREAK_SECONDS,
     TURN_WAIT_SECONDS,
     TURNS_MAX,
-    TURNS_TOGETHER_SECONDS,
 )
 from madkv.wire.transactions import decode_expiring, decode_range_delete, decode_transaction
 from madkv.wire.turns import Range, key_range
@@ -79,7 +79,7 @@ class Turn:
         return sum([1 if _is_key(each) else TURN_RANGE_KEYS for each in self.ranges])
 
 
-class Gate:
+class TurnQueue:
     """The turns of one server."""
 
     def __init__(self, clock: IReactorTime) -> None:
@@ -155,7 +155,7 @@ class Gate:
         pause = now - turn.began
         if is_used or turn.is_used:
             together = now - turn.held_since
-            pause = together / 4 if together >= TURNS_TOGETHER_SECONDS else 0.0
+            pause = together / 4 if together >= TURN_STREAK_SECONDS else 0.0
         if pause:
             turn.is_over, turn.owner = True, (owner[0], turn)
             self.turns[turn.owner] = turn

@@ -39,7 +39,7 @@ MUTATIONS: list[Mistake] = [
     (
         "no connection beyond the limit of clients",
         "rpc/mux.py",
-        [("            if len(late) > STRANGERS_MAX:", "            if late:")],
+        [("            if len(late) > UNIDENTIFIED_MAX:", "            if late:")],
     ),
     (
         "an address noted before its node has answered",

@@ -144,7 +144,7 @@ MUTATIONS: list[tuple[str, str, list[tuple[str, str]]]] = [
     (
         "the oldest position of a watch off by one",
         "madkv/state/watch_history.py",
-        [("self.reach = self._indexes[self._first]\n", "self.reach = self._indexes[self._first] - 1\n")],
+        [("self.horizon = self._indexes[self._first]\n", "self.horizon = self._indexes[self._first] - 1\n")],
     ),
     (
         "a watch starts afresh behind the next change",
@@ -155,8 +155,8 @@ MUTATIONS: list[tuple[str, str, list[tuple[str, str]]]] = [
                 'fields = blob(b"changes", b"") + field(b"position", self._position(machine.last_applied + 1))',
             ),
             (
-                "changes.reach <= index <= machine.last_applied:\n            fields",
-                "changes.reach <= index:\n            fields",
+                "changes.horizon <= index <= machine.last_applied:\n            fields",
+                "changes.horizon <= index:\n            fields",
             ),
         ],
     ),
@@ -170,12 +170,12 @@ MUTATIONS: list[tuple[str, str, list[tuple[str, str]]]] = [
         "madkv/server/watches.py",
         [
             (
-                "not machine.changes.reach <= index <= machine.last_applied:",
-                "not machine.changes.reach <= index:",
+                "not machine.history.horizon <= index <= machine.last_applied:",
+                "not machine.history.horizon <= index:",
             ),
             (
-                "not changes.reach <= index <= machine.last_applied:\n            fields",
-                "not changes.reach <= index:\n            fields",
+                "not changes.horizon <= index <= machine.last_applied:\n            fields",
+                "not changes.horizon <= index:\n            fields",
             ),
         ],
     ),
@@ -228,7 +228,7 @@ MUTATIONS: list[tuple[str, str, list[tuple[str, str]]]] = [
                 "            for kind, sequence, key, value in operation.writes:\n"
                 "                if kind == 4:\n"
                 "                    checks, changes = decode_transaction(value)\n"
-                "                    if self.state_machine._coordination._conflict(checks) is None:\n"
+                "                    if self.state_machine._executor._conflict(checks) is None:\n"
                 "                        value = encode_transaction(Checks(), changes)\n"
                 "                each.append((kind, sequence, key, value))\n"
                 "            self._proposals.gather(Writes(operation.session, operation.floor, each), answered)\n",
@@ -263,8 +263,8 @@ MUTATIONS: list[tuple[str, str, list[tuple[str, str]]]] = [
                 "            if self._led_term is not None:\n                self._tick_group()\n",
                 "            if self._time._since:\n"
                 "                machine = self.state_machine\n"
-                "                machine._coordination._index = 0\n"
-                "                machine._coordination.end_leases(machine._entry._replace(time_ms=self._time.now_ms()))\n"
+                "                machine._executor._index = 0\n"
+                "                machine._executor.expire_leases(machine._entry._replace(time_ms=self._time.now_ms()))\n"
                 "            if self._led_term is not None:\n                self._tick_group()\n",
             )
         ],

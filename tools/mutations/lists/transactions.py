@@ -9,7 +9,7 @@ MUTATIONS: list[Mistake] = [
         "server/txn/recovery.py",
         [
             (
-                "answers = await self._others.settle(partition, [(ASK, each) for each in transactions])",
+                "answers = await self._others.settle(partition, [(QUERY_STATUS, each) for each in transactions])",
                 "answers = b'\\0'",
             )
         ],
@@ -22,7 +22,7 @@ MUTATIONS: list[Mistake] = [
     (
         "a decision forgotten before all parts have ended",
         "server/txn/recovery.py",
-        [("if ended.issuperset(self._pending.decided.get(decision, ())):", "if ended:")],
+        [("if ended.issuperset(self._prepared.commit_records.get(decision, ())):", "if ended:")],
     ),
     (
         "a decision dropped with its session",
@@ -31,15 +31,15 @@ MUTATIONS: list[Mistake] = [
             (
                 "            self._sessions.close(operation.session)\n",
                 "            self._sessions.close(operation.session)\n"
-                "            for each in [each for each in self.pending.decided if each[0] == operation.session]:\n"
-                "                self.pending.forget(each)\n",
+                "            for each in [each for each in self.prepared.commit_records if each[0] == operation.session]:\n"
+                "                self.prepared.forget(each)\n",
             )
         ],
     ),
     (
         "parts that a restart loses",
         "state/prepared.py",
-        [("                pending._lock(part, len(row))\n", "")],
+        [("                prepared._lock(part, len(row))\n", "")],
     ),
     # --- A lost write, or a history that is not linearizable ----------------------------------------------------------
     (
@@ -67,15 +67,15 @@ MUTATIONS: list[Mistake] = [
         "state/prepared.py",
         [
             (
-                "        part = self.parts.pop(transaction, None)\n",
-                "        transaction = next((each for each in self.parts if each[:2] == transaction[:2]), transaction)\n"
-                "        part = self.parts.pop(transaction, None)\n",
+                "        part = self.transactions.pop(transaction, None)\n",
+                "        transaction = next((each for each in self.transactions if each[:2] == transaction[:2]), transaction)\n"
+                "        part = self.transactions.pop(transaction, None)\n",
             )
         ],
     ),
     (
         "a lock that expires while a transaction has read it",
         "state/executor.py",
-        [("return bool(self.pending.parts) and self.pending.holder_of(key) is not None", "return False")],
+        [("return bool(self.prepared.transactions) and self.prepared.holder_of(key) is not None", "return False")],
     ),
 ]
