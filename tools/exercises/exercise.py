@@ -1,4 +1,4 @@
-"""An exercise: its text, the student's file, and the place in MadKV's code where the student's function is called."""
+"""An exercise definition: the task, the answer template, the feedback, and the expression that the answer replaces."""
 
 import ast
 import re
@@ -11,30 +11,39 @@ import attrs
 HERE = Path(__file__).resolve().parent
 WIDTH = 88
 KINDS: dict[str, tuple[type[ast.expr], ...]] = {"bool": (ast.Compare, ast.BoolOp), "int": (ast.Call,)}
-"""The expressions that a function can replace, by the type of its result."""
+"""The kinds of expression that an answer can replace, by its return type."""
 
 
 class BadExercise(Exception):
-    """The file of an exercise is wrong."""
+    """An exercise definition is invalid."""
 
 
-def _normal(code: str) -> str:
-    """Return an expression with the spaces and parentheses that `ast.unparse` writes."""
-    return ast.unparse(ast.parse(code, mode="eval"))
+def _normalize(code: str) -> str:
+    """Return an expression as `ast.unparse` formats it. Raises SyntaxError."""
+    return ast.unparse(ast.parse(code.strip(), mode="eval"))
 
 
 @attrs.frozen
 class Argument:
-    """An argument of the student's function. `code` is what MadKV's code has for it."""
+    """An argument of the student's function. `code` is the expression that MadKV passes for it."""
 
     name: str
     text: str
-    code: str = attrs.field(converter=_normal)
+    code: str = attrs.field(converter=_normalize)
+
+
+@attrs.frozen
+class Feedback:
+    """One kind of wrong result. `when` is a condition on the arguments and `result`; `text` explains the harm."""
+
+    name: str
+    when: str = attrs.field(converter=_normalize)
+    text: str
 
 
 @attrs.frozen
 class Rule:
-    """MadKV's own rule: a line number in its file, and the code, which begins and ends at these bytes."""
+    """MadKV's own implementation of a rule: its line number, its source text, and its byte offsets in the file."""
 
     line: int
     code: str
@@ -44,7 +53,7 @@ class Rule:
 
 @attrs.frozen
 class Exercise:
-    """One exercise, as its file describes it (docs/exercises.md)."""
+    """One exercise, as its TOML file defines it. docs/exercises.md describes the fields."""
 
     number: int
     name: str
@@ -58,6 +67,8 @@ class Exercise:
     inside: str
     arguments: tuple[Argument, ...]
     scenes: tuple[str, ...]
+    feedback: tuple[Feedback, ...]
+    examples: str = attrs.field(default="()", converter=_normalize)
 
     @classmethod
     def load(cls, path: Path) -> "Exercise":
@@ -66,7 +77,9 @@ class Exercise:
         try:
             values = tomllib.loads(path.read_text(encoding="utf-8"))
             arguments = tuple(Argument(name, **about) for name, about in values.pop("arguments", {}).items())
-            return cls(int(number), name, arguments=arguments, scenes=tuple(values.pop("scenes", ())), **values)
+            feedback = tuple(Feedback(name, **about) for name, about in values.pop("feedback", {}).items())
+            scenes = tuple(values.pop("scenes", ()))
+            return cls(int(number), name, arguments=arguments, scenes=scenes, feedback=feedback, **values)
         except (SyntaxError, TypeError, ValueError) as error:
             raise BadExercise(f"{path.name}: {error.args[0]}") from None
 
@@ -75,7 +88,7 @@ class Exercise:
 
     @property
     def template(self) -> str:
-        """The student's file, with a function that has no body yet."""
+        """The initial answer file: the task, and a function without a body."""
         names = ", ".join(argument.name for argument in self.arguments)
         paragraphs = [fill(each, WIDTH) for each in self.task.strip().split("\n\n")]
         about = [
@@ -116,7 +129,7 @@ class Exercise:
         return f"line 1: the function {self.function} is missing"
 
     def rule_in(self, source: str) -> Rule:
-        """Find MadKV's own rule in the text of its file: the shortest expression with all arguments.
+        """Find MadKV's own rule in the source of its file: the shortest expression that contains all arguments.
 
         Raises BadExercise if there is none.
         """
