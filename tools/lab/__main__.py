@@ -1,4 +1,4 @@
-"""Open the laboratory: a page on which you drive simulated replicas, and cause the faults yourself."""
+"""Open the Raft laboratory: a page on which you drive simulated replicas and inject faults."""
 
 import os
 import sys
@@ -13,12 +13,12 @@ from twisted.internet.error import CannotListenError
 from madkv.local.options import whole
 from tools.common.entry_point import complain, run_tool
 from tools.common.options import Parser
-from tools.lab.server import Laboratory
+from tools.lab.server import LabSite
 from tools.lab.session import BadSession, read_session
 from tools.sim.__main__ import be_silent
 
 
-def has_screen() -> bool:
+def has_display() -> bool:
     """Return whether a browser could open a window here."""
     return sys.platform != "linux" or any(os.environ.get(name) for name in ("DISPLAY", "WAYLAND_DISPLAY"))
 
@@ -26,29 +26,29 @@ def has_screen() -> bool:
 def main(argv: Sequence[str] | None = None) -> int:
     """Serve the page until Ctrl-C. Return the exit status."""
     parser = Parser(prog="./justw sim::lab", description=__doc__)
-    parser.add_argument("file", type=Path, nargs="?", help="a session that the page has saved")
-    parser.add_argument("--port", type=whole, default=0, help="on 127.0.0.1 (default: any that is free)")
+    parser.add_argument("file", type=Path, nargs="?", help="a session file saved from the page")
+    parser.add_argument("--port", type=whole, default=0, help="port on 127.0.0.1 (default: any free port)")
     parser.add_argument("--open", choices=("yes", "no"), default="yes", help="no: only print the address")
     options = parser.parse_args(argv)
     if not 0 <= options.port < 1 << 16:
         parser.error(f"port must be 0 to 65535, not {options.port}")
-    opened = b"null"
+    initial_session = b"null"
     if options.file is not None:
-        opened = options.file.read_bytes()
+        initial_session = options.file.read_bytes()
         try:
-            read_session(opened)
+            read_session(initial_session)
         except BadSession as error:
             parser.error(f"{options.file}: {error}")
     reactor: Any = installed
     try:
-        port = reactor.listenTCP(options.port, Laboratory(opened), interface="127.0.0.1")
+        port = reactor.listenTCP(options.port, LabSite(initial_session), interface="127.0.0.1")
     except CannotListenError as error:
-        complain(f"madkv sim::lab: port {options.port} cannot be used: {error.socketError}")
+        complain(f"madkv sim::lab: cannot listen on port {options.port}: {error.socketError}")
         return 1
     be_silent()
     url = f"http://127.0.0.1:{port.getHost().port}/"
     print(f"the laboratory is at {url} until Ctrl-C", flush=True)
-    if options.open == "yes" and has_screen():
+    if options.open == "yes" and has_display():
         reactor.callInThread(webbrowser.open, url)
     reactor.run()
     return 0

@@ -1,18 +1,19 @@
-"""The replicas, clients and faults of one session. Equal sessions have equal runs."""
+"""Deterministically replays a session's faults, client requests and membership changes on simulated replicas."""
 
 from typing import Any
 
 import attrs
 
 from madkv.errors import MadKVError, Refused
-from madkv.raft.bounds import Bounds
-from madkv.raft.configuration import Member
+from madkv.raft.bounds import ELECTION_TICKS, Bounds
+from madkv.raft.configuration import Configuration, Member
 from madkv.raft.core import RaftCore
 from madkv.replica.interfaces import Tuning
 from madkv.replica.replica import Replica
 from madkv.wire.writes import PUT, single
+from tools.lab.journal import Journal
 from tools.lab.network import SlowNetwork
-from tools.lab.session import BadSession, Session, Step
+from tools.lab.session import SECONDS_MAX, BadSession, Session, Step
 from tools.linearizability.history import Operation
 from tools.sim.group import Group, Machine
 from tools.sim.world import World
@@ -24,124 +25,154 @@ from tools.trace.wording import answer_text, call_text
 KEY = b"x"
 DISK_SECONDS_MIN, DISK_SECONDS_MAX = 0.01, 0.02
 TUNING = Tuning(tick_seconds=0.1, broadcast_after_seconds=0.001, bounds=Bounds(append_entries=1))
-"""Each entry is sent to all replicas at once, in a message of its own, as a reader of the paper expects."""
-FOR_EVER_SECONDS = 1e6
+"""Each entry is broadcast immediately, in a message of its own, as a reader of the Raft paper expects."""
+COMPACTING = attrs.evolve(TUNING, flush_writes=2, log_entries_kept=2, restart_ticks=ELECTION_TICKS)
+"""Keeps only the last few entries, even if a follower that has been down for a second needs older ones."""
+FOREVER_SECONDS = 1e6
+SEEK_MS_MAX = 5000
+"""How far `Lab.seek` runs if nothing happens."""
 
 
 class Server(Machine):
-    """A machine with the name that it has in the paper."""
+    """A machine named as in the Raft paper: S1, S2 and so on."""
 
     def __str__(self) -> str:
         return f"S{self.number + 1}"
 
 
 class Servers(Group):
-    """The group of the laboratory."""
+    """The laboratory's Raft group."""
 
     def _machine(self, number: int) -> Machine:
         return Server(self, number)
 
 
 @attrs.define
-class Call:
-    """A client's call at one replica. `told` is what the client has heard."""
+class ClientRequest:
+    """A client's request to one replica. `response` is empty until the client receives one."""
 
     operation: Operation
     machine: Machine
-    told: str = ""
+    response: str = ""
     is_refused: bool = False
+
+    def __str__(self) -> str:
+        return f"{call_text(self.operation)} at {self.machine}"
 
 
 class Lab:
-    """Replays a session, and can go on with a later part of it."""
+    """The run of a session. `advance` and `seek` extend it."""
 
     def __init__(self, session: Session) -> None:
         self.session = attrs.evolve(session, steps=(), ends_ms=0)
-        """What has been replayed."""
+        """The part that has been replayed."""
         self.world = World(session.seed, clock_error=0.0)
         self.network = SlowNetwork(self.world)
-        self.group = Servers(self.world, self.network, session.replicas, TUNING)
+        self.group = Servers(self.world, self.network, session.replicas, COMPACTING if session.compaction else TUNING)
         self.groups = [self.group]
+        self.configuration = self.group.first_configuration
+        """The membership according to the most recent leader."""
         self.history: list[Operation] = []
-        self.calls: list[Call] = []
-        self.broken: Exception | None = None
-        """What a check has found, or the mistake itself."""
+        self.requests: list[ClientRequest] = []
+        self.failure: Exception | None = None
+        """The invariant violation, or the exception in a replica, that stopped the run."""
         self._recorder = Recorder(self)
         self.story = self._recorder.story
+        self.journal = Journal(self.world, self.story)
         for machine in self.group.machines:
             machine.disk.delay_min, machine.disk.delay_max = DISK_SECONDS_MIN, DISK_SECONDS_MAX
             machine.start()
-        self.group.check()
-        self.go_on(session)
+        self._check()
+        self.advance(session)
 
-    def go_on(self, session: Session) -> None:
-        """Replay what comes after the part that has been replayed. Raises BadSession for an impossible step.
+    def advance(self, session: Session) -> None:
+        """Replay the rest of a session that extends this run. Raises BadSession for an impossible step.
 
-        If the code of the replicas has a mistake that breaks a promise, the replay ends there.
+        If a bug in the replicas violates an invariant, the run stops there and `failure` is set.
         """
         assert session.continues(self.session)
         try:
-            if self.broken is None:
+            if self.failure is None:
                 self._replay(session)
         except BadSession:
             raise
         except Exception as error:
-            self.broken = error
+            self.failure = error
         self.session = session
 
-    def _replay(self, session: Session) -> None:
-        for number, step in enumerate(session.steps[len(self.session.steps) :], len(self.session.steps) + 1):
-            self._run_until(step.at_ms)
-            try:
-                self._do(step)
-            except BadSession as error:
-                raise BadSession(f"step {number}, {step.does}: {error}") from None
-            self.group.check()
-        self._run_until(session.ends_ms)
+    def seek(self, session: Session, *, milestones_only: bool) -> None:
+        """Advance to the next journal entry, or the next milestone, but not past a step that `session` has recorded."""
+        now_ms, known = self.session.ends_ms, len(self.journal.entries)
+        next_step_ms = next((step.at_ms for step in session.steps if step.at_ms > now_ms), SECONDS_MAX * 1000)
+        for at_ms in range(now_ms + 1, min(now_ms + SEEK_MS_MAX, next_step_ms) + 1):
+            self.advance(session.until(at_ms))
+            if self.failure or any(new.is_milestone or not milestones_only for new in self.journal.entries[known:]):
+                return
 
     def name(self, member: Member) -> str:
         """Return the name of a member."""
         return str(self.group.machines[member.replica])
 
-    def end(self) -> Story:
-        """Return the story of the session. The lab cannot go on after this."""
-        self.history += [call.operation for call in self.calls if not call.is_refused]
+    def finish(self) -> Story:
+        """Return the trace of the session. The run cannot be extended afterwards."""
+        self.history += [request.operation for request in self.requests if not request.is_refused]
         story = self._recorder.end()
-        if self.broken is not None:
-            judge(story, self.broken, self.history)
+        if self.failure is not None:
+            judge(story, self.failure, self.history)
         return story
 
+    def _replay(self, session: Session) -> None:
+        for number, step in enumerate(session.steps[len(self.session.steps) :], len(self.session.steps) + 1):
+            self._run_until(step.at_ms)
+            try:
+                self._apply(step)
+            except BadSession as error:
+                raise BadSession(f"step {number}, {step.action}: {error}") from None
+            self._check()
+        self._run_until(session.ends_ms)
+
     def _run_until(self, at_ms: int) -> None:
-        world, ends = self.world, at_ms / 1000
-        while (next_at := world.next_at) is not None and next_at <= ends:
+        world, deadline = self.world, at_ms / 1000
+        while (next_at := world.next_at) is not None and next_at <= deadline:
             world.step()
+            self._check()
+        world.now = deadline
+
+    def _check(self) -> None:
+        """Check the invariants and record what has changed."""
+        try:
             self.group.check()
-        world.now = ends
+        finally:
+            self.journal.update()
+        if (leader := self.group.leader) is not None and leader.replica is not None:
+            self.configuration = leader.replica.core.configuration
 
     # --- Steps ------------------------------------------------------------------------------------------------------
 
-    def _do(self, step: Step) -> None:
-        if step.does in ("drop", "delay"):
-            self._change_message(step.does, step.numbers[0])
+    def _apply(self, step: Step) -> None:
+        if step.action in ("drop", "delay"):
+            self._inject_message_fault(step.action, step.arguments[0])
             return
-        machine, *others = (self.group.machines[number - 1] for number in step.numbers)
-        match step.does:
+        machine, *others = (self.group.machines[number - 1] for number in step.arguments)
+        match step.action:
             case "cut" | "mend":
-                self._change_link(machine, others[0], is_cut=step.does == "cut")
+                self._set_link(machine, others[0], is_down=step.action == "cut")
             case "write" | "read":
-                self._call(machine, is_write=step.does == "write")
+                self._request(machine, is_write=step.action == "write")
+            case "add voter" | "remove voter":
+                self._change_membership(machine, is_added=step.action == "add voter")
             case "restart":
                 if machine.replica is not None:
-                    raise BadSession(f"{machine} runs")
+                    raise BadSession(f"{machine} is already running")
                 machine.start()
             case _:
                 if machine.replica is None:
-                    raise BadSession(f"{machine} does not run")
-                self._harm(machine, machine.replica, step.does)
+                    raise BadSession(f"{machine} is down")
+                self._inject_replica_fault(machine, machine.replica, step.action)
 
-    def _harm(self, machine: Machine, replica: Replica, does: str) -> None:
+    def _inject_replica_fault(self, machine: Machine, replica: Replica, action: str) -> None:
         note = self.world.note
-        match does:
+        match action:
             case "crash":
                 note("killed", lambda: str(machine))
                 machine.disk.end_work(is_done=True)
@@ -152,7 +183,7 @@ class Lab:
                 machine.crash()
             case "hang disk":
                 note("disk hangs", lambda: f"{machine} from now on")
-                machine.disk.hang(FOR_EVER_SECONDS)
+                machine.disk.hang(FOREVER_SECONDS)
             case "free disk":
                 note("disk goes on", lambda: str(machine))
                 machine.disk.go_on()
@@ -163,62 +194,78 @@ class Lab:
                 replica.core.campaign()
                 replica._wake()
 
-    def _change_link(self, one: Machine, other: Machine, *, is_cut: bool) -> None:
-        self.network.change_link(one.number, other.number, is_cut=is_cut)
-        if is_cut:
+    def _set_link(self, one: Machine, other: Machine, *, is_down: bool) -> None:
+        self.network.set_link(one.number, other.number, is_down=is_down)
+        if is_down:
             self.world.note("cut between", lambda: f"{one} and {other}")
         else:
             self.world.note("network mended", lambda: f"between {one} and {other}")
 
-    def _change_message(self, does: str, number: int) -> None:
+    def _inject_message_fault(self, action: str, number: int) -> None:
         flight = self.network.flight(number)
-        if does == "drop":
+        if action == "drop":
             flight.is_lost = True
         else:
             self.network.delay(flight)
         sender = flight.arrow.sent.lane
-        where = f"from {sender.name if sender else ''} to {flight.arrow.to.name}"
+        route = f"from {sender.name if sender else ''} to {flight.arrow.to.name}"
         self.world.note(
-            "message lost" if does == "drop" else "message late", lambda: f"{where}: {flight.arrow.sent.text}"
+            "message lost" if action == "drop" else "message late", lambda: f"{route}: {flight.arrow.sent.text}"
         )
+
+    def _change_membership(self, machine: Machine, *, is_added: bool) -> None:
+        """Propose a single-server membership change at the leader with the highest term."""
+        leader, voters = self.group.leader, self.configuration.voters
+        if leader is None or leader.replica is None:
+            raise BadSession("a membership change needs a leader")
+        if is_added == (machine.member in voters):
+            raise BadSession(f"{machine} is {'already' if is_added else 'not'} a voter")
+        if voters == {machine.member}:
+            raise BadSession(f"{machine} is the last voter")
+        leader.touch()
+        if not leader.replica.change_members(Configuration(voters ^ {machine.member})):
+            raise BadSession(f"{leader} must first commit an entry of its own term and any earlier membership change")
 
     # --- Clients ----------------------------------------------------------------------------------------------------
 
-    def _call(self, machine: Machine, *, is_write: bool) -> None:
-        """Let a new client call a replica. Each write has another value."""
-        number = len(self.calls)
+    def _request(self, machine: Machine, *, is_write: bool) -> None:
+        """Send a request from a new client to a replica. Every write has a unique value."""
+        number = len(self.requests)
         value = b"%d" % (number + 1) if is_write else None
-        call = Call(Operation(number, "PUT" if is_write else "GET", KEY, value, self.world.now_ns, None), machine)
-        self.calls.append(call)
+        operation = Operation(number, "PUT" if is_write else "GET", KEY, value, self.world.now_ns, None)
+        request = ClientRequest(operation, machine)
+        self.requests.append(request)
+        self.journal.add(f"Client sends {request}")
 
-        def answer(result: Any) -> None:
-            self.network.send(machine.number, -1 - number, lambda: self._told(call, result))
+        def respond(result: Any) -> None:
+            self.network.send(machine.number, -1 - number, lambda: self._responded(request, result))
 
-        def ask() -> None:
+        def handle() -> None:
             machine.touch()
             if machine.replica is None:
                 return
             if value is None:
-                machine.replica.read(KEY, lambda read: answer(read if isinstance(read, MadKVError) else read.get(KEY)))
+                machine.replica.read(KEY, lambda read: respond(read if isinstance(read, MadKVError) else read.get(KEY)))
             else:
-                machine.replica.propose(single(PUT, KEY, value), answer)
+                machine.replica.propose(single(PUT, KEY, value), respond)
 
-        self.network.send(-1 - number, machine.number, ask)
+        self.network.send(-1 - number, machine.number, handle)
 
-    def _told(self, call: Call, result: Any) -> None:
+    def _responded(self, request: ClientRequest, result: Any) -> None:
         if isinstance(result, Refused):
-            call.is_refused, call.told = True, f"refused: {call.machine} does not lead"
-            lane = self._recorder.client(call.operation.client)
-            self.story.add(lane, Kind.CALL, f"{call_text(call.operation)} is {call.told}")
+            request.is_refused, request.response = True, f"refused: {request.machine} is not the leader"
+            lane = self._recorder.client(request.operation.client)
+            self.story.add(lane, Kind.CALL, f"{call_text(request.operation)} is {request.response}")
         elif isinstance(result, MadKVError):
-            call.told = str(result)
+            request.response = str(result)
         else:
             is_write = isinstance(result, list)
             result = result[0] if is_write else result
-            call.operation = attrs.evolve(call.operation, returned_ns=self.world.now_ns, result=result)
-            call.told = "done" if is_write else answer_text(call.operation)
+            request.operation = attrs.evolve(request.operation, returned_ns=self.world.now_ns, result=result)
+            request.response = "done" if is_write else answer_text(request.operation)
+        self.journal.add(f"Response to {request}: {request.response}", is_milestone=True)
 
 
 def core_of(machine: Machine) -> RaftCore | None:
-    """Return the Raft core that runs there, if one does."""
+    """Return the machine's Raft core, or None while it is down."""
     return None if machine.replica is None else machine.replica.core

@@ -1,9 +1,9 @@
-"""Serves the page of the laboratory to browsers on this machine.
+"""The laboratory's HTTP server, for browsers on this machine.
 
-A request to run something contains the whole session, so going back is the same as asking for less of it, and the
-server needs no state of its own. It keeps the last laboratory only to go on from there.
+The server is stateless: each request carries the whole session, and rewinding means sending a prefix of it. The last
+run is cached only so that a session that extends it need not be replayed from the start.
 
-Only pages of this server may ask: others cannot read the answers, and would make this machine work for them.
+Cross-origin requests are rejected. Another site could not read the responses, but it could consume this machine's CPU.
 """
 
 import json
@@ -18,7 +18,8 @@ from twisted.web.server import Request, Site
 from madkv.monitor import port
 from madkv.monitor.port import HEADERS, JSON, TEXT
 from tools.lab.lab import Lab
-from tools.lab.session import BadSession, Session, read_session
+from tools.lab.scenarios import SCENARIOS
+from tools.lab.session import SECONDS_MAX, BadSession, Session, encode_session, read_session
 from tools.lab.view import view_of
 from tools.trace.page import TEMPLATE, page_of
 
@@ -33,96 +34,122 @@ FILES = {
     "/diagram.js": (TEMPLATE / "diagram.js", SCRIPT),
     "/moment.js": (TEMPLATE / "moment.js", SCRIPT),
     "/ring.js": (PAGE / "ring.js", SCRIPT),
+    "/keyboard.js": (PAGE / "keyboard.js", SCRIPT),
+    "/panels.js": (PAGE / "panels.js", SCRIPT),
     "/page.js": (PAGE / "page.js", SCRIPT),
 }
-"""The page, which has some parts of story pages."""
+"""The static files. The base style sheet and the log table are shared with trace pages."""
 BODY_BYTES_MAX = 1 << 19
-HERE = re.compile(rb"(localhost|127\.0\.0\.1|\[::1\])(:\d{1,5})?", re.IGNORECASE)
+LOOPBACK_HOST = re.compile(rb"(localhost|127\.0\.0\.1|\[::1\])(:\d{1,5})?", re.IGNORECASE)
 POLICY = b"content-security-policy"
-ALLOWED = HEADERS | {
+RESPONSE_HEADERS = HEADERS | {
     POLICY: HEADERS[POLICY].replace(b"form-action 'none'", b"form-action 'self'"),
-    b"referrer-policy": b"same-origin",  # Otherwise a form does not say where it comes from.
+    b"referrer-policy": b"same-origin",  # Otherwise the browser posts a form with `Origin: null`.
 }
-INLINE = b"default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; frame-ancestors 'none'"
-"""What a story page may load: nothing but what is in it."""
+TRACE_POLICY = b"default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; frame-ancestors 'none'"
+"""The content security policy of a trace page, which is self-contained."""
 
 
-class Laboratory(Site):
-    """The site, and the last laboratory that it has run."""
+class LabSite(Site):
+    """The static files, and the cached last run."""
 
-    def __init__(self, opened: bytes) -> None:
-        """The page begins with the session `opened`, which is JSON, or with a new one if that is null."""
+    def __init__(self, initial_session: bytes) -> None:
+        """`initial_session` is the session file that the page loads first, or `null` for a new session."""
         super().__init__(Resource(), requestFactory=_Request)
         self.pages = {path.encode(): (content_type, file.read_bytes()) for path, (file, content_type) in FILES.items()}
-        self.pages[b"/opened"] = JSON, opened
+        self.pages[b"/opened"] = JSON, initial_session
+        self.pages[b"/scenarios"] = JSON, json.dumps({name: each.guide for name, each in SCENARIOS.items()}).encode()
         self._last: Lab | None = None
 
-    def view(self, session: Session) -> str:
-        """Return what the page shows at the end of a session. If it continues the last one, only the rest runs."""
+    def replay(self, session: Session) -> Lab:
+        """Return the run at the end of a session, continuing the cached run if that is a prefix of it."""
         lab, self._last = self._last, None
         if lab is not None and session.continues(lab.session):
-            lab.go_on(session)
+            lab.advance(session)
         else:
             lab = Lab(session)
         self._last = lab
-        return json.dumps(view_of(lab))
+        return lab
 
 
-def story_of(session: Session) -> str:
-    """Return the story page of a session."""
-    return page_of(Lab(session).end(), f"A session of the laboratory, with seed {session.seed}")
+def trace_page(session: Session) -> str:
+    """Return the trace of a session as a self-contained HTML page."""
+    return page_of(Lab(session).finish(), f"Laboratory session with seed {session.seed}")
 
 
 class _Request(Request):
-    """One request. It is refused if it is too large, or if another website may have sent it."""
+    """A request that is rejected if it is too large or may be cross-origin."""
 
     channel: Any
-    _is_refused = False
+    _is_rejected = False
 
     def gotLength(self, length: int | None) -> None:
-        """Refuse a body without a length, or with too much of it, before it arrives."""
+        """Reject a body of unknown or excessive length before it is buffered."""
         super().gotLength(0)
         if length is None or length > BODY_BYTES_MAX:
-            self._is_refused = True
+            self._is_rejected = True
             self.channel.transport.write(
                 b"HTTP/1.1 413 Content Too Large\r\nConnection: close\r\nContent-Length: 0\r\n\r\n"
             )
             self.channel.loseConnection()
 
     def handleContentChunk(self, data: bytes) -> None:
-        """Keep a part of a body, unless it was refused."""
-        if not self._is_refused:
+        """Buffer a chunk of the body, unless the request was rejected."""
+        if not self._is_rejected:
             super().handleContentChunk(data)
 
     def process(self) -> None:
-        """Answer the request."""
-        if self._is_refused:
+        """Send the response."""
+        if self._is_rejected:
             return
-        for name, value in ALLOWED.items():
+        for name, value in RESPONSE_HEADERS.items():
             self.setHeader(name, value)
-        content_type, body = self._answer()
+        content_type, body = self._respond()
         self.setHeader(b"content-type", content_type)
         self.setHeader(b"content-length", b"%d" % len(body))
         self.write(body)
         self.finish()
 
-    def _answer(self) -> tuple[bytes, bytes]:
-        site: Laboratory = self.channel.site
+    def _respond(self) -> tuple[bytes, bytes]:
+        site: LabSite = self.channel.site
         hosts, origins = (self.requestHeaders.getRawHeaders(name, []) for name in (b"host", b"origin"))
-        if len(hosts) != 1 or not HERE.fullmatch(hosts[0]) or origins not in ([], [b"http://" + hosts[0]]):
+        if len(hosts) != 1 or not LOOPBACK_HOST.fullmatch(hosts[0]) or origins not in ([], [b"http://" + hosts[0]]):
             self.setResponseCode(http.FORBIDDEN)
             return TEXT, b"open this page at http://127.0.0.1 or http://localhost"
         if self.method == b"GET" and self.path in site.pages:
             return site.pages[self.path]
-        if self.method != b"POST" or self.path not in (b"/view", b"/story"):
-            self.setResponseCode(http.NOT_FOUND)
-            return TEXT, b"there is nothing here"
-        try:
-            session = read_session(self.args.get(b"session", [b""])[0])
-            if self.path == b"/view":
-                return JSON, site.view(session).encode()
-            self.setHeader(POLICY, INLINE)
-            return HTML, story_of(session).encode()
-        except BadSession as error:
-            self.setResponseCode(http.BAD_REQUEST)
-            return TEXT, str(error).encode()
+        if self.method == b"POST":
+            try:
+                return self._post(site)
+            except BadSession as error:
+                self.setResponseCode(http.BAD_REQUEST)
+                return TEXT, str(error).encode()
+        return self._not_found()
+
+    def _post(self, site: LabSite) -> tuple[bytes, bytes]:
+        match self.path:
+            case b"/scenario" if scenario := SCENARIOS.get(self._field(b"name").decode(errors="replace")):
+                return JSON, encode_session(scenario.prepare())
+            case b"/story":
+                page = trace_page(read_session(self._field(b"session")))
+                self.setHeader(POLICY, TRACE_POLICY)
+                return HTML, page.encode()
+            case b"/view":
+                lab = site.replay(read_session(self._field(b"session")))
+            case b"/next-event" | b"/next-milestone":
+                session, after = read_session(self._field(b"session")), self._field(b"after")
+                if not re.fullmatch(rb"\d{1,6}", after) or int(after) > SECONDS_MAX * 1000:
+                    raise BadSession(f"`after` must be an integer from 0 to {SECONDS_MAX * 1000}")
+                lab = site.replay(session.until(int(after)))
+                lab.seek(session, milestones_only=self.path == b"/next-milestone")
+            case _:
+                return self._not_found()
+        return JSON, json.dumps(view_of(lab)).encode()
+
+    def _field(self, name: bytes) -> bytes:
+        value: bytes = self.args.get(name, [b""])[0]
+        return value
+
+    def _not_found(self) -> tuple[bytes, bytes]:
+        self.setResponseCode(http.NOT_FOUND)
+        return TEXT, b"not found"

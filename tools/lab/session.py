@@ -1,4 +1,4 @@
-"""A session of the laboratory: what a person did and when, as a file that can be saved, shared and replayed."""
+"""The session file: a seed and the user's timed steps, which together determine a run of the laboratory."""
 
 import json
 from typing import Any
@@ -23,79 +23,104 @@ FIELDS = {
     "mend": ("replica", "other"),
     "drop": ("message",),
     "delay": ("message",),
+    "remove voter": ("replica",),
+    "add voter": ("replica",),
 }
-"""What a step can do, with the names of its numbers."""
+"""Each action with the names of its arguments. Saved sessions contain these strings, so they never change."""
 
 
 class BadSession(Exception):
-    """A session cannot be replayed. The text says why."""
+    """A session is malformed, or one of its steps is impossible."""
 
 
 @attrs.frozen
 class Step:
-    """Something that a person did, `at_ms` milliseconds after the start. Replicas count from 1, as in the paper."""
+    """A user's action, `at_ms` after the start. Replicas are numbered from 1, as in the Raft paper."""
 
     at_ms: int
-    does: str
-    numbers: tuple[int, ...]
+    action: str
+    arguments: tuple[int, ...]
 
 
 @attrs.frozen
 class Session:
-    """The steps in the order of their times, and when the session ends. The seed decides everything else."""
+    """The steps in chronological order, and the end time. The seed determines everything else."""
 
     seed: int
     replicas: int
     steps: tuple[Step, ...]
     ends_ms: int
+    compaction: bool = False
+    """Whether replicas compact their logs after a few entries, so that a lagging follower needs a snapshot."""
+    scenario: str = ""
+    """The name of the scenario that the session began with. It selects the guide and does not affect the run."""
+
+    def until(self, at_ms: int) -> "Session":
+        """Return this session, truncated or extended to end at `at_ms`."""
+        return attrs.evolve(self, steps=tuple(step for step in self.steps if step.at_ms <= at_ms), ends_ms=at_ms)
 
     def continues(self, other: "Session") -> bool:
-        """Return whether this session is the other one and what came after it."""
+        """Return whether `other` is a prefix of this session."""
         count = len(other.steps)
         return (
-            (self.seed, self.replicas, self.steps[:count]) == (other.seed, other.replicas, other.steps)
+            attrs.evolve(self, steps=self.steps[:count], ends_ms=other.ends_ms) == other
             and self.ends_ms >= other.ends_ms
             and all(step.at_ms >= other.ends_ms for step in self.steps[count:])
         )
 
 
+def encode_session(session: Session) -> bytes:
+    """Return the contents of a session file."""
+    steps = [
+        {"at": step.at_ms, "do": step.action, **dict(zip(FIELDS[step.action], step.arguments, strict=True))}
+        for step in session.steps
+    ]
+    setup = {name: getattr(session, name) for name in ("seed", "replicas", "compaction", "scenario")}
+    return json.dumps({"version": VERSION, **setup, "steps": steps, "ends": session.ends_ms}).encode()
+
+
 def read_session(text: bytes) -> Session:
-    """Read a session from the contents of its file. Raises BadSession."""
+    """Parse the contents of a session file. Raises BadSession."""
     try:
         data = json.loads(text.decode())
     except (ValueError, RecursionError):
-        raise BadSession("this is not a session of the laboratory: it is not JSON") from None
+        raise BadSession("not a laboratory session: it is not JSON") from None
     if not isinstance(data, dict) or "steps" not in data:
-        raise BadSession("this is not a session of the laboratory: it has no steps")
+        raise BadSession("not a laboratory session: it has no steps")
     if data.get("version") != VERSION:
-        raise BadSession(f"this session has another version than {VERSION}")
-    seed = _number(data, "seed", 0, SEED_MAX)
-    replicas = _number(data, "replicas", 1, REPLICAS_MAX)
-    ends_ms = _number(data, "ends", 0, SECONDS_MAX * 1000)
+        raise BadSession(f"unsupported session version: `version` must be {VERSION}")
+    seed = _integer(data, "seed", 0, SEED_MAX)
+    replicas = _integer(data, "replicas", 1, REPLICAS_MAX)
+    ends_ms = _integer(data, "ends", 0, SECONDS_MAX * 1000)
+    compaction, scenario = data.get("compaction", False), data.get("scenario", "")
+    if not isinstance(compaction, bool):
+        raise BadSession("`compaction` must be true or false")
+    if not isinstance(scenario, str):
+        raise BadSession("`scenario` must be a string")
     steps = data["steps"]
     if not isinstance(steps, list) or len(steps) > STEPS_MAX:
-        raise BadSession(f"steps must be a list of at most {STEPS_MAX}")
-    read: list[Step] = []
+        raise BadSession(f"`steps` must be a list of at most {STEPS_MAX} steps")
+    parsed: list[Step] = []
     for number, step in enumerate(steps, 1):
         try:
-            read.append(_read_step(step, read[-1].at_ms if read else 0, ends_ms, replicas))
+            parsed.append(_read_step(step, parsed[-1].at_ms if parsed else 0, ends_ms, replicas))
         except BadSession as error:
             raise BadSession(f"step {number}: {error}") from None
-    return Session(seed, replicas, tuple(read), ends_ms)
+    return Session(seed, replicas, tuple(parsed), ends_ms, compaction, scenario)
 
 
 def _read_step(data: Any, earliest_ms: int, ends_ms: int, replicas: int) -> Step:
-    does = data.get("do") if isinstance(data, dict) else None
-    if not isinstance(does, str) or does not in FIELDS:
+    action = data.get("do") if isinstance(data, dict) else None
+    if not isinstance(action, str) or action not in FIELDS:
         raise BadSession(f"`do` must be one of: {', '.join(FIELDS)}")
-    at_ms = _number(data, "at", earliest_ms, ends_ms)
-    numbers = [_number(data, name, 1, MESSAGES_MAX if name == "message" else replicas) for name in FIELDS[does]]
-    if numbers[1:] == numbers[:1]:
-        raise BadSession("a link has two different ends")
-    return Step(at_ms, does, tuple(numbers))
+    at_ms = _integer(data, "at", earliest_ms, ends_ms)
+    arguments = [_integer(data, name, 1, MESSAGES_MAX if name == "message" else replicas) for name in FIELDS[action]]
+    if arguments[1:] == arguments[:1]:
+        raise BadSession("`replica` and `other` must differ")
+    return Step(at_ms, action, tuple(arguments))
 
 
-def _number(data: dict[str, Any], name: str, least: int, most: int) -> int:
+def _integer(data: dict[str, Any], name: str, least: int, most: int) -> int:
     value = data.get(name)
     if type(value) is not int or not least <= value <= most:
         raise BadSession(f"`{name}` must be an integer from {least} to {most}")

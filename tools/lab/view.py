@@ -1,4 +1,4 @@
-"""What the page of the laboratory shows: the state of all replicas, messages and calls, as data for JSON."""
+"""The page's view of a run, as JSON data: replicas, messages in flight, client requests and recent events."""
 
 from collections import defaultdict
 from typing import Any
@@ -6,24 +6,20 @@ from typing import Any
 from madkv.raft.bounds import ELECTION_TICKS
 from madkv.raft.core import RaftCore, Role
 from madkv.raft.messages import Append, Heartbeat, HeartbeatReply, PreVote, PreVoteReply, Vote, VoteReply
+from tools.lab.explain import blockers, vote_objections, why_pending
 from tools.lab.lab import Lab, core_of
 from tools.lab.network import Flight
-from tools.lab.reasons import chances, missing, reasons
+from tools.lab.scenarios import SCENARIOS
 from tools.sim.group import Machine
-from tools.trace.events import Kind, LogEntry, State
-from tools.trace.wording import call_text
+from tools.trace.events import LogEntry, State
 
-SILENT = {Kind.HEARTBEAT, Kind.REQUEST, Kind.MESSAGE}
-"""Events that the page does not list, because it draws the messages."""
-EXPECTED = "would vote for"
-"""Begins the texts of events that only a refusal would make worth listing."""
 EVENTS_SHOWN = 60
-CALLS_SHOWN = 8
+REQUESTS_SHOWN = 8
 TIMEOUT_TICKS_MAX = 2 * ELECTION_TICKS
 
 
 def view_of(lab: Lab) -> dict[str, Any]:
-    """Return the state of a laboratory. Times are in milliseconds."""
+    """Return the current state of a run. Times are in milliseconds."""
     states: dict[str, State] = {}
     logs: dict[str, dict[int, LogEntry]] = defaultdict(dict)
     pairs: dict[str, dict[str, str | None]] = defaultdict(dict)
@@ -32,7 +28,7 @@ def view_of(lab: Lab) -> dict[str, Any]:
         kept = {at: entry for at, entry in logs[name].items() if state.first_index <= at <= state.last_index}
         states[name], logs[name] = state, kept | {entry.index: entry for entry in state.log}
         pairs[name] |= dict(state.pairs)
-    told = [event for event in lab.story.events if event.kind not in SILENT and not event.text.startswith(EXPECTED)]
+    scenario = SCENARIOS.get(lab.session.scenario)
     return {
         "now": round(lab.world.now * 1000),
         "replicas": [
@@ -40,6 +36,7 @@ def view_of(lab: Lab) -> dict[str, Any]:
                 "name": name,
                 "role": state.role,
                 "isUp": machine.is_up,
+                "isVoter": machine.member in lab.configuration.voters,
                 "term": state.term,
                 "votedFor": state.voted_for,
                 "committed": state.commit_index,
@@ -49,7 +46,7 @@ def view_of(lab: Lab) -> dict[str, Any]:
                 "log": [[entry.index, entry.term, entry.text] for entry in logs[name].values()],
                 "pairs": [pair for pair in pairs[name].items() if pair[1] is not None],
                 "hangs": machine.disk.hangs,
-                **_candidate(lab, machine),
+                **_election_state(lab, machine),
             }
             for machine in lab.group.machines
             for name, state in [(str(machine), states[str(machine)])]
@@ -57,19 +54,17 @@ def view_of(lab: Lab) -> dict[str, Any]:
         "messages": [_message(flight) for flight in lab.network.flights.values()],
         "cut": sorted([one + 1, other + 1] for one, other in lab.network.cut if one < other),
         "calls": [
-            f"{call_text(call.operation)} at {call.machine}: {call.told or missing(lab, call)}"
-            for call in lab.calls[-CALLS_SHOWN:]
+            f"{request}: {request.response or why_pending(lab, request)}" for request in lab.requests[-REQUESTS_SHOWN:]
         ],
-        "events": [
-            [_ms(event.at_ns / 1e9), f"{event.lane.name} {event.told}" if event.lane else event.told]
-            for event in told[-EVENTS_SHOWN:]
-        ],
-        "reasons": reasons(lab),
+        "events": [[entry.at_ms, entry.text, entry.is_milestone] for entry in lab.journal.entries[-EVENTS_SHOWN:]],
+        "reasons": blockers(lab),
+        "hasFailed": lab.failure is not None,
+        "isGoalReached": scenario is not None and scenario.is_goal_reached(lab),
     }
 
 
-def _candidate(lab: Lab, machine: Machine) -> dict[str, Any]:
-    """Return what decides whether a replica becomes the leader."""
+def _election_state(lab: Lab, machine: Machine) -> dict[str, Any]:
+    """Return a replica's election timer, the votes it has received, and who would vote for it."""
     core = core_of(machine)
     if core is None:
         return {"timer": None, "votes": [], "chances": []}
@@ -77,46 +72,46 @@ def _candidate(lab: Lab, machine: Machine) -> dict[str, Any]:
     return {
         "timer": _timer(lab, machine, core),
         "votes": [[member.replica + 1, granted] for member, granted in sorted(votes.items())],
-        "chances": chances(lab, machine, core),
+        "chances": vote_objections(lab, machine, core),
     }
 
 
 def _timer(lab: Lab, machine: Machine, core: RaftCore) -> list[float] | None:
-    """Return when the election time-out ends, and how long the longest one takes. A leader has none."""
+    """Return the election deadline and the maximum election timeout, or None for a leader."""
     if core.role is Role.LEADER or machine.replica is None:
         return None
     ticks, seconds = machine.replica._ticks, lab.group.tuning.tick_seconds
-    passed = machine.clock.seconds() - ticks._last
-    ends = lab.world.now - passed + (core._timeout - core.elapsed) * seconds
-    return [_ms(ends), _ms(TIMEOUT_TICKS_MAX * seconds)]
+    elapsed = machine.clock.seconds() - ticks._last
+    deadline = lab.world.now - elapsed + (core._timeout - core.elapsed) * seconds
+    return [_ms(deadline), _ms(TIMEOUT_TICKS_MAX * seconds)]
 
 
 def _message(flight: Flight) -> dict[str, Any]:
     message = flight.message
     match message:
         case None:
-            looks = "client"
+            shape = "client"
         case Heartbeat() | HeartbeatReply():
-            looks = "heartbeat"
+            shape = "heartbeat"
         case Vote() | PreVote():
-            looks = "question"
+            shape = "question"
         case VoteReply() | PreVoteReply():
-            looks = "yes" if message.granted else "no"
+            shape = "yes" if message.granted else "no"
         case Append() if message.entries:
-            looks = "entry"
+            shape = "entry"
         case _:
-            looks = "answer"
+            shape = "answer"
     return {
         "number": flight.number,
         "from": max(0, flight.sender + 1),
         "to": max(0, flight.to + 1),
-        "looks": looks,
+        "looks": shape,
         "term": 0 if message is None else message.term,
         "text": flight.arrow.sent.text,
         "entry": message.entries[0].index if isinstance(message, Append) and message.entries else 0,
         "since": _ms(flight.since),
         "until": _ms(flight.until),
-        "share": round(flight.share, 3),
+        "share": round(flight.progress, 3),
         "isLost": flight.is_lost,
     }
 

@@ -1,104 +1,119 @@
 "use strict";
 
-// The session, which this page keeps as a list of steps, and what the server says about its state at a time.
+// The controller. The page owns the session, a list of timed steps; the server computes its state at any time.
 
-const AHEAD_MS = 100; // of real time that is asked for at once while the session runs
-const WHOLE_MS = 300_000;
-const LOOK_AHEAD_MS = [100, 1000, 5000];
+const PREFETCH_MS = 100; // of real time, requested at once while running
+const SESSION_MS_MAX = 300_000;
 
-const element = (id) => document.getElementById(id);
 const page = {
+  guides: {}, // by scenario name
+  origin: null, // the session and time that "Start over" returns to
   session: null,
-  past: [], // what `undo` goes back to
+  undoStack: [],
   state: null, // at `state.now`
-  shown: 0, // the time that is drawn, at most `state.now`
-  chosen: {}, // a replica, a link or a message
+  animatedMs: 0, // the time that the ring shows, at most `state.now`
+  selection: {}, // a replica, a link or a message
   isRunning: false,
-  isAsking: false,
-  wanted: null, // the time to ask for next
-  drawnAt: 0,
+  queue: Promise.resolve(),
+  queued: 0,
+  targetMs: null, // of a queued `goTo`
+  lastFrameAt: 0,
   ring: null,
 };
 
-// --- The server --------------------------------------------------------------------------------------------------------
+// --- Server ------------------------------------------------------------------------------------------------------------
 
-// Steps up to a time: the future may be played again, until a new step replaces it.
-const until = (at) => ({ ...page.session, steps: page.session.steps.filter((step) => step.at <= at), ends: at });
-
-const post = (session) => postText(JSON.stringify(session));
-
-async function postText(session) {
-  const answer = await fetch("view", { method: "POST", body: new URLSearchParams({ session }) });
-  if (!answer.ok) throw new Error(await answer.text());
-  return answer.json();
+async function post(path, fields) {
+  const request = fetch(path, { method: "POST", body: new URLSearchParams(fields) });
+  const response = await request.catch(() => Promise.reject(new Error("No response. Is the laboratory still running?")));
+  if (!response.ok) throw new Error(await response.text());
+  return response.json();
 }
 
-// Do something that needs the server, and tell what went wrong.
-async function attempt(work) {
-  try {
-    await work();
-    tell("");
-  } catch (error) {
-    setRunning(false);
-    tell(error instanceof TypeError ? "The laboratory does not answer: has it ended?" : error.message);
-  }
-}
+// The session up to a time. Later steps stay recorded and replay again, until a new action replaces them.
+const prefix = (session, at) => ({ ...session, steps: session.steps.filter((step) => step.at <= at), ends: at });
+const fetchState = (session, at) => post("view", { session: JSON.stringify(prefix(session, at)) });
 
-function tell(problem) {
-  element("problem").hidden = !problem;
-  element("problem").textContent = problem;
-}
-
-// Go to a time. While one answer is awaited, only the last wish is kept.
-async function go(at) {
-  page.wanted = Math.max(0, Math.min(Math.round(at), WHOLE_MS));
-  if (page.isAsking) return;
-  page.isAsking = true;
-  await attempt(async () => {
-    while (page.wanted !== null) {
-      const [session, asked] = [page.session, until(page.wanted)];
-      page.wanted = null;
-      const state = await post(asked);
-      if (session === page.session) show(state);
-      if (state.now < asked.ends) setRunning(false); // A mistake in the code has ended the run.
+// Run commands one at a time, so that each of several quick clicks starts from the result of the previous one.
+function enqueue(command) {
+  const countQueued = (change) => (document.querySelector("main").ariaBusy = (page.queued += change) > 0);
+  countQueued(1);
+  page.queue = page.queue.then(async () => {
+    try {
+      notify("");
+      await command();
+    } catch (error) {
+      setRunning(false);
+      notify(error.message, "error");
     }
+    countQueued(-1);
   });
-  page.isAsking = false;
 }
 
-// --- Steps -------------------------------------------------------------------------------------------------------------
-
-// Do something now, in one step or several. What was recorded after this moment is replaced.
-const act = (...steps) =>
-  attempt(async () => {
-    const { now } = page.state;
-    const session = until(now);
-    session.steps.push(...steps.map((step) => ({ at: now, ...step })));
-    const state = await post(session);
-    page.past.push({ session: page.session, now });
-    page.session = session;
-    show(state);
-  });
-
-function undo() {
-  const last = page.past.pop();
-  if (!last) return;
-  page.session = last.session;
-  goTo(last.now);
+function notify(text, className = "") {
+  Object.assign(element("notice"), { hidden: !text, textContent: text, className });
 }
 
-function goTo(at) {
-  setRunning(false);
-  return go(at);
+// --- Sessions and actions ----------------------------------------------------------------------------------------------
+
+// Switch to another session or another version of this one. Nothing changes if the server rejects it.
+async function load(session, at, origin) {
+  const state = await fetchState(session, at);
+  const isNew = origin !== page.origin;
+  Object.assign(page, { session, origin });
+  if (isNew) {
+    page.selection = {};
+    page.ring = new Ring(element("ring"), session.replicas, select);
+    renderGuide(page.guides[session.scenario]);
+    element("setup").value = origin.setup;
+  }
+  render(state);
 }
 
-function begin(session) {
-  Object.assign(page, { session, past: [], shown: 0, chosen: {}, state: null });
-  page.ring = new Ring(element("ring"), session.replicas, choose);
-  goTo(0);
+async function loadUndoably(session, at, origin) {
+  const previous = page.state && [page.session, page.state.now, page.origin];
+  await load(session, at, origin);
+  if (previous) page.undoStack.push(previous);
+  element("undo").ariaDisabled = !page.undoStack.length;
 }
 
-const fresh = (replicas) => ({ version: 1, seed: Math.floor(Math.random() * 1e6), replicas, steps: [], ends: 0 });
+async function undo() {
+  if (page.undoStack.length) await load(...page.undoStack.pop());
+  element("undo").ariaDisabled = !page.undoStack.length;
+}
+
+// `setup` is the session's entry in the menu.
+const begin = (session, at, setup) => loadUndoably({ ...session }, at, { session, at, setup });
+const reset = () => begin(page.origin.session, page.origin.at, page.origin.setup);
+const beginSaved = (session) => begin(session, 0, "");
+
+async function beginSetup(setup) {
+  if (setup in page.guides) {
+    const session = await post("scenario", { name: setup });
+    return begin(session, session.ends, setup);
+  }
+  const [seed, replicas, compaction] = [Math.floor(Math.random() * 1e6), parseInt(setup), setup.endsWith("compacting")];
+  return begin({ version: 1, seed, replicas, compaction, steps: [], ends: 0 }, 0, setup);
+}
+
+// Apply an action to a selection now. This discards the steps that were recorded after the current time.
+function act(action, selection) {
+  const { state } = page;
+  let targets = [selection];
+  if (action === "cut" || action === "mend") {
+    const links = selectedLinks(state, selection).filter((link) => isLinkDown(state, link) === (action === "mend"));
+    targets = links.map(([replica, other]) => ({ replica, other }));
+  }
+  const session = prefix(page.session, state.now);
+  session.steps.push(...targets.map((target) => ({ at: state.now, do: action, ...target })));
+  return loadUndoably(session, state.now, page.origin);
+}
+
+function select(selection) {
+  page.selection = selection;
+  if (selection.message) setRunning(false); // or it would be delivered before the user can act on it
+  render(page.state);
+}
 
 // --- Time --------------------------------------------------------------------------------------------------------------
 
@@ -107,138 +122,77 @@ function setRunning(isRunning) {
   element("play").textContent = isRunning ? "Pause" : "Run";
 }
 
-function frame(at) {
-  const passed = (at - page.drawnAt) * element("speed").value;
-  page.drawnAt = at;
-  if (page.state) {
-    page.shown = Math.min(page.state.now, page.shown + passed);
-    const ahead = Math.max(1, AHEAD_MS * element("speed").value);
-    if (page.isRunning && page.state.now === WHOLE_MS) {
-      setRunning(false);
-      tell("This is the end: a session lasts for five minutes at most.");
-    }
-    if (page.isRunning && !page.isAsking && page.shown > page.state.now - ahead / 2) go(page.state.now + ahead);
-    page.ring.move(page.shown);
-  }
-  requestAnimationFrame(frame);
-}
-
-const momentsOf = (state) => state.events.map(([at]) => Math.ceil(at));
-
-const back = () => goTo(Math.max(0, ...momentsOf(page.state).filter((at) => at < page.state.now)));
-
-// Go to the next thing that happens.
-function step() {
+// Wrap a command as an event handler that first pauses the run.
+const paused = (command) => (argument) => {
   setRunning(false);
-  return attempt(async () => {
-    const { now } = page.state;
-    let next;
-    for (const ms of LOOK_AHEAD_MS) {
-      next ??= momentsOf(await post(until(Math.min(now + ms, WHOLE_MS)))).find((at) => at > now);
-    }
-    await go(next ?? now + LOOK_AHEAD_MS[LOOK_AHEAD_MS.length - 1]);
+  enqueue(() => command(argument));
+};
+
+const moveTo = async (at) => render(await fetchState(page.session, Math.min(Math.round(at), SESSION_MS_MAX)));
+
+// Dragging the slider requests times faster than the server replays them, so only the latest one is fetched.
+function goTo(at) {
+  const isQueued = page.targetMs !== null;
+  page.targetMs = at;
+  setRunning(false);
+  if (isQueued) return;
+  enqueue(() => {
+    const target = page.targetMs;
+    page.targetMs = null;
+    return moveTo(target);
   });
 }
 
-// --- What is shown -----------------------------------------------------------------------------------------------------
+const back = () => moveTo(Math.max(0, ...page.state.events.map(([at]) => at).filter((at) => at < page.state.now)));
 
-function show(state) {
-  const isJump = !page.state || !page.isRunning || state.now < page.state.now;
+// `what` is "event" or "milestone".
+async function seek(what) {
+  const after = page.state.now;
+  render(await post(`next-${what}`, { session: JSON.stringify(page.session), after }));
+  const { now, events, hasFailed } = page.state;
+  const isFound = events.some(([at, , isMilestone]) => at > after && (isMilestone || what === "event"));
+  if (!isFound && !hasFailed && now < SESSION_MS_MAX && !page.session.steps.some((step) => step.at === now)) {
+    notify(`No ${what} within ${(now - after) / 1000} s. Send a request or inject a fault.`);
+  }
+}
+
+function animate(frameAt) {
+  const speed = element("speed").value;
+  const elapsed = (frameAt - page.lastFrameAt) * speed;
+  page.lastFrameAt = frameAt;
+  if (page.state) {
+    const ahead = Math.max(1, PREFETCH_MS * speed);
+    page.animatedMs = Math.min(page.state.now, page.animatedMs + elapsed);
+    if (page.isRunning && !page.queued && page.animatedMs > page.state.now - ahead / 2) {
+      enqueue(() => moveTo(page.state.now + ahead));
+    }
+    page.ring.move(page.animatedMs);
+  }
+  requestAnimationFrame(animate);
+}
+
+function render(state) {
+  if (state.isGoalReached && !page.state?.isGoalReached) {
+    setRunning(false);
+    notify("✓ The scenario has reached its goal. The guide explains the result.");
+  }
+  if (!page.isRunning || state.now < page.state.now) page.animatedMs = state.now;
   page.state = state;
   page.session.ends = Math.max(page.session.ends, state.now);
-  if (isJump) page.shown = state.now;
+  if (state.now === SESSION_MS_MAX) notify("A session ends after five simulated minutes.");
+  if (state.hasFailed || state.now === SESSION_MS_MAX) setRunning(false);
   element("time").max = page.session.ends;
-  element("time").value = state.now;
-  element("now").textContent = `${(state.now / 1000).toFixed(3)} s`;
-  list("reasons", state.reasons, "Nothing waits.");
-  list("calls", state.calls, "No client has called yet.");
-  list("events", state.events.map(([at, text]) => `${(at / 1000).toFixed(3)} ${text}`).reverse(), "");
-  showLogs(state);
-  showChosen();
+  if (page.targetMs === null) element("time").value = state.now;
+  element("now").textContent = `${formatTime(state.now)} s`;
+  renderLists(state);
+  renderLogs(state);
+  renderSelection(state, page.selection);
+  renderLesson(state.isGoalReached ? page.guides[page.session.scenario].lesson : "");
+  page.ring.render(state, page.selection);
+  page.ring.move(page.animatedMs);
 }
 
-function list(id, texts, none) {
-  const lines = texts.length ? texts : [none];
-  const shown = [...element(id).children].map((line) => line.textContent);
-  if (String(shown) !== String(lines)) element(id).replaceChildren(...lines.map((text) => make("li", "", text)));
-}
-
-function choose(chosen) {
-  page.chosen = chosen;
-  if (chosen.message) setRunning(false); // or it would be gone
-  if (page.state) showChosen();
-}
-
-// What is chosen, and what can be done with it.
-function showChosen() {
-  const { state, chosen } = page;
-  const message = state.messages.find((each) => each.number === chosen.message);
-  const replica = state.replicas[chosen.replica - 1];
-  let [about, kinds] = ["Choose a replica, a link or a message to change something.", []];
-  if (replica) {
-    kinds = kindsOf(replica);
-    about = aboutReplica(replica);
-  } else if (chosen.link) {
-    const [one, other] = chosen.link;
-    kinds = [isCut({ one, other }) ? "cut" : "link"];
-    about = `The link between S${one} and S${other} ${isCut({ one, other }) ? "is cut" : "works"}.`;
-  } else if (message) {
-    kinds = message.isLost ? [] : ["message"];
-    about = `${message.from ? `S${message.from}` : "Client"} to ${message.to ? `S${message.to}` : "client"}: ${message.text}`;
-  }
-  element("about").textContent = about;
-  for (const button of element("actions").children) button.hidden = !kinds.includes(button.dataset.for);
-  page.ring.show(state, chosen);
-}
-
-const linksOf = (replica) => page.ring.links.filter(({ one, other }) => [one, other].includes(replica));
-const isCut = ({ one, other }) => page.state.cut.some((link) => String(link) === String([one, other]));
-
-// Which buttons are for a replica now.
-function kindsOf(replica) {
-  const links = linksOf(page.chosen.replica);
-  const kinds = [links.some(isCut) ? "cut off" : "", links.every(isCut) ? "" : "linked"];
-  if (replica.role === "down") return [...kinds, "down"];
-  return [...kinds, "up", replica.hangs ? "hangs" : "works", replica.role === "leader" ? "leads" : "follows"];
-}
-
-function aboutReplica({ name, role, chances }) {
-  if (role === "down") return `${name} does not run.`;
-  if (role === "leader") return `${name} leads.`;
-  const voters = (reason) => chances.flatMap(([voter, why]) => (why === reason ? [voter] : [])).join(", ");
-  const reasons = [...new Set(chances.map(([, why]) => why))].filter(Boolean);
-  const not = reasons.map((why) => ` Not ${voters(why)}: ${why}.`);
-  return `Would vote for ${name} now: ${voters("") || "none"}.${not.join("")}`;
-}
-
-function pressed({ dataset }) {
-  const { replica, link, message } = page.chosen;
-  if (dataset.all) {
-    const links = linksOf(replica).filter((each) => isCut(each) === (dataset.do === "mend"));
-    act(...links.map(({ one, other }) => ({ do: dataset.do, replica: one, other })));
-  } else {
-    act({ do: dataset.do, ...(replica ? { replica } : link ? { replica: link[0], other: link[1] } : { message }) });
-  }
-}
-
-// --- The table of logs, which is that of story pages -------------------------------------------------------------------
-
-const story = { entries: [] };
-const stateAt = (replica) => replica;
-const pairsAt = (replica) => new Map(replica.pairs);
-const logAt = (replica) => replica.places;
-
-function showLogs({ replicas }) {
-  story.entries = replicas.flatMap((replica) => replica.log);
-  for (const entry of story.entries) entry[2] = entry[2].replace(/^PUT (\S+) (\S+)$/, "$1 = $2");
-  for (const replica of replicas) {
-    replica.places = [];
-    for (const entry of replica.log) replica.places[entry[0]] = story.entries.indexOf(entry);
-  }
-  element("moment").replaceChildren(logTable(replicas));
-}
-
-// --- Files, keys and buttons -------------------------------------------------------------------------------------------
+// --- Files and controls ------------------------------------------------------------------------------------------------
 
 function save() {
   const link = make("a");
@@ -248,43 +202,46 @@ function save() {
   URL.revokeObjectURL(link.href);
 }
 
-const open = (file) =>
-  attempt(async () => {
-    const text = await file.text();
-    await postText(text); // It says what is wrong with the file.
-    begin(JSON.parse(text));
-  });
-
-const play = () => setRunning(!page.isRunning);
-const CLICKS = { play, step, back, undo, save, open: () => element("file").click() };
-const KEYS = { " ": play, ArrowRight: step, ArrowLeft: back };
-const CHANGES = {
-  file: ({ files }) => open(files[0]),
-  time: ({ value }) => goTo(Number(value)),
-  replicas: (select) => {
-    begin(fresh(Number(select.value)));
-    select.value = "";
-  },
-};
-
-async function start() {
-  readColours();
-  matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => (readColours(), show(page.state)));
-  for (const [id, act] of Object.entries(CLICKS)) element(id).addEventListener("click", act);
-  for (const [id, act] of Object.entries(CHANGES)) element(id).addEventListener("input", ({ target }) => act(target));
-  element("story").addEventListener("submit", ({ target }) => (target.session.value = JSON.stringify(page.session)));
-  element("actions").addEventListener("click", ({ target }) => target.dataset.do && pressed(target));
-  element("events").addEventListener("pointerdown", ({ target }) => {
-    const place = [...element("events").children].indexOf(target);
-    if (place >= 0) goTo(momentsOf(page.state).reverse()[place]);
-  });
-  document.addEventListener("keydown", (event) => {
-    if (event.target.matches("input, select, button") || !(event.key in KEYS)) return;
-    event.preventDefault();
-    KEYS[event.key]();
-  });
-  begin((await (await fetch("opened")).json()) ?? fresh(5));
-  requestAnimationFrame(frame);
+async function openFile(input) {
+  const text = await input.files[0].text();
+  input.value = ""; // Otherwise choosing the same file again would fire no event.
+  await post("view", { session: text }); // The server validates the whole file.
+  await beginSaved(JSON.parse(text));
 }
 
-start();
+function bindControls() {
+  const commands = {
+    play: () => setRunning(!page.isRunning),
+    back: paused(back),
+    step: paused(() => seek("event")),
+    milestone: paused(() => seek("milestone")),
+    undo: paused(undo),
+    reset: paused(reset),
+    save: () => enqueue(save),
+    open: () => element("file").click(),
+  };
+  const on = (id, type, handler) => element(id).addEventListener(type, ({ target }) => handler(target));
+  for (const [id, command] of Object.entries(commands)) on(id, "click", command);
+  bindShortcuts({ " ": commands.play, ArrowLeft: commands.back, ArrowRight: commands.step, n: commands.milestone, u: commands.undo });
+  on("file", "change", paused(openFile));
+  on("setup", "change", ({ value }) => paused(beginSetup)(value));
+  on("time", "input", ({ value }) => goTo(Number(value)));
+  on("story", "submit", (form) => (form.session.value = JSON.stringify(page.session)));
+  on("events", "click", (target) => target.closest("li") && goTo(Number(target.closest("li").dataset.at)));
+  on("actions", "click", ({ dataset, ariaDisabled }) => {
+    const { selection } = page;
+    if (dataset.do && ariaDisabled !== "true") enqueue(() => act(dataset.do, selection));
+  });
+}
+
+enqueue(async () => {
+  const get = async (path) => (await fetch(path)).json();
+  readColours();
+  matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => (readColours(), render(page.state)));
+  page.guides = await get("scenarios");
+  element("scenarios").append(...Object.entries(page.guides).map(([name, { title }]) => new Option(title, name)));
+  bindControls();
+  requestAnimationFrame(animate);
+  const saved = await get("opened");
+  await (saved ? beginSaved(saved) : beginSetup("5"));
+});

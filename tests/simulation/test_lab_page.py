@@ -1,0 +1,277 @@
+"""The laboratory's page in Chromium, with real mouse and key events. `MADKV_PICTURES=DIR` keeps screenshots."""
+
+import json
+import os
+import re
+import signal
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+from tests.monitor.browser import CHROMIUM, HOW_TO_GET, START_SECONDS_MAX, Browser
+from tests.processes import Process
+from tools.lab.scenarios import SCENARIOS
+
+pytestmark = pytest.mark.skipif(CHROMIUM is None, reason=HOW_TO_GET)
+
+LAPTOP = 1366, 650
+"""The viewport of a browser on a 1366 x 768 screen."""
+PHONE = 390, 700
+SESSION = {"version": 1, "seed": 2, "replicas": 5, "steps": [{"at": 0, "do": "time out", "replica": 1}], "ends": 0}
+KEY_CODES = {"Tab": 9, "Enter": 13, " ": 32, "ArrowLeft": 37, "ArrowRight": 39, "ArrowDown": 40, "n": 78, "u": 85}
+IS_VISIBLE = """(target) => {
+    const { left, top, bottom } = target.getBoundingClientRect();
+    return [top + 2, bottom - 2].every((y) => target.contains(document.elementFromPoint(left + 8, y)));
+}"""
+"""Whether an element is in the viewport from top to bottom, and neither clipped nor covered."""
+
+
+def css(selector):
+    return f"document.querySelector({json.dumps(selector)})"
+
+
+def named(name):
+    """Return an expression for the replica or the visible button with this name."""
+    text = "(each.querySelector('text') ?? each).textContent"
+    return f"[...document.querySelectorAll('.node, button:not([hidden])')].find((each) => {text} === '{name}')"
+
+
+class Page(Browser):
+    """A browser on the laboratory's page. Every input waits until the page has processed it."""
+
+    def wait(self, expression):
+        self.wait_for(expression, START_SECONDS_MAX)
+
+    def wait_until_idle(self):
+        self.wait("page.isRunning || !document.querySelector('[aria-busy=true]')")
+
+    def click(self, target):
+        self.value(f"{target}.scrollIntoView({{ block: 'nearest' }})")
+        box = self.value(f"{target}.getBoundingClientRect().toJSON()")
+        x, y = box["x"] + box["width"] / 2, box["y"] + box["height"] / 2
+        for kind in ("mousePressed", "mouseReleased"):
+            self.call("Input.dispatchMouseEvent", type=kind, x=x, y=y, button="left", clickCount=1)
+        self.wait_until_idle()
+
+    def press(self, key):
+        text = {"Enter": "\r"}.get(key, key if len(key) == 1 else "")
+        for kind in ("keyDown", "keyUp"):
+            self.call("Input.dispatchKeyEvent", type=kind, key=key, text=text, windowsVirtualKeyCode=KEY_CODES[key])
+        self.wait_until_idle()
+
+    def tab_to(self, target):
+        for _ in range(80):
+            self.press("Tab")
+            if self.value(f"document.activeElement === {target}"):
+                return
+        raise AssertionError(f"Tab does not reach {target}")
+
+    def choose(self, setup):
+        self.value(f"element('setup').value = '{setup}'; element('setup').dispatchEvent(new Event('change'))")
+        self.wait_until_idle()
+
+    def go_to(self, at_ms):
+        self.value(f"goTo({at_ms})")
+        self.wait(f"page.state.now === {at_ms}")
+
+    def text(self, selector):
+        return self.value(f"{css(selector)}.innerText")
+
+    def is_visible(self, target):
+        return self.value(f"({IS_VISIBLE})({target})")
+
+    @property
+    def now(self):
+        return self.value("page.state.now")
+
+    @property
+    def requests(self):
+        return self.value("page.state.calls.length")
+
+    def keep_pictures(self, name):
+        if directory := os.environ.get("MADKV_PICTURES"):
+            for size in (PHONE, LAPTOP):
+                for scheme in ("dark", "light"):
+                    self.look(*size, scheme)
+                    self.value("new Promise((done) => requestAnimationFrame(() => requestAnimationFrame(done)))")
+                    self.picture(Path(directory) / f"lab-{name}-{size[0]}-{scheme}.png")
+
+
+@pytest.fixture(scope="module")
+def browser_and_url(tmp_path_factory):
+    saved = tmp_path_factory.mktemp("lab") / "saved.json"
+    saved.write_text(json.dumps(SESSION))
+    with Process([sys.executable, "-m", "tools.lab", str(saved), "open=no"]) as server, Page() as browser:
+        yield browser, server.wait_for(r"(http://\S+)")[1]
+        server.signal(signal.SIGINT)
+        assert server.wait() == 0
+
+
+@pytest.fixture
+def page(browser_and_url):
+    """A freshly loaded page at the time 0.5 s, when S1 leads."""
+    page, url = browser_and_url
+    page.errors.clear()
+    page.look(*LAPTOP, "light")
+    page.value("window.isStale = true")
+    page.open(url)
+    page.wait("!window.isStale && !!document.querySelector('.node') && page.state !== null")
+    page.go_to(500)
+    yield page
+    assert page.errors == []
+
+
+# --- Keyboard -------------------------------------------------------------------------------------------------------
+
+
+def test_space_runs_after_a_click_on_an_action(page):
+    page.click(named("S1"))
+    page.click(named("Client writes"))
+    page.wait("page.state.calls.length === 1")
+    page.press(" ")
+    assert page.text("#play") == "Pause"
+    page.wait("element('events').innerText.includes('entry 2')")
+    page.press(" ")
+    assert (page.text("#play"), page.requests) == ("Run", 1)
+
+
+@pytest.mark.parametrize("control", ["#play", "#time", "#speed", "summary", ".node"])
+def test_arrow_keys_step_after_a_click_on_a_control(page, control):
+    page.click(css(control))
+    if control == "#speed":
+        page.press("Enter")  # closes its list
+    page.go_to(500)
+    last_event_ms = page.value("Math.ceil(page.state.events.at(-1)[0])")
+    page.press("ArrowLeft")
+    assert page.now == last_event_ms
+    page.press("ArrowLeft")
+    assert page.now < last_event_ms
+    page.press("ArrowRight")
+    assert (page.now, page.value("element('speed').value")) == (last_event_ms, "0.1")
+
+
+def test_controls_focused_with_tab_keep_their_keys(page):
+    page.click(named("S1"))
+    page.click(named("Client writes"))
+    page.tab_to(named("Client writes"))
+    page.press(" ")
+    page.press("Enter")
+    assert (page.requests, page.text("#play")) == (3, "Run")
+    page.press("u")
+    assert page.requests == 2, "a key that the button does not use is still a shortcut"
+    page.tab_to(css("#speed"))
+    page.press("ArrowDown")
+    assert page.value("element('speed').value") == "0.25"
+    page.tab_to(css("#time"))
+    page.press("ArrowLeft")
+    assert page.now == 499
+    page.tab_to(named("S2"))
+    page.press(" ")
+    page.tab_to(named("Cut power"))
+    page.press("Enter")
+    assert (page.text("#about"), page.value("document.activeElement.textContent")) == ("S2 is down.", "Cut power")
+
+
+def test_a_text_field_keeps_its_keys(page):
+    page.value("document.querySelector('header').append(Object.assign(make('input'), { id: 'field' }))")
+    page.click(css("#field"))
+    for key in ("n", "ArrowLeft", " "):
+        page.press(key)
+    assert (page.value("element('field').value"), page.now, page.text("#play")) == (" n", 500, "Run")
+
+
+# --- Layout ---------------------------------------------------------------------------------------------------------
+
+
+def test_on_a_laptop_the_effect_of_an_action_is_visible_without_scrolling(page):
+    page.click(named("S1"))
+    for value in range(1, 11):  # More entries and requests than the panels show.
+        page.click(named("Client writes"))
+        page.wait(f"element('calls').innerText.includes('PUT x {value} ')")
+        page.go_to(page.now + (200 if value < 10 else 61))
+    newest_request = "[...element('calls').children].find((line) => line.innerText.includes('PUT x 10 '))"
+    newest_entry = css("#moment tbody tr:last-child .entry")
+    for target in (newest_request, css("#events li"), css("#reasons li"), newest_entry, css("#moment .pairs")):
+        assert page.is_visible(target), target
+    assert page.is_visible(named("Client writes")) and page.is_visible(css("#play"))
+    assert page.value("[...document.querySelectorAll('*')].every((each) => each.scrollTop === 0)")
+    page.keep_pictures("free-play")
+
+
+def test_on_a_phone_ring_actions_newest_event_and_time_controls_fit_on_one_screen(page):
+    page.look(*PHONE, "light")
+    page.click(named("S1"))
+    page.click(named("Client writes"))
+    page.value("element('ring').scrollIntoView()")
+    for target in (css("#ring"), named("Client writes"), css("#events li"), css("#play")):
+        assert page.is_visible(target), target
+    assert "PUT x 1" in page.text("#events li")
+    for width in (360, 390, 600, 1001, 2000):
+        page.look(width, 700, "light")
+        assert page.value("document.documentElement.scrollWidth") <= width
+
+
+# --- Scenarios and sessions -----------------------------------------------------------------------------------------
+
+FINAL_STATES = {
+    "split-vote": lambda replicas: [each["term"] for each in replicas if each["role"] == "leader"] == [2],
+    "lost-entry": lambda replicas: replicas[0]["log"][1][:2] == [2, 2],
+    "stale-leader": lambda replicas: (replicas[0]["role"], replicas[0]["pairs"]) == ("follower", [["x", "1"]]),
+    "figure-8": lambda replicas: [each["log"][1][1] for each in replicas] == [1, 1, 2, 2, 2],
+    "snapshot": lambda replicas: replicas[2]["first"] > 2 and replicas[2]["pairs"] == [["x", "7"]],
+    "membership": lambda replicas: [each["pairs"] for each in replicas if each["role"] == "leader"] == [[["x", "1"]]],
+}
+
+
+@pytest.mark.parametrize("name", SCENARIOS)
+def test_a_scenario_reaches_its_goal_with_the_last_of_at_most_ten_clicks(page, name):
+    """The clicks are read from the instructions on the page."""
+    page.choose(name)
+    assert page.is_visible(css("#instructions"))
+    instructions = page.value("element('instructions').innerHTML")
+    steps = re.findall(r"<kbd>(.+?)</kbd>(?: ×(\d))?", instructions)
+    clicks = [target for target, count in steps for _ in range(int(count or 1))]
+    assert len(clicks) <= 10
+    assert not FINAL_STATES[name](page.value("page.state.replicas"))
+    for target in clicks:
+        assert page.text("#lesson") == ""
+        page.click(named(target))
+    assert FINAL_STATES[name](page.value("page.state.replicas"))
+    assert page.text("#lesson") == SCENARIOS[name].lesson and page.is_visible(css("#lesson"))
+    page.keep_pictures(name)
+
+
+def test_a_session_begun_from_a_scenario_is_saved_opened_and_traced(page, tmp_path):
+    page.choose("snapshot")
+    prepared = page.value("page.state")
+    page.click(named("S3"))
+    page.click(named("Restart"))
+    page.value("element('milestone').click(); element('milestone').click()")  # The second click must not be lost.
+    page.wait_until_idle()
+    final = page.value("page.state")
+    assert final["isGoalReached"]
+    page.call("Page.setDownloadBehavior", behavior="allow", downloadPath=str(tmp_path))
+    page.click(named("Save"))
+    saved = tmp_path / "raft-session.json"
+    deadline = time.monotonic() + START_SECONDS_MAX
+    while not saved.exists():  # Chromium renames the file when the download is complete.
+        assert time.monotonic() < deadline
+        time.sleep(0.02)
+    page.click(named("Start over"))
+    assert page.value("page.state") == prepared
+    page.choose("3")
+    page.click(named("Undo"))
+    assert page.value("page.state") == prepared
+
+    file_input = page.call("Runtime.evaluate", expression="element('file')")["result"]["objectId"]
+    page.call("DOM.setFileInputFiles", objectId=file_input, files=[str(saved)])
+    page.wait("page.state.now === 0")
+    page.go_to(final["now"])
+    assert page.value("page.state") == final
+    assert page.text("#lesson") == SCENARIOS["snapshot"].lesson
+
+    page.value("element('story').target = '_self'")
+    page.value(f"{named('Trace')}.click()")
+    page.wait("document.title.startsWith('Laboratory session') && document.querySelectorAll('#rows li').length > 9")

@@ -1,0 +1,69 @@
+"""Builds a session from Python, by performing steps and running until a condition holds."""
+
+from collections.abc import Callable
+
+import attrs
+
+from madkv.raft.core import RaftCore
+from madkv.raft.messages import Message
+from tools.lab.lab import Lab, core_of
+from tools.lab.session import BadSession, Session, Step
+
+WAIT_MS_MAX = 10_000
+
+
+class Script:
+    """Acts on a run as a user would. `lab.session` records the steps. Replicas are numbered from 1."""
+
+    def __init__(self, session: Session) -> None:
+        self.lab = Lab(session)
+
+    def do(self, action: str, *arguments: int) -> None:
+        """Perform a step now."""
+        session = self.lab.session
+        self.lab.advance(attrs.evolve(session, steps=(*session.steps, Step(session.ends_ms, action, arguments))))
+
+    def run_until(self, condition: Callable[[], object]) -> None:
+        """Run to the first millisecond at which the condition is true. Raises BadSession if there is none."""
+        for _ in range(WAIT_MS_MAX):
+            if condition():
+                return
+            self.lab.advance(attrs.evolve(self.lab.session, ends_ms=self.lab.session.ends_ms + 1))
+        why = self.lab.failure or f"a condition did not hold within {WAIT_MS_MAX // 1000} s"
+        raise BadSession(f"the replicas do not behave as the script expects: {why}")
+
+    def core(self, replica: int) -> RaftCore:
+        """Return the Raft core of a running replica."""
+        core = core_of(self.lab.group.machines[replica - 1])
+        assert core is not None
+        return core
+
+    def in_flight(self, sender: int, to: int, kind: type[Message]) -> dict[int, Message]:
+        """Return the messages of one type that are in flight between two replicas, by number."""
+        return {
+            number: flight.message
+            for number, flight in self.lab.network.flights.items()
+            if (flight.sender + 1, flight.to + 1) == (sender, to) and isinstance(flight.message, kind)
+            if not flight.is_lost
+        }
+
+    def links(self, action: str, replica: int, *others: int) -> None:
+        """Apply `cut` or `mend` to the links between a replica and the others."""
+        for other in others:
+            self.do(action, replica, other)
+
+    def converge(self, leader: int, *followers: int) -> None:
+        """Run until the leader has committed its whole log and these followers know it."""
+        core = self.core(leader)
+        cores = [core, *map(self.core, followers)]
+        self.run_until(lambda: core.leading and all(each.commit_index == core.log.last_index for each in cores))
+
+    def elect(self, leader: int, *followers: int) -> None:
+        """Expire a replica's election timeout, and run until it has committed its no-op."""
+        self.do("time out", leader)
+        self.converge(leader, *followers)
+
+    def write(self, replica: int) -> None:
+        """Send a write, and run until the client has the response."""
+        self.do("write", replica)
+        self.run_until(lambda: self.lab.requests[-1].response)
