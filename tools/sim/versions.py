@@ -17,7 +17,7 @@ from madkv.raft.messages import Append, EntryKind, Message, SnapshotChunk
 from madkv.replica.group_level import GroupLevel
 from madkv.state.leases import is_row
 from madkv.state.operations import WriteBatch, decode
-from madkv.state.prepared import Pending
+from madkv.state.prepared import PreparedTransactions
 from madkv.state.state_machine import StateMachine
 from madkv.storage.snapshot import SESSIONS, records_of
 from madkv.wire.transactions import encode_number
@@ -62,7 +62,11 @@ def check_disk(platter: TwinDisk, known_level: int) -> None:
 
 def _check_rows(keys: Iterable[bytes], known_level: int) -> None:
     since = {LEVEL_KEY: 2}
-    newer = [key for key in keys if since.get(key, 3 if is_row(key) else 4 if Pending.is_row(key) else 1) > known_level]
+    newer = [
+        key
+        for key in keys
+        if since.get(key, 3 if is_row(key) else 4 if PreparedTransactions.is_row(key) else 1) > known_level
+    ]
     assert not newer, f"an older version finds the newer rows {newer}"
 
 
