@@ -302,7 +302,7 @@ class Manager(Node):
         if isinstance(released, MadKVError):
             return
         if self._fsm.founded is None:
-            if settings is not None and host.level.has_begun(self.leadership_changed):
+            if settings is not None and host.level.is_initialised(self.leadership_changed):
                 self._propose(Found(settings, self._first(), initial_ranges(settings.partitions, settings.splits)))
             return
         core, wanted = host.replica.core, self._fsm.wanted(MANAGERS)

@@ -1,6 +1,9 @@
-"""The Raft protocol as a pure step machine, without sockets, clocks, files, threads or random numbers of its own.
+"""The Raft protocol as a deterministic state machine: no sockets, clocks, files, threads or randomness of its own.
 
-Names and section numbers are those of two texts. "The paper" is Ongaro and Ousterhout, *In Search of an Understandable
-Consensus Algorithm* (extended version, 2014); a section or figure without a source is from it. "The dissertation" is
-Ongaro, *Consensus: Bridging Theory and Practice* (2014).
+Start with messages.py and core.py (elections), then following.py and leadership.py (replication) and read_index.py.
+docs/raft.md is a guided tour, and madkv.replica is the driver.
+
+"The paper" is Ongaro and Ousterhout, *In Search of an Understandable Consensus Algorithm* (extended version, 2014);
+section and figure numbers refer to it by default. "The dissertation" is Ongaro, *Consensus: Bridging Theory and
+Practice* (2014).
 """

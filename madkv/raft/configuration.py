@@ -1,4 +1,4 @@
-"""The members of a group, and what a majority of its voters is."""
+"""Group membership: voters, learners and quorums."""
 
 import struct
 from collections.abc import Iterable
@@ -13,10 +13,9 @@ _VERSION = 1
 
 
 class Member(NamedTuple):
-    """A replica on one disk. The same replica on a blank disk is another member, since it has forgotten its votes.
+    """A replica number and a disk id. A replica on an empty disk is a new member, since it has lost its votes.
 
-    Members are tuples because every message causes comparisons and look-ups of members, and Python compares tuples
-    without running Python code.
+    This is a tuple because every message causes member comparisons and look-ups, which tuples perform in C.
     """
 
     replica: int
@@ -27,7 +26,9 @@ class Member(NamedTuple):
 
 
 def quorum_value(reached: list[int]) -> int:
-    """Return the largest number that a majority has reached. Sorts `reached`, which has one number for each voter."""
+    """Return the highest value that a majority has reached. `reached` has one value per voter; it is sorted in
+    place.
+    """
     reached.sort(reverse=True)
     return reached[len(reached) // 2] if reached else 0
 
@@ -40,7 +41,7 @@ class Configuration:
     learners: frozenset[Member] = frozenset()
 
     members: frozenset[Member] = attrs.field(init=False, eq=False, repr=False)
-    """All members that receive the log."""
+    """Voters and learners."""
 
     def __attrs_post_init__(self) -> None:
         assert not self.voters & self.learners
@@ -51,15 +52,14 @@ class Configuration:
         return 2 * len(self.voters.intersection(members)) > len(self.voters)
 
     def differs_by_one_voter(self, other: "Configuration") -> bool:
-        """Return whether the voters differ by one member at most.
+        """Return whether the voter sets differ by at most one member.
 
-        Then every majority of one configuration shares a voter with every majority of the other (dissertation, section
-        4.1).
+        If so, any majority of one configuration overlaps any majority of the other (dissertation, section 4.1).
         """
         return len(self.voters ^ other.voters) <= 1
 
     def encode(self) -> bytes:
-        """Encode version, numbers of voters and learners, and the replica number and disk id of each, sorted."""
+        """Encode the version, the voter and learner counts, and each member's replica number and disk id, sorted."""
         parts = [_HEAD.pack(_VERSION, len(self.voters), len(self.learners))]
         for member in (*sorted(self.voters), *sorted(self.learners)):
             parts += (_REPLICA.pack(member.replica), member.disk)
@@ -67,7 +67,7 @@ class Configuration:
 
     @classmethod
     def decode(cls, data: bytes) -> "Configuration":
-        """Decode what `encode` returned. Raises ValueError for anything else."""
+        """Decode the output of `encode`. Raises ValueError for any other input."""
         if len(data) < _HEAD.size:
             raise ValueError("a configuration is cut short")
         version, voters, learners = _HEAD.unpack_from(data)

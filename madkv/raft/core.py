@@ -1,18 +1,18 @@
-"""RaftCore: one replica's part in the protocol, as a pure step machine.
+"""RaftCore: one replica's side of the protocol, as a deterministic state machine. Elections are implemented here.
 
-Its input comes through `tick`, `step` (a message), `propose`, `read` and `persisted`. Its output is `ready`: what to
-send, what to persist, what to apply, and which reads are released. The driver may do these in any order and at any
-speed, with two rules. It carries out persists one after another in order, each atomically. What a persist contains
-counts only after the driver has called `persisted` for it.
+The inputs are `tick`, `step` (a message), `propose`, `read` and `persisted`. The output is a `Ready`: messages to send,
+state to persist, entries to apply and reads to release. The driver may process these in any order and at any speed,
+subject to two rules: it executes persists sequentially and atomically, and it calls `persisted` only once a persist is
+durable.
 
-The rules of Figure 2 about persistence are kept as follows. A message that depends on something that is not on disk yet
-is held back, and leaves with the first `ready` after the persist that covers it. These are all votes and
-acknowledgements, and every message while a new term or vote is unsaved. A leader sends entries before its own persist
-of them is done (dissertation, section 10.2.1), but counts itself only after that.
+The core enforces the persistence rules of Figure 2 itself. A message that depends on unpersisted state is held until
+the covering persist completes, and then appears in the next Ready. This applies to all votes and acknowledgements, and
+to every message while a new term or vote is unpersisted. A leader replicates entries in parallel with its own write
+(dissertation, section 10.2.1), but counts itself towards the quorum only afterwards.
 
-`step` compares the terms. Then there is one function for each kind of message, which begins with the reasons to refuse
-it. Roles change only in the `_become_` functions. state.py has what every role reads, and following.py processes what a
-leader sends. leadership.py has what only a leader needs, which is dropped when its leadership ends.
+`step` checks the term and dispatches to one handler per message type, which starts with its reasons to reject the
+message. Roles change only in the `_become_` methods. state.py holds the state common to all roles, following.py the
+follower's handlers, and leadership.py the leader's state, which is discarded when it steps down.
 """
 
 from collections.abc import Callable, Hashable, Sequence
@@ -57,14 +57,15 @@ from madkv.raft.progress import Progress
 from madkv.raft.state import ReplicaState
 
 TERM_JUMP_MAX = 2**32
-"""Terms grow by one with each election, so no correct replica sends a message that is so far ahead. A replica that
-adopted such a term might have no higher terms left to campaign in."""
+"""An election raises the term by one, so no correct replica is this far ahead. Adopting such a term could leave a
+replica with no higher term to campaign in.
+"""
 
 _NOTHING: Sequence[Any] = ()
 
 
 class Role(Enum):
-    """The role of a replica, with the name that operators see."""
+    """A replica's role. The values are shown to operators."""
 
     FOLLOWER = "follower"
     PRE_CANDIDATE = "pre-candidate"
@@ -74,9 +75,9 @@ class Role(Enum):
 
 @attrs.define(eq=False)
 class Persist:
-    """What one disk commit must contain: the hard state if it changed, and entries.
+    """The content of one atomic disk commit: the hard state, if it changed, and entries.
 
-    The entries replace everything in the log from the first one's index on.
+    The entries replace the log's suffix, starting at the first entry's index.
     """
 
     hard_state: HardState | None
@@ -86,7 +87,7 @@ class Persist:
 
 @attrs.define
 class ReleasedRead:
-    """A read that may be answered when everything up to `index` is applied."""
+    """A confirmed read, which may be served once the state machine has applied `index`."""
 
     request: Hashable
     index: int
@@ -94,7 +95,7 @@ class ReleasedRead:
 
 @attrs.define
 class Ready:
-    """What the driver must do now. It can try `refused_reads` again, at another replica or later."""
+    """The work that the driver must do next. `refused_reads` can be retried later or on another replica."""
 
     messages: Sequence[Message]
     persist: Persist | None
@@ -102,17 +103,17 @@ class Ready:
     reads: Sequence[ReleasedRead]
     refused_reads: Sequence[Hashable]
     snapshots_wanted: Sequence[Member]
-    """Peers that need a snapshot. Open one for each, and call `snapshot_started`."""
+    """Peers that need a snapshot. Open one for each, then call `snapshot_started`."""
     chunks: Sequence[SnapshotChunk]
-    """Pieces of a snapshot from this term's leader, for the storage to stage. The last one completes the snapshot."""
+    """Snapshot chunks from the current leader, to be staged in storage. The last chunk completes the snapshot."""
 
     def __bool__(self) -> bool:
-        """Return whether there is anything to do."""
+        """Return whether there is any work."""
         return any(attrs.astuple(self, recurse=False))
 
 
 class RaftCore(ReplicaState):
-    """One replica. `role`, `leader` and what belongs to them change only in the `_become_` functions."""
+    """One replica's Raft state machine. `role`, `leader` and related fields change only in the `_become_` methods."""
 
     def __init__(
         self,
@@ -124,58 +125,57 @@ class RaftCore(ReplicaState):
         draw: Callable[[int], int],
         bounds: Bounds = DEFAULT_BOUNDS,
     ) -> None:
-        """Continue from the state on disk.
+        """Resume from the persisted state.
 
-        `configurations` has indexes and configurations: first the one in force at the snapshot or at the start, then
-        those in the log. `draw(n)` returns a random number from 0 to n - 1, so that replicas campaign at different
-        times.
+        `configurations` lists (index, configuration): first the one in effect at the snapshot or at bootstrap, then
+        those in the log. `draw(n)` returns a random integer in [0, n), and randomises election timeouts.
         """
         super().__init__(member, reader, hard_state, configurations, applied_index, bounds)
         self.role = Role.FOLLOWER
         self.leader: Member | None = None
         self.led_term: int | None = None
-        """The current term while this replica leads it, otherwise None."""
+        """The current term if this replica is the leader, otherwise None."""
         self._following = Following(self)
         self.leading: Leadership | None = None
-        """What it knows and does as the leader; None while it does not lead."""
-        self._last_round = 0  # of earlier leaderships
+        """The leader's state, or None in any other role."""
+        self._last_round = 0  # the last heartbeat round of earlier leaderships
         self._draw = draw
         self._timeout = STARTUP_ELECTION_TICKS + draw(CAMPAIGN_RETRY_TICKS)
         self._pre_votes: dict[Member, bool] = {}
         self._votes: dict[Member, bool] = {}
-        self._voting_ticks = 0  # how long the others may take to save their votes, after this replica has saved its own
-        # For monitoring.
+        self._voting_ticks = 0  # time allowed for the other voters to persist their votes, after our own
+        # Metrics.
         self.campaigns = 0
-        """How often it was a candidate."""
+        """Number of times that this replica became a candidate."""
         self.elections_won = 0
-        # The persist that the driver is carrying out.
-        self._awaiting_persist: list[Message] = []  # messages that wait for it
+        # The persist in progress.
+        self._awaiting_persist: list[Message] = []  # messages that are held until it completes
         self._persisting: Persist | None = None
         self._persist_number = 0
-        # Reads that leave with the next Ready.
+        # Reads for the next Ready.
         self._reads_released: list[ReleasedRead] = []
         self._reads_refused: list[Hashable] = []
 
-    # --- Queries ----------------------------------------------------------------------------------------------------
+    # --- Queries ------------------------------------------------------------------------------------------------------
 
     @property
     def progress(self) -> dict[Member, Progress]:
-        """As the leader: the progress of every other member."""
+        """Replication progress of every other member; empty unless this replica is the leader."""
         return self.leading.progress if self.leading is not None else {}
 
     @property
     def lost_index(self) -> int:
-        """The last entry that this replica has lost because its disk was set back to an older state, or 0."""
+        """The last index that this replica lost when its disk was rolled back to an older state, or 0."""
         return self._following.lost_index
 
     @property
     def lag_entries(self) -> int:
-        """The number of committed entries that this replica knows of and has not handed out to be applied."""
+        """Number of entries that are known to be committed but have not been handed out for applying."""
         return max(0, max(self.commit_index, self._following.leader_commit_index) - self.applied_index)
 
     @property
     def has_ready(self) -> bool:
-        """Whether the next Ready may contain anything that `step` and `has_more_to_send` have not announced."""
+        """Whether the next Ready may hold work that neither `step` nor `has_more_to_send` has reported."""
         leading, following = self.leading, self._following
         return bool(
             self.outbox
@@ -186,19 +186,19 @@ class RaftCore(ReplicaState):
             or self._reads_released
             or self._reads_refused
             or following.chunks
-            or (leading is not None and (leading.reads_waiting or leading.snapshots_wanted))
+            or (leading is not None and (leading.reads.waiting or leading.snapshots_wanted))
         )
 
     @property
     def _last_to_persist(self) -> int:
-        """The last entry that the disk may be given. A leader with peers writes only the batch that is on its way."""
+        """The last index that may be persisted. A leader with peers writes no further than the batch in flight."""
         leading = self.leading
         return self.log.last_index if leading is None or not leading.progress else leading.batch_end
 
-    # --- Time -------------------------------------------------------------------------------------------------------
+    # --- Time ---------------------------------------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Advance the time by one tick, which is a tenth of the shortest election time-out."""
+        """Advance the logical clock by one tick, a tenth of the minimum election timeout."""
         self.ticks += 1
         self.elapsed += 1
         has_work = self.log.taken_index < self._last_to_persist or self.hard_state != self.saved_hard_state
@@ -211,10 +211,7 @@ class RaftCore(ReplicaState):
 
     @property
     def ticks_to_next(self) -> int | None:
-        """After how many ticks something is due if nothing else happens; None if nothing will be.
-
-        This does not count what waits for the disk or for the driver.
-        """
+        """Ticks until the next deadline, or None if there is none. Pending disk and driver work is not considered."""
         if self.leading is not None:
             return self.leading.ticks_to_next
         return 1 if self.leader is None else max(1, COALESCED_TICKS_MAX - self.elapsed)
@@ -225,12 +222,12 @@ class RaftCore(ReplicaState):
     def _draw_short_timeout(self) -> int:
         return CAMPAIGN_RETRY_TICKS + self._draw(CAMPAIGN_RETRY_TICKS)
 
-    # --- Requests to the leader -------------------------------------------------------------------------------------
+    # --- Client requests ----------------------------------------------------------------------------------------------
 
     def propose(self, payload: bytes, kind: EntryKind = EntryKind.OPERATION) -> int | None:
-        """Append an operation to the log and return its index, at the current term.
+        """Append an operation to the log in the current term, and return its index.
 
-        Return None if this replica does not lead, or while it transfers its leadership.
+        Return None if this replica is not the leader or is transferring leadership.
         """
         if self.leading is None or self.leading.successor is not None:
             return None
@@ -239,43 +236,42 @@ class RaftCore(ReplicaState):
         return entry.index
 
     def propose_configuration(self, configuration: Configuration) -> int | None:
-        """Change the members, by one voter at most. Return the entry's index, or None if that is not possible now."""
+        """Propose adding or removing at most one voter. Return the entry's index, or None if not allowed now."""
         return None if self.leading is None else self.leading.propose_configuration(configuration)
 
     def transfer_leadership(self, to: Member | None = None) -> bool:
-        """Begin to transfer leadership to a voter that answers; without `to`, to the one that has most of the log.
+        """Start transferring leadership to an active voter, by default the most up-to-date one.
 
-        Return whether it has begun. Proposals are refused meanwhile (dissertation, section 3.10).
+        Return whether the transfer started. Proposals are rejected meanwhile (dissertation, section 3.10).
         """
         return self.leading is not None and self.leading.transfer_to(to)
 
     def read(self, request: Hashable) -> None:
-        """Request a moment at which reading is linearizable. A Ready then contains the request, released or refused."""
+        """Request a linearizable read (see read_index.py). A later Ready returns the request as released or refused."""
         if self.leading is None:
             self._reads_refused.append(request)
         else:
-            self.leading.reads_waiting.append(request)
+            self.leading.reads.waiting.append(request)
 
     def _release(self, requests: list[Hashable], index: int) -> None:
         self._reads_released += [ReleasedRead(request, index) for request in requests]
 
     def drain_reads(self) -> list[Hashable]:
-        """Remove and return all reads that have not left in a Ready, for a driver that stops."""
-        reads = self.leading.take_reads() if self.leading is not None else []
+        """Remove and return all reads that no Ready has returned yet. For a driver that is shutting down."""
+        reads = self.leading.reads.take_reads() if self.leading is not None else []
         reads += self._reads_refused + [read.request for read in self._reads_released]
         self._reads_refused, self._reads_released = [], []
         return reads
 
-    # --- Messages ---------------------------------------------------------------------------------------------------
+    # --- Messages -----------------------------------------------------------------------------------------------------
 
     def step(self, message: Message) -> bool:
-        """Process one message. Return False if it has changed nothing that the next Ready could show.
+        """Process one message. Return False if it cannot have affected the next Ready.
 
-        This is the only place that compares terms (Figure 2, rules for all servers), except for PreVotes and their
-        replies.
+        Apart from PreVotes and their replies, terms are compared only here (Figure 2, rules for all servers).
         """
         if message.to != self.member:
-            return False  # It is for this replica with another disk, whose log and votes are unknown here.
+            return False  # Addressed to this replica's previous or next disk, whose log and votes are unknown here.
         is_newer_term = message.term > self.term
         if is_newer_term:
             if self._is_disruption(message):
@@ -284,7 +280,7 @@ class RaftCore(ReplicaState):
                 is_from_leader = isinstance(message, (Append, Heartbeat, SnapshotChunk, TimeoutNow))
                 self._become_follower(message.term, message.sender if is_from_leader else None)
         elif message.term < self.term and not isinstance(message, PreVoteReply):
-            # (A replica grants a PreVote without adopting its term, so the answer may have an older term.)
+            # (Granting a PreVote does not adopt its term, so a valid reply may carry an older term.)
             self._reject_stale_message(message)
             return True
         kind = type(message)
@@ -298,10 +294,10 @@ class RaftCore(ReplicaState):
         return True
 
     def _is_disruption(self, message: Message) -> bool:
-        """Return whether to ignore a message of a newer term.
+        """Return whether to ignore a message with a newer term.
 
-        Either a member that was cut off asks for votes while the leader is healthy (section 6), or the term is
-        impossibly high.
+        Either the term is implausibly high, or a disruptive server is requesting votes while the leader is healthy
+        (section 6).
         """
         if message.term - self.term > TERM_JUMP_MAX:
             return True
@@ -313,10 +309,11 @@ class RaftCore(ReplicaState):
         return self.leader is not None and self.elapsed < ELECTION_TICKS
 
     def _reject_stale_message(self, message: Message) -> None:
-        """Tell the sender of a message of an older term about the newer one.
+        """Reply to a message from an older term, so that its sender learns the current one.
 
-        Otherwise: A member was cut off, its term ran ahead, and it is back. It ignores the leader's messages, which
-        have an older term. The others refuse its PreVotes, since they hear the leader. It would be stuck for ever.
+        Suppose a member's term ran ahead while it was partitioned. On its return it ignores the leader's older term,
+        and the others reject its PreVotes because they have a live leader. Without this reply it would be stuck
+        forever.
         """
         if isinstance(message, (Append, Heartbeat, SnapshotChunk)):
             self.send_now(HeartbeatReply, message.sender, round=0)
@@ -325,34 +322,33 @@ class RaftCore(ReplicaState):
         elif isinstance(message, Vote):
             self.send(VoteReply, message.sender, granted=False)
 
-    # --- Elections --------------------------------------------------------------------------------------------------
+    # --- Elections ----------------------------------------------------------------------------------------------------
 
     def campaign(self) -> None:
-        """Start an election with a PreVote (dissertation, section 9.6), if this replica may campaign.
+        """Start an election with a PreVote phase (dissertation, section 9.6), if this replica is eligible.
 
-        It waits while its disk saves a vote, since an election is under way that may need only this vote.
+        A replica that is persisting a vote does not campaign: that vote may decide the election in progress.
         """
         if self.role is Role.LEADER or (self.role is Role.CANDIDATE and self._is_persisting_vote):
             return
         if self._may_campaign() and not self._is_persisting_vote:
             self._request_pre_votes()
         else:
-            self._become_follower(self.term, None)  # It waits for a leader, and must not claim to hear one.
+            self._become_follower(self.term, None)  # Wait for a leader, and stop claiming to have a live one.
 
     @property
     def _is_persisting_vote(self) -> bool:
-        """Whether its disk has yet to save its vote in this term."""
+        """Whether the vote cast in this term is not yet durable."""
         return self.hard_state != self.saved_hard_state and self.hard_state.voted_for is not None
 
     def _may_campaign(self) -> bool:
-        """Return whether its disk is sound and it has a vote. An uncommitted removal does not count.
+        """Return whether the disk is healthy and this replica is a voter. An uncommitted removal is disregarded.
 
-        Otherwise (dissertation, section 4.2.2): 1 of two members appends its own removal, and crashes before 2 has the
-        entry. 2 needs the vote of 1, but 1 cannot give it, since its own log is longer. If 1 did not campaign, neither
-        would ever win.
+        Suppose member 1 of two appends its own removal and crashes before 2 has the entry. 2 needs the vote of 1, which
+        1 must reject because its log is longer. Unless 1 campaigns, neither can win (dissertation, section 4.2.2).
         """
         if self.stalled_ticks >= STALLED_TICKS or self.lost_index:
-            return False  # Its vote could not be saved, or should not count.
+            return False  # Its vote could not be persisted, or must not count.
         for index, configuration in reversed(self.configurations):
             if self.member in configuration.voters:
                 return True
@@ -367,15 +363,15 @@ class RaftCore(ReplicaState):
         if term > self.term:
             self.set_hard_state(HardState(term, None))
         if was_leading is not None or leader is not None:
-            # A newer term alone does not restart the time-out: its candidate may have no chance, and this replica may
-            # have one.
+            # A newer term alone does not reset the election timer: its candidate may be unelectable while this replica
+            # is not.
             self.elapsed = 0
         self._timeout = self._draw_timeout()
         self._votes.clear()
         self._pre_votes.clear()
         if was_leading is not None:
-            self._reads_refused += was_leading.take_reads()
-            self._last_round = was_leading.round
+            self._reads_refused += was_leading.reads.take_reads()
+            self._last_round = was_leading.reads.round
 
     def _step_down(self) -> None:
         self._become_follower(self.term, None)
@@ -383,15 +379,15 @@ class RaftCore(ReplicaState):
     def _request_pre_votes(self) -> None:
         """Ask the voters whether they would vote for this replica in the next term.
 
-        A candidate remains one, since the votes of its term still count. The disks of its voters may need longer than
-        any time-out to save them.
+        A candidate stays a candidate, so that votes for its current term still count: slow voters may take longer than
+        any election timeout to persist them.
         """
         assert self.role is not Role.LEADER
         if self.role is not Role.CANDIDATE:
             self.role = Role.PRE_CANDIDATE
         self.leader = None
-        # A PreVote costs no vote, so it may be repeated soon. When a whole group restarts, the first replicas ask too
-        # early.
+        # A PreVote consumes no votes, so it can be retried soon. When a whole group restarts, the first replicas
+        # campaign before a quorum is up.
         self._timeout = self._draw_short_timeout()
         self._pre_votes = {self.member: True}
         if self.configuration.is_quorum(self._pre_votes):
@@ -409,7 +405,7 @@ class RaftCore(ReplicaState):
         self._timeout = self._draw_timeout()
         self.set_hard_state(HardState(self.term + 1, self.member))
         self._votes, self._pre_votes = {}, {}
-        # Its own vote is a message, too: it counts when it is on disk.
+        # The candidate's own vote is a message too, so it counts only once it is durable.
         self.send(VoteReply, self.member, granted=True)
         for voter in sorted(self.configuration.voters - {self.member}):
             self.send(Vote, voter, self.log.last_index, self.log.last_term, transfer)
@@ -428,7 +424,7 @@ class RaftCore(ReplicaState):
         granted = (
             message.campaign_term > self.term
             and not self._has_live_leader()
-            # The answer would leave together with the vote, which may decide this election.
+            # The reply would be held until that vote, which may be decisive, is sent.
             and not self._is_persisting_vote
             and not self.lost_index
             and self.log.is_up_to_date(message.last_index, message.last_term)
@@ -436,7 +432,7 @@ class RaftCore(ReplicaState):
         self.send_now(PreVoteReply, message.sender, message.campaign_term, granted)
 
     def _step_pre_vote_reply(self, message: PreVoteReply) -> None:
-        if message.term > self.term:  # a refusal by a replica in a newer term
+        if message.term > self.term:  # rejected by a replica in a newer term
             self._become_follower(message.term, None)
             return
         if not self._pre_votes or message.campaign_term != self.term + 1 or not message.granted:
@@ -446,8 +442,8 @@ class RaftCore(ReplicaState):
             self._become_candidate(transfer=False)
 
     def _step_vote(self, message: Vote) -> None:
-        # The candidate's configuration decides whether this member has a vote, since it may be newer (dissertation,
-        # section 4.1). A learner that does not know yet that it has become a voter may be needed for the majority.
+        # Do not check whether this member is a voter: the candidate's configuration may be newer (dissertation, section
+        # 4.1). A learner that is unaware of its promotion may be needed for the quorum.
         granted = (
             self.leader is None
             and not self.lost_index
@@ -465,7 +461,7 @@ class RaftCore(ReplicaState):
             return
         self._votes[message.sender] = message.granted
         if not message.granted:
-            # Another replica may campaign, too. If none of them wins, the next PreVote should follow soon.
+            # Possibly a split vote. If no candidate wins, the next PreVote should follow soon.
             is_decided = self._votes.keys() >= self.configuration.voters
             begins = self.elapsed if is_decided else max(self.elapsed, self._voting_ticks)
             self._timeout = min(self._timeout, begins + self._draw_short_timeout())
@@ -479,56 +475,55 @@ class RaftCore(ReplicaState):
     # --- Replication: the follower's side, see following.py -----------------------------------------------------------
 
     def _follow(self, leader: Member) -> None:
-        """Note a message of this term from its only leader."""
+        """Record contact with the leader of the current term."""
         assert self.role is not Role.LEADER, "two leaders in one term"
         if self.role is not Role.FOLLOWER or self.leader is None:
             self._become_follower(self.term, leader)
         assert self.leader == leader
         self.elapsed = 0
 
-    # --- Snapshots --------------------------------------------------------------------------------------------------
+    # --- Snapshots ----------------------------------------------------------------------------------------------------
 
     def snapshot_staged(self, chunk: SnapshotChunk, offset: int) -> None:
-        """Ask for more, since the disk has everything before `offset` of the stream that `chunk` belongs to."""
+        """Request the next chunk: the stream of `chunk` is staged on disk up to `offset`."""
         if chunk.term == self.term:
             self.send(SnapshotReply, chunk.sender, chunk.stream, offset)
 
     def snapshot_install(self, last_index: int, last_term: int) -> bool:
-        """Return whether the disk should switch to a snapshot that is staged completely, or False if it is obsolete.
+        """Return whether the disk should install a fully staged snapshot; False if the snapshot is obsolete.
 
-        Call this when no persist is under way. After True, nothing is handed out to write or to apply until
-        `snapshot_installed`, and Appends are dropped as if they were lost. So it is known what the disk keeps of its
-        log. Otherwise: The log ends at 90. The disk switches to a snapshot up to 100 and drops its log, and meanwhile
-        91 to 110 arrive. Then 101 to 110 would be written after a log that no longer exists, or be regarded as on disk
-        already.
+        No persist may be in progress. From a True result until `snapshot_installed`, nothing is handed out to persist
+        or apply and Appends are dropped, so the state of the log on disk is known. Otherwise, suppose the log ends at
+        90, and entries 91 to 110 arrive while the disk installs a snapshot up to 100 and discards its log. Entries 101
+        to 110 would be appended to a log that no longer exists, or be mistaken for durable.
         """
         assert self._persisting is None and self._following.installing_index is None
         return self._following.begin_install(last_index, last_term)
 
     def snapshot_installed(self, last_index: int, configuration: Configuration) -> None:
-        """Continue after the disk has switched pairs, sessions, meta and log to a snapshot, in one transaction."""
+        """Resume after the disk has atomically replaced pairs, sessions, metadata and log with a snapshot."""
         self._following.finish_install(last_index, configuration)
         if self.role in (Role.PRE_CANDIDATE, Role.CANDIDATE):
-            self._become_follower(self.term, None)  # It asked for votes with another log and configuration.
+            self._become_follower(self.term, None)  # Its campaign was based on another log and configuration.
         if self.leader is not None and self.leader != self.member:
             self._following.acknowledge(self.leader, last_index)
 
-    # --- Output -----------------------------------------------------------------------------------------------------
+    # --- Output -------------------------------------------------------------------------------------------------------
 
     def ready(self, *, takes_entries: bool = True, takes_persist: bool = True) -> Ready:
-        """Return what the driver must do now. A second call returns nothing unless something has happened in between.
+        """Return the driver's next work. Each item is returned only once.
 
-        Without `takes_entries`, `committed` is empty: the driver still has enough to apply. Without `takes_persist`,
-        `persist` is None: the disk is busy with other work, and the next persist may still grow.
+        Pass `takes_entries=False` while there is still enough to apply: `committed` is then empty. Pass
+        `takes_persist=False` while the disk is busy: `persist` is then None, and the next one keeps growing.
         """
         leading = self.leading
         if leading is not None:
-            if leading.reads_waiting:
-                leading.start_round()
+            if leading.reads.waiting:
+                leading.reads.start_round()
             if leading.progress:
                 leading.send_appends(own_disk_is_free=takes_persist and self._persisting is None)
         persist = self._take_persist(takes_persist)
-        # Most of these are usually empty. A list is never changed after it was handed over.
+        # Most of these are usually empty. A list is never mutated once it has been handed over.
         committed = reads = refused = snapshots = chunks = messages = _NOTHING
         if takes_entries and self.applied_index < self.commit_index:
             committed = self.take_committed()
@@ -551,7 +546,7 @@ class RaftCore(ReplicaState):
         return messages
 
     def take_committed(self) -> Sequence[Entry]:
-        """Return the next entries to apply: committed ones, in order, up to a limit. A Ready contains the same."""
+        """Take the next committed entries, in order and up to a size limit, as the next Ready would."""
         if self.applied_index >= self.commit_index or self._following.installing_index is not None:
             return _NOTHING
         committed = self.log.entries(self.applied_index + 1, self.commit_index, self.bounds.apply_bytes)
@@ -577,13 +572,14 @@ class RaftCore(ReplicaState):
         return self._persisting
 
     def persisted(self, persist: Persist) -> None:
-        """Note that the disk holds all of `persist`."""
-        assert persist is self._persisting, "persists are done one after another"
+        """Record that `persist` is durable."""
+        assert persist is self._persisting, "persists complete in order"
         self._persisting = None
         if persist.hard_state is not None:
             self.saved_hard_state = persist.hard_state
             if persist.hard_state.voted_for is not None and self.leader is None:
-                # The vote leaves only now. Other voters may have slower disks, and save the term before their votes.
+                # The vote is sent only now. Other voters may have slower disks, and may persist term and vote
+                # separately.
                 self.elapsed, self._voting_ticks = 0, 3 * min(self.stalled_ticks, SLOW_TICKS_MAX)
                 self._timeout = self._voting_ticks + self._draw_timeout()
         self.note_disk_progress()
@@ -596,7 +592,7 @@ class RaftCore(ReplicaState):
             self.leading.count_acknowledgements()
 
     def _deliver(self, messages: list[Message]) -> None:
-        """Release messages that waited for the disk. Process those to this member itself at once."""
+        """Release messages that were held for a persist. Messages to this member itself are processed immediately."""
         delivered = messages.copy()
         messages.clear()
         for message in delivered:
@@ -618,11 +614,11 @@ _FROM_LEADER: dict[type[Message], Callable[[Following, Any], None]] = {
     Heartbeat: Following.step_heartbeat,
     SnapshotChunk: Following.step_snapshot_chunk,
 }
-"""What a leader sends to its followers."""
+"""Handlers for the messages that a leader sends."""
 _REPLIES: dict[type[Message], Callable[[Leadership, Any], Any]] = {
     AppendReply: Leadership.step_append_reply,
     AppendRefusal: Leadership.step_append_refusal,
     HeartbeatReply: Leadership.step_heartbeat_reply,
     SnapshotReply: Leadership.step_snapshot_reply,
 }
-"""What followers answer to their leader. A replica that does not lead ignores it."""
+"""Handlers for followers' replies. A replica that is not the leader ignores them."""

@@ -1,4 +1,4 @@
-"""The voters that answer first."""
+"""Tracks which voters respond first, so that the leader can contact only a quorum."""
 
 from collections.abc import Iterable
 
@@ -7,29 +7,29 @@ from madkv.raft.state import ReplicaState
 
 
 class FastestQuorum:
-    """The voters whose answers a leader is likely to need: those that answered first when it last asked all peers.
+    """The voters that were first to respond to the leader's last broadcast, just enough of them for a quorum.
 
-    Asking only these saves half of the work, for the leader and for the others. But the leader must ask all peers again
-    before long, since one of these may have failed or become slow.
+    Contacting only these halves the work of leader and followers. The leader must broadcast again regularly, since one
+    of them may have failed or slowed down.
     """
 
     def __init__(self, state: ReplicaState) -> None:
         self._state = state
         self._first: list[Member] = []
         self.members: list[Member] = []
-        """The peers to ask."""
+        """The peers to contact."""
 
     def select_all(self, peers: Iterable[Member]) -> None:
-        """Ask all peers from now on, since nothing is known about them."""
+        """Select all peers until the next measurement completes."""
         self._first = []
         self.members = [*peers]
 
     def start_measuring(self) -> None:
-        """Note that the leader asks all peers now, to see which ones answer first."""
+        """Start a new measurement: the leader is broadcasting to all peers."""
         self._first = []
 
     def responded(self, sender: Member) -> None:
-        """Note that a peer has answered what the leader last asked all of them."""
+        """Record a peer's response to the last broadcast."""
         voters, first = self._state.configuration.voters, self._first
         if sender in voters and sender not in first:
             first.append(sender)

@@ -1,7 +1,7 @@
-"""How a replica processes what its leader sends: it stores entries and snapshots, and acknowledges them.
+"""The follower role: handles Appends, heartbeats and snapshot chunks, and acknowledges them.
 
-Section 5.3 of the paper describes Appends. Section 7 describes snapshots, which take the disk some time. RaftCore has
-already checked that the sender leads.
+See the paper, sections 5.3 (replication) and 7 (snapshots). Installing a snapshot is asynchronous. RaftCore has already
+checked that the sender is the current leader.
 """
 
 from madkv.raft.configuration import Configuration, Member
@@ -11,33 +11,32 @@ from madkv.raft.state import ReplicaState
 
 
 class Following:
-    """What one replica does as a follower, under any leader."""
+    """A replica's follower state, which persists across leaders."""
 
     def __init__(self, state: ReplicaState) -> None:
         self._state = state
         self.leader_commit_index = 0
-        """How far the leader has committed, according to its last Append. This replica may be far behind."""
+        """The leader's commit index according to its last Append. This replica may be far behind it."""
         self.chunks: list[SnapshotChunk] = []
-        """Pieces for the disk to stage. They leave with the next Ready."""
+        """Snapshot chunks to stage, for the next Ready."""
         self.installing_index: int | None = None
-        """The last entry of the snapshot that the disk is switching to, or None."""
-        self._keeps_suffix = False  # whether the log contained that entry when the switch began
+        """Last index of the snapshot that is being installed, or None."""
+        self._keeps_suffix = False  # whether the log contained that entry when the installation started
         self.lost_index = 0
-        """The last entry that this replica has lost because its disk was set back to an older state, or 0.
+        """The last index that this replica lost when its disk was rolled back to an older state, or 0.
 
-        Such a replica neither votes nor campaigns, since it may lack entries that were committed because it
-        acknowledged them. It recovers when a leader that the others have elected has sent it everything up to this
-        index.
+        Such a replica neither votes nor campaigns: it may lack entries that were committed on the strength of its
+        acknowledgement. It recovers once a leader elected by the others has replicated the log up to this index.
         """
-        # The next two are valid in one term, `_agreed_term`.
+        # The two indexes below are valid only in `_agreed_term`.
         self._agreed_term = 0
-        self._agreed_index = 0  # up to where this process has compared its log with the leader's, and they agree
-        self._claimed_index = 0  # up to where the logs agree according to the leader
+        self._agreed_index = 0  # how far this process has verified that its log matches the leader's
+        self._claimed_index = 0  # how far the leader believes that the logs match
 
-    # --- Entries ----------------------------------------------------------------------------------------------------
+    # --- Entries ------------------------------------------------------------------------------------------------------
 
     def step_append(self, message: Append) -> None:
-        """Process entries from the leader, or its question whether the logs agree."""
+        """Handle AppendEntries: run the consistency check, then append any new entries."""
         self.leader_commit_index = message.commit_index
         if self.installing_index is not None or not _is_well_formed(message):
             return
@@ -45,7 +44,7 @@ class Following:
         previous = message.previous_index
         confirmed = previous + len(message.entries)
         if previous < state.commit_index:
-            # Late or repeated. Committed entries agree with every leader's log, so continue from there.
+            # A delayed or duplicate Append. Committed entries match every leader's log, so continue from there.
             if confirmed <= state.commit_index:
                 self.acknowledge(message.sender, state.commit_index)
                 return
@@ -64,15 +63,15 @@ class Following:
                         f"entry {entry.index} is committed here, and replica {message.sender.replica}, the leader, has "
                         "another one: a replica of this group was started on an old copy of its directory"
                     )
-                # Remove entries only if they conflict, as here: an old, shorter Append may arrive late.
+                # Truncate only on a conflict, as here: an older, shorter Append may arrive late.
                 state.truncate(entry.index)
             state.append(entry)
-        # Commit no further than this message confirms: entries after `confirmed` may be another leader's.
+        # Commit no further than this message has verified: entries after `confirmed` may be from another leader.
         state.commit_to(min(message.commit_index, confirmed))
         self.acknowledge(message.sender, confirmed)
 
     def acknowledge(self, leader: Member, match_index: int) -> None:
-        """Tell the leader that the logs agree up to `match_index`, as soon as that is on disk."""
+        """Acknowledge that the logs match up to `match_index`, once those entries are durable."""
         state = self._state
         self._reset_on_new_term()
         self._agreed_index = max(self._agreed_index, match_index)
@@ -80,24 +79,24 @@ class Following:
             self.lost_index = 0
         for at, held in enumerate(state.held):
             if isinstance(held, AppendReply) and held.to == leader and held.term == state.term:
-                # Appends keep arriving while the disk is busy. When it is done, one answer covers all of them.
+                # Appends keep arriving while the disk is busy. A single reply covers all of them.
                 match_index = max(match_index, held.match_index)
                 del state.held[at]
                 break
         state.send(AppendReply, leader, match_index)
 
     def step_heartbeat(self, message: Heartbeat) -> None:
-        """Answer the leader, and commit what it has committed."""
+        """Advance the commit index and reply to the leader."""
         state = self._state
         self._commit_from_heartbeat(message)
         state.send_now(HeartbeatReply, message.sender, message.round)
 
     def _commit_from_heartbeat(self, message: Heartbeat) -> None:
-        """Commit what the leader has committed, as far as this process knows that its log is the same as the leader's.
+        """Adopt the leader's commit index, as far as this process has verified that the logs match.
 
-        The leader names no entry that this replica has not acknowledged. But if the replica was restarted since, its
-        disk may be an older copy, with entries of a former leader that were replaced later. So it asks the leader to
-        compare the logs first.
+        A heartbeat never commits beyond what this replica has acknowledged. But the replica may since have restarted
+        from an older copy of its disk, holding a former leader's entries that were later overwritten. It therefore asks
+        for a consistency check first.
         """
         state, log, claimed = self._state, self._state.log, message.commit_index
         self._reset_on_new_term()
@@ -108,18 +107,18 @@ class Following:
         if claimed > log.last_index:
             self.lost_index = max(self.lost_index, claimed)
             return
-        # Refusing an entry after the end of the log makes the leader probe from where it believes that the logs agree.
+        # Rejecting an index beyond the end of the log makes the leader probe from its match index.
         state.send_now(AppendRefusal, message.sender, log.last_index + 1, log.last_index, log.last_term)
 
     def _reset_on_new_term(self) -> None:
-        """Forget how far this log agrees with that of an earlier term's leader."""
+        """Discard what was verified against the leader of an earlier term."""
         if self._agreed_term != self._state.term:
             self._agreed_term, self._agreed_index, self._claimed_index = self._state.term, 0, 0
 
     def _refuse(self, message: Append) -> None:
-        """Refuse an Append, and name the highest entry that might match.
+        """Reject an Append, with a hint at the highest entry that could still match.
 
-        This entry is not after the end of the log, and its term is not higher than the one that the leader asked for.
+        The hinted entry is within the log, and its term does not exceed the Append's `previous_term`.
         """
         state, log = self._state, self._state.log
         index = min(message.previous_index - 1, log.last_index)
@@ -131,17 +130,17 @@ class Following:
             index -= 1
         state.send_now(AppendRefusal, message.sender, message.previous_index, index, log.term_of(index) or 0)
 
-    # --- Snapshots --------------------------------------------------------------------------------------------------
+    # --- Snapshots ----------------------------------------------------------------------------------------------------
 
     def step_snapshot_chunk(self, message: SnapshotChunk) -> None:
-        """Process a piece of the leader's snapshot: hand it to the disk unless this log already covers the snapshot."""
+        """Queue a snapshot chunk for staging, unless this replica has already committed what the snapshot covers."""
         if message.last_index <= self._state.commit_index:
             self.acknowledge(message.sender, self._state.commit_index)
         else:
             self.chunks.append(message)
 
     def begin_install(self, last_index: int, last_term: int) -> bool:
-        """Return whether the disk may switch to a snapshot up to `last_index`, or False if it is obsolete."""
+        """Start installing a snapshot up to `last_index`. Return False if it is obsolete."""
         if last_index <= self._state.applied_index:
             return False
         self.installing_index = last_index
@@ -149,9 +148,9 @@ class Following:
         return True
 
     def finish_install(self, last_index: int, configuration: Configuration) -> None:
-        """Continue after the disk has switched to the snapshot.
+        """Adopt the snapshot that the disk has installed.
 
-        If the log contained the snapshot's last entry, later entries stay, since they may already have been
+        If the log contained the snapshot's last entry, the entries after it are retained: they may have been
         acknowledged.
         """
         state = self._state
@@ -166,7 +165,7 @@ class Following:
 
 
 def _is_well_formed(message: Append) -> bool:
-    """Return whether the entries have no gaps and their terms never decrease, as in every leader's log."""
+    """Return whether the entries are contiguous and their terms never decrease, as in any leader's log."""
     index, term = message.previous_index, message.previous_term
     for entry in message.entries:
         index += 1

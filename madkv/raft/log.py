@@ -1,7 +1,7 @@
-"""The log of one replica: the part that is on its disk, followed by entries that are not written yet.
+"""The Raft log: a durable prefix on disk, followed by an unstable suffix in memory.
 
-`LogReader` reads the part on disk, through the storage. `RaftLog` adds a tail in memory. The tail contains every entry
-that has not been persisted, and recent ones that have been, since followers ask for those.
+`LogReader` reads the durable part from storage. `RaftLog` adds an in-memory tail, which holds all unpersisted entries
+and caches recent persisted ones for replication.
 """
 
 from typing import Protocol
@@ -11,39 +11,39 @@ from madkv.raft.messages import ENTRY_OVERHEAD_BYTES, Entry
 
 
 class OldCopy(MadKVError):
-    """The leader's log does not have a committed entry, so a replica was started on an old copy of its directory.
+    """The leader's log lacks a committed entry, so some replica was started from an old copy of its directory.
 
-    Such a replica has forgotten votes and acknowledgements, by which the group could elect a leader without the entry.
+    That replica lost votes and acknowledgements, which allowed the group to elect a leader without the entry.
     """
 
 
 class LogReader(Protocol):
-    """The log on disk. Everything up to `snapshot_index` has been compacted away."""
+    """The log on disk. Entries up to and including `snapshot_index` have been compacted."""
 
     @property
     def snapshot_index(self) -> int:
-        """The index of the last entry that the snapshot covers; 0 if there is no snapshot."""
+        """Index of the last entry that the snapshot covers; 0 if there is no snapshot."""
 
     @property
     def snapshot_term(self) -> int:
-        """The term of that entry."""
+        """Term of the entry at `snapshot_index`."""
 
     @property
     def last_index(self) -> int:
-        """The index of the last entry on disk, or `snapshot_index` if there are none."""
+        """Index of the last entry on disk, or `snapshot_index` if there is none."""
 
     def term_of(self, index: int) -> int | None:
-        """Return the term of the entry at `index`, also at `snapshot_index`, or None if it is not on disk."""
+        """Return the term at `index`, which may be `snapshot_index`, or None if the entry is not on disk."""
 
     def entries(self, first: int, last: int, bytes_max: int) -> list[Entry]:
-        """Return entries `first` to `last`, both included, or up to the one that reaches `bytes_max`."""
+        """Return entries `first` to `last` inclusive, stopping after the one that reaches `bytes_max`."""
 
 
 class RaftLog:
-    """The entries from `first_index` to `last_index`, without gaps.
+    """The contiguous entries from `first_index` to `last_index`.
 
-    Entries up to `taken_index` have been handed to the disk. Those up to `stable_index` are known to be on it. So
-    stable_index <= taken_index <= last_index. They decrease only if entries conflict with the leader's log.
+    Entries up to `taken_index` have been handed to the disk, and those up to `stable_index` are durable: stable_index
+    <= taken_index <= last_index. These decrease only when a conflicting suffix is truncated.
     """
 
     def __init__(self, reader: LogReader) -> None:
@@ -57,22 +57,22 @@ class RaftLog:
 
     @property
     def first_index(self) -> int:
-        """The index of the first entry that has not been compacted away. This entry may not exist yet."""
+        """The first index after the compacted prefix. That entry may not exist yet."""
         return self._reader.snapshot_index + 1
 
     def _note_end(self) -> None:
-        """Update `last_index` and `last_term` after a change of the tail. Only `append` updates them itself."""
+        """Recompute `last_index` and `last_term` after the tail has changed. `append` updates them directly."""
         self.last_index = self._tail_first + len(self._tail) - 1
-        """The index of the last entry, or `first_index` - 1 if there are none."""
+        """Index of the last entry, or `first_index` - 1 if the log is empty."""
         last_term = self.term_of(self.last_index)
         assert last_term is not None
         self.last_term = last_term
-        """The term of the last entry; 0 if the log and the snapshot are empty."""
+        """Term of the last entry; 0 if there are neither entries nor a snapshot."""
 
     def term_of(self, index: int) -> int | None:
-        """Return the term of the entry at `index`, or None if the log does not contain it, or no longer.
+        """Return the term of the entry at `index`, or None if it is compacted or beyond the end of the log.
 
-        If two logs have the same term there, they agree up to there (Log Matching, section 5.3).
+        Two logs with the same term at an index are identical up to that index (Log Matching, section 5.3).
         """
         if index >= self._tail_first:
             at = index - self._tail_first
@@ -86,7 +86,7 @@ class RaftLog:
         return (last_term, last_index) >= (self.last_term, self.last_index)
 
     def entries(self, first: int, last: int, bytes_max: int) -> list[Entry]:
-        """Return at least one entry: from `first` up to `last` at most, or to the one that reaches `bytes_max`."""
+        """Return entries `first` to `last` inclusive, stopping after the one that reaches `bytes_max`; at least one."""
         assert first <= last <= self.last_index
         if first < self._tail_first:
             assert self.first_index <= first
@@ -102,7 +102,7 @@ class RaftLog:
         return self._tail[begin:end]
 
     def append(self, entry: Entry) -> None:
-        """Add the entry after the last one."""
+        """Append an entry."""
         assert entry.index == self.last_index + 1
         assert entry.term >= self.last_term
         self._tail.append(entry)
@@ -110,7 +110,7 @@ class RaftLog:
         self.last_index, self.last_term = entry.index, entry.term
 
     def truncate(self, first: int) -> None:
-        """Remove entry `first` and all later ones, since they conflict with the leader's log (section 5.3)."""
+        """Remove entry `first` and its successors, which conflict with the leader's log (section 5.3)."""
         assert self.first_index <= first <= self.last_index
         if first <= self.taken_index:
             self.taken_index = first - 1
@@ -126,9 +126,9 @@ class RaftLog:
         self._note_end()
 
     def take_unpersisted(self, last: int) -> list[Entry]:
-        """Return the entries up to `last` that were not handed to the disk yet, and count them as handed over.
+        """Return the entries up to `last` that have not been handed to the disk, and advance `taken_index`.
 
-        On disk they replace everything from the first of their indexes on.
+        On disk they replace the suffix that starts at their first index.
         """
         assert self.taken_index >= self._tail_first - 1
         last = max(last, self.taken_index)
@@ -137,21 +137,20 @@ class RaftLog:
         return taken
 
     def persisted(self, last_index: int, term: int) -> None:
-        """Note that the disk holds entry (last_index, term) and all before it, if this log still contains that entry.
+        """Advance `stable_index` to `last_index`, provided that the entry there still has this term.
 
-        Otherwise: Entries 5 to 7 of term 1 are being written. A new leader replaces them with 5 and 6 of term 2. Then
-        the write of 7 is completed, and entries of term 2 would be acknowledged that are on no disk.
+        Suppose entries 5 to 7 of term 1 are being written when a new leader replaces them with 5 and 6 of term 2.
+        Without the check, the completion of the first write would acknowledge entries of term 2 that are not on disk.
         """
         if self.stable_index < last_index <= self.taken_index and self.term_of(last_index) == term:
             self.stable_index = last_index
 
     def snapshot_installed(self, snapshot_index: int, *, keeps_suffix: bool) -> None:
-        """Continue after the disk has switched to a snapshot.
+        """Adopt a snapshot that the disk has installed.
 
-        `keeps_suffix`: this log contained the snapshot's last entry. If so, later entries stay. Those that were handed
-        to the disk are still on it. If not even the snapshot's last entry had been handed to the disk, it has dropped
-        its log, and the later entries must still be written. They must not be forgotten, since acknowledgements may be
-        waiting for that write.
+        `keeps_suffix` means that this log contained the snapshot's last entry, so later entries are retained. Those
+        already handed to the disk are still on it. But if the snapshot's last entry had not been handed over, the disk
+        has discarded its log, and the later entries must still be written: acknowledgements may be waiting for them.
         """
         assert self._reader.snapshot_index == snapshot_index
         if not keeps_suffix or self.taken_index < snapshot_index:
@@ -165,9 +164,9 @@ class RaftLog:
         self.stable_index = max(min(self.stable_index, self.taken_index), snapshot_index)
 
     def forget(self, applied_index: int, bytes_kept: int) -> None:
-        """Drop from memory the oldest entries that are on disk and applied, until about `bytes_kept` remain."""
+        """Evict the oldest entries that are both durable and applied, until about `bytes_kept` remain in memory."""
         if self._tail_bytes <= bytes_kept * 5 // 4:
-            return  # Drop many at a time, since each removal moves all entries that stay.
+            return  # Evict in bulk, since each eviction shifts all remaining entries.
         last = min(self.stable_index, applied_index)
         count = 0
         while self._tail_bytes > bytes_kept and self._tail_first + count <= last:

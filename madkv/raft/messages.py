@@ -1,7 +1,7 @@
-"""The messages between replicas, and the log entries that they carry.
+"""Raft's messages and log entries.
 
-Every message names its sender, its addressee and the term of the sender when it was made. Messages may be lost,
-delayed, repeated and reordered. Each arrival causes one answer at most, and no replica blocks until it gets one.
+Every message carries its sender, its recipient and the sender's term at the time of creation. Messages may be lost,
+delayed, duplicated and reordered. Each delivery triggers at most one reply, and no replica blocks waiting for one.
 """
 
 from enum import IntEnum
@@ -11,17 +11,17 @@ from madkv.raft.configuration import Configuration, Member
 from madkv.raft.values import value_class
 
 ENTRY_OVERHEAD_BYTES = 128
-"""The approximate memory for an entry in addition to its payload. In messages the overhead is smaller."""
+"""Approximate memory overhead per entry, on top of its payload. The overhead on the wire is smaller."""
 
 
 class EntryKind(IntEnum):
-    """What an entry contains. The numbers are part of the encoding and never change."""
+    """The type of an entry. The values are part of the encoding and never change."""
 
     NOOP = 0
     OPERATION = 1
     CONFIGURATION = 2
     LEVEL = 3
-    """An operation that raises the group's format level. Commit e9d9a0f does not know this kind and refuses it."""
+    """An operation that raises the group's format level. Commit e9d9a0f does not know this kind and rejects it."""
 
 
 @value_class
@@ -35,12 +35,12 @@ class Entry:
 
     @property
     def size_bytes(self) -> int:
-        """The size that counts towards limits in bytes."""
+        """The size that counts towards byte limits."""
         return len(self.payload) + ENTRY_OVERHEAD_BYTES
 
 
 class HardState(NamedTuple):
-    """What must be on disk before other replicas are told of it (Figure 2, persistent state)."""
+    """The state that must be durable before other replicas learn of it (Figure 2, persistent state)."""
 
     term: int = 0
     voted_for: Member | None = None
@@ -57,7 +57,9 @@ class Message:
 
 @value_class
 class PreVote(Message):
-    """Ask for a vote in `campaign_term` before the sender raises its term (dissertation, section 9.6)."""
+    """Asks whether the recipient would vote in `campaign_term`, without raising any term (dissertation, section
+    9.6).
+    """
 
     campaign_term: int
     last_index: int
@@ -66,7 +68,7 @@ class PreVote(Message):
 
 @value_class
 class PreVoteReply(Message):
-    """The answer about `campaign_term`. It promises nothing."""
+    """The non-binding reply to a PreVote for `campaign_term`."""
 
     campaign_term: int
     granted: bool
@@ -74,7 +76,7 @@ class PreVoteReply(Message):
 
 @value_class
 class Vote(Message):
-    """RequestVote (Figure 2). `transfer` is set if the leader ordered this election (dissertation, section 3.10)."""
+    """RequestVote (Figure 2). `transfer` marks an election that the leader requested (dissertation, section 3.10)."""
 
     last_index: int
     last_term: int
@@ -83,14 +85,14 @@ class Vote(Message):
 
 @value_class
 class VoteReply(Message):
-    """The answer to a Vote, in the term of the election."""
+    """The reply to a Vote, in the term of the election."""
 
     granted: bool
 
 
 @value_class
 class Append(Message):
-    """AppendEntries (Figure 2): the entries after `previous_index`, and how far the leader has committed."""
+    """AppendEntries (Figure 2): the entries after `previous_index`, and the leader's commit index."""
 
     previous_index: int
     previous_term: int
@@ -100,17 +102,17 @@ class Append(Message):
 
 @value_class
 class AppendReply(Message):
-    """The log on the sender's disk equals the leader's up to `match_index`."""
+    """The sender's durable log matches the leader's up to `match_index`."""
 
     match_index: int
 
 
 @value_class
 class AppendRefusal(Message):
-    """The sender's log has no entry at `previous_index`, or one with another term.
+    """The consistency check failed: the sender has no entry at `previous_index`, or one with a different term.
 
-    Its entries after `hint_index` cannot match the leader's. The one at `hint_index` has the term `hint_term` (section
-    5.3, back-off by terms).
+    Its entries after `hint_index` cannot match the leader's, and the one at `hint_index` has term `hint_term`. This
+    lets the leader back off a term at a time (section 5.3).
     """
 
     previous_index: int
@@ -120,9 +122,9 @@ class AppendRefusal(Message):
 
 @value_class
 class Heartbeat(Message):
-    """The leader is alive. `round` is a round of ReadIndex.
+    """Asserts leadership. `round` identifies a ReadIndex round.
 
-    `commit_index` never exceeds the entries that the addressee is known to have.
+    `commit_index` never exceeds the recipient's match index.
     """
 
     commit_index: int
@@ -131,22 +133,22 @@ class Heartbeat(Message):
 
 @value_class
 class HeartbeatReply(Message):
-    """The sender regarded the addressee as its leader when the heartbeat of `round` arrived."""
+    """The sender still recognised the recipient as its leader when the heartbeat of `round` arrived."""
 
     round: int
 
 
 @value_class
 class TimeoutNow(Message):
-    """The leader tells the addressee to campaign at once, to hand over leadership (dissertation, section 3.10)."""
+    """Tells the target of a leadership transfer to campaign immediately (dissertation, section 3.10)."""
 
 
 @value_class
 class SnapshotChunk(Message):
-    """A piece of a snapshot that covers the log up to `last_index`. It begins at `offset`; `done` marks the last piece.
+    """InstallSnapshot (Figure 13): the chunk at `offset` of a snapshot up to `last_index`. `done` marks the last chunk.
 
-    `stream` numbers the leader's streams of this term in ascending order. Each stream starts at the beginning of a
-    snapshot, even if an earlier one has sent a part of the same. So streams may divide a snapshot at different places.
+    `stream` numbers the leader's transfers within a term in ascending order. Every stream starts at offset 0, even if
+    an earlier one sent part of the same snapshot, so chunk boundaries may differ between streams.
     """
 
     stream: int
@@ -157,12 +159,12 @@ class SnapshotChunk(Message):
     data: bytes
     done: bool
     level: int = 1
-    """The format level of the state in the snapshot."""
+    """Format level of the snapshot's state."""
 
 
 @value_class
 class SnapshotReply(Message):
-    """The sender has staged everything before `offset` of the leader's `stream`."""
+    """The sender has staged the leader's `stream` up to `offset`."""
 
     stream: int
     offset: int

@@ -1,4 +1,4 @@
-"""What a leader knows about one peer, and how fast it may send to it."""
+"""The leader's view of one peer: replication progress and flow control."""
 
 from collections import deque
 from enum import Enum, auto
@@ -7,36 +7,36 @@ import attrs
 
 
 class Flow(Enum):
-    """How a leader sends entries to a peer."""
+    """The replication mode for a peer."""
 
     PROBE = auto()
-    """One message at a time, until the peer accepts one and the leader knows where the logs agree."""
+    """One Append at a time, until the peer accepts one and so reveals where the logs match."""
     REPLICATE = auto()
-    """Messages without waiting for answers, up to the end of the batch and a limit on bytes in flight."""
+    """Pipelined Appends, up to the end of the batch and the limit on bytes in flight."""
     SNAPSHOT = auto()
-    """The peer needs entries that were compacted away. It gets the snapshot first, and no entries meanwhile."""
+    """The peer needs compacted entries. It receives a snapshot, and no entries until that is installed."""
 
 
 @attrs.define
 class Progress:
-    """One peer. `match_index` never decreases during a leadership, and is always less than `next_index`."""
+    """One peer's progress. `match_index` never decreases within a term, and is always below `next_index`."""
 
     next_index: int
     match_index: int = 0
     flow: Flow = Flow.PROBE
     is_waiting: bool = False
-    """In PROBE: whether a message was sent that has neither been answered nor given up."""
+    """In PROBE: whether a probe is outstanding, that is, neither answered nor presumed lost."""
     heard_tick: int = 0
-    """The leader's tick when this peer last answered, or when it became a peer."""
+    """The leader's tick count when this peer last responded or was added."""
     acked_round: int = 0
-    """The latest heartbeat round that it has answered."""
+    """The latest heartbeat round that the peer has acknowledged."""
     snapshot_index: int = 0
-    """In SNAPSHOT: the last entry that the snapshot covers; 0 until the storage has opened the snapshot."""
+    """In SNAPSHOT: the snapshot's last index; 0 until storage has opened the snapshot."""
     _in_flight: deque[tuple[int, int]] = attrs.Factory(deque)  # (last index, bytes), oldest first
     in_flight_bytes: int = 0
 
     def sent(self, last_index: int, size_bytes: int) -> None:
-        """Note that entries up to `last_index` were sent."""
+        """Record that entries up to `last_index` were sent."""
         if self.flow is Flow.PROBE:
             self.is_waiting = True
             return
@@ -45,9 +45,9 @@ class Progress:
         self.in_flight_bytes += size_bytes
 
     def acknowledged(self, match_index: int) -> bool:
-        """Note that the peer has everything up to `match_index`. Return False if that was known."""
+        """Record that the peer's log matches up to `match_index`. Return False if that was already known."""
         if match_index <= self.match_index:
-            # A reply to a probe without entries says nothing new about the log, but it ends the probing.
+            # The reply to an empty probe does not advance the match index, but it does complete the probe.
             if self.flow is Flow.PROBE and match_index == self.match_index and self.next_index == match_index + 1:
                 self.replicate()
             return False
@@ -60,7 +60,7 @@ class Progress:
         return True
 
     def refused(self, previous_index: int, next_index: int) -> bool:
-        """Probe from `next_index`, since the peer lacks `previous_index`. Return False for an old reply."""
+        """Probe from `next_index`, since the peer rejected `previous_index`. Return False if the rejection is stale."""
         if previous_index <= self.match_index or self.flow is Flow.SNAPSHOT:
             return False
         if self.flow is Flow.PROBE and previous_index != self.next_index - 1:
@@ -69,17 +69,17 @@ class Progress:
         return True
 
     def probe(self, next_index: int) -> None:
-        """Find out again where the logs agree, beginning with `next_index`."""
+        """Switch to PROBE, starting at `next_index`."""
         self._change(Flow.PROBE)
         self.next_index = next_index
 
     def replicate(self) -> None:
-        """Send without waiting, since the logs agree up to `match_index`."""
+        """Switch to REPLICATE, continuing after `match_index`."""
         self._change(Flow.REPLICATE)
         self.next_index = self.match_index + 1
 
     def snapshot(self) -> None:
-        """Wait for the snapshot, since the log no longer has the entry at `next_index`."""
+        """Switch to SNAPSHOT, because the entry at `next_index` has been compacted."""
         self._change(Flow.SNAPSHOT)
 
     def _change(self, flow: Flow) -> None:

@@ -1,13 +1,12 @@
-"""How a group gets from its present members to the wanted ones, one safe step at a time.
+"""Plans membership changes: from the current configuration to the desired one, one safe step at a time.
 
-A replica that lost its disk is another member on its new disk (`configuration.Member`). The old member is removed
-first, so that the group does not count on a lost disk for longer than necessary. The new member becomes a learner, and
-gets a vote when it has everything that is committed. With an earlier vote it could only delay commits (dissertation,
-section 4.2.1).
+A replica that has lost its disk is a new member (`configuration.Member`). The old member is removed first, so that the
+group stops counting on the lost disk as early as possible. The new member joins as a learner and is promoted once it
+has caught up; any earlier, it could only delay commits (dissertation, section 4.2.1).
 
-A group gets two more votes in two steps, and only when both new members have caught up: with an even number of votes,
-it would survive no more losses than before, and need one more answer for each write. A group with one vote would even
-stop when either of two machines is lost.
+A group grows by two voters in two steps, and only once both have caught up. An even number of voters tolerates no more
+failures than the odd number below it, yet needs one more acknowledgement per write. A group growing from one voter to
+two would even become unavailable if either machine failed.
 """
 
 from collections.abc import Callable, Collection
@@ -21,10 +20,10 @@ def next_step(
     has_caught_up: Callable[[Member], bool],
     left: Collection[int] = (),
 ) -> Configuration | None:
-    """Return the configuration to propose next, or None if there is nothing to do now.
+    """Return the next configuration to propose, or None if there is nothing to do yet.
 
-    `wanted` has the disks that the group should use. A replica that is not among them keeps its member, unless its
-    machine has `left`.
+    `wanted` lists the disks that the group should use. A replica that it does not mention keeps its current member,
+    unless its machine has `left`.
     """
     voters, learners = configuration.voters, configuration.learners
     numbers = {*left, *(member.replica for member in wanted.members)}
@@ -34,11 +33,12 @@ def next_step(
     for gone in sorted(voters):
         if gone.replica in numbers and gone not in wanted.members and len(voters) > 1:
             return Configuration(voters - {gone}, learners)
-    # Only now: a member that is gone may be dead, and the others are a majority as long as they all have votes.
+    # Demote only after the removals: a departing member may be dead, and the others form a quorum only as long as they
+    # all remain voters.
     for standby in sorted(voters & wanted.learners):
         if len(voters) > 1:
             return Configuration(voters - {standby}, learners | {standby})
-    kept = {voter.replica for voter in voters}  # the old member may be the only voter, so there is no other log to copy
+    kept = {voter.replica for voter in voters}  # the old member may be the sole voter, whose log is the only copy
     for new in sorted(wanted.members - learners):
         if new.replica not in kept:
             return Configuration(voters, learners | {new})

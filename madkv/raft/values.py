@@ -1,8 +1,8 @@
-"""The decorator for immutable classes on hot paths.
+"""A class decorator for immutable values on hot paths.
 
-Only the type checker enforces that their instances do not change. A frozen attrs class sets each attribute through
-`object.__setattr__` when an instance is made. This takes three times as long as plain assignments, and thousands of
-operations, entries and messages are made each second.
+Immutability is enforced by the type checker only. A frozen attrs class initialises each field through
+`object.__setattr__`, which is three times slower than plain assignment, and thousands of operations, entries and
+messages are created per second.
 """
 
 from typing import TYPE_CHECKING
@@ -16,5 +16,5 @@ if TYPE_CHECKING:
 else:
 
     def value_class(*arguments, **options):
-        """Make an attrs class like `attrs.frozen` does, except that assignments are not refused at run time."""
+        """Define a class like `attrs.frozen`, but without rejecting assignments at run time."""
         return attrs.define(*arguments, unsafe_hash=True, **options)

@@ -1,1 +1,5 @@
-"""One replica of a group: the operations that it orders and applies, and the loop that drives Raft and the store."""
+"""The Raft driver: connects RaftCore to storage, the state machine, the network and the clock.
+
+Start with replica.py, the event loop. A write passes through proposals.py, proposer.py, disk_work.py and applier.py.
+reads.py serves the reads that ReadIndex has confirmed, and snapshot_transfer.py catches up lagging peers.
+"""

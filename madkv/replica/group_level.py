@@ -1,9 +1,9 @@
-"""How a group gets a higher format level: the leader asks all members whether they know the level, and logs one entry.
+"""Raising a group's format level: the leader checks that every member supports the level, then appends one entry.
 
-madkv/levels.py explains levels, and why an old version must never see data of a newer one.
+madkv/levels.py explains format levels, and why an old version must never see newer data.
 
-A member may be restarted with the old version between the question and the entry. Then it refuses the entry on arrival,
-and everything after it. It is stuck until it is upgraded, and nothing on its disk has changed.
+A member may be downgraded between the check and the entry. It then rejects that entry and all later ones on arrival,
+and is stuck until it is upgraded. Its disk remains unchanged.
 """
 
 from collections.abc import Callable
@@ -24,13 +24,13 @@ from madkv.state.operations import RaiseLevel
 from madkv.wire.writes import Writes
 
 COMMAND = "`madkv finish-upgrade --managers …`"
-BEGIN_SECONDS_MAX = 3.0
-"""How long a new group waits for members that do not know the latest level or do not answer."""
-BEGIN_PAUSE_SECONDS = 0.3
-FOUND_SECONDS = 1.0
-"""How long `require` uses the members' last answers. Its callers may try again and again."""
+INITIALISE_SECONDS_MAX = 3.0
+"""How long a new group waits for members that are unreachable or do not support the latest level."""
+INITIALISE_RETRY_SECONDS = 0.3
+CACHE_SECONDS = 1.0
+"""How long `require` caches the members' responses. Its callers may retry in a tight loop."""
 ANSWER_SECONDS = 0.25
-"""How long `require` waits for the members' answers. Its callers wait for the refusal, and a member may hang."""
+"""How long `require` waits for the members' responses. Its callers are waiting for the error, and a member may hang."""
 
 
 @attrs.define(eq=False, slots=False)
@@ -42,30 +42,31 @@ class GroupLevel:
     _replica: Replica
     _group: str
     _known: Callable[[int], Deferred[int]]
-    """Asks the replica with this number for the highest level that it knows. If there is no answer, it fails with a
-    MadKVError that gives the reason."""
+    """Queries the replica with this number for the highest level that it supports. Fails with a MadKVError that gives
+    the reason if there is no response.
+    """
     _clock: IReactorTime
 
     def __attrs_post_init__(self) -> None:
         self.following: Callable[[int], Writes | None] = lambda level: None
-        """Returns the writes that come directly after the entry that raises the group to this level."""
-        self._has_begun = False
-        self._is_beginning = False
-        # For `require`: the last answers, until when they are used, whether new ones are due, and who waits for them.
-        self._found: list[str] = []
-        self._found_until = 0.0
-        self._is_asking = False
-        self._askers: list[Deferred[None]] = []
+        """Returns the writes to append directly after the entry that raises the group to this level."""
+        self._is_initialised = False
+        self._is_initialising = False
+        # For `require`: the cached responses, their expiry, whether a query is in progress, and its waiters.
+        self._cached: list[str] = []
+        self._cached_until = 0.0
+        self._is_querying = False
+        self._waiters: list[Deferred[None]] = []
 
     @property
     def level(self) -> int:
-        """The group's level, as far as this replica has applied the log."""
+        """The group's level as of this replica's applied index."""
         return self._replica.state_machine.level
 
     async def raise_to(self, level: int) -> int:
-        """As the leader, raise the group to this level. Return the level that it has then.
+        """Raise the group to `level` as its leader. Return the resulting level.
 
-        Raises Rejected, which names the members that do not know the level or do not answer; NotLeader, Busy or
+        Raises Rejected, naming the members that are unreachable or do not support the level; or NotLeader, Busy or
         Interrupted.
         """
         replica = self._replica
@@ -75,26 +76,27 @@ class GroupLevel:
             if not replica.leads:
                 raise replica.not_leader()
             members = replica.core.configuration.members
-            if missing := await self._missing(level):
-                raise Rejected("; ".join(missing))
+            if blockers := await self._blockers(level):
+                raise Rejected("; ".join(blockers))
             if members == replica.core.configuration.members:
                 await result_of(partial(replica.propose, following=self.following(level)), RaiseLevel(level))
                 self.log.info("group {group} has format level {number}", group=self._group, number=self.level)
         return self.level
 
     def is_missing(self, level: int) -> bool:
-        """Return whether this replica leads a group of a lower level, as far as it knows. See `require`."""
+        """Return whether this replica believes that it is the leader of a group below `level`. See `require`."""
         return self.level < level and self._replica.leads
 
     async def require(self, level: int, what: str, seconds_max: float = ANSWER_SECONDS) -> None:
-        """Return if the group has this level. Otherwise raise Rejected.
+        """Raise Rejected unless the group has reached `level`.
 
-        The error says that `what` needs the level, and how to get it. It names the members that do not know the level,
-        as far as they have answered within `seconds_max`. Raises NotLeader or Interrupted if this replica cannot tell.
+        The error says that `what` needs the level, and how to upgrade. It names the members that do not support the
+        level, if they respond within `seconds_max`. Raises NotLeader or Interrupted if this replica cannot determine
+        the level.
         """
         if self.level >= level:
             return
-        # A new leader may not have applied the entry that raised the level.
+        # A new leader may not yet have applied the entry that raised the level.
         released: Deferred[Any] = Deferred()
         self._replica.read(b"", released.callback)
         result = await released
@@ -102,74 +104,75 @@ class GroupLevel:
             return
         if isinstance(result, (NotLeader, Interrupted)):
             raise result
-        missing = await self._missing_lately(level, seconds_max)
-        first = f"{'; '.join(missing)}. Then" if missing else "first"
+        blockers = await self._cached_blockers(level, seconds_max)
+        first = f"{'; '.join(blockers)}. Then" if blockers else "first"
         has = f"group {self._group} has level {self.level}"
         raise Rejected(f"{what} needs format level {level}, and {has}: {first} run {COMMAND}")
 
-    async def _missing_lately(self, level: int, seconds_max: float) -> list[str]:
-        """Do the same as `_missing`, but once for all callers, since each question needs a new connection.
+    async def _cached_blockers(self, level: int, seconds_max: float) -> list[str]:
+        """Return `_blockers`, sharing one query among all callers, since each query opens new connections.
 
-        If the answers take longer than `seconds_max`, return the last ones.
+        If the query takes longer than `seconds_max`, return the previous result.
         """
-        if not self._is_asking and self._clock.seconds() >= self._found_until:
-            self._is_asking = True
-            Deferred.fromCoroutine(self._ask(level)).addErrback(
-                lambda failure: self.log.failure("asking the members for their levels has failed", failure)
+        if not self._is_querying and self._clock.seconds() >= self._cached_until:
+            self._is_querying = True
+            Deferred.fromCoroutine(self._query(level)).addErrback(
+                lambda failure: self.log.failure("querying the members' format levels failed", failure)
             )
-        if self._is_asking and seconds_max:
-            asker: Deferred[None] = Deferred()
-            self._askers.append(asker)
-            asker.addTimeout(seconds_max, self._clock, lambda *_: None)
-            await asker
-        return self._found
+        if self._is_querying and seconds_max:
+            waiter: Deferred[None] = Deferred()
+            self._waiters.append(waiter)
+            waiter.addTimeout(seconds_max, self._clock, lambda *_: None)
+            await waiter
+        return self._cached
 
-    async def _ask(self, level: int) -> None:
+    async def _query(self, level: int) -> None:
         try:
-            self._found = await self._missing(level)
-            self._found_until = self._clock.seconds() + FOUND_SECONDS
+            self._cached = await self._blockers(level)
+            self._cached_until = self._clock.seconds() + CACHE_SECONDS
         finally:
-            self._is_asking = False
-            askers, self._askers = self._askers, []
-            for asker in askers:
-                if not asker.called:
-                    asker.callback(None)
+            self._is_querying = False
+            waiters, self._waiters = self._waiters, []
+            for waiter in waiters:
+                if not waiter.called:
+                    waiter.callback(None)
 
-    async def _missing(self, level: int) -> list[str]:
-        """Ask all other members for the highest level that they know. Return a line for each that prevents this one."""
+    async def _blockers(self, level: int) -> list[str]:
+        """Query all other members for their highest supported level. Describe each member that blocks `level`."""
         core = self._replica.core
         others = sorted({member.replica for member in core.configuration.members} - {core.member.replica})
         answers: Any = await DeferredList([self._known(number) for number in others], consumeErrors=True)
-        missing = []
+        blockers = []
         for number, (has_answered, answer) in zip(others, answers, strict=True):
             if not has_answered:
                 answer.trap(MadKVError)
-                missing.append(f"{self._group}.{number} does not answer: {answer.getErrorMessage()}")
+                blockers.append(f"{self._group}.{number} does not answer: {answer.getErrorMessage()}")
             elif answer < level:
-                missing.append(f"{self._group}.{number} runs an older version of MadKV: upgrade it")
-        return missing
+                blockers.append(f"{self._group}.{number} runs an older version of MadKV: upgrade it")
+        return blockers
 
     # --- New groups ---------------------------------------------------------------------------------------------------
 
-    def has_begun(self, then: Callable[[], None]) -> bool:
-        """As the leader of an empty group, return whether it may store something now.
+    def is_initialised(self, then: Callable[[], None]) -> bool:
+        """Return whether an empty group has settled its initial level, so that its leader may store data.
 
-        A new group begins with the latest level, unless a member does not know it or does not answer for some seconds.
-        Until that is decided, this returns False, and `then` is called afterwards.
+        A new group starts at the latest level, unless a member does not support it or stays unreachable for some
+        seconds. Until that is decided, this returns False and calls `then` afterwards.
         """
-        if self._has_begun or self.level == LATEST:
+        if self._is_initialised or self.level == LATEST:
             return True
-        if not self._is_beginning:
-            self._is_beginning = True
-            beginning = Deferred.fromCoroutine(self._begin())
-            # After a failure, `then` would begin again at once. The leader comes back here soon anyway.
-            beginning.addCallbacks(
-                lambda _: then(), lambda failure: self.log.failure("raising the new group's level has failed", failure)
+        if not self._is_initialising:
+            self._is_initialising = True
+            initialising = Deferred.fromCoroutine(self._initialise())
+            # Skip `then` after a failure, or it would retry immediately. The leader calls this again soon anyway.
+            initialising.addCallbacks(
+                lambda _: then(),
+                lambda failure: self.log.failure("raising the new group's format level failed", failure),
             )
         return False
 
-    async def _begin(self) -> None:
-        ends = self._clock.seconds() + BEGIN_SECONDS_MAX
+    async def _initialise(self) -> None:
+        deadline = self._clock.seconds() + INITIALISE_SECONDS_MAX
         try:
             while True:
                 try:
@@ -177,14 +180,14 @@ class GroupLevel:
                     return
                 except MadKVError as error:
                     if not self._replica.leads:
-                        return  # The next leader does it.
-                    # A leader that is transferring its leadership refuses proposals, too. If it returned then, `then`
-                    # would begin again at once, and again, until the transfer ends.
-                    if self._clock.seconds() >= ends:
-                        self._has_begun = True
+                        return  # The next leader takes over.
+                    # A leader also rejects proposals during a leadership transfer. Returning in that case would make
+                    # `then` retry in a busy loop until the transfer finishes.
+                    if self._clock.seconds() >= deadline:
+                        self._is_initialised = True
                         line = "the new group {group} begins with format level {number}: {why}. Later run {command}"
                         self.log.warn(line, group=self._group, number=self.level, why=error, command=COMMAND)
                         return
-                await deferLater(self._clock, BEGIN_PAUSE_SECONDS)
+                await deferLater(self._clock, INITIALISE_RETRY_SECONDS)
         finally:
-            self._is_beginning = False
+            self._is_initialising = False

@@ -1,35 +1,36 @@
-"""The group's time. The leader writes it into its entries, and all replicas learn it from them."""
+"""Group time: the leader timestamps each entry, and all replicas take the time from the log."""
 
 from twisted.internet.interfaces import IReactorTime
 
 from madkv.replica.interfaces import FSM
 
 CLOCK_TICKS_MAX = 2
-"""While there are leases, a leader reads its clock at least once in so many ticks."""
+"""While leases exist, the leader reads its clock at least once per this many ticks."""
 STOPPED_SECONDS = 0.3
-"""If a leader has not read its clock for longer than this, the process was stopped. The time beyond this does not count
-for leases."""
+"""A longer gap between two clock readings means that the process was paused. The excess does not count against
+leases.
+"""
 
 
 class GroupTime:
-    """The leader's clock. It continues from the latest applied time, so the group's time never goes back."""
+    """The leader's clock. It resumes from the last applied timestamp, so group time is monotonic."""
 
-    def __init__(self, clock: IReactorTime, machine: FSM) -> None:
+    def __init__(self, clock: IReactorTime, fsm: FSM) -> None:
         self._clock = clock
-        self._machine = machine
+        self._fsm = fsm
         self._base_ms = 0
         self._since = self._read = 0.0
 
     def count_from_applied(self) -> None:
-        """Continue from the latest applied time."""
-        self._base_ms = self._machine.time_ms
+        """Resume counting from the last applied timestamp."""
+        self._base_ms = self._fsm.time_ms
         self._since = self._read = self._clock.seconds()
 
     def now_ms(self) -> int:
-        """Return the current time."""
+        """Return the current group time."""
         now = self._clock.seconds()
         stopped_seconds = now - self._read - STOPPED_SECONDS
-        if stopped_seconds > 0 and self._machine.tick_due_ms is not None:
-            self._since += stopped_seconds  # Renewals of leases wait in this process's sockets, and come first.
+        if stopped_seconds > 0 and self._fsm.tick_due_ms is not None:
+            self._since += stopped_seconds  # Lease renewals are queued in the sockets, and must be handled first.
         self._read = now
         return self._base_ms + int((now - self._since) * 1000)

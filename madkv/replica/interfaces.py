@@ -1,4 +1,4 @@
-"""The parts of a replica as it sees them: the store, the pairs and the state machine; and how often it acts."""
+"""The interfaces that a replica depends on (storage, pairs, state machine), and its tuning parameters."""
 
 from collections.abc import Iterable
 from typing import Any, Protocol
@@ -27,22 +27,22 @@ from madkv.storage.snapshot import CHUNK_BYTES, SnapshotHead, SnapshotReader
 from madkv.wire.writes import Writes
 
 TICK_SECONDS = 0.06
-"""An election time-out is 10 to 19 ticks, which is about 0.6 to 1.1 s."""
+"""An election timeout is 10 to 19 ticks, about 0.6 to 1.1 s."""
 RESTART_TICKS = 10_000
-"""How long a leader keeps the log for a silent peer: ten minutes, in which a machine can restart or be upgraded."""
+"""How long a leader retains the log for a silent peer: ten minutes, enough to reboot or upgrade a machine."""
 BROADCAST_AFTER_SECONDS = 0.02
-"""How long the quickest peers may take to confirm a batch before all peers get it."""
+"""How long the fastest quorum may take to acknowledge a batch before it is broadcast to all peers."""
 APPLIED_PER_SLICE = 256
 APPLIED_SLICE_SECONDS = 0.005
-"""How many writes are applied, and for how long, before other work continues. One entry may exceed both."""
+"""Write and time budget of one apply slice, after which other work runs. A single entry may exceed both."""
 UNAPPLIED_ENTRIES = 10_000
-"""If more committed entries than this wait to be applied, a turn applies several slices."""
+"""The backlog of committed entries at which a cycle applies several slices."""
 READS_SLICE_SECONDS = 0.005
-"""How long reads are answered before other work continues. A single one, like a page of a scan, may take 1 or 2 ms."""
+"""Time budget for serving reads before other work runs. A single read, such as a scan page, may take 1 or 2 ms."""
 
 
 class Storage(LogReader, Protocol):
-    """The store under a replica: DurableStorage, which describes each method, or its twin in memory."""
+    """A replica's store: DurableStorage, which documents each method, or an in-memory equivalent."""
 
     hard_state: HardState
     has_long_values: bool
@@ -79,7 +79,7 @@ class AppliedPairs(Pairs, Protocol):
 
 
 class FSM(Protocol):
-    """What a group replicates: StateMachine, which describes each method, or the managers' state machine."""
+    """The replicated state machine: StateMachine, which documents each method, or the managers' equivalent."""
 
     last_applied: int
     time_ms: int
@@ -99,7 +99,7 @@ class FSM(Protocol):
 
 @attrs.frozen
 class Tuning:
-    """How often regular work happens. Simulations do it more often."""
+    """Intervals and thresholds of periodic work. Simulations lower them."""
 
     tick_seconds: float = TICK_SECONDS
     broadcast_after_seconds: float = BROADCAST_AFTER_SECONDS

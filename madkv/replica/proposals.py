@@ -1,8 +1,8 @@
-"""The callers that wait for a leader's answer, with their writes: some still gather, others are in the log.
+"""The leader's pending proposals and their callbacks, and the batching of writes into entries.
 
-Writes gather until everything before them is committed. Then they share an entry, even if they come from different
-clients. But an entry must not take long to apply, since replicas do nothing else meanwhile. So a message whose writes
-may take too long is divided. At format level 1 each write has its own entry.
+Writes are queued until all earlier entries are committed, and then share an entry even if they come from different
+clients. Replicas do nothing else while they apply an entry, so a message with too many expensive writes is split across
+entries. At format level 1 each write has its own entry.
 """
 
 from collections import deque
@@ -20,17 +20,18 @@ from madkv.wire.writes import ADD, DELETE, PUT, PUT_FOR, SWAP, Writes
 _WEIGHTS = dict.fromkeys((PUT, SWAP, DELETE, ADD, PUT_FOR), 1)
 _LONG_WEIGHTS = dict.fromkeys((PUT, DELETE, PUT_FOR), ENTRY_WRITES_MAX // ENTRY_LONG_WRITES_MAX)
 _READ_WEIGHT = ENTRY_WRITES_MAX // ENTRY_READS_MAX
-"""How much of an entry a write takes up, by its kind: usually, and in a store with long values. _READ_WEIGHT is for all
-other kinds."""
-Answered = Callable[[Any], None]
-"""Called with the result of an operation (for Writes: a list of outcomes), or with the error that prevented it."""
+"""The share of an entry's budget that each kind of write consumes, normally and in a store with long values. All other
+kinds weigh _READ_WEIGHT.
+"""
+Callback = Callable[[Any], None]
+"""Receives an operation's result (a list of outcomes for Writes), or the error that prevented it."""
 
 
 async def result_of(call: Callable[..., None], *arguments: Any) -> Any:
-    """Call `propose` or `read` of a replica. Return what it tells its callback, or raise that if it is an error."""
-    answered: Deferred[Any] = Deferred()
-    call(*arguments, answered.callback)
-    answer = await answered
+    """Call a replica's `propose` or `read` and await its callback. Return the result, or raise it if it is an error."""
+    callback: Deferred[Any] = Deferred()
+    call(*arguments, callback.callback)
+    answer = await callback
     if isinstance(answer, MadKVError):
         raise answer
     return answer
@@ -38,87 +39,84 @@ async def result_of(call: Callable[..., None], *arguments: Any) -> Any:
 
 @attrs.define(eq=False)
 class Proposal:
-    """An entry that is not applied yet. Each message in a WriteBatch has its own caller."""
+    """An entry that is appended but not yet applied. A WriteBatch has one callback per message."""
 
     index: int
     size_bytes: int
     time_ms: int
     operation: Operation
-    callers: list[Answered]
+    callers: list[Callback]
 
 
 class Proposals:
-    """The proposals of one leadership, in the order in which they arrived."""
+    """The pending proposals of one leadership, in arrival order."""
 
-    def __init__(self, tell: Callable[[Answered, Any], None]) -> None:
-        """`tell` calls a caller back."""
-        self._tell = tell
-        self.gathered: list[tuple[Writes | Settle, Answered]] = []
-        """Writes, and ends of transactions, that are not in an entry yet."""
+    def __init__(self, notify: Callable[[Callback, Any], None]) -> None:
+        """`notify` invokes a caller's callback."""
+        self._notify = notify
+        self.queued: list[tuple[Writes | Settle, Callback]] = []
+        """Writes and transaction resolutions that are not in an entry yet."""
         self.entries: deque[Proposal] = deque()
         """Proposals that are in the log, in log order."""
         self.waiting_bytes = 0
-        """The size of both."""
+        """Total size of `queued` and `entries`."""
 
     def __len__(self) -> int:
-        """Return the number of callers that wait."""
-        return len(self.gathered) + sum(len(each.callers) for each in self.entries)
+        """Return the number of waiting callers."""
+        return len(self.queued) + sum(len(each.callers) for each in self.entries)
 
-    def gather(self, writes: Writes | Settle, answered: Answered) -> None:
-        """Keep writes until `take_batches` is called."""
-        self.gathered.append((writes, answered))
+    def enqueue(self, writes: Writes | Settle, callback: Callback) -> None:
+        """Queue writes until the next `take_batches`."""
+        self.queued.append((writes, callback))
         self.waiting_bytes += len(writes.data)
 
     def answer_retries(self, recorded: Callable[[Writes], list[Outcome] | None]) -> None:
-        """Answer gathered writes that have been executed since they arrived: these are retries.
+        """Complete the queued writes that are retries of writes applied in the meantime.
 
-        `recorded` returns the outcomes of such writes, and None for others.
+        `recorded` returns the outcomes of such writes, and None for any others.
         """
-        gathered, self.gathered = self.gathered, []
+        queued, self.queued = self.queued, []
         known = []
-        for writes, answered in gathered:
+        for writes, callback in queued:
             outcomes = None if isinstance(writes, Settle) else recorded(writes)
             if outcomes is None:
-                self.gathered.append((writes, answered))
+                self.queued.append((writes, callback))
             else:
                 self.waiting_bytes -= len(writes.data)
-                known.append((answered, outcomes))
-        for answered, outcomes in known:
-            self._tell(answered, outcomes)
+                known.append((callback, outcomes))
+        for callback, outcomes in known:
+            self._notify(callback, outcomes)
 
-    def take_batches(self, level: int, has_long_values: bool) -> list[tuple[WriteBatch | Settle, list[Answered]]]:
-        """Divide all gathered writes into batches, each for one entry at this format level.
-
-        `has_long_values` is that of the store.
-        """
-        gathered, self.gathered = deque(self.gathered), []
-        self.waiting_bytes -= sum([len(writes.data) for writes, _ in gathered])
-        batches: list[tuple[WriteBatch | Settle, list[Answered]]] = []
+    def take_batches(self, level: int, has_long_values: bool) -> list[tuple[WriteBatch | Settle, list[Callback]]]:
+        """Drain the queue into batches, one per entry at this format level. `has_long_values` describes the store."""
+        queued, self.queued = deque(self.queued), []
+        self.waiting_bytes -= sum([len(writes.data) for writes, _ in queued])
+        batches: list[tuple[WriteBatch | Settle, list[Callback]]] = []
         messages: list[Writes] = []
-        callers: list[Answered] = []
+        callers: list[Callback] = []
         size_bytes = weight = 0
         weight_max = 1 if level == 1 else ENTRY_WRITES_MAX
         weight_of = (_LONG_WEIGHTS if has_long_values else _WEIGHTS).get
-        while gathered:
-            writes, answered = gathered.popleft()
+        while queued:
+            writes, callback = queued.popleft()
             if isinstance(writes, Settle):
                 if messages:
                     batches.append((WriteBatch(messages), callers))
                     messages, callers, size_bytes, weight = [], [], 0, 0
-                batches.append((writes, [answered]))
+                batches.append((writes, [callback]))
                 continue
             message_bytes, message_weight = len(writes.data), 0
             for write in writes.writes:
                 message_weight += weight_of(write[0], _READ_WEIGHT)
             if message_weight > weight_max and len(writes.writes) > 1:
                 count = len(writes.writes) * weight_max // message_weight
-                gathered.extendleft(reversed(_divided(writes, answered, max(count, 1))))
+                queued.extendleft(reversed(_split(writes, callback, max(count, 1))))
                 continue
             if messages and (size_bytes + message_bytes > ENTRY_BYTES_MAX or weight + message_weight > weight_max):
                 batches.append((WriteBatch(messages), callers))
                 messages, callers, size_bytes, weight = [], [], 0, 0
             messages.append(writes)
-            callers.append(answered)
+            callers.append(callback)
             size_bytes += message_bytes
             weight += message_weight
         if messages:
@@ -126,52 +124,52 @@ class Proposals:
         return batches
 
     def answer(self, proposal: Proposal, result: Result) -> None:
-        """Give each caller its part of the result, after the entry was applied."""
+        """Hand each caller its share of an applied entry's result."""
         self.waiting_bytes -= proposal.size_bytes
         if not isinstance(proposal.operation, WriteBatch):
-            self._tell(proposal.callers[0], result)
+            self._notify(proposal.callers[0], result)
             return
         assert isinstance(result, list)
         at = 0
-        for writes, answered in zip(proposal.operation, proposal.callers, strict=True):
+        for writes, callback in zip(proposal.operation, proposal.callers, strict=True):
             end = at + len(writes.writes)
-            self._tell(answered, result[at:end])
+            self._notify(callback, result[at:end])
             at = end
 
-    def end(self, not_logged: MadKVError, unknown: MadKVError) -> None:
-        """Answer all callers because the leadership has ended.
+    def fail_all(self, not_logged: MadKVError, unknown: MadKVError) -> None:
+        """Fail all proposals after leadership is lost.
 
-        `not_logged` is for writes that were never in the log, `unknown` for those whose fate is not known.
+        Writes that never entered the log fail with `not_logged`, the others with `unknown`.
         """
-        gathered, self.gathered = self.gathered, []
+        queued, self.queued = self.queued, []
         entries, self.entries = self.entries, deque()
         self.waiting_bytes = 0
         for proposal in entries:
-            for answered in proposal.callers:
-                self._tell(answered, unknown)
-        for _, answered in gathered:
-            self._tell(answered, not_logged)
+            for callback in proposal.callers:
+                self._notify(callback, unknown)
+        for _, callback in queued:
+            self._notify(callback, not_logged)
 
 
-def _divided(message: Writes, answered: Answered, count: int) -> list[tuple[Writes, Answered]]:
-    """Divide a message into parts of so many writes."""
-    writes, together = message.writes, _Together(answered, len(message.writes))
+def _split(message: Writes, callback: Callback, count: int) -> list[tuple[Writes, Callback]]:
+    """Split a message into smaller ones of `count` writes each."""
+    writes, collector = message.writes, _Collector(callback, len(message.writes))
     parts = [writes[at : at + count] for at in range(0, len(writes), count)]
-    return [(Writes(message.session, message.floor, part), together) for part in parts]
+    return [(Writes(message.session, message.floor, part), collector) for part in parts]
 
 
-class _Together:
-    """Collects the outcomes for a caller whose writes are in several entries."""
+class _Collector:
+    """Collects the outcomes for a caller whose writes span several entries."""
 
     __slots__ = ("_answered", "_left", "_outcomes")
 
-    def __init__(self, answered: Answered, writes: int) -> None:
-        self._answered = answered
+    def __init__(self, callback: Callback, writes: int) -> None:
+        self._answered = callback
         self._left = writes
         self._outcomes: list[Outcome] = []
 
     def __call__(self, result: list[Outcome] | MadKVError) -> None:
-        """Add the outcomes of some writes. The caller gets an error only once, for all its writes."""
+        """Add the outcomes of one entry's writes. An error is reported only once, for all of the caller's writes."""
         if isinstance(result, MadKVError):
             left, self._left = self._left, 0
             if left:

@@ -1,4 +1,4 @@
-"""Reads of one replica, from their release by Raft to their answers."""
+"""Serves linearizable reads once ReadIndex (madkv/raft/read_index.py) has released them."""
 
 from collections import OrderedDict, deque
 from collections.abc import Callable, Hashable
@@ -16,13 +16,13 @@ T = TypeVar("T")
 
 
 class RoundRobin(OrderedDict[Hashable, deque[T]]):
-    """Round-robin queue: an owner with a thousand items delays the others by one item at a time.
+    """A fair queue: an owner with a thousand items delays the others by only one item at a time.
 
-    It has the items by their owners, beginning with the owner that is next. The items of an owner stay in order.
+    Maps each owner to its items in FIFO order. The first key is the owner that is served next.
     """
 
     def add(self, owner: Hashable, item: T) -> None:
-        """Add an item after the others of its owner."""
+        """Append an item to its owner's queue."""
         self.setdefault(owner, deque()).append(item)
 
     def take(self) -> T:
@@ -30,7 +30,7 @@ class RoundRobin(OrderedDict[Hashable, deque[T]]):
         owner, items = self.popitem(last=False)
         item = items.popleft()
         if items:
-            self[owner] = items  # behind all others
+            self[owner] = items  # to the back of the rotation
         return item
 
     def take_all(self) -> list[T]:
@@ -42,7 +42,7 @@ class RoundRobin(OrderedDict[Hashable, deque[T]]):
 
 @attrs.define(eq=False)
 class Read:
-    """A read that waits for its moment. Two reads are never equal, even if one caller asks twice for the same key."""
+    """A pending read. Reads compare by identity, since a caller may read the same key twice."""
 
     key: bytes
     released: Callable[[Any], None]
@@ -50,52 +50,51 @@ class Read:
 
 
 class Reads:
-    """Released reads. Each waits until everything up to its index is applied. Then readers are served round-robin."""
+    """Released reads. Each waits until its read index is applied, and readers are then served round-robin."""
 
     log = Logger()
 
-    def __init__(self, machine: FSM, pairs: AppliedPairs, clock: IReactorTime, slice_seconds: float) -> None:
-        """`slice_seconds` is how long `answer_some` may take."""
-        self._machine = machine
+    def __init__(self, fsm: FSM, pairs: AppliedPairs, clock: IReactorTime, slice_seconds: float) -> None:
+        """`slice_seconds` is the time budget of `answer_some`."""
+        self._fsm = fsm
         self._pairs = pairs
         self._clock = clock
         self._slice_seconds = slice_seconds
         self.released: deque[ReleasedRead] = deque()
-        """Reads that may have to wait until entries are applied, by index."""
+        """Reads that wait for their read index to be applied, in index order."""
         self.due: RoundRobin[Read] = RoundRobin()
-        """Reads that can be answered now."""
+        """Reads that can be served now."""
 
     def answer_some(self) -> bool:
-        """Answer reads that are due. Return whether the time for them has run out.
+        """Serve the reads that are due. Return whether the time budget ran out.
 
-        A connection may have asked for a thousand scans of thousands of pairs. Other calls must not wait for all of
-        them.
+        One connection may have requested a thousand large scans, and other requests must not wait for all of them.
         """
-        applied, released, due = self._machine.last_applied, self.released, self.due
+        applied, released, due = self._fsm.last_applied, self.released, self.due
         while released and released[0].index <= applied:
             read = released.popleft().request
             assert isinstance(read, Read)
             due.add(read.reader, read)
-        ends = self._clock.seconds() + self._slice_seconds
+        deadline = self._clock.seconds() + self._slice_seconds
         while due:
             read = due.take()
             self.answer(read.key, read.released)
-            if self._clock.seconds() >= ends:
+            if self._clock.seconds() >= deadline:
                 return True
         return False
 
     def answer(self, key: bytes, released: Callable[[Any], None]) -> None:
-        """Call `released` with the current pairs, or with the reason why this replica does not read `key`."""
-        refusal = self._machine.misplaced(key)
+        """Call `released` with the current pairs, or with an error if this group does not own `key`."""
+        refusal = self._fsm.misplaced(key)
         try:
             released(self._pairs if refusal is None else refusal)
         except Damaged:
-            raise  # The replica cannot continue. Its clients read from another one.
+            raise  # Fatal for this replica. Its clients fail over to another one.
         except Exception:
             self.log.failure("unexpected error in the callback of a read")
 
     def take_all(self) -> list[Read]:
-        """Remove and return all reads that wait."""
+        """Remove and return all pending reads."""
         reads: list[Any] = [each.request for each in self.released]
         self.released.clear()
         return reads + self.due.take_all()

@@ -1,8 +1,8 @@
-"""Snapshots that are being transferred: a leader's streams to its peers, and the one that a follower receives.
+"""Snapshot transfer (InstallSnapshot, section 7): the leader's outgoing streams, and the follower's receive buffer.
 
-One piece of a stream is on its way at a time. The leader repeats it at growing intervals until the peer asks for the
-next one. If a peer is silent for long, the leader gives up the stream. When the peer is back, it gets a newer snapshot
-from the beginning.
+Each stream has one chunk in flight. The leader retransmits it with exponential back-off until the peer requests the
+next one. If the peer stays silent, the leader aborts the stream, and starts over with a newer snapshot when the peer
+returns. disk_work.py stages and installs the received chunks.
 """
 
 from collections.abc import Callable, Sequence
@@ -17,26 +17,27 @@ from madkv.replica.events import Events
 from madkv.storage.snapshot import SnapshotHead, SnapshotReader
 
 RESEND_TICKS = 4
-"""A piece is sent again after so many ticks without progress, and again each time that this number has doubled."""
+"""A chunk is retransmitted after this many ticks without progress, and again each time that the wait doubles."""
 SILENT_TICKS_MAX = 100
-"""A stream ends after so many ticks without progress or any other message: its receiver seems to have failed."""
+"""A stream is aborted after this many ticks without progress or any other message: the receiver is presumed dead."""
 NO_PROGRESS_TICKS_MAX = 10_000
-"""A stream ends after so many ticks without progress (ten minutes), even if the receiver sends other messages. Its disk
-hangs, and the state that is kept open here gets old."""
+"""A stream is aborted after this many ticks without progress (ten minutes), even if the receiver is responsive. Its
+disk is hung, and the read transaction held open here is growing stale.
+"""
 
 
 @attrs.define
 class _Stream:
     number: int
     reader: SnapshotReader
-    still_ticks: int = 0
+    no_progress_ticks: int = 0
     """Ticks since the current piece was first sent."""
     resend_at: int = RESEND_TICKS
 
 
 @attrs.define(eq=False, slots=False)
 class SnapshotStreams:
-    """All streams of one leader. Each keeps a state of the store open, so none may last for ever."""
+    """A leader's outgoing streams. Each holds a read transaction open, so none may last forever."""
 
     _core: RaftCore
     _open_snapshot: Callable[[], SnapshotReader]
@@ -46,20 +47,19 @@ class SnapshotStreams:
     def __attrs_post_init__(self) -> None:
         self._streams: dict[Member, _Stream] = {}
         self.started = self.completed = self.given_up = self.sent_bytes = 0
-        """The number of streams, how many of them the peer received completely, how many were given up, and the bytes
-        sent, including repetitions."""
+        """Counters: streams started, completed and aborted, and bytes sent including retransmissions."""
 
     def __len__(self) -> int:
         return len(self._streams)
 
     @property
     def oldest_index(self) -> int | None:
-        """The last entry of the oldest snapshot, whose receiver will need the log after it. None without streams."""
+        """Last index of the oldest snapshot in transfer, or None. Its receiver will need the entries after it."""
         return min((stream.reader.head.last_index for stream in self._streams.values()), default=None)
 
     def start(self, to: Member) -> None:
-        """Begin to stream the current state to a peer."""
-        self._end(to)
+        """Start streaming the current state to a peer."""
+        self._close(to)
         self.started += 1
         stream = _Stream(self.started, self._open_snapshot())
         self._streams[to] = stream
@@ -69,7 +69,7 @@ class SnapshotStreams:
         self._send_chunk(to, stream)
 
     def replied(self, message: SnapshotReply) -> None:
-        """Send the next piece if the peer has staged the current one."""
+        """Send the next chunk if the peer has staged the current one."""
         stream = self._streams.get(message.sender)
         if stream is None or not self._is_wanted(message.sender, stream) or message.term != self._core.term:
             return
@@ -78,36 +78,39 @@ class SnapshotStreams:
         reader = stream.reader
         if message.offset == reader.offset + len(reader.chunk) and not reader.done:
             reader.next()
-            stream.still_ticks, stream.resend_at = 0, RESEND_TICKS
+            stream.no_progress_ticks, stream.resend_at = 0, RESEND_TICKS
             self._send_chunk(message.sender, stream)
         elif message.offset == 0 and reader.offset:
-            self._give_up(message.sender)  # The peer has lost its earlier pieces, and the reader cannot go back.
+            self._abort(message.sender)  # The peer has lost its staged chunks, and the reader cannot rewind.
 
     def tick(self) -> None:
-        """Repeat pieces that may be lost, and end streams that are not needed any more."""
+        """Retransmit overdue chunks, and close streams that are stuck or no longer needed."""
         for to, stream in list(self._streams.items()):
             if not self._is_wanted(to, stream):
-                self._no_more_wanted(to, stream)
+                self._retire(to, stream)
                 continue
-            stream.still_ticks += 1
-            # A peer that answers may need long for a piece: on the last one it installs the whole snapshot.
+            stream.no_progress_ticks += 1
+            # A responsive peer may be slow to acknowledge a chunk: the last one triggers the installation.
             silent_ticks = self._core.ticks - self._core.progress[to].heard_tick
-            if min(stream.still_ticks, silent_ticks) >= SILENT_TICKS_MAX or stream.still_ticks >= NO_PROGRESS_TICKS_MAX:
-                self._give_up(to)
-            elif stream.still_ticks >= stream.resend_at:
+            if (
+                min(stream.no_progress_ticks, silent_ticks) >= SILENT_TICKS_MAX
+                or stream.no_progress_ticks >= NO_PROGRESS_TICKS_MAX
+            ):
+                self._abort(to)
+            elif stream.no_progress_ticks >= stream.resend_at:
                 stream.resend_at *= 2
                 self._send_chunk(to, stream)
 
     def abort_before(self, index: int) -> None:
-        """End streams whose snapshot ends before `index`, since the log that their receivers need next is being cut."""
+        """Abort streams whose snapshot precedes `index`: the entries that would follow it are being compacted."""
         for to, stream in list(self._streams.items()):
             if stream.reader.head.last_index < index:
-                self._give_up(to)
+                self._abort(to)
 
     def close(self) -> None:
-        """End all streams."""
+        """Close all streams."""
         for to in list(self._streams):
-            self._end(to)
+            self._close(to)
 
     def _is_wanted(self, to: Member, stream: _Stream) -> bool:
         progress = self._core.progress.get(to) if self._core.role is Role.LEADER else None
@@ -135,47 +138,47 @@ class SnapshotStreams:
         self._send([chunk])
         self.sent_bytes += len(chunk.data)
 
-    def _no_more_wanted(self, to: Member, stream: _Stream) -> None:
-        """End a stream that the peer no longer needs.
+    def _retire(self, to: Member, stream: _Stream) -> None:
+        """Close a stream that is no longer needed.
 
-        Usually the peer has the snapshot. Otherwise this replica no longer leads, or the peer is no longer a member.
+        Usually the peer has installed the snapshot. Otherwise this replica has stepped down, or the peer was removed.
         """
         progress = self._core.progress.get(to)
         index = stream.reader.head.last_index
         if progress is not None and progress.match_index >= index:
             self.completed += 1
             self._events.add("snapshot sent", peer=to.replica, index=index)
-        self._end(to)
+        self._close(to)
 
-    def _give_up(self, to: Member) -> None:
+    def _abort(self, to: Member) -> None:
         self.given_up += 1
         self._events.add("snapshot given up", peer=to.replica)
         if self._core.leading is not None:
             self._core.leading.snapshot_aborted(to)
-        self._end(to)
+        self._close(to)
 
-    def _end(self, to: Member) -> None:
+    def _close(self, to: Member) -> None:
         stream = self._streams.pop(to, None)
         if stream is not None:
             stream.reader.close()
 
 
 def head_of(chunk: SnapshotChunk) -> SnapshotHead:
-    """Return the head of the snapshot that a piece belongs to."""
+    """Return the header of the snapshot that a chunk belongs to."""
     stream = chunk.term, chunk.stream
     return SnapshotHead(chunk.last_index, chunk.last_term, chunk.configuration, stream, chunk.level)
 
 
 class ChunkReceiver:
-    """The piece that waits for a follower's disk. One is enough, since the leader sends one at a time."""
+    """Buffers the chunk that awaits a follower's disk. One slot suffices, since the leader sends one at a time."""
 
     def __init__(self) -> None:
         self.waiting: SnapshotChunk | None = None
         self.received_bytes = 0
-        self._newest = 0, 0  # (term, number) of the newest stream so far
+        self._newest = 0, 0  # (term, number) of the newest stream seen
 
     def add(self, chunk: SnapshotChunk) -> None:
-        """Keep a piece, unless a newer stream or a later piece has already arrived."""
+        """Buffer a chunk, unless a newer stream or a later chunk has superseded it."""
         self.received_bytes += len(chunk.data)
         stream = chunk.term, chunk.stream
         waiting = self.waiting
@@ -184,12 +187,12 @@ class ChunkReceiver:
         self._newest, self.waiting = stream, chunk
 
     def take(self) -> SnapshotChunk:
-        """Remove and return the piece that waits."""
+        """Remove and return the buffered chunk."""
         chunk, self.waiting = self.waiting, None
         assert chunk is not None
         return chunk
 
     def forget(self, last_index: int) -> None:
-        """Drop the piece if its snapshot ends at `last_index` or before, since this replica now has all of that."""
+        """Discard the buffered chunk if an installed snapshot up to `last_index` makes it obsolete."""
         if self.waiting is not None and self.waiting.last_index <= last_index:
             self.waiting = None

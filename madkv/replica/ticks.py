@@ -1,9 +1,9 @@
-"""The ticks of one replica, without a wake-up for each.
+"""A replica's tick timer, which coalesces ticks while the replica is idle.
 
-While something is under way, a timer is set for each tick. Otherwise it is set for the next tick at which something is
-due. The ticks before that one pass together, at the latest when the timer fires, and earlier if anything happens.
+While work is in progress, the timer fires on every tick. Otherwise it is set for the next deadline, and the ticks in
+between are delivered in bulk: when the timer fires, or earlier if an event arrives.
 
-A process that was stopped does not know for how long. So at most those ticks pass that the timer was set for.
+A paused process cannot tell what it missed, so no more ticks are delivered than the timer was set for.
 """
 
 from collections.abc import Callable
@@ -14,26 +14,26 @@ from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
 @attrs.define(eq=False, slots=False)
 class Ticks:
-    """A replica's only regular timer."""
+    """A replica's only periodic timer."""
 
     _clock: IReactorTime
     _seconds: float
-    """The length of a tick."""
+    """The tick interval."""
     _to_next: Callable[[], int | None]
-    """Returns how many ticks it takes until something is due if nothing else happens, or None if nothing will be."""
+    """Returns the number of ticks until the next deadline, or None if there is none."""
     _passed: Callable[[int], None]
-    """Gets a number of ticks that are over, at none of which anything was due."""
+    """Receives a number of elapsed ticks, none of which had a deadline."""
     _due: Callable[[int], None]
-    """Gets a number of ticks that are over. Something may be due at the last one."""
+    """Receives a number of elapsed ticks, the last of which may have a deadline."""
 
     def __attrs_post_init__(self) -> None:
         self._timer: IDelayedCall | None = None
-        self._last = 0.0  # when the last tick was over
+        self._last = 0.0  # time of the last delivered tick
         self.ahead = 0
-        """How many ticks after the last one the timer will fire; 0 without a timer."""
+        """Ticks from the last delivered one until the timer fires; 0 if no timer is set."""
 
     def plan(self) -> None:
-        """Set the timer. Call this when the next due tick may be another one than before."""
+        """Set the timer. Call this whenever the next deadline may have changed."""
         ticks = self._to_next() or 0
         if ticks != self.ahead:
             now = self._clock.seconds()
@@ -45,13 +45,13 @@ class Ticks:
                 self._timer = self._clock.callLater(max(0.0, ticks * self._seconds - (now - self._last)), self._fire)
 
     def catch_up(self) -> None:
-        """Let the ticks pass that are over. Call this before anything that depends on the time."""
+        """Deliver the ticks that have elapsed. Call this before anything that depends on the logical clock."""
         if self.ahead > 1:
             now = self._clock.seconds()
             ticks = int((now - self._last) / self._seconds)
             if ticks < self.ahead:
                 self._last += ticks * self._seconds
-            else:  # The timer is late, and fires soon.
+            else:  # The timer is overdue and about to fire.
                 ticks, self._last = self.ahead - 1, now
             if ticks:
                 self.ahead -= ticks

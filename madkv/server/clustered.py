@@ -216,7 +216,7 @@ class ClusteredServer(Node):
         host, assignment = self._host, self._assignment
         if host is None or assignment is None or not host.leads or assignment.ownership.epoch <= self._owned().epoch:
             return
-        if self._owned().epoch or host.level.has_begun(self._update_ownership):
+        if self._owned().epoch or host.level.is_initialised(self._update_ownership):
             host.replica.propose(Own(assignment.ownership), lambda outcome: None)
 
     def _update_group(self) -> None:

@@ -136,7 +136,7 @@ class DurableStorage(StoredState):
             txn.put(IDENTITY_KEY, seal(IDENTITY_KEY, self._identity()), db=self._meta_table)
         write_durably(self._directory.path / IDENTITY_FILE, identity.to_json())
 
-    # --- The log, as Raft reads it ----------------------------------------------------------------------------------
+    # --- The log, as Raft reads it ------------------------------------------------------------------------------------
 
     def entries(self, first: int, last: int, bytes_max: int) -> list[Entry]:
         """Return entries `first` to `last`, or up to the one that reaches `bytes_max`, at least one. Raises Damaged."""
@@ -153,7 +153,7 @@ class DurableStorage(StoredState):
                     return found
         raise Damaged(f"the log has no entry {first + len(found)}, although it goes up to {self.last_index}")
 
-    # --- Pairs and sessions, as of applied_index or later -----------------------------------------------------------
+    # --- Pairs and sessions, as of applied_index or later -------------------------------------------------------------
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of a key, or None. Raises Damaged."""
@@ -255,7 +255,7 @@ class DurableStorage(StoredState):
             self._reader = self._env.begin()  # py-lmdb renews the released one
         return self._reader
 
-    # --- Writing ----------------------------------------------------------------------------------------------------
+    # --- Writing ------------------------------------------------------------------------------------------------------
 
     def write(self, batch: Batch) -> None:
         """Commit a batch, and wait until it is on disk.
@@ -325,7 +325,7 @@ class DurableStorage(StoredState):
             else:
                 txn.put(key, seal(key, value), db=table)
 
-    # --- Snapshots --------------------------------------------------------------------------------------------------
+    # --- Snapshots ----------------------------------------------------------------------------------------------------
 
     def open_snapshot(self, chunk_bytes: int | None = None) -> SnapshotReader:
         """Return the state at the durable applied index. Close it soon, since LMDB cannot reuse free pages until then.
@@ -393,7 +393,7 @@ class DurableStorage(StoredState):
         super().installed(head)
         self._choose_tables()
 
-    # --- Opening ----------------------------------------------------------------------------------------------------
+    # --- Opening ------------------------------------------------------------------------------------------------------
 
     def _identity(self) -> bytes:
         """Return the record that ties the data to its IDENTITY. It keeps layout 1 when that file gets a higher one."""

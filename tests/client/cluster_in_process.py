@@ -27,7 +27,7 @@ from madkv.manager.service import ManagerFactory
 from madkv.partitions import PartitionMap
 from madkv.raft.configuration import Member
 from madkv.ranges import KeyRange, Ownership
-from madkv.replica.proposals import Answered
+from madkv.replica.proposals import Callback
 from madkv.server.service import ServerFactory
 from madkv.server.txn.lock_waits import LockWaits
 from madkv.server.watches import Watches
@@ -86,7 +86,7 @@ class Seat:
         self._group = group
         self._number = number
 
-    def propose(self, operation: Operation, answered: Answered) -> None:
+    def propose(self, operation: Operation, answered: Callback) -> None:
         if refusal := self._group.refusal_of(self._number):
             answered(refusal)
             return

@@ -27,7 +27,7 @@ from madkv.node.options import Setup
 from madkv.partitions import MANAGERS, PartitionMap
 from madkv.raft.configuration import Configuration, Member
 from madkv.ranges import Ownership
-from madkv.replica.proposals import Answered
+from madkv.replica.proposals import Callback
 from madkv.settings import Settings
 from madkv.state.operations import FillManager, Operation, RaiseLevel
 from madkv.wire import codec, commands
@@ -470,7 +470,7 @@ class OtherCallsTest(SynchronousTestCase):
 class FollowerReplica:
     """One that does not lead."""
 
-    def propose(self, operation: Operation, answered: Answered) -> None:
+    def propose(self, operation: Operation, answered: Callback) -> None:
         answered(NotLeader("this replica does not lead its group; leader: 2", 2))
 
     def read(self, key: bytes, released: Callable[[Any], None]) -> None:
@@ -483,7 +483,7 @@ class SilentReplica:
     def __init__(self) -> None:
         self.waiting: list[Callable[[Any], None]] = []
 
-    def propose(self, operation: Operation, answered: Answered) -> None:
+    def propose(self, operation: Operation, answered: Callback) -> None:
         self.waiting.append(answered)
 
     def read(self, key: bytes, released: Callable[[Any], None]) -> None:

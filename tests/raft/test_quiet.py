@@ -47,7 +47,7 @@ class QuietTest(SynchronousTestCase):
         self.group.run(IDLE_HEARTBEAT_TICKS)
         for begun in range(IDLE_HEARTBEAT_TICKS):
             self.group.run(begun)
-            (asked,) = self.leader.core.leading._read_quorum.members
+            (asked,) = self.leader.core.leading.reads.quorum.members
             self.group.read(1, begun)
             self.group.settle(without(asked.replica))
             self.group.run(HEARTBEAT_TICKS, without(asked.replica))

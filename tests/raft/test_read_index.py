@@ -119,7 +119,7 @@ class ReadIndexTest(SynchronousTestCase):
         leader = group.elect(1)
         for quick in ([4, 2], [5, 3], [2, 5]):
             group.tick(IDLE_HEARTBEAT_TICKS, only=[1])
-            round = leader.core.leading.round if leader.core.leading else 0
+            round = leader.core.leading.reads.round if leader.core.leading else 0
             group.network.clear()
             for number in [*quick, *{2, 3, 4, 5} - set(quick)]:
                 group.deliver(said(HeartbeatReply, number, 1, term=1, round=round))
@@ -135,7 +135,7 @@ class ReadIndexTest(SynchronousTestCase):
         group, leader = self.group, self.leader
         group.tick(HEARTBEAT_TICKS, only=[1])
         group.settle()
-        (asked,) = leader.core.leading._read_quorum.members if leader.core.leading else ()
+        (asked,) = leader.core.leading.reads.quorum.members if leader.core.leading else ()
         gone = without(asked.replica)
         group.read(1, "first")
         group.settle(gone)
@@ -150,7 +150,7 @@ class ReadIndexTest(SynchronousTestCase):
         """Answers to an earlier round or an earlier leadership must not count for a new round."""
         self.group.read(1, "old")
         self.group.settle()
-        old = self.leader.core.leading.round
+        old = self.leader.core.leading.reads.round
         self.group.tick(ELECTION, only=[1])
         self.assertIs(self.leader.core.role, Role.FOLLOWER)
         self.group.network.clear()
@@ -168,7 +168,7 @@ class ReadIndexTest(SynchronousTestCase):
         """Pending reads fail when the term changes, because their rounds prove nothing in another term."""
         self.group.read(1, "under way")
         self.group.collect()
-        round = self.leader.core.leading.round
+        round = self.leader.core.leading.reads.round
         self.leader.core.read("waiting")
         self.group.deliver(said(HeartbeatReply, 3, 1, term=2, round=0))
         self.assertEqual((self.leader.reads, self.leader.refused), ([], ["waiting", "under way"]))
@@ -224,12 +224,12 @@ class ReadIndexTest(SynchronousTestCase):
         while core.role is not Role.LEADER:
             group.write()
             group.collect()
-        self.assertIsNone(core.leading.local_read_index, "its no-op is not committed")
+        self.assertIsNone(core.leading.reads.local_read_index, "its no-op is not committed")
         group.settle(without(2, 3))
-        self.assertEqual((core.commit_index, core.leading.local_read_index), (3, 3))
+        self.assertEqual((core.commit_index, core.leading.reads.local_read_index), (3, 3))
         self.assertEqual(core.propose_configuration(Configuration(members(1, 2), members(3))), 4)
-        self.assertIsNone(core.leading.local_read_index, "from now on the other one may be needed")
-        self.assertIsNone(self.leader.core.leading.local_read_index)
+        self.assertIsNone(core.leading.reads.local_read_index, "from now on the other one may be needed")
+        self.assertIsNone(self.leader.core.leading.reads.local_read_index)
 
     def test_a_round_is_over_when_the_members_are_fewer(self) -> None:
         """After the removal of the silent peer, the leader alone is a majority. There will be no further answer."""

@@ -59,10 +59,10 @@ class Members:
         self.group.until(lambda: bool(found))
         return found[0]
 
-    def has_begun(self, then: Callable[[], object]) -> bool:
-        has_begun = self.gate.has_begun(then)
+    def is_initialised(self, then: Callable[[], object]) -> bool:
+        is_initialised = self.gate.is_initialised(then)
         self.group.settle()
-        return has_begun
+        return is_initialised
 
 
 def test_the_level_is_raised_when_all_members_know_it() -> None:
@@ -150,28 +150,28 @@ def test_many_callers_that_need_a_level_ask_the_members_once() -> None:
 
 def test_a_new_group_begins_with_the_latest_level() -> None:
     members, then = Members(LATEST, LATEST), []
-    assert not members.has_begun(lambda: then.append(members.gate.level))
+    assert not members.is_initialised(lambda: then.append(members.gate.level))
     assert then == [LATEST]
-    assert members.has_begun(then.clear)
+    assert members.is_initialised(then.clear)
 
 
 def test_a_new_group_with_an_old_member_begins_a_little_later() -> None:
     """With level 1: it can be used at once, and the operator raises the level when all are upgraded."""
     members, then = Members(2, 1), []
-    assert not members.has_begun(lambda: then.append(members.gate.level))
-    assert not members.has_begun(then.clear), "it waits for the first look"
+    assert not members.is_initialised(lambda: then.append(members.gate.level))
+    assert not members.is_initialised(then.clear), "it waits for the first look"
     members.clock.pump([0.1] * int(10 * BEGIN_SECONDS_MAX + 10))
     assert then == [1]
-    assert members.has_begun(then.clear)
+    assert members.is_initialised(then.clear)
     assert members.clock.getDelayedCalls() == []
 
 
 def test_a_new_group_whose_leader_changes() -> None:
     members, then = Members("gone", 2), []
-    assert not members.has_begun(lambda: then.append(1))
+    assert not members.is_initialised(lambda: then.append(1))
     members.hand_over()
     members.clock.advance(1)
-    assert then == [1] and not members.has_begun(lambda: None), "the next leader looks by itself"
+    assert then == [1] and not members.is_initialised(lambda: None), "the next leader looks by itself"
 
 
 def test_a_new_group_whose_leader_is_transferring_its_leadership() -> None:
@@ -182,7 +182,7 @@ def test_a_new_group_whose_leader_is_transferring_its_leadership() -> None:
     members.group.network.clear()  # the successor is not told
 
     def then() -> None:
-        begun.append(members.gate.has_begun(then))
+        begun.append(members.gate.is_initialised(then))
 
     then()
     members.group.settle()
@@ -197,11 +197,11 @@ def test_a_new_group_whose_first_step_fails_unexpectedly(logged_failures: list[A
     """The leader tries again after the managers' next answer. If `then` were called, that would be at once."""
     members, then = Members(LATEST, LATEST), []
     members.asked = lambda: [].pop()
-    assert not members.has_begun(lambda: then.append(members.gate.level))
+    assert not members.is_initialised(lambda: then.append(members.gate.level))
     assert then == [] and len(logged_failures) == 1
     logged_failures.clear()
     members.asked = lambda: None
-    assert not members.has_begun(lambda: then.append(members.gate.level))
+    assert not members.is_initialised(lambda: then.append(members.gate.level))
     assert then == [LATEST]
 
 

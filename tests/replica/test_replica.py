@@ -309,15 +309,15 @@ class ReadTest(ReplicaTestCase):
         leader = group.elect(0)
         for number in range(5):
             leader.propose(put(b"k", b"%d" % number))
-        applied = leader.replica._apply_slice
-        self.patch(leader.replica, "_apply_slice", lambda: None)
+        applied = leader.replica._applier.apply_slice
+        self.patch(leader.replica._applier, "apply_slice", lambda: None)
         group.settle()
         values = leader.read(b"k")
         group.settle()
         core = leader.replica.core
         self.assertLess(leader.replica.state_machine.last_applied, core.commit_index)
         self.assertEqual(values, [])
-        self.patch(leader.replica, "_apply_slice", applied)
+        self.patch(leader.replica._applier, "apply_slice", applied)
         group.tick()
         self.assertEqual(values, [b"4"])
 
@@ -354,14 +354,14 @@ class ReadTest(ReplicaTestCase):
         self.assertEqual(machine.read(b"k"), [None])
         for number in range(3):
             machine.propose(put(b"k", b"%d" % number))
-        applied = machine.replica._apply_slice
-        self.patch(machine.replica, "_apply_slice", lambda: None)
+        applied = machine.replica._applier.apply_slice
+        self.patch(machine.replica._applier, "apply_slice", lambda: None)
         group.settle()
         self.assertEqual(machine.replica.core.commit_index, 4)
         values = machine.read(b"k")
         group.settle()
         self.assertEqual(values, [])
-        self.patch(machine.replica, "_apply_slice", applied)
+        self.patch(machine.replica._applier, "apply_slice", applied)
         group.tick()
         self.assertEqual((values, machine.read(b"k")), ([b"2"], [b"2"]))
 

@@ -360,8 +360,8 @@ class SnapshotTest(ReplicaTestCase):
         """A slow follower: entries have been handed out to it when a snapshot that goes further comes."""
         group = self.make(3, flush_writes=4, log_entries_kept=0, restart_ticks=0)
         leader, behind = group.elect(0), group.machines[2]
-        apply_slice = behind.replica._apply_slice
-        self.patch(behind.replica, "_apply_slice", lambda: None)
+        apply_slice = behind.replica._applier.apply_slice
+        self.patch(behind.replica._applier, "apply_slice", lambda: None)
         for number in range(8):
             leader.propose(put(b"k%02d" % number, b"v"))
             group.tick()
@@ -372,7 +372,7 @@ class SnapshotTest(ReplicaTestCase):
             group.tick()
         group.cut = set()
         group.until(lambda: behind.storage.snapshot_index > 30)
-        self.patch(behind.replica, "_apply_slice", apply_slice)
+        self.patch(behind.replica._applier, "apply_slice", apply_slice)
         leader.propose(put(b"last", b"v"))
         group.tick(2)
         self.assertEqual(behind.failures, [])

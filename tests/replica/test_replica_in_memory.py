@@ -107,7 +107,9 @@ class ReplicaInMemoryTest(SynchronousTestCase):
         self.assertEqual(
             (len(replica._proposals), replica._proposals.waiting_bytes, replica._disk_work.unwritten_bytes), (0, 0, 0)
         )
-        self.assertEqual((len(replica._to_apply), len(replica._reads.released), len(core.leading.rounds)), (0, 0, 0))
+        self.assertEqual(
+            (len(replica._to_apply), len(replica._reads.released), len(core.leading.reads.rounds)), (0, 0, 0)
+        )
 
     def test_a_value_larger_than_the_tail_is_let_go_of(self) -> None:
         self.put(b"k", b"v" * 1000 * KIB)

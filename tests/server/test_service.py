@@ -22,7 +22,7 @@ from madkv.limits import (
     SESSIONS_PER_CONNECTION_MAX,
 )
 from madkv.replica.interfaces import READS_SLICE_SECONDS
-from madkv.replica.proposals import Answered
+from madkv.replica.proposals import Callback
 from madkv.rpc import backpressure
 from madkv.rpc.protocol import BATCH_RESPONSES
 from madkv.server.service import ServerFactory
@@ -54,7 +54,7 @@ class LaterReplica:
         self.waiting: deque[Callable[[], None]] = deque()
         self.fails = False
 
-    def propose(self, operation: Operation, answered: Answered) -> None:
+    def propose(self, operation: Operation, answered: Callback) -> None:
         self._hand_over(lambda: self._replica.propose(operation, answered))
 
     def read(self, key: bytes, released: Callable[[Any], None], reader: Hashable) -> None:
@@ -76,7 +76,7 @@ class LaterReplica:
 class RefusingReplica:
     """Keeps every operation from being applied, as one that is no leader does."""
 
-    def propose(self, operation: Operation, answered: Answered) -> None:
+    def propose(self, operation: Operation, answered: Callback) -> None:
         answered(Busy("not now"))
 
     def read(self, key: bytes, released: Callable[[Any], None], reader: Hashable) -> None:

@@ -284,7 +284,7 @@ class _Simulated(node.Node):
     def attach(self, host: node.ReplicaHost) -> None:
         """Observe the replica."""
         if self.place.known_level < LATEST:
-            host.level.has_begun = lambda then: True  # type: ignore[method-assign]
+            host.level.is_initialised = lambda then: True  # type: ignore[method-assign]
         self.place.begun(host)
         super().attach(host)
 

@@ -81,12 +81,12 @@ def _to_tell_followers(core: RaftCore, leading: Leadership, name: NameOf) -> Ite
 
 
 def _to_answer_reads(core: RaftCore, leading: Leadership) -> Iterator[Wait]:
-    if leading.reads_waiting and core.log.term_of(core.commit_index) != core.term:
+    if leading.reads.waiting and core.log.term_of(core.commit_index) != core.term:
         why = f"it has committed no entry of its own term, {core.term}, so it cannot know what else is committed"
         yield Wait(f"first entry of {core.term}", f"does not answer a read yet: {why} (8)", is_usual=False)
-    elif leading.rounds:
+    elif leading.reads.rounds:
         why = "since the read came, no majority has confirmed that it still leads"
-        yield Wait(f"read {leading.rounds[0][0]}", f"does not answer a read: {why} (8)")
+        yield Wait(f"read {leading.reads.rounds[0][0]}", f"does not answer a read: {why} (8)")
 
 
 def _for_votes(core: RaftCore, name: NameOf) -> Wait:

@@ -61,14 +61,17 @@ MUTATIONS: list[Mistake] = [
         "pending reads kept over a term change",
         "core.py",
         [
-            ("            self._reads_refused += was_leading.take_reads()\n", "            self._kept = was_leading\n"),
+            (
+                "            self._reads_refused += was_leading.reads.take_reads()\n",
+                "            self._kept = was_leading\n",
+            ),
             (
                 "        self.leading = Leadership(self, self._step_down, self._release, self._last_round)\n",
                 (
                     "        self.leading = Leadership(self, self._step_down, self._release, self._last_round)\n"
                     '        if hasattr(self, "_kept"):\n'
-                    "            self.leading.rounds = self._kept.rounds\n"
-                    "            self.leading.reads_waiting = self._kept.reads_waiting\n"
+                    "            self.leading.reads.rounds = self._kept.reads.rounds\n"
+                    "            self.leading.reads.waiting = self._kept.reads.waiting\n"
                 ),
             ),
         ],
@@ -210,11 +213,8 @@ MUTATIONS: list[Mistake] = [
         [
             ("matched.append(state.log.stable_index)", "matched.append(state.log.last_index)"),
             (
-                "        self._term_start_index = state.append_own(EntryKind.NOOP)\n",
-                (
-                    "        self._term_start_index = state.append_own(EntryKind.NOOP)\n"
-                    "        self.count_acknowledgements()\n"
-                ),
+                "        state.append_own(EntryKind.NOOP)\n",
+                ("        state.append_own(EntryKind.NOOP)\n        self.count_acknowledgements()\n"),
             ),
         ],
     ),
@@ -227,11 +227,8 @@ MUTATIONS: list[Mistake] = [
                 "matched.append(state.log.last_index if not self.progress else state.log.stable_index)",
             ),
             (
-                "        self._term_start_index = state.append_own(EntryKind.NOOP)\n",
-                (
-                    "        self._term_start_index = state.append_own(EntryKind.NOOP)\n"
-                    "        self.count_acknowledgements()\n"
-                ),
+                "        state.append_own(EntryKind.NOOP)\n",
+                ("        state.append_own(EntryKind.NOOP)\n        self.count_acknowledgements()\n"),
             ),
         ],
     ),
@@ -252,11 +249,11 @@ MUTATIONS: list[Mistake] = [
     ),
     (
         "no no-op before ReadIndex (not waited for)",
-        "leadership.py",
+        "read_index.py",
         [
             (
-                "if not self.reads_waiting or self.rounds or commit_index < self._term_start_index:",
-                "if not self.reads_waiting or self.rounds:",
+                "if not self.waiting or self.rounds or commit_index < self._term_start_index:",
+                "if not self.waiting or self.rounds:",
             ),
         ],
     ),
@@ -265,14 +262,15 @@ MUTATIONS: list[Mistake] = [
         "leadership.py",
         [
             (
-                "self._term_start_index = state.append_own(EntryKind.NOOP)",
+                "self._term_start_index = state.log.last_index + 1",
                 "self._term_start_index = state.log.last_index",
             ),
+            ("        state.append_own(EntryKind.NOOP)\n", ""),
         ],
     ),
     (
         "ReadIndex round id reused",
-        "leadership.py",
+        "read_index.py",
         [
             (
                 "        self.round += 1\n        self.rounds",
@@ -282,16 +280,16 @@ MUTATIONS: list[Mistake] = [
     ),
     (
         "read joined to a round already sent",
-        "leadership.py",
+        "read_index.py",
         [
             (
-                "        if not self.reads_waiting or self.rounds or",
+                "        if not self.waiting or self.rounds or",
                 (
                     "        if self.rounds:\n"
-                    "            self.rounds[-1][2].extend(self.reads_waiting)\n"
-                    "            self.reads_waiting = []\n"
+                    "            self.rounds[-1][2].extend(self.waiting)\n"
+                    "            self.waiting = []\n"
                     "            return\n"
-                    "        if not self.reads_waiting or"
+                    "        if not self.waiting or"
                 ),
             ),
         ],

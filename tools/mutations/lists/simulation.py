@@ -4,13 +4,19 @@ MUTATIONS: list[tuple[str, str, list[tuple[str, str]]]] = [
     # Callers are told when the leadership is lost, and answered at entries of its term: one of the two would do.
     (
         "waiter answered by index without term",
-        "madkv/replica/replica.py",
+        "madkv/replica/applier.py",
         [
             (
-                "if entry.term == self._led_term:  #",
-                "if self._proposals.entries and self._proposals.entries[0].index == entry.index:  #",
+                "if entry.term == proposer.term:  #",
+                "if proposer.proposals.entries and proposer.proposals.entries[0].index == entry.index:  #",
             ),
-            ("        if self._led_term is not None:\n            self._interrupt_callers()\n", ""),
+            (
+                "    def apply_slice(self)",
+                "    def __attrs_post_init__(self) -> None:\n"
+                "        interrupt = self._proposer.interrupt_callers\n"
+                "        self._proposer.interrupt_callers = lambda: self.is_stopped and interrupt()\n\n"
+                "    def apply_slice(self)",
+            ),
             (
                 "time_ms, operation = proposal.time_ms, proposal.operation",
                 "time_ms, operation = *decode(entry.payload),",
@@ -87,7 +93,7 @@ MUTATIONS: list[tuple[str, str, list[tuple[str, str]]]] = [
                 "            known = self.state_machine._sessions._find(operation.session)[0]\n"
                 "            records = [known and known.records.get(each[1]) for each in operation.writes]\n"
                 "            if all(records):\n"
-                "                answered([record.outcome for record in records])\n"
+                "                callback([record.outcome for record in records])\n"
                 "                return\n"
                 "        if isinstance(operation, (Writes, Settle)):\n",
             ),
@@ -197,7 +203,7 @@ MUTATIONS: list[tuple[str, str, list[tuple[str, str]]]] = [
     (
         "the level raised while a member is old",
         "madkv/replica/group_level.py",
-        [("            if missing := await self._missing(level):\n", "            if False:\n")],
+        [("            if blockers := await self._blockers(level):\n", "            if False:\n")],
     ),
     (
         "a directory keeps its layout when the level is raised",
@@ -222,7 +228,7 @@ MUTATIONS: list[tuple[str, str, list[tuple[str, str]]]] = [
         "madkv/replica/replica.py",
         [
             (
-                "            self._proposals.gather(operation, answered)\n",
+                "            self._proposals.enqueue(operation, callback)\n",
                 "            from madkv.wire.transactions import Checks, decode_transaction, encode_transaction\n"
                 "            each = []\n"
                 "            for kind, sequence, key, value in operation.writes:\n"
@@ -231,7 +237,7 @@ MUTATIONS: list[tuple[str, str, list[tuple[str, str]]]] = [
                 "                    if self.state_machine._executor._conflict(checks) is None:\n"
                 "                        value = encode_transaction(Checks(), changes)\n"
                 "                each.append((kind, sequence, key, value))\n"
-                "            self._proposals.gather(Writes(operation.session, operation.floor, each), answered)\n",
+                "            self._proposals.enqueue(Writes(operation.session, operation.floor, each), callback)\n",
             )
         ],
     ),
@@ -260,12 +266,12 @@ MUTATIONS: list[tuple[str, str, list[tuple[str, str]]]] = [
         "madkv/replica/replica.py",
         [
             (
-                "            if self._led_term is not None:\n                self._tick_group()\n",
-                "            if self._time._since:\n"
+                "            if self._proposer.term is not None:\n                self._proposer.tick()\n",
+                "            if self._proposer.time._since:\n"
                 "                machine = self.state_machine\n"
                 "                machine._executor._index = 0\n"
-                "                machine._executor.expire_leases(machine._entry._replace(time_ms=self._time.now_ms()))\n"
-                "            if self._led_term is not None:\n                self._tick_group()\n",
+                "                machine._executor.expire_leases(machine._entry._replace(time_ms=self._proposer.time.now_ms()))\n"
+                "            if self._proposer.term is not None:\n                self._proposer.tick()\n",
             )
         ],
     ),
@@ -282,7 +288,7 @@ MUTATIONS: list[tuple[str, str, list[tuple[str, str]]]] = [
     (
         "an election begins the life of leases again",
         "madkv/replica/group_time.py",
-        [("        self._base_ms = self._machine.time_ms\n", "        self._base_ms = 0\n")],
+        [("        self._base_ms = self._fsm.time_ms\n", "        self._base_ms = 0\n")],
     ),
     (
         "the counter of tokens goes back after a restart",

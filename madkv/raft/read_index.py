@@ -1,0 +1,104 @@
+"""ReadIndex: linearizable reads without a log entry (dissertation, section 6.4).
+
+The leader records its commit index and starts a heartbeat round. Once a quorum has acknowledged that round, no newer
+leader can have committed anything before the reads arrived. The reads are then *released* with the recorded index, and
+madkv/replica/reads.py serves them when the state machine has applied the log up to it.
+"""
+
+from collections import deque
+from collections.abc import Callable, Hashable, Iterable
+
+from madkv.raft.configuration import Member, quorum_value
+from madkv.raft.fastest_quorum import FastestQuorum
+from madkv.raft.progress import Progress
+from madkv.raft.state import ReplicaState
+
+
+class ReadIndex:
+    """The pending reads of one leadership, and the heartbeat rounds that confirm them."""
+
+    def __init__(
+        self,
+        state: ReplicaState,
+        term_start_index: int,
+        last_round: int,
+        send_heartbeats: Callable[[Iterable[Member]], None],
+        release: Callable[[list[Hashable], int], None],
+    ) -> None:
+        """`term_start_index` is the index of the leader's no-op. `release` receives confirmed reads and their index."""
+        self._state = state
+        self._term_start_index = term_start_index
+        self._send_heartbeats = send_heartbeats
+        self._release = release
+        self._voting: list[Progress] = []
+        self.waiting: list[Hashable] = []
+        """Reads that are not yet assigned to a round."""
+        self.rounds: deque[tuple[int, int, list[Hashable]]] = deque()
+        """Rounds that await a quorum, oldest first: (round, read index, reads)."""
+        self.round = last_round
+        """The latest heartbeat round. Numbering continues across this replica's leaderships, so none is reused."""
+        self.broadcast_round = 0
+        """The latest round that was sent to all peers."""
+        self.quorum = FastestQuorum(state)
+
+    def set_peers(self, peers: Iterable[Member], voting: list[Progress]) -> None:
+        """Adopt a new configuration. `voting` is the progress of the peers that are voters."""
+        self._voting = voting
+        self.quorum.select_all(peers)
+
+    @property
+    def local_read_index(self) -> int | None:
+        """The read index if a read needs no heartbeat round, otherwise None.
+
+        A sole voter need not confirm its leadership, since no other replica could have been elected.
+        """
+        commit_index = self._state.commit_index
+        return None if self._voting or commit_index < self._term_start_index else commit_index
+
+    def start_round(self) -> None:
+        """Start one heartbeat round for all waiting reads, unless an earlier round is still unconfirmed.
+
+        The round goes only to the peers that responded fastest to the last periodic heartbeat. If one of them has
+        failed, the reads wait a few ticks for the next one. Under write load these are probably not the peers that
+        receive the batches, since the others are less busy.
+
+        A read must never join a round that was already sent. Suppose round 7 is sent, a new leader commits a write, and
+        then a read arrives and joins round 7. The replies predate the write, and would release a stale read.
+        """
+        commit_index = self._state.commit_index
+        if not self.waiting or self.rounds or commit_index < self._term_start_index:
+            return
+        self.round += 1
+        self.rounds.append((self.round, commit_index, self.waiting))
+        self.waiting = []
+        self._send_heartbeats(self.quorum.members)
+        self.release_rounds()
+
+    def broadcast(self, peers: Iterable[Member]) -> None:
+        """Send the periodic heartbeat to all peers as a new round, and measure which of them respond first."""
+        if self.rounds:
+            self.quorum.select_all(peers)  # A selected peer is slow or has failed.
+        self.round += 1
+        self.broadcast_round = self.round
+        self.quorum.start_measuring()
+        self._send_heartbeats(peers)
+
+    def release_rounds(self) -> None:
+        """Release the reads of every round that a quorum has acknowledged."""
+        if not self.rounds:
+            return
+        acked = [progress.acked_round for progress in self._voting]
+        if self._state.is_voter:
+            acked.append(self.round)
+        confirmed = quorum_value(acked)
+        while self.rounds and self.rounds[0][0] <= confirmed:
+            _, index, reads = self.rounds.popleft()
+            self._release(reads, index)
+
+    def take_reads(self) -> list[Hashable]:
+        """Remove and return all unreleased reads. A former leader must reject them: its rounds prove nothing."""
+        reads, self.waiting = self.waiting, []
+        for _, _, each in self.rounds:
+            reads += each
+        self.rounds.clear()
+        return reads

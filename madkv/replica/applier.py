@@ -1,0 +1,89 @@
+"""The apply loop: feeds committed entries to the state machine, and completes the leader's proposals.
+
+Entries of the term in which this replica is the leader are its own, and are applied in proposal order. Any other entry
+at one of those indexes comes from a newer leader; by then all pending proposals have already been failed.
+"""
+
+from collections import deque
+from collections.abc import Callable
+
+import attrs
+from twisted.internet.interfaces import IReactorTime
+
+from madkv.raft.core import RaftCore
+from madkv.raft.messages import Entry, EntryKind
+from madkv.replica.disk_work import DiskWork
+from madkv.replica.interfaces import APPLIED_SLICE_SECONDS, FSM, Tuning
+from madkv.replica.proposer import Proposer
+from madkv.state.operations import decode
+
+SLICES_WHEN_BEHIND = 8
+"""Maximum number of slices that one cycle applies."""
+
+
+@attrs.define(eq=False, slots=False)
+class Applier:
+    """Applies committed entries in bounded slices, so that the reactor stays responsive."""
+
+    _core: RaftCore
+    _fsm: FSM
+    _to_apply: deque[Entry]
+    _proposer: Proposer
+    _disk_work: DiskWork
+    _clock: IReactorTime
+    _tuning: Tuning
+    _schedule_cycle: Callable[[], None]
+    _members_changed: Callable[[], None]
+    is_stopped: bool = attrs.field(default=False, init=False)
+    """Set when the replica stops, which a proposal's callback can cause in the middle of a slice."""
+
+    def apply_slice(self) -> None:
+        """Apply entries until the slice's write or time budget is spent. Schedule another cycle if any remain."""
+        fsm, entries, proposer = self._fsm, self._to_apply, self._proposer
+        count_max = self._tuning.applied_per_slice
+        seconds = self._clock.seconds
+        deadline = seconds() + APPLIED_SLICE_SECONDS
+        size_bytes = count = 0
+        while entries and count < count_max and (not count or seconds() < deadline):
+            entry = entries.popleft()
+            size_bytes += len(entry.payload)
+            writes = 1
+            if entry.kind is EntryKind.OPERATION or entry.kind is EntryKind.LEVEL:
+                proposal = None
+                if entry.term == proposer.term:  # This replica's own proposals need no decoding.
+                    proposal = proposer.proposals.entries.popleft()
+                    assert proposal.index == entry.index, "a leader's entries are applied in proposal order"
+                    time_ms, operation = proposal.time_ms, proposal.operation
+                else:
+                    time_ms, operation = decode(entry.payload)
+                result = fsm.apply(entry.index, time_ms, operation)
+                if isinstance(result, list):
+                    writes = len(result)
+                if proposal is not None:
+                    proposer.proposals.answer(proposal, result)
+                    if self.is_stopped:
+                        return
+            else:
+                fsm.skip(entry.index)
+                if entry.kind is EntryKind.NOOP and entry.term == proposer.term:
+                    # A restarted replica may be elected before it has applied the last hours of the log.
+                    proposer.time.count_from_applied()
+                elif entry.kind is EntryKind.CONFIGURATION and entry.term == proposer.term:
+                    self._members_changed()
+            count += writes
+        self._disk_work.applied(size_bytes, count)
+        if entries:
+            self._schedule_cycle()
+
+    def apply_backlog(self) -> None:
+        """Apply extra slices in this cycle, because the backlog is large.
+
+        One cycle may bring in more than a slice of new entries. Applying faster than they arrive slows the leader down,
+        which keeps the backlog from growing.
+        """
+        for _ in range(SLICES_WHEN_BEHIND - 1):
+            if not self._to_apply:
+                self._to_apply += self._core.take_committed()
+            if not self._to_apply or self.is_stopped:
+                return
+            self.apply_slice()

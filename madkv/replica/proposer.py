@@ -1,0 +1,106 @@
+"""The leader's write path: turns queued proposals into timestamped log entries.
+
+Writes are queued until all earlier entries are committed. They are then appended as one entry for all clients, or as
+one entry per write at format level 1.
+"""
+
+from collections.abc import Callable
+from typing import Any
+
+import attrs
+
+from madkv.errors import Interrupted, NotLeader
+from madkv.limits import FIRST_ATTEMPT_SECONDS
+from madkv.raft.core import RaftCore
+from madkv.raft.messages import EntryKind
+from madkv.replica.disk_work import DiskWork
+from madkv.replica.group_time import GroupTime
+from madkv.replica.interfaces import FSM, Storage
+from madkv.replica.proposals import Callback, Proposal, Proposals
+from madkv.state.operations import SINCE, Operation, RaiseLevel, Tick, encode
+
+
+def not_leader(core: RaftCore) -> NotLeader:
+    """Build the error for a request that reached a non-leader. It names the leader if one is known."""
+    leader = core.leader
+    if leader is None or leader == core.member:
+        return NotLeader("this replica does not lead its group; no leader is known")
+    return NotLeader(f"this replica does not lead its group; leader: {leader.replica}", leader.replica)
+
+
+@attrs.define(eq=False, slots=False)
+class Proposer:
+    """Appends operations to the log while this replica is the leader."""
+
+    _core: RaftCore
+    _fsm: FSM
+    _storage: Storage
+    _disk_work: DiskWork
+    proposals: Proposals
+    time: GroupTime
+    _notify: Callable[[Callback, Any], None]
+    _schedule_cycle: Callable[[], None]
+
+    def __attrs_post_init__(self) -> None:
+        self.term: int | None = None
+        """The term in which this replica is the leader, or None. Trails `RaftCore.led_term` until `change_term`."""
+        self._was_slow = False  # whether the last batch took long enough for clients to have retried its writes
+
+    def change_term(self) -> None:
+        """Adopt the core's leadership state, and fail the proposals of the previous leadership."""
+        term = self._core.led_term
+        if self.term is not None:
+            self.interrupt_callers()
+        self.term = term
+        self._disk_work.unwritten_bytes = 0
+        self.time.count_from_applied()
+
+    def propose_next_batch(self) -> None:
+        """Propose the writes that were queued during the last batch, except for retries of that batch.
+
+        A slow batch makes clients retry its writes, and another entry holding those retries would be just as slow.
+        """
+        last = self.proposals.entries
+        if last and self.time.now_ms() - last[-1].time_ms >= FIRST_ATTEMPT_SECONDS * 1000:
+            self._was_slow = True
+            self._schedule_cycle()  # Apply the batch first, so that its retries are recognised.
+            return
+        if self._was_slow:
+            self._was_slow = False
+            self.proposals.answer_retries(self._fsm.recorded)
+        self.propose_queued()
+
+    def propose_queued(self) -> None:
+        """Append all queued writes to the log."""
+        level, has_long_values = self._fsm.level, self._storage.has_long_values
+        for batch, callers in self.proposals.take_batches(level, has_long_values):
+            self.append(batch, callers)
+
+    def append(self, operation: Operation, callers: list[Callback], level: int = 0) -> None:
+        """Append one entry. `level` is the group's format level as of this entry; 0 means the current level."""
+        level = level or self._fsm.level
+        assert SINCE.get(type(operation), 1) <= level, "call `GroupLevel.require` first"
+        time_ms = self.time.now_ms()
+        payload = encode(time_ms, operation, level)
+        is_level = isinstance(operation, RaiseLevel)
+        index = self._core.propose(payload, EntryKind.LEVEL if is_level else EntryKind.OPERATION)
+        if index is None:
+            for callback in callers:
+                self._notify(callback, not_leader(self._core))
+            return
+        proposals = self.proposals
+        proposals.entries.append(Proposal(index, len(payload), time_ms, operation, callers))
+        proposals.waiting_bytes += len(payload)
+        self._disk_work.unwritten_bytes += len(payload)
+
+    def tick(self) -> None:
+        """Append a Tick if leases need the group time to advance and no pending entry will advance it."""
+        now_ms, due_ms = self.time.now_ms(), self._fsm.tick_due_ms
+        if due_ms is not None and now_ms >= due_ms and not self.proposals.entries:
+            self.append(Tick(), [lambda result: None])
+
+    def interrupt_callers(self) -> None:
+        """Fail all pending proposals: queued ones with NotLeader, appended ones with Interrupted."""
+        self.proposals.fail_all(
+            not_leader(self._core), Interrupted("the leadership was lost before the outcome was known")
+        )
