@@ -10,7 +10,7 @@ from pathlib import Path
 
 from madkv import __version__
 from madkv.addresses import Address, parse_address, parse_addresses, show_address
-from madkv.client.certificates import usual_files
+from madkv.client.certificates import default_tls_files
 from madkv.errors import MadKVError
 from madkv.local.options import add_certificates, add_cluster, add_nodes
 from madkv.tls import OPTIONS, VARIABLES, tls_files
@@ -67,7 +67,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     if getattr(options, "secret", None) and not options.join:
         parser.error("--secret goes with --join: copy the whole line of `madkv invite`")
     if options.command not in (*WITHOUT_TLS, "start"):
-        files = usual_files(getattr(options, "server", None), options.managers)
+        files = default_tls_files(getattr(options, "server", None), options.managers)
         if files is not None:  # for everything that this command calls or starts
             os.environ |= dict(zip(VARIABLES, (files.ca, files.certificate, files.key), strict=True))
     try:

@@ -140,10 +140,10 @@ def durable_store(tmp_path_factory: pytest.TempPathFactory) -> Iterator["StorePr
 @pytest.fixture
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     """Retry sooner, for tests that break many connections, or wait for many refusals."""
-    from madkv.client.core import router
+    from madkv.client.core import retry
 
-    monkeypatch.setattr(router, "RETRY_SECONDS_MIN", 0.001)
-    monkeypatch.setattr(router, "RETRY_SECONDS_MAX", 0.01)
+    monkeypatch.setattr(retry, "RETRY_SECONDS_MIN", 0.001)
+    monkeypatch.setattr(retry, "RETRY_SECONDS_MAX", 0.01)
 
 
 @pytest.fixture

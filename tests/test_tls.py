@@ -23,7 +23,7 @@ from madkv.client.aio import AsyncClient
 from madkv.client.api import TwistedClient
 from madkv.client.blocking import BlockingClient
 from madkv.client.io import tls as secure
-from madkv.client.io.tls import context_of
+from madkv.client.io.tls import ssl_context
 from madkv.errors import InvalidArgument, Rejected, TimedOut, TLSError
 from madkv.limits import VALUE_BYTES_MAX
 from madkv.pki import authority as making
@@ -113,11 +113,11 @@ def test_a_file_that_is_being_written_is_of_no_use(certificates: Certificates, t
     one, two = (Path(files.ca).read_bytes() for files in (mine, certificates.trusting_another_ca))
     files = TLSFiles(str(both), mine.certificate, mine.key)
     both.write_bytes(b"# ---- two of them\n" + one + two)
-    context_of(files)
+    ssl_context(files)
     Credentials(files, "s0")
     for cut in (1, 3, 10, 20, 300, len(two) - 20):
         both.write_bytes((one + two.rstrip())[:-cut])
-        for read in (context_of, lambda files: Credentials(files, "s0")):
+        for read in (ssl_context, lambda files: Credentials(files, "s0")):
             with pytest.raises(InvalidArgument, match=r"^--tls-ca: .*both\.pem is cut short$"):
                 read(files)
 
@@ -285,7 +285,7 @@ def test_a_connection_that_is_reset_before_the_handshake(
     def context_after_reset(files: TLSFiles) -> Any:
         is_connected.set()
         assert is_reset.wait(20)
-        return context_of(files)
+        return ssl_context(files)
 
     monkeypatch.setattr(secure, "fresh_context", context_after_reset)
     with (

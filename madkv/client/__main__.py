@@ -9,8 +9,8 @@ EXIT_INTERRUPTED = 130
 try:
     from madkv.client.blocking import BlockingClient, plain
     from madkv.client.io.event_loop import Unreachable
-    from madkv.client.io.fast_path import PlainCalls
-    from madkv.client.io.system import check_files, has_signs_of_readers
+    from madkv.client.io.fast_path import FastPath
+    from madkv.client.io.system import check_files, reports_reader_loss
     from madkv.client.line import EXIT_FAILED, STDIN, LineInterface, StdoutGone
     from madkv.errors import Abandoned, MadKVError, OutOfFiles
 except KeyboardInterrupt:  # the imports take most of the start
@@ -44,7 +44,7 @@ class _Client(BlockingClient):
     It waits without limit for open files, because the line interface promises to retry forever.
     """
 
-    def _new_calls(self) -> PlainCalls:
+    def _new_calls(self) -> FastPath:
         if self._connect is plain:
             self._connect = _connected
         calls = super()._new_calls()
@@ -57,7 +57,7 @@ class _Client(BlockingClient):
         try:
             return operation(calls, *arguments)
         except KeyboardInterrupt:
-            self._idle[0] = calls.renewed()
+            self._idle[0] = calls.rebuilt()
             raise
 
 
@@ -122,7 +122,7 @@ def main(arguments: list[str]) -> int:
 
         print(f"{USAGE}\n\n{line.__doc__}")
         return 0
-    ends_at_refusal = any(word in EXIT_ON_ERROR for word in arguments)
+    exit_on_error = any(word in EXIT_ON_ERROR for word in arguments)
     arguments = [word for word in arguments if word not in EXIT_ON_ERROR]
     words = _without_tls(
         [word for each in arguments for word in (each.split("=", 1) if each.startswith("--") else [each])]
@@ -131,7 +131,7 @@ def main(arguments: list[str]) -> int:
         if len(words) != 2 or words[0] not in ("--server", "--managers"):
             raise MadKVError(USAGE)
         server, managers = (words[1], None) if words[0] == "--server" else (None, words[1])
-        abandon_fd = 1 if has_signs_of_readers(1) else None
+        abandon_fd = 1 if reports_reader_loss(1) else None
         client = _Client(server, managers=managers, notice=_notice, abandon_fd=abandon_fd)
     except MadKVError as error:
         _notice(str(error))
@@ -140,7 +140,7 @@ def main(arguments: list[str]) -> int:
         if os.isatty(STDIN):
             _notice(HELLO.format(words[1]))
         with client:
-            return LineInterface(client, ends_at_refusal=ends_at_refusal).run()
+            return LineInterface(client, exit_on_error=exit_on_error).run()
     except (StdoutGone, Abandoned):
         return EXIT_FAILED
     except (MadKVError, OSError) as error:  # about stdin or stdout, or final: the client retries the others itself

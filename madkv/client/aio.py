@@ -15,17 +15,17 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 from madkv.addresses import Address
 from madkv.client.base import InFlightClient
-from madkv.client.certificates import usual_files
+from madkv.client.certificates import default_tls_files
 from madkv.client.core.driver import Driver
 from madkv.client.core.inflight import CallsInFlight
 from madkv.client.io.aio_connection import AsyncConnection, connect, fail, succeed
-from madkv.client.io.system import check_files, is_quiet, new_client_id, process_mark, seconds_passed
+from madkv.client.io.system import check_files, is_quiet, monotonic_seconds, new_client_id, process_mark
 from madkv.errors import InUse
 from madkv.tls import TLSFiles, tls_files
 from madkv.wire.writes import DELETE, PUT, SWAP
 
 if TYPE_CHECKING:
-    from madkv.client.coordination.aio import LoopLease, LoopLock, LoopSemaphore
+    from madkv.client.coordination.aio import AsyncioLease, AsyncioLock, AsyncioSemaphore
     from madkv.client.coordination.transactions import Transaction
 
 T = TypeVar("T")
@@ -61,7 +61,7 @@ class AsyncClient(InFlightClient):
     ) -> None:
         """Raises InvalidArgument for an invalid address, and for unusable TLS files."""
         super().__init__(server, managers, notice or logging.getLogger("madkv").warning)
-        self._driver = LoopDriver(tls or usual_files(self._server, self._managers))
+        self._driver = AsyncioDriver(tls or default_tls_files(self._server, self._managers))
         self._begin()
 
     def _begin(self) -> None:
@@ -69,9 +69,9 @@ class AsyncClient(InFlightClient):
         self._loop: asyncio.AbstractEventLoop | None = None
         self._dropping: AsyncGenerator[None] | None = None
 
-    def _here(self) -> CallsInFlight:
+    def _current_calls(self) -> CallsInFlight:
         loop = asyncio.get_running_loop()
-        if self._calls.is_copied():
+        if self._calls.is_forked():
             _of_parents.append((self._calls, self._dropping))
             self._begin()
         elif self._loop is loop or self._calls.closed:
@@ -97,8 +97,8 @@ class AsyncClient(InFlightClient):
     # --- Operations, with their documentation in BaseClient -----------------------------------------------------------
 
     async def get(self, key: bytes) -> bytes | None:
-        calls = self._here()
-        asked = calls.ask(key)
+        calls = self._current_calls()
+        asked = calls.try_get(key)
         if asked is None:
             return await calls.get(key)
         place, answered = asked
@@ -107,31 +107,31 @@ class AsyncClient(InFlightClient):
             return value
         except calls.retryable as why:
             failure = why.with_traceback(None)  # which would refer to this frame, and so to itself
-        return await calls.get_again(key, place, failure)
+        return await calls.retry_get(key, place, failure)
 
     async def put(self, key: bytes, value: bytes, seconds: float | None = None) -> bool:
         if seconds is not None:
             return await self._put_for(key, value, seconds)
-        return bool(await self._here().written(PUT, key, value))
+        return bool(await self._current_calls().execute_write(PUT, key, value))
 
     async def swap(self, key: bytes, value: bytes) -> bytes | None:
-        old: bytes | None = await self._here().written(SWAP, key, value)
+        old: bytes | None = await self._current_calls().execute_write(SWAP, key, value)
         return old
 
     async def delete(self, key: bytes) -> bool:
-        return bool(await self._here().written(DELETE, key))
+        return bool(await self._current_calls().execute_write(DELETE, key))
 
     def _written(self, kind: int, key: bytes, value: bytes) -> Awaitable[Any]:
         """Make a write of any kind. `madkv.wire.transactions` describes those that have no method here."""
-        return self._here().written(kind, key, value)
+        return self._current_calls().execute_write(kind, key, value)
 
     async def scan(self, start: bytes, end: bytes) -> list[tuple[bytes, bytes]]:
-        return await self._here().scan(start, end)
+        return await self._current_calls().scan(start, end)
 
     async def transact(self, function: "Callable[[Transaction], Awaitable[T]]") -> T:
         from madkv.client.coordination.transactions import transact
 
-        return await transact(self._steps(), function)
+        return await transact(self._ops(), function)
 
     def lock(
         self,
@@ -140,10 +140,10 @@ class AsyncClient(InFlightClient):
         value: bytes = b"",
         wait: float | None = None,
         on_lost: "Callable[[], object] | Literal['cancel'] | None" = None,
-    ) -> "LoopLock":
-        from madkv.client.coordination.aio import LoopLock
+    ) -> "AsyncioLock":
+        from madkv.client.coordination.aio import AsyncioLock
 
-        return LoopLock(self._lock_steps, name, seconds, value, wait, on_lost)
+        return AsyncioLock(self._lock_ops, name, seconds, value, wait, on_lost)
 
     def semaphore(
         self,
@@ -153,20 +153,20 @@ class AsyncClient(InFlightClient):
         value: bytes = b"",
         wait: float | None = None,
         on_lost: "Callable[[], object] | Literal['cancel'] | None" = None,
-    ) -> "LoopSemaphore":
-        from madkv.client.coordination.aio import LoopSemaphore
+    ) -> "AsyncioSemaphore":
+        from madkv.client.coordination.aio import AsyncioSemaphore
 
-        return LoopSemaphore(self._lock_steps, name, count, seconds, value, wait, on_lost)
+        return AsyncioSemaphore(self._lock_ops, name, count, seconds, value, wait, on_lost)
 
     def lease(
         self, seconds: float = 10, on_lost: "Callable[[], object] | Literal['cancel'] | None" = None
-    ) -> "LoopLease":
-        from madkv.client.coordination.aio import LoopLease
+    ) -> "AsyncioLease":
+        from madkv.client.coordination.aio import AsyncioLease
 
-        return LoopLease(self._lock_steps, seconds, on_lost)
+        return AsyncioLease(self._lock_ops, seconds, on_lost)
 
     async def close(self) -> None:
-        calls = self._here()
+        calls = self._current_calls()
         await asyncio.sleep(0)  # tasks that were created before this make their calls now
         await calls.close()
         dropping, self._dropping = self._dropping, None  # another task may close the client at the same time
@@ -185,7 +185,7 @@ async def _drop_at_end(calls: CallsInFlight) -> AsyncGenerator[None]:
         await calls.drop()
 
 
-class LoopDriver(Driver):
+class AsyncioDriver(Driver):
     """The running event loop."""
 
     unreachable: tuple[type[Exception], ...] = (OSError,)
@@ -193,14 +193,14 @@ class LoopDriver(Driver):
     succeed, fail = staticmethod(succeed), staticmethod(fail)
     process_mark = staticmethod(process_mark)
     new_client_id = staticmethod(new_client_id)
-    now = staticmethod(seconds_passed)
+    now = staticmethod(monotonic_seconds)
 
     def __init__(self, tls: TLSFiles | None = None) -> None:
         self._tls = tls or tls_files(None, None, None, os.environ)
         if self._tls is not None:
-            from madkv.client.io.tls import context_of
+            from madkv.client.io.tls import ssl_context
 
-            context_of(self._tls)
+            ssl_context(self._tls)
 
     async def connect(self, address: Address, try_seconds: float) -> AsyncConnection:
         check_files()

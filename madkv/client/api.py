@@ -19,12 +19,12 @@ from twisted.python.failure import Failure
 
 from madkv.addresses import Address
 from madkv.client.base import InFlightClient
-from madkv.client.certificates import usual_files
-from madkv.client.coordination.transactions import Adapted, transact
+from madkv.client.certificates import default_tls_files
+from madkv.client.coordination.transactions import TransactionAdapter, transact
 from madkv.client.core.driver import Driver
-from madkv.client.core.groups import COPIED
-from madkv.client.core.inflight import CallsInFlight, Place
-from madkv.client.io.system import check_files, is_quiet, new_client_id, process_mark, seconds_passed
+from madkv.client.core.groups import FORKED
+from madkv.client.core.inflight import CallsInFlight, ReplicaRef
+from madkv.client.io.system import check_files, is_quiet, monotonic_seconds, new_client_id, process_mark
 from madkv.errors import Abandoned, InvalidArgument, TLSError
 from madkv.limits import CONNECT_SECONDS_MAX
 from madkv.rpc.client import RPCClientProtocol
@@ -66,14 +66,14 @@ class TwistedClient(InFlightClient):
     ) -> None:
         """Raises InvalidArgument for an invalid address, and for unusable TLS files."""
         super().__init__(server, managers, notice or _log)
-        self._driver = ReactorDriver(reactor, tls or usual_files(self._server, self._managers))
+        self._driver = ReactorDriver(reactor, tls or default_tls_files(self._server, self._managers))
         self._begin()
 
     def _begin(self) -> None:
         self._calls = CallsInFlight(self._driver, self._server, self._managers, self._notice)
 
-    def _here(self) -> CallsInFlight:
-        if self._calls.is_copied() and not self._calls.closed:
+    def _current_calls(self) -> CallsInFlight:
+        if self._calls.is_forked() and not self._calls.closed:
             self._begin()
         return self._calls
 
@@ -94,15 +94,15 @@ class TwistedClient(InFlightClient):
 
     def __del__(self) -> None:
         calls: CallsInFlight | None = self.__dict__.get("_calls")
-        if calls is not None and calls.is_connected and not calls.is_copied():
+        if calls is not None and calls.is_connected and not calls.is_forked():
             self._driver.run_from_any_thread(calls.drop)
 
     # --- Operations, with their documentation in BaseClient -----------------------------------------------------------
 
     def get(self, key: bytes) -> Deferred[bytes | None]:
         try:
-            calls = self._here()
-            asked = calls.ask(key)
+            calls = self._current_calls()
+            asked = calls.try_get(key)
         except InvalidArgument as error:
             return fail(error)
         if asked is None:
@@ -112,15 +112,15 @@ class TwistedClient(InFlightClient):
         value: Deferred[bytes | None] = answered.addErrback(self._get_again, calls, key, place)
         return value
 
-    def _get_again(self, failure: Failure, calls: CallsInFlight, key: bytes, asked: Place) -> Any:
+    def _get_again(self, failure: Failure, calls: CallsInFlight, key: bytes, asked: ReplicaRef) -> Any:
         """Retry a `get` that has failed at this replica, if a retry can succeed."""
         if not isinstance(failure.value, calls.retryable):
             return failure
-        return self._deferred(calls.get_again(key, asked, failure.value))
+        return self._deferred(calls.retry_get(key, asked, failure.value))
 
     def _written(self, kind: int, key: bytes, value: bytes = b"") -> Deferred[Any]:
         try:
-            waiter: Deferred[Any] = self._here().write(kind, key, value).waiter
+            waiter: Deferred[Any] = self._current_calls().write(kind, key, value).waiter
         except InvalidArgument as error:
             return fail(error)
         return waiter.addBoth(self._ended)
@@ -137,16 +137,16 @@ class TwistedClient(InFlightClient):
         return self._written(DELETE, key)
 
     def scan(self, start: bytes, end: bytes) -> Deferred[list[tuple[bytes, bytes]]]:
-        return self._deferred(self._here().scan(start, end))
+        return self._deferred(self._current_calls().scan(start, end))
 
     def transact(self, function: "Callable[[DeferredTransaction], Awaitable[T]]") -> Deferred[T]:
-        return self._deferred(transact(self._steps(), lambda transaction: function(DeferredTransaction(transaction))))
+        return self._deferred(transact(self._ops(), lambda transaction: function(DeferredTransaction(transaction))))
 
     def close(self) -> Deferred[None]:
-        return self._deferred(self._here().close())
+        return self._deferred(self._current_calls().close())
 
 
-class DeferredTransaction(Adapted):
+class DeferredTransaction(TransactionAdapter):
     """A `madkv.client.coordination.transactions.Transaction` whose reads return Deferreds."""
 
     def get(self, key: bytes) -> Deferred[bytes | None]:
@@ -174,7 +174,7 @@ class ReactorDriver(Driver):
     cancelled: type[BaseException] = CancelledError
     process_mark = staticmethod(process_mark)
     new_client_id = staticmethod(new_client_id)
-    now = staticmethod(seconds_passed)
+    now = staticmethod(monotonic_seconds)
 
     def __init__(self, reactor: Any, tls: TLSFiles | None = None) -> None:
         self._reactor = reactor
@@ -237,7 +237,7 @@ class ReactorDriver(Driver):
             self._reactor.callLater(0, runs.callback, None)
             await runs
             if process_mark() != mark:
-                raise Abandoned(COPIED)
+                raise Abandoned(FORKED)
         check_files()
         endpoint = endpoint_to(address, self._reactor, CONNECT_SECONDS_MAX)
         if self._tls is not None:

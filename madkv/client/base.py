@@ -17,7 +17,7 @@ if TYPE_CHECKING:  # the line client loads this module when it starts, and `typi
     from madkv.client.coordination.live_copy import AsyncLiveCopy
     from madkv.client.coordination.locks import AsyncLease, AsyncLock
     from madkv.client.coordination.semaphores import AsyncSemaphore
-    from madkv.client.coordination.steps import Steps
+    from madkv.client.coordination.store_ops import StoreOps
     from madkv.client.coordination.watches import Change, Watch
     from madkv.client.core.inflight import CallsInFlight
     from madkv.client.core.pairs import AsyncPairs
@@ -83,14 +83,14 @@ class BaseClient:
         """Return a method that calls this coroutine method, and returns its result as the client's methods do."""
         return method
 
-    def _here(self) -> CallsInFlight:
+    def _current_calls(self) -> CallsInFlight:
         """Return the client's calls in this process, and in this event loop or thread."""
         raise NotImplementedError
 
-    def _steps(self) -> Steps:
-        from madkv.client.coordination.steps import Steps
+    def _ops(self) -> StoreOps:
+        from madkv.client.coordination.store_ops import StoreOps
 
-        return Steps(self._here())
+        return StoreOps(self._current_calls())
 
     def __getstate__(self) -> dict[str, Any]:
         return {name: value for name, value in self.__dict__.items() if name not in self._own}
@@ -133,7 +133,7 @@ class BaseClient:
     async def _put_for(self, key: bytes, value: bytes, seconds: float) -> bool:
         from madkv.client.coordination.transactions import put_for
 
-        return await put_for(self._here(), key, value, seconds)
+        return await put_for(self._current_calls(), key, value, seconds)
 
     @for_all_clients
     async def add(self, key: bytes, number: int = 1, seconds: float | None = None) -> int:
@@ -146,7 +146,7 @@ class BaseClient:
         """
         from madkv.client.coordination.transactions import add
 
-        return await add(self._here(), key, number, seconds)
+        return await add(self._current_calls(), key, number, seconds)
 
     @for_all_clients
     async def compare_and_swap(self, key: bytes, expected: bytes | None, value: bytes | None) -> bool:
@@ -156,7 +156,7 @@ class BaseClient:
         """
         from madkv.client.coordination.transactions import compare_and_swap
 
-        return await compare_and_swap(self._steps(), key, expected, value)
+        return await compare_and_swap(self._ops(), key, expected, value)
 
     # --- Many keys ----------------------------------------------------------------------------------------------------
 
@@ -166,7 +166,7 @@ class BaseClient:
 
         Raises the errors of `get`.
         """
-        return await self._here().get_many(keys)
+        return await self._current_calls().get_many(keys)
 
     def scan(self, start: bytes, end: bytes) -> Any:
         """Return all pairs with start <= key <= end in key order, as they were at one point in time.
@@ -204,7 +204,7 @@ class BaseClient:
         """
         from madkv.client.coordination.transactions import delete_range
 
-        return await delete_range(self._steps(), start, end, prefix)
+        return await delete_range(self._ops(), start, end, prefix)
 
     def watch(self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None) -> Any:
         """Return an iterator over the current pairs of a range, and then over all changes to it, for which it waits.
@@ -284,7 +284,7 @@ class BaseClient:
         """Return the token and the value of the client that holds a lock; None if no client holds it."""
         from madkv.client.coordination.locks import lock_holder
 
-        return await lock_holder(self._steps(), name)
+        return await lock_holder(self._ops(), name)
 
     def lease(self, seconds: float = 10, on_lost: Callable[[], object] | None = None) -> Any:
         """Return a lease for `with store.lease(10) as lease:`. The keys that `lease.put` writes are deleted at its end.
@@ -304,10 +304,10 @@ class BaseClient:
 class InFlightClient(BaseClient):
     """The methods that are the same in the Deferred client and the asyncio client."""
 
-    def _lock_steps(self) -> Steps:
-        from madkv.client.coordination.steps import Steps
+    def _lock_ops(self) -> StoreOps:
+        from madkv.client.coordination.store_ops import StoreOps
 
-        return Steps(self._here(), is_for_locks=True)
+        return StoreOps(self._current_calls(), is_for_locks=True)
 
     def pairs(
         self,
@@ -320,22 +320,22 @@ class InFlightClient(BaseClient):
     ) -> AsyncPairs:
         from madkv.client.core.pairs import AsyncPairs, Pages
 
-        return AsyncPairs(Pages(start, end, prefix, limit, reverse), self._here)
+        return AsyncPairs(Pages(start, end, prefix, limit, reverse), self._current_calls)
 
     def watch(
         self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None
     ) -> Watch[Change]:
         from madkv.client.coordination.watches import SingleChanges, Watch
 
-        return Watch(self._here, SingleChanges(start, end, prefix))
+        return Watch(self._current_calls, SingleChanges(start, end, prefix))
 
     def live_copy(
         self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None
     ) -> AsyncLiveCopy:
         from madkv.client.coordination.live_copy import AsyncLiveCopy
-        from madkv.client.coordination.watches import ChangesTogether
+        from madkv.client.coordination.watches import BatchedChanges
 
-        return AsyncLiveCopy(self._here, ChangesTogether(start, end, prefix))
+        return AsyncLiveCopy(self._current_calls, BatchedChanges(start, end, prefix))
 
     def lock(
         self,
@@ -347,7 +347,7 @@ class InFlightClient(BaseClient):
     ) -> AsyncLock:
         from madkv.client.coordination.locks import AsyncLock
 
-        return AsyncLock(self._lock_steps, name, seconds, value, wait, on_lost)
+        return AsyncLock(self._lock_ops, name, seconds, value, wait, on_lost)
 
     def semaphore(
         self,
@@ -360,9 +360,9 @@ class InFlightClient(BaseClient):
     ) -> AsyncSemaphore:
         from madkv.client.coordination.semaphores import AsyncSemaphore
 
-        return AsyncSemaphore(self._lock_steps, name, count, seconds, value, wait, on_lost)
+        return AsyncSemaphore(self._lock_ops, name, count, seconds, value, wait, on_lost)
 
     def lease(self, seconds: float = 10, on_lost: Callable[[], object] | None = None) -> AsyncLease:
         from madkv.client.coordination.locks import AsyncLease
 
-        return AsyncLease(self._lock_steps, seconds, on_lost)
+        return AsyncLease(self._lock_ops, seconds, on_lost)

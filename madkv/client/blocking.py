@@ -16,18 +16,18 @@ from functools import partial, wraps
 
 from madkv.arguments import check_key, check_scan, check_value
 from madkv.client.base import BaseClient
-from madkv.client.certificates import VARIABLES, usual_files
+from madkv.client.certificates import VARIABLES, default_tls_files
 from madkv.client.core.inflight import CallsInFlight
 from madkv.client.io.connection import Connection
 from madkv.client.io.event_loop import Loop
-from madkv.client.io.fast_path import PlainCalls
+from madkv.client.io.fast_path import FastPath
 from madkv.client.io.system import process_mark
 from madkv.errors import InUse, InvalidArgument, MadKVError
 from madkv.limits import CLOSE_SECONDS_MAX
 from madkv.wire.codec import Pair
 from madkv.wire.writes import DELETE, PUT, SWAP
 
-CLOSE_LOOK_SECONDS = 0.01
+CLOSE_POLL_SECONDS = 0.01
 """How often `close` looks whether the calls of other threads have ended."""
 
 TYPE_CHECKING = False
@@ -67,7 +67,7 @@ class BlockingClient(BaseClient):
     forked child, and as a copy (`copy`, `deepcopy`, `pickle`), it becomes a new client with the same settings.
     """
 
-    _own = ("_background", "_idle", "_late", "_process", "_taken")
+    _own = ("_background", "_idle", "_abandoned_sessions", "_process", "_taken")
 
     def __init__(
         self,
@@ -81,29 +81,29 @@ class BlockingClient(BaseClient):
     ) -> None:
         """Raises InvalidArgument for an invalid address or timeout, and for unusable TLS files."""
         super().__init__(server, managers, notice or _log)
-        self._connect = connector(tls or usual_files(self._server, self._managers))
+        self._connect = connector(tls or default_tls_files(self._server, self._managers))
         self._abandon_fd = abandon_fd
         self._timeout = timeout if timeout is None else _seconds(timeout)
         self._begin()
         self._idle.append(self._new_calls())
 
     def _begin(self) -> None:
-        self._idle: list[PlainCalls] = []
+        self._idle: list[FastPath] = []
         """The calls of threads that make none now, the last used ones at the end."""
-        self._taken: dict[object, tuple[FrameType, PlainCalls, list[None]]] = {}
+        self._taken: dict[object, tuple[FrameType, FastPath, list[None]]] = {}
         """By user, which is usually a thread: the frame of its running call, its calls, and an item for the thread that
         may take these after an exception of a signal handler. Then the frame no longer runs.
         """
-        self._late: dict[tuple[int, int], bytes | None] = {}
-        """See `madkv.client.core.groups.Groups.late`."""
+        self._abandoned_sessions: dict[tuple[int, int], bytes | None] = {}
+        """See `madkv.client.core.groups.Groups.abandoned_sessions`."""
         self._background: Background | None = None
         self._process = process_mark()  # do this last: if Ctrl-C interrupts this method, the next call repeats it
 
-    def _new_calls(self) -> PlainCalls:
+    def _new_calls(self) -> FastPath:
         loop = Loop(self._connect, self._abandon_fd)
         calls = CallsInFlight(loop, self._server, self._managers, self._notice)
-        calls.late = self._late
-        return PlainCalls(loop, calls)
+        calls.abandoned_sessions = self._abandoned_sessions
+        return FastPath(loop, calls)
 
     def __enter__(self) -> BlockingClient:
         return self
@@ -146,7 +146,7 @@ class BlockingClient(BaseClient):
         idle.append(calls)
         return answer
 
-    def _free_calls(self, thread: int, user: object) -> PlainCalls:
+    def _free_calls(self, thread: int, user: object) -> FastPath:
         """Return those that this thread or user has left behind. If there are none, return any others, or new ones.
 
         Raises InUse if one of their calls is running.
@@ -164,7 +164,7 @@ class BlockingClient(BaseClient):
                 claim.pop()
             except IndexError:
                 continue  # another thread has taken them
-            return calls.renewed()
+            return calls.rebuilt()
         return self._idle.pop() if self._idle else self._new_calls()
 
     def _leave_to_parent(self) -> None:
@@ -181,35 +181,35 @@ class BlockingClient(BaseClient):
 
         return adapted
 
-    def _here(self) -> CallsInFlight:
+    def _current_calls(self) -> CallsInFlight:
         return self._taken[get_ident()][1].calls
 
     # --- Operations, with their documentation in BaseClient -----------------------------------------------------------
 
     def get(self, key: bytes) -> bytes | None:
         check_key(key)
-        return self._call(PlainCalls.get, key)
+        return self._call(FastPath.get, key)
 
     def put(self, key: bytes, value: bytes, seconds: float | None = None) -> bool:
         if seconds is not None:
             return self._put_for(key, value, seconds)
         check_key(key)
         check_value(value)
-        return bool(self._call(PlainCalls.write, PUT, key, value))
+        return bool(self._call(FastPath.write, PUT, key, value))
 
     def swap(self, key: bytes, value: bytes) -> bytes | None:
         check_key(key)
         check_value(value)
-        old: bytes | None = self._call(PlainCalls.write, SWAP, key, value)
+        old: bytes | None = self._call(FastPath.write, SWAP, key, value)
         return old
 
     def delete(self, key: bytes) -> bool:
         check_key(key)
-        return bool(self._call(PlainCalls.write, DELETE, key, b""))
+        return bool(self._call(FastPath.write, DELETE, key, b""))
 
     def scan(self, start: bytes, end: bytes) -> list[Pair]:
         check_scan(start, end)
-        return self._call(PlainCalls.scan, start, end) if start <= end else []
+        return self._call(FastPath.scan, start, end) if start <= end else []
 
     def pairs(
         self,
@@ -223,7 +223,7 @@ class BlockingClient(BaseClient):
         from madkv.client.core.pairs import Pages, PairsIterator
 
         pages = Pages(start, end, prefix, limit, reverse)
-        return PairsIterator(pages, lambda: self._call(PlainCalls.read_page, pages, user=pages))
+        return PairsIterator(pages, lambda: self._call(FastPath.read_page, pages, user=pages))
 
     def watch(
         self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None
@@ -241,9 +241,9 @@ class BlockingClient(BaseClient):
         self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None
     ) -> BlockingLiveCopy:
         from madkv.client.coordination.blocking import BlockingLiveCopy
-        from madkv.client.coordination.watches import ChangesTogether
+        from madkv.client.coordination.watches import BatchedChanges
 
-        return BlockingLiveCopy(self._in_background, ChangesTogether(start, end, prefix))
+        return BlockingLiveCopy(self._in_background, BatchedChanges(start, end, prefix))
 
     def transact(self, function: Callable[[BlockingTransaction], Answer]) -> Answer:
         from madkv.client.coordination.blocking import transact_blocking
@@ -310,7 +310,7 @@ class BlockingClient(BaseClient):
         ends = time.monotonic() + CLOSE_SECONDS_MAX
         for frame, calls, _ in running:
             while _is_executed(frame) and time.monotonic() < ends:
-                time.sleep(CLOSE_LOOK_SECONDS)
+                time.sleep(CLOSE_POLL_SECONDS)
             if calls not in idle:
                 calls.loop.abandon()
         began = time.monotonic()
@@ -355,11 +355,11 @@ def connector(tls: TLSFiles | None) -> Connector:
     """
     if tls is None and not any(variable in os.environ for variable in VARIABLES):
         return plain
-    from madkv.client.io.tls import context_of, secure
+    from madkv.client.io.tls import secure, ssl_context
     from madkv.tls import tls_files
 
     files = tls or tls_files(None, None, None, os.environ)
     if files is None:
         return plain
-    context_of(files)
+    ssl_context(files)
     return partial(secure, files)  # unlike a lambda, it can be pickled

@@ -26,7 +26,7 @@ if TYPE_CHECKING:  # the line client loads this module when it starts
     from madkv.tls import TLSFiles
 
 
-def usual_files(server: str | Address | None, managers: str | Iterable[str | Address] | None) -> TLSFiles | None:
+def default_tls_files(server: str | Address | None, managers: str | Iterable[str | Address] | None) -> TLSFiles | None:
     """Return the files for a client of this store; None if it has no TLS, or if environment variables name them."""
     if any(variable in os.environ for variable in VARIABLES):
         return None

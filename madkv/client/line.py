@@ -14,7 +14,7 @@ answers are written to stdout. Each line that the client cannot understand gets 
 import os
 from collections.abc import Iterator
 
-from madkv.client.io.system import READABLE, WRITABLE, has_signs_of_readers, new_poll
+from madkv.client.io.system import READABLE, WRITABLE, new_poll, reports_reader_loss
 from madkv.errors import InvalidArgument, OutcomeUnknown, Rejected, VersionMismatch
 from madkv.limits import LINE_BYTES_MAX
 
@@ -65,15 +65,15 @@ if TYPE_CHECKING:  # importing typing would take a tenth of the time to start
 class LineInterface:
     """Executes the calls on stdin with one client.
 
-    If `ends_at_refusal`, it ends at the first invalid line.
+    If `exit_on_error`, it ends at the first invalid line.
     """
 
-    def __init__(self, client: "Store", *, ends_at_refusal: bool = False) -> None:
+    def __init__(self, client: "Store", *, exit_on_error: bool = False) -> None:
         self._client = client
-        self._ends_at_refusal = ends_at_refusal
+        self._ends_at_refusal = exit_on_error
         self._poll = new_poll()
         self._poll.register(STDIN, READABLE)
-        if has_signs_of_readers(STDOUT):
+        if reports_reader_loss(STDOUT):
             self._poll.register(STDOUT, 0)
 
     def run(self) -> int:

@@ -1,5 +1,7 @@
 """The released import path of `madkv.client.coordination.transactions`."""
 
-from madkv.client.coordination.transactions import Adapted, Lease, Transaction
+from madkv.client.coordination.transactions import Lease, Transaction, TransactionAdapter
+
+Adapted = TransactionAdapter
 
 __all__ = ["Adapted", "Lease", "Transaction"]

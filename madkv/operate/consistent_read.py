@@ -14,8 +14,9 @@ from collections.abc import Callable
 import attrs
 
 from madkv.client.core.inflight import CallsInFlight
-from madkv.client.core.router import RETRYABLE, Router
-from madkv.client.core.scan import Part, read_at_one_point
+from madkv.client.core.retry import RETRYABLE
+from madkv.client.core.router import Router
+from madkv.client.core.scan import GroupRead, read_atomically
 from madkv.client.io.event_loop import Unreachable
 from madkv.console import tell
 from madkv.errors import MadKVError, ProtocolError
@@ -39,7 +40,7 @@ class CutLost(MadKVError):
     """A server does not have its cut any more, or cannot be reached."""
 
 
-class Cut(Part):
+class Cut(GroupRead):
     """The pairs of one group, which its leader keeps as of one moment."""
 
     __slots__ = ("_first_key", "answer", "holder", "point")
@@ -73,7 +74,7 @@ class Cut(Part):
             self.begin_again()
             self.done = False
 
-    def divided(self, router: Router) -> list[Part]:
+    def divided(self, router: Router) -> list[GroupRead]:
         raise MadKVError(MOVED)
 
     async def make(self, connection: Caller) -> None:
@@ -135,7 +136,7 @@ async def _read(calls: CallsInFlight, writer: BackupWriter, take: Callable[[list
         return len(cuts) == 1 or all(b"position" in cut.answer for cut in cuts)
 
     if have_positions():
-        await read_at_one_point(calls, [*cuts])
+        await read_atomically(calls, [*cuts])
     is_together = have_positions()  # an older server may lead by now
     if not is_together:
         for cut in cuts:
@@ -150,7 +151,7 @@ async def _read(calls: CallsInFlight, writer: BackupWriter, take: Callable[[list
             if b"cursor" not in cut.answer:
                 break
             if is_together and driver.now() - stayed > BACKUP_IDLE_SECONDS_MAX / 3:
-                await driver.together([later.go_on(_WAITS) for later in cuts[number:]])
+                await driver.gather([later.go_on(_WAITS) for later in cuts[number:]])
                 stayed = driver.now()
             await cut.go_on()
         writer.end_group()

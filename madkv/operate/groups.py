@@ -9,7 +9,7 @@ from madkv.addresses import Address
 from madkv.client.blocking import connector
 from madkv.client.core.inflight import CallsInFlight
 from madkv.client.core.router import Router
-from madkv.client.core.scan import Piece
+from madkv.client.core.scan import RangeRead
 from madkv.client.io.event_loop import Loop, Unreachable
 from madkv.console import tell
 from madkv.errors import InternalError, Interrupted, MadKVError, NotSeen, ProtocolError, Rejected, UnknownCommand, shown
@@ -107,8 +107,8 @@ class Groups:
         """
 
         async def scan(connection: Caller) -> bytes | None:
-            for owner, begin, before in self._router.pieces(b"", None, _LAST_KEY):
-                piece = Piece(owner, begin, before, _LAST_KEY)
+            for owner, begin, before in self._router.subranges(b"", None, _LAST_KEY):
+                piece = RangeRead(owner, begin, before, _LAST_KEY)
                 while owner == group and not piece.done:
                     piece.take(await connection.call(*piece.request()))
                     if keys := [key for key, _ in piece.pairs if not key.startswith(RESTORING_PREFIX)]:
@@ -126,7 +126,7 @@ class Groups:
         loop = _Loop(connector(self._files))
         calls = CallsInFlight(loop, *self._router.store, tell)
         calls.router = self._router
-        calls.patience = SILENT_SECONDS_MAX
+        calls.wait_timeout = SILENT_SECONDS_MAX
         try:
             return loop.run(work(calls))
         finally:
@@ -142,7 +142,7 @@ async def at_leader(calls: CallsInFlight, group: int, work: Callable[[Caller], A
         except Rejected as error:  # the other replicas would refuse it, too
             raise MadKVError(str(error)) from error
 
-    return await calls.retried(group, lambda: b"", attempt)
+    return await calls.with_retries(group, lambda: b"", attempt)
 
 
 def _seen_by_most(managers: str, files: TLSFiles | None) -> Look:

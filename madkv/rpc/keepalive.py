@@ -20,7 +20,7 @@ from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
 LOOKS = 4
 """The number of looks by timer until the machine counts as gone."""
-LOOK_SECONDS_MIN = 0.1
+MAP_REFRESH_SECONDS_MIN = 0.1
 """The shortest time between two looks."""
 _INFO = struct.Struct("=2xBB20xI28xI")
 """Fields of Linux's struct tcp_info: the number of retransmissions, the number of probes without an answer, the number
@@ -58,7 +58,7 @@ class DeadPeerDetector:
 
     def _look(self) -> None:
         now = self._clock.seconds()
-        self._may_look_at = now + LOOK_SECONDS_MIN
+        self._may_look_at = now + MAP_REFRESH_SECONDS_MIN
         info: bytes = self._handle.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _INFO.size)
         sent_again, probes, waiting, silent_ms = _INFO.unpack(info.ljust(_INFO.size, b"\0"))
         is_silent = (sent_again or probes) and silent_ms >= self._pause * 1000

@@ -13,7 +13,8 @@ from twisted.internet.interfaces import IDelayedCall
 from twisted.logger import Logger
 
 from madkv.addresses import Address, parse_nodes, show_address
-from madkv.client.core.router import Router, Tries
+from madkv.client.core.retry import RetryState
+from madkv.client.core.router import Router
 from madkv.errors import InvalidArgument, MadKVError, NotLeader, ProtocolError, Rejected, VersionMismatch, shown
 from madkv.limits import CONNECT_SECONDS_MAX
 from madkv.partitions import MANAGERS
@@ -126,7 +127,7 @@ class Registration:
         """
         self._reactor = reactor
         self._router = Router(None, managers)
-        self._tries = Tries(self._router, MANAGERS)
+        self._tries = RetryState(self._router, MANAGERS)
         """The attempts since a manager has accepted this server."""
         self._claim = claim
         self.cluster = cluster
@@ -195,7 +196,7 @@ class Registration:
             if isinstance(problem, NotLeader) and self._connection is not None:
                 await self._connection.abort()  # The next greeting names the managers that have joined since.
             return self._failed(problem, is_stranger)
-        self._tries = Tries(self._router, MANAGERS, self._tries.asked)
+        self._tries = RetryState(self._router, MANAGERS, self._tries.replica)
         # Those of machines that have joined may lead the next time.
         self._know(address for name, address in assignment.addresses.items() if name.partition(".")[0] == "m")
         if assignment.first is not None:
@@ -232,16 +233,16 @@ class Registration:
                 return min(seconds, RETRY_SECONDS)
             except MadKVError:  # none of the addresses is that of a manager of this cluster
                 self._know(self.heard_of)
-                self._tries = Tries(self._router, MANAGERS, self._tries.asked)
+                self._tries = RetryState(self._router, MANAGERS, self._tries.replica)
         self._rejected(problem, is_stranger)
         return AGAIN_SECONDS
 
     @property
     def _address(self) -> Address:
-        return self._router.addresses(MANAGERS)[self._tries.asked]
+        return self._router.addresses(MANAGERS)[self._tries.replica]
 
     async def _connected(self) -> RPCClientProtocol:
-        connection, at = self._connection, self._tries.asked
+        connection, at = self._connection, self._tries.replica
         if self._tries.choose() == at and connection is not None and connection.open:
             return connection
         if connection is not None:
@@ -277,4 +278,4 @@ class Registration:
 
     def _say(self, text: str) -> None:
         """Log a line about the current manager, unless it was logged lately."""
-        self._trouble.emit(self._tries.asked, text)
+        self._trouble.emit(self._tries.replica, text)

@@ -10,9 +10,9 @@ import subprocess
 import sys
 import time
 
-from madkv.client.io.system import seconds_passed
+from madkv.client.io.system import monotonic_seconds
 
-LOOK_SECONDS = 0.05
+POLL_SECONDS = 0.05
 _SET_CHILD_SUBREAPER = 36
 """From <linux/prctl.h>."""
 
@@ -25,25 +25,25 @@ def adopt_orphans() -> None:
         ctypes.CDLL(None).prctl(_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
 
-def end_all(command: int, kill_at: float) -> list[int]:
+def terminate_tree(command: int, kill_at: float) -> list[int]:
     """End the process `command`, the members of its group, and all descendants of these and of this process.
 
-    They get SIGTERM, and SIGKILL if they still run when `seconds_passed` reaches `kill_at`. Return the ids of those
+    They get SIGTERM, and SIGKILL if they still run when `monotonic_seconds` reaches `kill_at`. Return the ids of those
     that run on, because they belong to another user.
     """
     tree = _Tree(command)
     told: set[int] = set()
-    while (left := tree.look()) and (seconds := kill_at - seconds_passed()) > 0:
+    while (left := tree.look()) and (seconds := kill_at - monotonic_seconds()) > 0:
         for pid in left:
             if pid not in told:
                 _send(pid, signal.SIGTERM)
                 _send(pid, signal.SIGCONT)  # a stopped process would get SIGTERM too late
         told.update(left)
-        time.sleep(min(LOOK_SECONDS, seconds))
+        time.sleep(min(POLL_SECONDS, seconds))
     while left := tree.look():
         if not sum(_send(pid, signal.SIGKILL) for pid in left):
             return sorted(left)
-        time.sleep(LOOK_SECONDS / 10)
+        time.sleep(POLL_SECONDS / 10)
     return []
 
 

@@ -24,10 +24,10 @@ from types import FrameType
 from typing import NoReturn
 
 from madkv.client.blocking import BlockingClient
-from madkv.client.coordination.blocking import BlockingLock, take_no_signals
-from madkv.client.io.system import seconds_passed
+from madkv.client.coordination.blocking import BlockingLock, block_signals
+from madkv.client.io.system import monotonic_seconds
 from madkv.errors import LockTaken, MadKVError
-from madkv.shell.descendants import adopt_orphans, end_all
+from madkv.shell.descendants import adopt_orphans, terminate_tree
 
 EXIT_TAKEN, EXIT_FAILED, EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND = 124, 125, 126, 127
 """The exit statuses that `timeout` and `env` use for the same cases."""
@@ -35,7 +35,7 @@ EXIT_INTERRUPTED = 128 + signal.SIGINT
 TOKEN = "MADKV_LOCK_TOKEN"
 PASSED_ON = frozenset({signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGHUP})
 FROM_TERMINAL = signal.SIGINT, signal.SIGQUIT
-LOOK_SECONDS = 0.5
+POLL_SECONDS = 0.5
 """The interval at which to check the lock, which can be lost before its time, and the other process."""
 TERM_PART, KILL_PART = 1 / 3, 1 / 20
 """The command gets SIGTERM when only this part of the lock's period is left, and then SIGKILL."""
@@ -43,7 +43,7 @@ _SENT_BY_KERNEL = 0x80
 """SI_KERNEL of Linux."""
 
 
-class Shared:
+class CommandState:
     """What the keeper tells the front: the command that runs, and the time at which it must have ended."""
 
     _FORMAT = struct.Struct("qd")
@@ -52,7 +52,7 @@ class Shared:
         self._memory = mmap.mmap(-1, self._FORMAT.size)
 
     def write(self, command: int, kill_at: float) -> None:
-        """Set the process id of the command, or 0, and the time by `seconds_passed`."""
+        """Set the process id of the command, or 0, and the time by `monotonic_seconds`."""
         self._FORMAT.pack_into(self._memory, 0, command, kill_at)
 
     def read(self) -> tuple[int, float]:
@@ -65,7 +65,7 @@ def run_with_lock(
     name: str, words: Sequence[str], server: str | None, managers: str | None, seconds: float, wait: float | None
 ) -> int:
     """Run a command while holding a lock. Return the exit status."""
-    shared = Shared()
+    shared = CommandState()
     passed_on = {number for number in PASSED_ON if signal.getsignal(number) != signal.SIG_IGN}  # see `nohup`
     signal.signal(signal.SIGCHLD, lambda number, frame: None)  # macOS drops a signal without a handler
     before = signal.pthread_sigmask(signal.SIG_BLOCK, {*passed_on, signal.SIGCHLD})
@@ -124,7 +124,7 @@ class _Ended(BaseException):
 class Keeper:
     """Runs the command in the process that holds the lock."""
 
-    def __init__(self, words: Sequence[str], front: int, passed_on: set[signal.Signals], shared: Shared) -> None:
+    def __init__(self, words: Sequence[str], front: int, passed_on: set[signal.Signals], shared: CommandState) -> None:
         """Let signals end the wait for the lock, and the end of the front as well."""
         self.words = words
         self.front = front
@@ -145,8 +145,8 @@ class Keeper:
         raise _Ended(number)
 
     def _wait_with_front(self) -> None:
-        take_no_signals()
-        while not self._has_lock.wait(LOOK_SECONDS):
+        block_signals()
+        while not self._has_lock.wait(POLL_SECONDS):
             if self._is_alone:
                 os.kill(os.getpid(), signal.SIGTERM)
                 return
@@ -208,10 +208,10 @@ class Keeper:
 
     def _guard(self, lock: BlockingLock, command: int, has_ended: threading.Event) -> None:
         """End the command before another client can get the lock, or if the front has ended."""
-        take_no_signals()
+        block_signals()
         while not self._is_alone and (seconds := lock.seconds_left - TERM_PART * lock.seconds) > 0:
             self._shared.write(command, _kill_at(lock))
-            if has_ended.wait(min(seconds, LOOK_SECONDS)):
+            if has_ended.wait(min(seconds, POLL_SECONDS)):
                 return
         self._is_lost = True
         say(f"{'`madkv lock` has ended' if self._is_alone else f'{lock.shown} may be lost'}: ending the command")
@@ -221,7 +221,7 @@ class Keeper:
 class _Front:
     """Passes signals on to the keeper, and returns its exit status."""
 
-    def __init__(self, keeper: int, passed_on: set[signal.Signals], shared: Shared) -> None:
+    def __init__(self, keeper: int, passed_on: set[signal.Signals], shared: CommandState) -> None:
         """The signals to pass on must be blocked, and SIGCHLD, too."""
         self._keeper = keeper
         self._passed_on = passed_on
@@ -264,11 +264,11 @@ def say(line: str) -> None:
 
 
 def _kill_at(lock: BlockingLock) -> float:
-    return seconds_passed() + lock.seconds_left - KILL_PART * lock.seconds
+    return monotonic_seconds() + lock.seconds_left - KILL_PART * lock.seconds
 
 
 def _end(command: int, kill_at: float) -> None:
-    if left := end_all(command, kill_at):
+    if left := terminate_tree(command, kill_at):
         say(f"cannot end these processes, which run as another user: {', '.join(map(str, left))}")
 
 

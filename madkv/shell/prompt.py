@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 
 from madkv.client.blocking import BlockingClient
 from madkv.client.coordination.watches import Change
-from madkv.client.io.system import has_signs_of_readers
+from madkv.client.io.system import reports_reader_loss
 from madkv.errors import Abandoned, MadKVError
 
 HISTORY = "~/.madkv_history"
@@ -320,7 +320,7 @@ def watch(prefix: str, server: str | None, managers: str | None) -> int:
         return EXIT_FAILED
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors=ESCAPED)
-    reader = STDOUT if has_signs_of_readers(STDOUT) else None
+    reader = STDOUT if reports_reader_loss(STDOUT) else None
     try:
         client = BlockingClient(
             server, managers=managers, notice=lambda text: print(f"madkv: {text}", file=sys.stderr), abandon_fd=reader

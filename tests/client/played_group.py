@@ -4,8 +4,8 @@ import asyncio
 from collections.abc import Callable, Coroutine, Generator
 from typing import Any
 
-from madkv.client.coordination.steps import Background
-from madkv.client.coordination.two_phase import Share
+from madkv.client.coordination.store_ops import BackgroundJob
+from madkv.client.coordination.two_phase import ReadWriteSet
 from madkv.errors import TimedOut
 from madkv.state.leases import Lease
 from madkv.wire.pages import PageRange
@@ -65,12 +65,12 @@ class Played:
         self.process = 1
         self.contended: dict[Range, tuple[float, list[Range]]] = {}
         self.writes = self.pages = 0
-        self.shares: list[dict[int, Share]] = []
+        self.shares: list[dict[int, ReadWriteSet]] = []
         self.patience: list[int] = []
         """Of transactions with keys of both groups: what each group got, and how patient it should be."""
         self.turns: list[list[Range] | None] = []
         """The ranges of each turn that was taken, and None for each end."""
-        self.background: list[Background] = []
+        self.background: list[BackgroundJob] = []
         self.at_close: dict[Any, None] = {}
         self.timers: list[tuple[float, Callable[[], object]]] = []
         self.ordinary = self
@@ -79,17 +79,17 @@ class Played:
         self.on_pause: Callable[[], object] = lambda: None
         self.after_write: Callable[[int], object] = lambda kind: None
 
-    async def know_map(self) -> None: ...
+    async def ensure_map(self) -> None: ...
 
     def group_of(self, key: bytes) -> int:
         return int(key >= self.split)
 
-    def pieces(self, start: bytes, end: bytes) -> list[tuple[int, bytes, bytes | None]]:
+    def subranges(self, start: bytes, end: bytes) -> list[tuple[int, bytes, bytes | None]]:
         if self.group_of(start) == self.group_of(end):
             return [(self.group_of(start), start, None)]
         return [(0, start, self.split), (1, self.split, None)]
 
-    async def execute_across(self, shares: dict[int, Share], patience_seconds: int) -> Verdict:
+    async def execute_two_phase(self, shares: dict[int, ReadWriteSet], patience_seconds: int) -> Verdict:
         """Execute everything at once, as all groups would do together."""
         self.shares.append(shares)
         self.patience.append(patience_seconds)
@@ -161,11 +161,11 @@ class Played:
         for _, do in due:
             do()
 
-    def begin(self, work: Background) -> Callable[[], object]:
+    def begin(self, work: BackgroundJob) -> Callable[[], object]:
         self.background.append(work)
         return lambda: self.background.remove(work)
 
-    async def finish(self, works: list[Background], seconds_max: float) -> None:
+    async def finish(self, works: list[BackgroundJob], seconds_max: float) -> None:
         for work in works:
             await work(self)
 

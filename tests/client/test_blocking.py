@@ -14,7 +14,7 @@ from types import FrameType
 import pytest
 
 from madkv.client.blocking import BlockingClient
-from madkv.client.core import router, session
+from madkv.client.core import retry, session
 from madkv.client.io import connection, event_loop
 from madkv.errors import Abandoned, InvalidArgument
 from madkv.limits import RETRY_SECONDS_MIN
@@ -60,7 +60,7 @@ def greet(connection: socket.socket) -> None:
 
 def test_a_try_has_a_time_limit_and_the_user_is_told_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """First the server accepts the connection and never answers. Then it answers only the handshake."""
-    monkeypatch.setattr(router, "ATTEMPT_SECONDS_MAX", 0.1)
+    monkeypatch.setattr(retry, "ATTEMPT_SECONDS_MAX", 0.1)
     tries = 0
 
     def behave(connection: socket.socket) -> None:
@@ -205,7 +205,7 @@ def test_the_client_waits_between_sessions_that_are_lost_at_once() -> None:
             connection.sendall(answer)
 
     with port_that(behave) as address, BlockingClient(address, notice=waits.append) as client:
-        client._idle[0].calls.router.pace = 1.0  # it differs between clients
+        client._idle[0].calls.router.jitter = 1.0  # it differs between clients
         begun = time.monotonic()
         assert client.put(b"k", b"v") is False
         assert time.monotonic() - begun > 2 * RETRY_SECONDS_MIN
@@ -214,7 +214,7 @@ def test_the_client_waits_between_sessions_that_are_lost_at_once() -> None:
 
 def test_the_reader_of_the_answers_closes_its_end(monkeypatch: pytest.MonkeyPatch) -> None:
     """The call ends at once, and not at the end of the try, also while the client connects."""
-    monkeypatch.setattr(router, "ATTEMPT_SECONDS_MAX", 3600.0)
+    monkeypatch.setattr(retry, "ATTEMPT_SECONDS_MAX", 3600.0)
     reading, writing = os.pipe()
     greeted = threading.Event()
 
@@ -288,11 +288,11 @@ def test_a_forked_child_has_a_new_client(
             finally:
                 os._exit(0)
         os.waitpid(child, 0)
-        return self.ask(command, fields, name)
+        return self.call_fast(command, fields, name)
 
     with BlockingClient(server.address) as client:
         client.put(b"bk.fork", b"parent")
-        monkeypatch.setattr(connection.Connection, "ask", fork_and_ask)
+        monkeypatch.setattr(connection.Connection, "call_fast", fork_and_ask)
         assert client.swap(b"bk.fork", b"1") == b"parent"
         assert client.swap(b"bk.fork", b"2") == b"1"
 
@@ -404,7 +404,7 @@ def test_each_pair_comes_once_when_an_iterator_is_interrupted_at_any_line(server
 
 def test_a_large_value_passes_a_slow_link(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
     """The value takes longer than the time limit of a try. The try continues while bytes arrive."""
-    monkeypatch.setattr(router, "ATTEMPT_SECONDS_MAX", 0.3)
+    monkeypatch.setattr(retry, "ATTEMPT_SECONDS_MAX", 0.3)
     monkeypatch.setattr(pending_calls, "SLOWEST_BYTES_PER_SECOND", 512 * 1024)
     value = bytes(range(256)) * 4096
     with SlowLink(server.host, server.port, bytes_per_second=1_000_000) as link, BlockingClient(link.address) as client:

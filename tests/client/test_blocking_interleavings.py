@@ -11,7 +11,7 @@ import pytest
 from madkv.client.blocking import BlockingClient, plain
 from madkv.client.core.inflight import CallsInFlight
 from madkv.client.io.event_loop import Loop, Unreachable, Waiter
-from madkv.client.io.fast_path import PlainCalls
+from madkv.client.io.fast_path import FastPath
 from madkv.errors import Busy, Interrupted, MadKVError, NotLeader, OutcomeUnknown, TimedOut
 from madkv.limits import SESSIONS_PER_CONNECTION_MAX
 from madkv.partitions import PartitionMap
@@ -85,7 +85,7 @@ class Connection(Caller):
         self.is_broken |= self._world.happens(0.1)
         return not self.is_broken
 
-    def ask(self, command: bytes, fields: bytes, name: bytes) -> bytes | None:
+    def call_fast(self, command: bytes, fields: bytes, name: bytes) -> bytes | None:
         self._result = self._exchange(command, fields)
         return self._result[name] if isinstance(self._result, dict) and len(self._result) == 2 else None
 
@@ -213,8 +213,8 @@ def connect(client: Any, world: World, threads: int = 1) -> WorldLoop:
     for _ in range(threads):
         loop = WorldLoop(world)
         calls = CallsInFlight(loop, None, f"127.0.0.1:{MANAGER_PORT}", lambda line: None)
-        calls.late = client._late
-        client._idle.append(PlainCalls(loop, calls))
+        calls.abandoned_sessions = client._abandoned_sessions
+        client._idle.append(FastPath(loop, calls))
     return loop
 
 

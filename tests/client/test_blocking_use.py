@@ -23,7 +23,7 @@ from madkv.client.__main__ import _Client
 from madkv.client.blocking import BlockingClient
 from madkv.client.coordination import blocking as coordination
 from madkv.client.coordination.blocking import BlockingTransaction
-from madkv.client.core import inflight, router
+from madkv.client.core import inflight, retry
 from madkv.client.io import event_loop
 from madkv.errors import (
     Abandoned,
@@ -169,7 +169,7 @@ def test_the_error_says_whether_the_put_of_a_lock_was_sent(
     server: ServerProcess, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The client gives up because the server no longer answers."""
-    monkeypatch.setattr(router, "ATTEMPT_SECONDS_MAX", SECONDS)
+    monkeypatch.setattr(retry, "ATTEMPT_SECONDS_MAX", SECONDS)
     with BlockingClient(proxy.address, timeout=SECONDS) as client, client.lock(b"use.lock", seconds=60) as lock:
         lock.put(b"use.bound", b"1")
         proxy.decide = hold_writes
@@ -509,7 +509,7 @@ def test_an_error_of_one_of_several_coroutines_is_raised() -> None:
     loop.soon(lambda: loop.succeed(one, None))
     with closing(loop):
         with pytest.raises(Abandoned, match="the reason"):
-            loop.run(loop.together([fail(), wait()]))
+            loop.run(loop.gather([fail(), wait()]))
         following = loop.waiter()
         loop.soon(lambda: loop.succeed(following, "the next call"))
         assert loop.wait(following) == "the next call"
@@ -589,7 +589,7 @@ def test_an_error_does_not_stop_what_else_is_due(is_from_outside: bool) -> None:
     """The thread that renews locks continues after an error, such as that of a user's function for notices."""
     loop = event_loop.Loop(blocking.plain)
     waiter = loop.waiter()
-    soon = coordination._Door(loop).pass_in if is_from_outside else loop.soon
+    soon = coordination._Waker(loop).pass_in if is_from_outside else loop.soon
 
     def fail() -> None:
         raise ZeroDivisionError
@@ -773,7 +773,7 @@ def test_a_process_without_open_files(server: ServerProcess, monkeypatch: pytest
     notices: list[str] = []
     with BlockingClient(server.address, notice=notices.append) as client:
         with no_open_files():
-            monkeypatch.setattr(router, "OUT_OF_FILES_SECONDS", 0.05)
+            monkeypatch.setattr(retry, "OUT_OF_FILES_SECONDS", 0.05)
             for call in (lambda: client.put(b"use.files", b"1"), lambda: client.scan(b"a", b"z")):
                 with pytest.raises(OutOfFiles, match="Too many open files"):
                     call()
@@ -783,7 +783,7 @@ def test_a_process_without_open_files(server: ServerProcess, monkeypatch: pytest
 
 def test_the_line_client_waits_for_open_files(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
     """It retries without limit, in this test until its timeout."""
-    monkeypatch.setattr(router, "OUT_OF_FILES_SECONDS", 0.0)
+    monkeypatch.setattr(retry, "OUT_OF_FILES_SECONDS", 0.0)
     monkeypatch.setattr(_Client, "_call", BlockingClient._call)  # which has timeouts
     with _Client(server.address, notice=len, timeout=2 * SECONDS) as client:
         with no_open_files(), pytest.raises(TimedOut, match="Too many open files"):

@@ -9,7 +9,7 @@ import pytest_twisted  # type: ignore[import-untyped]
 from twisted.internet import reactor
 from twisted.internet.defer import CancelledError, gatherResults
 
-from madkv.client.core import router
+from madkv.client.core import retry
 from madkv.errors import Abandoned, InvalidArgument, OutOfFiles, VersionMismatch
 from madkv.limits import AMP_VALUE_BYTES_MAX, KEY_BYTES_MAX, SCAN_PAGE_BYTES, SESSION_CALLS_MAX, VALUE_BYTES_MAX
 from madkv.wire import codec
@@ -175,7 +175,7 @@ async def test_a_server_that_comes_up_later_and_is_replaced(face: str) -> None:
 @pytest_twisted.ensureDeferred
 async def test_no_open_files_left(face: str, server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
     """The calls fail after a while. As soon as another file is closed, calls work again."""
-    monkeypatch.setattr(router, "OUT_OF_FILES_SECONDS", 0.1)
+    monkeypatch.setattr(retry, "OUT_OF_FILES_SECONDS", 0.1)
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     async with ClientOf(face, server=server.address) as client:
         with open(os.devnull) as next_free:

@@ -11,7 +11,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test
 from twisted.trial.unittest import SynchronousTestCase
 
-from madkv.client.core.router import Backoff, Router
+from madkv.client.core.retry import Backoff
+from madkv.client.core.router import Router
 from madkv.client.core.session import Call, Session
 from madkv.errors import Busy, MadKVError, OutcomeUnknown, UnknownSession
 from madkv.levels import SessionLimits
@@ -38,7 +39,7 @@ class NumbersTests(SynchronousTestCase):
         session = opened_session()
         calls = [session.begin() for _ in range(3)]
         for call in calls:
-            session.end(call)
+            session.finish(call)
         self.assertEqual([call.sequence for call in [*calls, session.begin()]], [1, 2, 3, 4])
 
     def test_a_retry_keeps_its_number(self) -> None:
@@ -53,11 +54,11 @@ class NumbersTests(SynchronousTestCase):
         session = opened_session()
         self.assertEqual(session.floor, 1)
         first, second, third = session.begin(), session.begin(), session.begin()
-        session.end(second)
+        session.finish(second)
         self.assertEqual(session.floor, 1)
-        session.end(first)
+        session.finish(first)
         self.assertEqual(session.floor, 3)
-        session.end(third)
+        session.finish(third)
         self.assertEqual(session.floor, 4)
 
     def test_the_window_counts_from_the_floor(self) -> None:
@@ -66,9 +67,9 @@ class NumbersTests(SynchronousTestCase):
         oldest = session.begin()
         for _ in range(SESSION_CALLS_MAX - 1):
             self.assertFalse(session.full)
-            session.end(session.begin())
+            session.finish(session.begin())
         self.assertTrue(session.full)
-        session.end(oldest)
+        session.finish(oldest)
         self.assertFalse(session.full)
 
     def test_a_full_window_accepts_no_call(self) -> None:
@@ -128,7 +129,7 @@ class LostSessionTests(SynchronousTestCase):
         session.sending(call)
         session.sending(call)
         self.assertRaises(OutcomeUnknown, session.lost, call, 7)
-        session.end(call)
+        session.finish(call)
         session.opened(8)
         following = session.begin()
         session.sending(following)
@@ -275,7 +276,7 @@ class CopiesTests(SynchronousTestCase):
             self.assertTrue(session.full, "a copy would make its next call under the same number")
             session.sending(call)
             session.answered(call)
-            session.end(call)
+            session.finish(call)
         self.assertEqual((session.client_id, session.index, session.to_close), (b"next", None, None))
         self.assertFalse(session.full)
 
@@ -289,7 +290,7 @@ class CopiesTests(SynchronousTestCase):
         session = opened_session(7, b"")
         call = session.begin()
         session.sending(call)
-        session.end(call)
+        session.finish(call)
         session.connected(b"", b"next")
         self.assertEqual((session.client_id, session.index, session.to_close), (b"next", None, 7))
         session.connected(b"", b"later")
@@ -298,8 +299,8 @@ class CopiesTests(SynchronousTestCase):
     def test_after_an_interruption_the_session_is_closed(self) -> None:
         """A write may have been sent in it, and could take effect after later ones."""
         session = opened_session(7, b"boot")
-        self.assertEqual(session.next_alone(), 1)
-        renewed = session.renewed().renewed()
+        self.assertEqual(session.next_fast_sequence(), 1)
+        renewed = session.rebuilt().rebuilt()
         self.assertEqual((renewed.index, renewed.to_close), (None, 7))
         renewed.connected(b"another boot", b"next")
         self.assertEqual(renewed.to_close, None)
@@ -409,7 +410,7 @@ class Exactly(RuleBasedStateMachine):
         self.session.connected(self.server.boot, b"connection %5d" % self.connections)
 
     def _end(self, caller: Caller) -> None:
-        self.session.end(caller.call)
+        self.session.finish(caller.call)
         self.waiting.remove(caller)
 
     def _end_unknown(self, caller: Caller) -> None:

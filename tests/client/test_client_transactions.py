@@ -341,7 +341,7 @@ def test_a_group_of_an_older_level(steps: Played) -> None:
     async def refuse(shares: object, patience_seconds: int) -> Any:
         raise Rejected("first run `madkv finish-upgrade`")
 
-    steps.split, steps.execute_across = b"m", refuse
+    steps.split, steps.execute_two_phase = b"m", refuse
     with pytest.raises(InvalidArgument, match="one partition: s1 owns z, and s0 owns a; first run `madkv finish-up"):
         run(steps, lambda txn: [txn.put(key, b"") for key in (b"z", b"a")])
 

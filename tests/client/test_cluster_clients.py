@@ -10,7 +10,7 @@ from twisted.internet.defer import CancelledError, gatherResults
 from twisted.internet.threads import deferToThread
 
 from madkv.addresses import show_address
-from madkv.client.core import groups, router
+from madkv.client.core import groups, retry
 from madkv.client.io import connection
 from madkv.errors import Abandoned, Busy, InternalError, Rejected, TimedOut, WrongPartition
 from madkv.limits import SESSION_CALLS_MAX
@@ -140,7 +140,7 @@ async def test_an_interrupted_scan_does_not_answer_the_next_call(monkeypatch: py
             raise KeyboardInterrupt
 
         with monkeypatch.context() as patched:
-            patched.setattr(connection.Connection, "happened", interrupt)
+            patched.setattr(connection.Connection, "on_events", interrupt)
             assert isinstance(await failure_of(store.scan(b"", b"z")), KeyboardInterrupt)
         for key in (b"q", b"i", b"a"):
             assert await store.get(key) == key
@@ -227,7 +227,7 @@ async def test_the_next_leader_repeats_a_lost_answer(face: str, impatient: None)
 @pytest_twisted.ensureDeferred
 async def test_the_client_leaves_a_leader_that_is_stopped(face: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Like a stopped process, it accepts connections and does not answer. Meanwhile there is another leader."""
-    monkeypatch.setattr(router, "FIRST_ATTEMPT_SECONDS", 0.2)
+    monkeypatch.setattr(retry, "FIRST_ATTEMPT_SECONDS", 0.2)
     async with Cluster(*THREE, replicas=3) as cluster:
         with proxy_before(cluster, 0, 0) as proxy:
             cluster.cut(*THREE)
@@ -244,7 +244,7 @@ async def test_a_call_without_patience_does_not_keep_the_next_at_a_stopped_leade
     face: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The user gives up each call before the client would try another replica."""
-    monkeypatch.setattr(router, "FIRST_ATTEMPT_SECONDS", 60.0)
+    monkeypatch.setattr(retry, "FIRST_ATTEMPT_SECONDS", 60.0)
     given = {"timeout": 1.0} if face == "blocking" else {}
     held = threading.Event()
 

@@ -16,7 +16,7 @@ from twisted.internet.threads import blockingCallFromThread, deferToThread
 
 from madkv.client.api import TwistedClient
 from madkv.client.blocking import BlockingClient
-from madkv.client.coordination import locks, steps
+from madkv.client.coordination import locks, store_ops
 from madkv.errors import Interrupted, InvalidArgument, LockTaken, LockTimedOut, Rejected, TimedOut
 from madkv.wire import codec
 from tests.client.cluster_in_process import (
@@ -458,7 +458,7 @@ def test_ctrl_c_in_a_block_releases_the_lock(server: Any) -> None:
 @pytest_twisted.ensureDeferred
 async def test_wait_limits_a_lock_while_no_replica_can_be_reached(face: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise the cron jobs of an outage all run when the store is back."""
-    monkeypatch.setattr(steps, "LOCK_ATTEMPT_SECONDS", 1000.0)  # for a replica that is slow
+    monkeypatch.setattr(store_ops, "LOCK_ATTEMPT_SECONDS", 1000.0)  # for a replica that is slow
     async with Cluster(*ONE, replicas=3) as cluster:
         for server in cluster.groups[0].servers:
             await server.down()

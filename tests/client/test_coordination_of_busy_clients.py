@@ -155,7 +155,7 @@ async def test_a_lock_can_change_its_value(face: str) -> None:
                 lock.put(lock.name, b"newer")
             assert store.lock_holder(b"lock") == (token, b"new") and lock.token == token
             assert store.get(b"lock") == lock.entry
-            lock._background.run(lock._renew_once(lock._grants[0], lock._steps))
+            lock._background.run(lock._renew_once(lock._grants[0], lock._ops))
             assert lock.is_held
         assert store.get(b"lock") is None
 
@@ -167,7 +167,7 @@ async def test_a_lock_can_change_its_value(face: str) -> None:
                 await lock.put(lock.name, b"newer")
             assert await store.lock_holder(b"lock") == (token, b"new") and lock.token == token
             assert await store.get(b"lock") == lock.entry
-            await lock._renew_once(lock._grants[0], lock._steps)
+            await lock._renew_once(lock._grants[0], lock._ops)
             assert lock.is_held
         assert await store.get(b"lock") is None
 

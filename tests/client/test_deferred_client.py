@@ -14,7 +14,8 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.client.api import ReactorDriver, TwistedClient
 from madkv.client.core.groups import Link
-from madkv.client.core.writer import Write, Writer
+from madkv.client.core.write_queue import Write
+from madkv.client.core.writer import Writer
 from madkv.errors import (
     Abandoned,
     Busy,
@@ -510,13 +511,13 @@ class TimeTests(OnItsOwnNetwork):
     def test_a_long_queue_takes_no_more_time_for_each_write(self) -> None:
         def seconds_for(count: int) -> float:
             """Return the processor time to take this number of writes out of the queue."""
-            writer = Writer(self.client._calls, 0, self.client._calls.place)
+            writer = Writer(self.client._calls, 0, self.client._calls.route)
             writer.queue.update((Write(PUT, b"k", b""), None) for _ in range(count))
             began = process_time()
             while writer.queue:
                 for message in writer._messages():
                     for write in message:
-                        writer.session.end(write)
+                        writer.session.finish(write)
             return process_time() - began
 
         self.assertLess(seconds_for(80_000), 8 * 4 * min(seconds_for(10_000) for _ in range(3)))

@@ -7,8 +7,8 @@ from twisted.internet.defer import Deferred, TimeoutError
 from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.client.api import TwistedClient
-from madkv.client.core import router
-from madkv.client.core.router import Tries
+from madkv.client.core import retry
+from madkv.client.core.retry import RetryState
 from madkv.errors import NotLeader, TimedOut, WrongPartition
 from madkv.partitions import MANAGERS
 from madkv.server.stale_map import BACK_SECONDS_MAX, BACK_SECONDS_MIN, TELL_SECONDS, StaleMapDetector
@@ -20,9 +20,9 @@ from tests.client.cluster_in_process import FACES, THREE, ClientOf, Cluster
 @pytest_twisted.ensureDeferred
 async def test_a_leader_has_moved(face: str, is_told_only: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """The other replicas name it, and say that the map is old. Older clients ask for a new map only then."""
-    monkeypatch.setattr(router, "FIRST_ATTEMPT_SECONDS", 60.0)  # on a busy machine, the client would ask again
+    monkeypatch.setattr(retry, "FIRST_ATTEMPT_SECONDS", 60.0)  # on a busy machine, the client would ask again
     if is_told_only:
-        monkeypatch.setattr(Tries, "may_have_moved", lambda self: False)
+        monkeypatch.setattr(RetryState, "should_refresh_map", lambda self: False)
     async with Cluster(*THREE, replicas=3) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         assert await store.put(b"a", b"1") is False
         await cluster.move(0, 1)
@@ -36,7 +36,7 @@ async def test_a_leader_has_moved(face: str, is_told_only: bool, monkeypatch: py
 @pytest_twisted.ensureDeferred
 async def test_a_whole_group_has_moved(face: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """No replica can say that the map is old, so the client asks the managers by itself."""
-    monkeypatch.setattr(router, "LOOK_SECONDS_MIN", 0.2)
+    monkeypatch.setattr(retry, "MAP_REFRESH_SECONDS_MIN", 0.2)
     async with Cluster(*THREE, replicas=3) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         assert await store.put(b"a", b"1") is False
         for replica in range(3):
@@ -48,7 +48,7 @@ async def test_a_whole_group_has_moved(face: str, monkeypatch: pytest.MonkeyPatc
 @pytest_twisted.ensureDeferred
 async def test_calls_without_patience_find_a_group_that_has_moved(face: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The user gives up each call before it has waited long enough to ask the managers."""
-    monkeypatch.setattr(router, "LOOK_SECONDS_MIN", 1.0)
+    monkeypatch.setattr(retry, "MAP_REFRESH_SECONDS_MIN", 1.0)
     given = {"timeout": 0.2} if face == "blocking" else {}
     async with Cluster(*THREE) as cluster, ClientOf(face, managers=cluster.managers_text, **given) as store:
 
@@ -90,12 +90,12 @@ async def test_two_requests_for_the_map_do_not_end_each_other() -> None:
         store = TwistedClient(reactor, managers=cluster.managers_text)
         await store.get(b"a")
         calls = store._calls
-        link = calls._link(MANAGERS, calls.router.first(MANAGERS))
+        link = calls._link(MANAGERS, calls.router.preferred(MANAGERS))
         greeted, learned = link._greeted, Deferred()
 
         def learn() -> None:
             calls.router.map = None
-            Deferred.fromCoroutine(calls._learning.wait()).chainDeferred(learned)
+            Deferred.fromCoroutine(calls._map_fetch.wait()).chainDeferred(learned)
 
         def greeted_then_learn(hello: object) -> None:
             link._greeted = greeted
@@ -103,7 +103,7 @@ async def test_two_requests_for_the_map_do_not_end_each_other() -> None:
             reactor.callLater(0, learn)
 
         link._greeted = greeted_then_learn
-        await calls._looking.wait()
+        await calls._map_refresh.wait()
         await learned
         assert not link.is_used
         await store.close()

@@ -299,7 +299,7 @@ async def test_a_range_delete_without_a_range_is_refused(face: str) -> None:
 def test_a_timeout_in_the_middle_says_that_pairs_were_deleted() -> None:
     """This holds even if the last step was not sent, because a plain TimedOut means that the call had no effect."""
 
-    class Steps:
+    class StoreOps:
         cancelled = asyncio.CancelledError
         written = 0
         notes: ClassVar[list[str]] = []
@@ -311,7 +311,7 @@ def test_a_timeout_in_the_middle_says_that_pairs_were_deleted() -> None:
                 raise asyncio.CancelledError
             return encode_deleted(1000, b"k%d" % self.written)
 
-    steps: Any = Steps()
+    steps: Any = StoreOps()
     for _ in range(2):  # the second time, nothing is deleted
         with pytest.raises(asyncio.CancelledError):
             finished(transactions.delete_range(steps, None, None, b"k"))

@@ -6,8 +6,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
-from madkv.client.core.router import Router, Tries, pace_of
-from madkv.client.core.scan import Piece
+from madkv.client.core.retry import RetryState, jitter_of
+from madkv.client.core.router import Router
+from madkv.client.core.scan import RangeRead
 from madkv.errors import (
     Busy,
     Interrupted,
@@ -47,7 +48,7 @@ def map_answer(epoch: int, cluster: str = "c0ffee", owners: tuple[int, int] = (0
 
 def router_of_a_cluster() -> Router:
     router = Router(None, "m0:1,m1:1,m2:1")
-    router.learn(map_answer(5))
+    router.update_map(map_answer(5))
     return router
 
 
@@ -70,29 +71,29 @@ class MapTests(SynchronousTestCase):
 
     def test_a_group_with_a_newer_map_makes_it_necessary(self) -> None:
         router = router_of_a_cluster()
-        self.assertFalse(router.misplaced(4))
-        self.assertFalse(router.misplaced(5))
-        self.assertTrue(router.misplaced(8))
-        self.assertTrue(router.misplaced(7), "less is asked for, but that has not come either")
-        self.assertRaises(ProtocolError, router.learn, map_answer(7))
+        self.assertFalse(router.needs_newer_map(4))
+        self.assertFalse(router.needs_newer_map(5))
+        self.assertTrue(router.needs_newer_map(8))
+        self.assertTrue(router.needs_newer_map(7), "less is asked for, but that has not come either")
+        self.assertRaises(ProtocolError, router.update_map, map_answer(7))
         self.assertEqual(router.map and router.map.epoch, 5)
-        router.learn(map_answer(9, owners=(1, 0)))
+        router.update_map(map_answer(9, owners=(1, 0)))
         self.assertEqual((router.group_of(b"a"), router.group_of(b"z")), (1, 0))
 
     def test_an_older_map_is_refused(self) -> None:
         router = router_of_a_cluster()
-        self.assertRaises(ProtocolError, router.learn, map_answer(4))
-        router.learn(map_answer(5))
+        self.assertRaises(ProtocolError, router.update_map, map_answer(4))
+        router.update_map(map_answer(5))
 
     def test_a_map_of_another_cluster_is_refused(self) -> None:
-        self.assertRaises(Rejected, router_of_a_cluster().learn, map_answer(6, "another"))
+        self.assertRaises(Rejected, router_of_a_cluster().update_map, map_answer(6, "another"))
 
     def test_an_answer_without_a_map_is_refused(self) -> None:
         for fields in (b"", blob(b"map", b"what?"), field(b"map", b"") + field(b"map.1", b"")):
-            self.assertRaises(ProtocolError, Router(None, "m:1").learn, answer(fields))
+            self.assertRaises(ProtocolError, Router(None, "m:1").update_map, answer(fields))
 
     def test_a_single_server_needs_no_newer_map(self) -> None:
-        self.assertFalse(Router("s:1", None).misplaced(9))
+        self.assertFalse(Router("s:1", None).needs_newer_map(9))
 
     def test_the_names_of_nodes_in_messages(self) -> None:
         router = router_of_a_cluster()
@@ -106,7 +107,7 @@ class MapTests(SynchronousTestCase):
         if not start < before <= end:
             return
         router = router_of_a_cluster()
-        pieces = router.pieces(start, before, end)
+        pieces = router.subranges(start, before, end)
         self.assertEqual(pieces[0][1], start)
         self.assertEqual(pieces[-1][2], before)
         for (_, begin, following), (_, begins_next, _) in pairwise(pieces):
@@ -122,7 +123,7 @@ class TriesTests(SynchronousTestCase):
         self.router = router_of_a_cluster()
 
     def test_a_call_tries_every_replica_before_it_waits(self) -> None:
-        tries = Tries(self.router, 0)
+        tries = RetryState(self.router, 0)
         waits = []
         for _ in range(4):
             asked, seconds = list[int](), 0.0
@@ -136,7 +137,7 @@ class TriesTests(SynchronousTestCase):
 
     def test_waits_are_short_during_an_election(self) -> None:
         """The leader was killed. The others answer that there is no leader, until one of them is elected."""
-        tries = Tries(self.router, 0)
+        tries = RetryState(self.router, 0)
         waits = []
         for _ in range(10):
             seconds = 0.0
@@ -149,19 +150,21 @@ class TriesTests(SynchronousTestCase):
         self.assertLess(sum(waits[:7]), 1.2)
 
     def test_the_next_call_goes_first_to_the_replica_that_answered(self) -> None:
-        tries = Tries(self.router, 0)
+        tries = RetryState(self.router, 0)
         tries.choose()
         tries.failed(OSError())
-        self.assertEqual((tries.choose(), Tries(self.router, 0).choose(), Tries(self.router, 1).choose()), (1, 1, 0))
+        self.assertEqual(
+            (tries.choose(), RetryState(self.router, 0).choose(), RetryState(self.router, 1).choose()), (1, 1, 0)
+        )
 
     def test_a_hint_is_followed_at_once(self) -> None:
-        tries = Tries(self.router, 0)
+        tries = RetryState(self.router, 0)
         tries.choose()
         self.assertEqual(tries.failed(NotLeader("", 2)), 0.0)
-        self.assertEqual((tries.choose(), Tries(self.router, 0).choose()), (2, 2))
+        self.assertEqual((tries.choose(), RetryState(self.router, 0).choose()), (2, 2))
 
     def test_two_followers_that_name_each_other_do_not_hide_the_leader(self) -> None:
-        tries = Tries(self.router, 0)
+        tries = RetryState(self.router, 0)
         self.assertEqual(tries.choose(), 0)
         self.assertEqual(tries.failed(NotLeader("", 1)), 0.0)
         self.assertEqual(tries.choose(), 1)
@@ -170,14 +173,14 @@ class TriesTests(SynchronousTestCase):
 
     def test_an_invalid_hint_is_ignored(self) -> None:
         for leader in (0, 3, 2**40):
-            tries = Tries(self.router, 0)
+            tries = RetryState(self.router, 0)
             first = tries.choose()
             tries.failed(NotLeader("", leader if leader else first))
             self.assertEqual(tries.choose(), (first + 1) % 3)
 
     def test_after_a_failed_round_the_next_one_begins_with_a_replica_that_answers(self) -> None:
         """This replica will know the next leader. The others may be down, and cost time."""
-        tries = Tries(self.router, 0)
+        tries = RetryState(self.router, 0)
         for why in (TimeoutError(), OSError(), NotLeader("", 0)):
             tries.choose()
             waits = tries.failed(why)
@@ -185,59 +188,59 @@ class TriesTests(SynchronousTestCase):
 
     def test_a_late_failure_does_not_send_other_calls_back(self) -> None:
         """Many calls fail with one connection. The first one selects another replica, and the others keep it."""
-        calls = [Tries(self.router, 0) for _ in range(5)]
+        calls = [RetryState(self.router, 0) for _ in range(5)]
         for tries in calls:
             tries.choose()
         for _ in range(2):
             calls[0].failed(Interrupted())
-            self.assertEqual(calls[0].choose(), Tries(self.router, 0).choose())
+            self.assertEqual(calls[0].choose(), RetryState(self.router, 0).choose())
         self.assertEqual(calls[0].choose(), 2)
         for why in (Interrupted(), OSError(), NotLeader("", 1), Busy()):
             calls.pop().failed(why)
-            self.assertEqual(Tries(self.router, 0).choose(), 2)
+            self.assertEqual(RetryState(self.router, 0).choose(), 2)
 
     def test_wrong_nodes_are_final_if_there_is_no_other_node(self) -> None:
-        tries, stranger = Tries(self.router, 0), Rejected("a stranger")
+        tries, stranger = RetryState(self.router, 0), Rejected("a stranger")
         for why in (stranger, OSError(), stranger):
             tries.choose()
             seconds = tries.failed(why)
         self.assertEqual(seconds, RETRY_SECONDS_MIN)
         for why in (OSError(), stranger, stranger):
             tries.choose()
-            self.assertFalse(tries.may_have_moved())
+            self.assertFalse(tries.should_refresh_map())
             tries.failed(why)
         tries.choose()
         self.assertGreater(tries.failed(stranger), 0)
-        self.assertTrue(tries.may_have_moved(), "others have all its addresses: it may have new ones")
+        self.assertTrue(tries.should_refresh_map(), "others have all its addresses: it may have new ones")
         for _ in range(2):
             tries.choose()
             tries.failed(stranger)
         tries.choose()
         self.assertIs(self.assertRaises(Rejected, tries.failed, stranger), stranger)
-        alone = Tries(Router("s:1", None), 0)
+        alone = RetryState(Router("s:1", None), 0)
         alone.choose()
         self.assertRaises(Rejected, alone.failed, stranger)
 
     def test_a_waiting_call_asks_for_the_map_from_time_to_time(self) -> None:
-        tries = Tries(self.router, 0)
+        tries = RetryState(self.router, 0)
         waited, asked = 0.0, []
         while waited < 60:
             waited += tries.wait_seconds()
-            if tries.may_have_moved():
+            if tries.should_refresh_map():
                 asked.append(int(waited))
         self.assertEqual(asked, [3, 7, 15, 25, 35, 45, 55])
 
     def test_one_notice_for_each_wrong_node(self) -> None:
-        tries = [Tries(self.router, 0) for _ in range(3)]
+        tries = [RetryState(self.router, 0) for _ in range(3)]
         for each in tries:
             each.choose()
-        self.assertEqual(tries[0].news(Rejected("s is x")), "trying other nodes: s is x")
-        self.assertIsNone(tries[1].news(Rejected("s is x")))
-        self.assertIsNone(tries[1].news(OSError("gone")))
-        self.assertEqual(tries[2].news(Rejected("s is y")), "trying other nodes: s is y")
+        self.assertEqual(tries[0].warning(Rejected("s is x")), "trying other nodes: s is x")
+        self.assertIsNone(tries[1].warning(Rejected("s is x")))
+        self.assertIsNone(tries[1].warning(OSError("gone")))
+        self.assertEqual(tries[2].warning(Rejected("s is y")), "trying other nodes: s is y")
 
     def test_the_time_limit_grows_after_tries_without_an_answer(self) -> None:
-        tries = Tries(self.router, 0)
+        tries = RetryState(self.router, 0)
         seconds = [tries.try_seconds]
         for why in (TimeoutError(), Busy(), TimeoutError(), TimeoutError()):
             tries.choose()
@@ -245,11 +248,11 @@ class TriesTests(SynchronousTestCase):
             seconds.append(tries.try_seconds)
         first = FIRST_ATTEMPT_SECONDS
         self.assertEqual(seconds, [first, 2 * first, 2 * first, ATTEMPT_SECONDS_MAX, ATTEMPT_SECONDS_MAX])
-        self.assertEqual(Tries(Router("s:1", None), 0).try_seconds, ATTEMPT_SECONDS_MAX)
+        self.assertEqual(RetryState(Router("s:1", None), 0).try_seconds, ATTEMPT_SECONDS_MAX)
 
     def test_a_call_waits_for_a_busy_leader(self) -> None:
         """The others could only name it, and further calls would add to its load."""
-        tries = Tries(self.router, 0)
+        tries = RetryState(self.router, 0)
         asked, waits = list[int](), list[float]()
         while len(waits) < 5 * BUSY_ATTEMPTS_MAX:
             asked.append(tries.choose())
@@ -260,21 +263,21 @@ class TriesTests(SynchronousTestCase):
         self.assertEqual(asked, [0, *[1] * BUSY_ATTEMPTS_MAX, *[2, *[1] * BUSY_ATTEMPTS_MAX] * 4])
 
     def test_a_call_leaves_a_busy_replica_that_is_not_the_leader(self) -> None:
-        tries, seconds = Tries(self.router, 0), 0.0
+        tries, seconds = RetryState(self.router, 0), 0.0
         while tries.choose() == 0:
             seconds += tries.failed(Busy())
         self.assertLess(seconds, RETRY_SECONDS_MAX)
-        self.assertEqual(Tries(self.router, 0).choose(), 1)
+        self.assertEqual(RetryState(self.router, 0).choose(), 1)
 
     def test_a_call_tries_every_manager_for_the_map(self) -> None:
         """One of them can be busy because it is starting. Each of the others has the map, not only the leader."""
-        tries = Tries(self.router, MANAGERS)
+        tries = RetryState(self.router, MANAGERS)
         for manager in range(3):
             self.assertEqual(tries.choose(), manager)
             self.assertEqual(tries.failed(Busy()), RETRY_SECONDS_MIN if manager == 2 else 0.0)
 
     def test_a_call_waits_after_each_try_at_a_single_server(self) -> None:
-        tries = Tries(Router("s:1", None), 0)
+        tries = RetryState(Router("s:1", None), 0)
         for count in range(3):
             self.assertEqual(tries.choose(), 0)
             self.assertEqual(tries.failed(OSError()), RETRY_SECONDS_MIN * 2**count)
@@ -284,8 +287,8 @@ class TriesTests(SynchronousTestCase):
         waits = set()
         for first in range(256):
             router = Router("s:1", None)
-            router.pace = pace_of(bytes([first]) * 16)
-            tries = Tries(router, 0)
+            router.jitter = jitter_of(bytes([first]) * 16)
+            tries = RetryState(router, 0)
             tries.choose()
             waits.add(tries.failed(OSError()))
         self.assertEqual((min(waits), max(waits), len(waits)), (RETRY_SECONDS_MIN / 2, RETRY_SECONDS_MIN, 256))
@@ -294,7 +297,7 @@ class TriesTests(SynchronousTestCase):
     def test_a_call_tries_all_replicas_between_two_waits(self, said: list[tuple[int, int | None, bool]]) -> None:
         """Several calls run at once. None tries a replica twice without a wait, or waits before it has tried all."""
         router = router_of_a_cluster()
-        calls = [Tries(router, 0) for _ in range(4)]
+        calls = [RetryState(router, 0) for _ in range(4)]
         asked: list[list[int]] = [[] for _ in calls]
         for call, leader, refuses in said:
             asked[call].append(calls[call].choose())
@@ -365,7 +368,7 @@ class HelloTests(SynchronousTestCase):
         for role, node in ((b"manager", b"m.0"), (b"server", b"s1.0")):
             router = Router("s:1", None)
             refusal = self.assertRaises(WrongPartition, router.check_hello, 0, 0, self.hello(role, node, b"c0ffee"))
-            self.assertTrue(router.misplaced(refusal.epoch), "it needs a map")
+            self.assertTrue(router.needs_newer_map(refusal.epoch), "it needs a map")
             self.assertEqual(router.addresses(MANAGERS), [("s", 1)])
             self.assertEqual(router.store, (None, [("s", 1)]))
         hello = {**self.hello(b"server", b"s1.0", b"c0ffee"), b"managers": b"m0:1,m1:1"}
@@ -379,8 +382,8 @@ class HelloTests(SynchronousTestCase):
             router = Router("s:1", None)
             hello = self.hello(b"server", b"s0.0", b"c0ffee")
             refusal = self.assertRaises(WrongPartition, router.check_hello, 0, 0, hello)
-            self.assertTrue(router.misplaced(refusal.epoch))
-            router.learn(answer(blob(b"map", PartitionMap(1, "c0ffee", [b""], [0], [replicas]).encode())))
+            self.assertTrue(router.needs_newer_map(refusal.epoch))
+            router.update_map(answer(blob(b"map", PartitionMap(1, "c0ffee", [b""], [0], [replicas]).encode())))
             self.assertEqual(router.addresses(0), expected)
 
 
@@ -390,11 +393,11 @@ class PieceTests(SynchronousTestCase):
         fields += b"" if cursor is None else field(b"cursor", cursor)
         return answer(fields if until is None else fields + field(b"until", until))
 
-    def keys(self, piece: Piece) -> list[bytes]:
+    def keys(self, piece: RangeRead) -> list[bytes]:
         return [key for key, _ in piece.pairs]
 
     def test_pages_up_to_the_end_in_the_map(self) -> None:
-        piece = Piece(0, b"a", b"m", b"z")
+        piece = RangeRead(0, b"a", b"m", b"z")
         self.assertEqual(piece.request(), (codec.SCAN, field(b"start", b"a") + field(b"end", b"z")))
         piece.take(self.page(b"a", b"b", cursor=b"b"))
         self.assertFalse(piece.done)
@@ -404,13 +407,13 @@ class PieceTests(SynchronousTestCase):
 
     def test_the_last_piece_ends_with_the_scan(self) -> None:
         for until in (None, b"zz"):
-            piece = Piece(0, b"m", None, b"z")
+            piece = RangeRead(0, b"m", None, b"z")
             piece.take(self.page(b"n", until=until))
             self.assertTrue(piece.done)
 
     def test_the_group_owns_less_than_the_map_says(self) -> None:
         for before in (b"m", None):
-            piece = Piece(0, b"a", before, b"z")
+            piece = RangeRead(0, b"a", before, b"z")
             piece.take(self.page(b"a", until=b"f"))
             self.assertEqual((piece.done, piece.begin), (False, b"f"))
             self.assertEqual(piece.request()[1], field(b"start", b"f") + field(b"end", b"z"))
@@ -426,13 +429,13 @@ class PieceTests(SynchronousTestCase):
             self.page(b"a", until=b"p"),
             self.page(b"a"),
         ):
-            piece = Piece(0, b"a", b"m", b"z")
+            piece = RangeRead(0, b"a", b"m", b"z")
             piece.take(answered)
             self.assertEqual((piece.done, self.keys(piece)), (True, [b"a"]))
 
     def test_an_answer_that_ends_before_it_begins(self) -> None:
         for until in (b"", b"a"):
-            piece = Piece(0, b"a", b"m", b"z")
+            piece = RangeRead(0, b"a", b"m", b"z")
             self.assertRaises(ProtocolError, piece.take, self.page(b"a", until=until))
             self.assertEqual(self.keys(piece), [], "it is read again")
-        self.assertRaises(MadKVError, Piece(0, b"a", b"m", b"z").take, answer(b""))
+        self.assertRaises(MadKVError, RangeRead(0, b"a", b"m", b"z").take, answer(b""))

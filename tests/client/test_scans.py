@@ -8,7 +8,7 @@ import pytest_twisted  # type: ignore[import-untyped]
 from twisted.internet.defer import Deferred, gatherResults
 
 from madkv.client.core import scan
-from madkv.client.core.scan import Keys, Piece
+from madkv.client.core.scan import KeysRead, RangeRead
 from madkv.errors import InvalidArgument, Rejected, WrongPartition
 from madkv.limits import READ_KEYS_MAX
 from madkv.wire import codec
@@ -231,7 +231,7 @@ def news(*changes: Change, position: bytes = b"2", **fields: bytes) -> Box:
     return {b"changes": encode_changes(entries), b"position": position} | more
 
 
-def after(part: Piece | Keys) -> bytes | None:
+def after(part: RangeRead | KeysRead) -> bytes | None:
     """The position after which the next call asks for changes; None if it reads."""
     command, fields = part.request()
     if command != codec.WATCH:
@@ -240,21 +240,21 @@ def after(part: Piece | Keys) -> bytes | None:
 
 
 def test_a_piece_of_one_page_is_done() -> None:
-    piece = Piece(0, b"a", None, b"z")
+    piece = RangeRead(0, b"a", None, b"z")
     piece.take(page(b"a"))
     assert piece.done
-    piece.look_again()
-    assert (piece.done, piece.has_news, after(piece)) == (False, False, b"1")
+    piece.start_round()
+    assert (piece.done, piece.has_changes, after(piece)) == (False, False, b"1")
     piece.take(news(position=b"5"))
-    assert (piece.done, piece.has_news) == (True, False)
-    piece.look_again()
+    assert (piece.done, piece.has_changes) == (True, False)
+    piece.start_round()
     assert after(piece) == b"5"
     piece.take(news((b"a", b"old")))
-    assert (piece.done, piece.has_news) == (True, True), "a change to the same value is news, too"
+    assert (piece.done, piece.has_changes) == (True, True), "a change to the same value is news, too"
 
 
 def test_all_changes_are_needed() -> None:
-    piece = Piece(0, b"a", None, b"z")
+    piece = RangeRead(0, b"a", None, b"z")
     piece.take(page(b"a", b"b", cursor=b"b"))
     piece.take(page(b"c", position=b"9"))
     assert (piece.done, after(piece)) == (False, b"1")
@@ -266,8 +266,8 @@ def test_all_changes_are_needed() -> None:
 
 
 def test_changes_are_fetched_before_the_server_forgets_them(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(scan, "ANSWERS_MAX", 2)
-    piece = Piece(0, b"a", None, b"z")
+    monkeypatch.setattr(scan, "RESPONSES_MAX", 2)
+    piece = RangeRead(0, b"a", None, b"z")
     piece.take(page(b"a", cursor=b"a"))
     piece.take(page(b"c", cursor=b"c"))
     assert after(piece) == b"1"
@@ -280,7 +280,7 @@ def test_changes_are_fetched_before_the_server_forgets_them(monkeypatch: pytest.
 
 
 def test_after_a_gap_everything_is_read_again() -> None:
-    piece = Piece(0, b"a", b"m", b"z")
+    piece = RangeRead(0, b"a", b"m", b"z")
     piece.take(page(b"a", until=b"c"))
     piece.take(page(b"c"))
     piece.take(news(fresh=b"True"))
@@ -291,17 +291,17 @@ def test_after_a_gap_everything_is_read_again() -> None:
 
 def test_servers_of_earlier_versions() -> None:
     """Their pages are taken as they are. But `get_many` promises more than they can do."""
-    piece = Piece(0, b"a", None, b"z")
+    piece = RangeRead(0, b"a", None, b"z")
     piece.take(page(b"a", position=None, cursor=b"a"))
     piece.take(page(b"b", position=None))
-    piece.look_again()
-    assert (piece.done, piece.has_news) == (True, False)
+    piece.start_round()
+    assert (piece.done, piece.has_changes) == (True, False)
     with pytest.raises(Rejected, match="too old for get_many"):
-        Keys(0, [b"a"]).take({b"outcomes": encode_outcomes([None])})
+        KeysRead(0, [b"a"]).take({b"outcomes": encode_outcomes([None])})
 
 
 def test_some_keys_are_refused() -> None:
-    part = Keys(0, [b"a", b"b", b"c"])
+    part = KeysRead(0, [b"a", b"b", b"c"])
     with pytest.raises(WrongPartition):
         part.take({b"outcomes": encode_outcomes([b"1", WrongPartition("not here"), None]), b"position": b"1"})
     assert part.begin == b"b", "the client compares it with the map"
@@ -314,6 +314,6 @@ def test_some_keys_are_refused() -> None:
     assert (part.done, after(part)) == (False, b"4")
     part.take(news((b"a", b"new"), (b"aa", b"another key")))
     assert dict(part.pairs) == {b"a": b"new", b"b": b"2", b"c": None}
-    part.look_again()
+    part.start_round()
     part.take(news((b"bb", b"another key")))
-    assert (part.done, part.has_news) == (True, False)
+    assert (part.done, part.has_changes) == (True, False)

@@ -9,8 +9,8 @@ import pytest
 import pytest_twisted  # type: ignore[import-untyped]
 from twisted.internet.defer import Deferred, gatherResults
 
-from madkv.client.aio import LoopDriver
-from madkv.client.coordination.two_phase import Across
+from madkv.client.aio import AsyncioDriver
+from madkv.client.coordination.two_phase import TwoPhaseState
 from madkv.errors import Abandoned, Busy, InvalidArgument, LockLost, NotLeader, Rejected
 from madkv.limits import SESSION_CALLS_MAX
 from madkv.server.txn import lock_waits
@@ -296,7 +296,7 @@ def test_a_client_has_few_transactions_on_their_way(monkeypatch: pytest.MonkeyPa
     """Those that are cancelled while they wait, or just then get a place, leave it to others."""
 
     async def use() -> None:
-        across = Across(LoopDriver())
+        across = TwoPhaseState(AsyncioDriver())
         await across.enter()
         first, second, third, last = [asyncio.create_task(across.enter()) for _ in range(4)]
         await asyncio.sleep(0)
@@ -311,7 +311,7 @@ def test_a_client_has_few_transactions_on_their_way(monkeypatch: pytest.MonkeyPa
         across.leave()
         await across.enter()
 
-    monkeypatch.setattr("madkv.client.coordination.two_phase.TOGETHER_MAX", 1)
+    monkeypatch.setattr("madkv.client.coordination.two_phase.CONCURRENT_MAX", 1)
     asyncio.run(use())
 
 

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from madkv.client.blocking import BlockingClient
-from madkv.client.io.system import GONE, READABLE, UNKNOWN, WRITABLE, SelectPoll, has_signs_of_readers
+from madkv.client.io.system import GONE, READABLE, UNKNOWN, WRITABLE, SelectPoll, reports_reader_loss
 from tests.client.line_client import LineClient
 from tests.processes import ROOT, ServerProcess
 
@@ -69,9 +69,9 @@ def test_a_system_that_does_not_report_lost_readers(monkeypatch: pytest.MonkeyPa
         def poll(self, milliseconds: float | None = None) -> list[tuple[int, int]]:
             return [(1, UNKNOWN)]
 
-    assert has_signs_of_readers(1)
+    assert reports_reader_loss(1)
     monkeypatch.setattr(select, "poll", PollOfMacOS)
-    assert not has_signs_of_readers(1)
+    assert not reports_reader_loss(1)
 
 
 def test_a_client_without_poll(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -19,7 +19,7 @@ from madkv.client.aio import AsyncClient
 from madkv.client.blocking import BlockingClient
 from madkv.client.coordination import watches
 from madkv.client.coordination.watches import Change
-from madkv.client.core import router
+from madkv.client.core import retry
 from madkv.client.io import connection
 from madkv.errors import Abandoned, InUse, InvalidArgument, Rejected, TimedOut
 from madkv.wire import codec, pending_calls
@@ -263,7 +263,7 @@ def test_a_timeout_does_not_limit_the_wait_for_a_change(server: ServerProcess, m
     """It limits the wait for a server that does not answer. The next wait continues at the same place."""
     monkeypatch.setattr(watches, "WATCH_SECONDS_MAX", 1)
     monkeypatch.setattr(pending_calls, "WATCH_SECONDS_MAX", 1)
-    monkeypatch.setattr(router, "ATTEMPT_SECONDS_MAX", 1.2)
+    monkeypatch.setattr(retry, "ATTEMPT_SECONDS_MAX", 1.2)
     with (
         Proxy(server.host, server.port) as proxy,
         BlockingClient(server.address) as other,
@@ -347,7 +347,7 @@ def test_an_interrupted_watch_continues(server: ServerProcess, monkeypatch: pyte
         assert next(watch).is_start
         client.put(b"interrupted.a", b"1")
         with monkeypatch.context() as patched:
-            patched.setattr(connection.Connection, "happened", interrupt)
+            patched.setattr(connection.Connection, "on_events", interrupt)
             with pytest.raises(KeyboardInterrupt):
                 next(watch)
         assert next(watch) == (b"interrupted.a", b"1")
@@ -378,7 +378,7 @@ def test_a_forked_process_has_its_own_watch(server: ServerProcess) -> None:
 @pytest_twisted.ensureDeferred
 async def test_a_server_that_has_moved_is_found(face: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The watch continues at the same place."""
-    monkeypatch.setattr(router, "LOOK_SECONDS_MIN", 0.1)
+    monkeypatch.setattr(retry, "MAP_REFRESH_SECONDS_MIN", 0.1)
     async with Cluster(*THREE) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         watcher = Watcher(store)
         assert (await watcher.next()).is_start
@@ -391,7 +391,7 @@ async def test_a_server_that_has_moved_is_found(face: str, monkeypatch: pytest.M
 @pytest_twisted.ensureDeferred
 async def test_a_watch_with_a_short_timeout_finds_a_server_that_has_moved(monkeypatch: pytest.MonkeyPatch) -> None:
     """The timeout always ends before one call has waited long enough to ask the managers."""
-    monkeypatch.setattr(router, "LOOK_SECONDS_MIN", 2.0)
+    monkeypatch.setattr(retry, "MAP_REFRESH_SECONDS_MIN", 2.0)
     async with Cluster(*THREE) as cluster, ClientOf("blocking", managers=cluster.managers_text, timeout=0.5) as store:
         watcher = Watcher(store, prefix=b"a")
         assert (await watcher.next()).is_start

@@ -15,7 +15,7 @@ from twisted.internet.testing import MemoryReactorClock, StringTransport
 from twisted.python.failure import Failure
 
 from madkv.client.api import TwistedClient
-from madkv.client.core import session, writer
+from madkv.client.core import session, write_queue
 from madkv.errors import Abandoned, Busy, Interrupted, MadKVError, NotLeader, OutcomeUnknown
 from madkv.levels import SessionLimits
 from madkv.state.operations import CloseSession, OpenSession, Operation, WriteBatch
@@ -182,7 +182,7 @@ def test_each_write_ends_and_takes_effect_once(seed: int, is_narrow: bool, monke
     monkeypatch.setattr(outcomes, "VALUE_BYTES_MAX", 60)  # so that the client has to ask for answers again
     if is_narrow:
         monkeypatch.setattr(session, "SESSION_CALLS_MAX", 8)
-        monkeypatch.setattr(writer, "AMP_VALUE_BYTES_MAX", 300)
+        monkeypatch.setattr(write_queue, "AMP_VALUE_BYTES_MAX", 300)
     play = Play(seed, record_bytes_max=1500 if is_narrow else 20_000)
     for _ in range(STEPS):
         for _ in range(play.chance.choice((0, 0, 0, 1, 3, 12))):

@@ -18,7 +18,7 @@ from twisted.internet.task import Clock
 from madkv.addresses import Address, parse_address
 from madkv.client import certificates as places
 from madkv.client.blocking import BlockingClient
-from madkv.client.certificates import usual_files
+from madkv.client.certificates import default_tls_files
 from madkv.errors import InvalidArgument, MadKVError, Rejected
 from madkv.machine.certificate_renewal import Renewal
 from madkv.machine.enrol import introduce_itself
@@ -316,26 +316,26 @@ def test_machines_join_with_certificates_that_people_bring(tmp_path: Path) -> No
 def test_programs_find_the_certificate_of_their_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(places, "PLACES", (str(tmp_path),))
     (tmp_path / "ADDRESSES").write_text("kv0:3777\n")
-    assert usual_files("kv0:3777", None) is None
+    assert default_tls_files("kv0:3777", None) is None
     own = MachineCertificates(tmp_path / "tls")
     own.make()
     for server in ("kv0:3777", ("kv0", 3777), "127.0.0.1:3777"):
-        found = usual_files(server, None)
+        found = default_tls_files(server, None)
         assert found is not None and found.key == own.files.key
-    assert usual_files(None, ["kv9:3777", "kv0:3777"]) is not None
-    assert usual_files(None, "kv9:3777, kv0:3777") is not None
+    assert default_tls_files(None, ["kv9:3777", "kv0:3777"]) is not None
+    assert default_tls_files(None, "kv9:3777, kv0:3777") is not None
     for server in ("kv1:3777", "127.0.0.1:3778"):
-        assert usual_files(server, None) is None
+        assert default_tls_files(server, None) is None
     (tmp_path / "s0.0").mkdir()
     (tmp_path / "s0.0" / "ADDRESSES").write_text("arguments \ns0.1 kv1:3777\n")
-    assert usual_files("kv1:3777", None) is not None
+    assert default_tls_files("kv1:3777", None) is not None
     (tmp_path / "ADDRESSES").write_text("192.0.2.5:3777\n")
-    assert usual_files("127.0.0.1:3777", None) is None, "another store may be there"
+    assert default_tls_files("127.0.0.1:3777", None) is None, "another store may be there"
     monkeypatch.setenv("MADKV_CERTIFICATES", "elsewhere")
-    found = usual_files("127.0.0.1:3777", None)
+    found = default_tls_files("127.0.0.1:3777", None)
     assert found is not None and found.ca == str(Path.cwd() / "elsewhere" / "ca.pem")
     monkeypatch.setenv("MADKV_TLS_CA", "")
-    assert usual_files("kv0:3777", None) is None, "the variables for each file come first"
+    assert default_tls_files("kv0:3777", None) is None, "the variables for each file come first"
 
 
 # --- Renewal ----------------------------------------------------------------------------------------------------------

@@ -51,7 +51,7 @@ def import_paths(thing: object) -> list[str]:
             continue  # the test reports the missing path
         if isinstance(thing, released):
             paths.add(path)
-    return sorted(path for path in paths if path.startswith("madkv.") and not path.endswith(".Adapted"))
+    return sorted(path for path in paths if path.startswith("madkv.") and not path.endswith((".Adapted", "Adapter")))
 
 
 def record(managers: str) -> dict[str, dict[str, Any]]:

@@ -16,7 +16,7 @@ from OpenSSL import SSL
 
 from madkv import cli
 from madkv.alternative_names import DNS, IP, URI, alternative_names
-from madkv.client.io.tls import context_of, names_of
+from madkv.client.io.tls import names_of, ssl_context
 from madkv.errors import InvalidArgument
 from madkv.pki import authority as making
 from madkv.pki.authority import files
@@ -109,7 +109,7 @@ def der_of(path: str) -> bytes:
 def names_seen(client: TLSFiles, server: Credentials, host: str = LOOPBACK) -> frozenset[str]:
     """The names that a client without Twisted finds in a server's certificate. They connect in memory."""
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-    mine = context_of(client).wrap_bio(incoming, outgoing, server_hostname=host)
+    mine = ssl_context(client).wrap_bio(incoming, outgoing, server_hostname=host)
     theirs = SSL.Connection(server.context, None)
     theirs.set_accept_state()
     theirs.set_verify(SSL.VERIFY_NONE)
@@ -225,7 +225,7 @@ def test_keys_that_cannot_be_used_are_one_line(root: Authority) -> None:
     with pytest.raises(InvalidArgument, match=r"^--tls-key: .*s0\.key is of a kind that cannot be used: Curve .*$"):
         Credentials(unsupported, "s0")
     with pytest.raises(InvalidArgument, match=r"^--tls-cert, --tls-key: OpenSSL cannot use them.*$"):
-        context_of(unsupported)
+        ssl_context(unsupported)
     key.write_text("a key\n")
     with pytest.raises(InvalidArgument, match=r"^--tls-key: .*s0\.key holds no private key in PEM format$"):
         Credentials(unsupported, "s0")

@@ -23,7 +23,7 @@ for _ in range(20):
         assert end_all(process.pid, seconds_passed() + float(sys.argv[2])) == []
         sys.stdout.buffer.write(process.stdout.read())
 """
-"""Ends scripts, in a process of its own, because `end_all` also ends the other children of its process."""
+"""Ends scripts, in a process of its own, because `terminate_tree` also ends the other children of its process."""
 
 
 @pytest.mark.parametrize(("trap", "seconds"), [("", "60"), ("trap '' TERM;", "0")], ids=["SIGTERM", "SIGKILL"])

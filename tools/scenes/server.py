@@ -7,7 +7,7 @@ from typing import Any
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import Clock
 
-from madkv.client.coordination.watches import Part
+from madkv.client.coordination.watches import GroupWatch
 from madkv.levels import LATEST
 from madkv.limits import CHANGE_OVERHEAD_BYTES
 from madkv.raft.configuration import Member
@@ -99,7 +99,7 @@ def watch_begins(stage: Stage) -> None:
 def pairs_are_read(stage: Stage) -> None:
     """A client begins to watch, and a value is written. Then the client reads the present pairs, and the changes."""
     server = Server(stage)
-    watch = Part(0, b"", None, [(b"", None)])
+    watch = GroupWatch(0, b"", None, [(b"", None)])
     told = []
     for call in range(3):
         command, fields = watch.request()

@@ -217,7 +217,7 @@ class Client(Strand):
         for write, outcome in zip(writes, outcomes, strict=True):
             if not isinstance(outcome, MadKVError):
                 self._session.answered(write.call)
-                self._session.end(write.call)
+                self._session.finish(write.call)
                 self._record(self._recorded(write.kind, write.key, write.value, outcome))
                 continue
             self._writes.append(write)

@@ -9,7 +9,7 @@ from twisted.python.failure import Failure
 
 from madkv.addresses import Address
 from madkv.client.api import TwistedClient
-from madkv.client.core.router import pace_of
+from madkv.client.core.retry import jitter_of
 from madkv.errors import OutcomeUnknown
 from tools.linearizability.history import Kind, Operation
 from tools.sim.nodes import NodeGroup
@@ -65,7 +65,7 @@ class ClientHost:
         self.client = TwistedClient(self.reactor, managers=self._managers)
         self.client._driver.new_client_id = self._new_client_id
         self.client._driver.now = self._clock.seconds
-        self.client._calls.router.pace = pace_of(bytes([40 * self._number % 256]))
+        self.client._calls.router.jitter = jitter_of(bytes([40 * self._number % 256]))
         self.graves.append(self.client)
         if self.watcher is not None:
             self.watcher.begin(self.client)

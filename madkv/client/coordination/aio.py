@@ -6,20 +6,20 @@ from typing import Any, Self
 
 from madkv.client.coordination.locks import AsyncLease, AsyncLock
 from madkv.client.coordination.semaphores import AsyncSemaphore
-from madkv.client.coordination.steps import Steps
+from madkv.client.coordination.store_ops import StoreOps
 from madkv.errors import InvalidArgument
 
 CANCEL = "cancel"
 
 
-class LoopLease(AsyncLease):
+class AsyncioLease(AsyncLease):
     """A lease. If `on_lost` is "cancel" and it is lost, its block is cancelled and raises LeaseLost."""
 
-    def __init__(self, new_steps: Callable[[], Steps], *options: Any) -> None:
+    def __init__(self, new_ops: Callable[[], StoreOps], *options: Any) -> None:
         """See Lease and Lock for the options, of which `on_lost` is the last."""
         *others, on_lost = options
         self._cancels = on_lost == CANCEL
-        super().__init__(new_steps, *others, self._cancel if self._cancels else on_lost)
+        super().__init__(new_ops, *others, self._cancel if self._cancels else on_lost)
         self._task: asyncio.Task[Any] | None = None  # that runs the block
         self._requests = 0  # to cancel it, from others
         self._is_cancelled = False
@@ -52,9 +52,9 @@ class LoopLease(AsyncLease):
             self._task.cancel()
 
 
-class LoopLock(LoopLease, AsyncLock):
+class AsyncioLock(AsyncioLease, AsyncLock):
     """A lock. If `on_lost` is "cancel" and it is lost, its block is cancelled and raises LockLost."""
 
 
-class LoopSemaphore(LoopLock, AsyncSemaphore):
+class AsyncioSemaphore(AsyncioLock, AsyncSemaphore):
     """A place in a semaphore. If `on_lost` is "cancel" and it is lost, its block is cancelled and raises LockLost."""

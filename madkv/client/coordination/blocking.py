@@ -17,12 +17,12 @@ from typing import Any, Generic, Self, TypeVar
 from madkv.client.coordination.live_copy import LiveCopy
 from madkv.client.coordination.locks import Lease, Lock
 from madkv.client.coordination.semaphores import Semaphore
-from madkv.client.coordination.steps import Steps
-from madkv.client.coordination.transactions import Adapted, Transaction, transact
+from madkv.client.coordination.store_ops import StoreOps
+from madkv.client.coordination.transactions import Transaction, TransactionAdapter, transact
 from madkv.client.coordination.watches import Change, Item, Watch, WatchedRange
-from madkv.client.core.groups import CLOSED, Shared, ended
-from madkv.client.io.event_loop import LOOK_UP_SECONDS, READ_BYTES, Loop, Waiter
-from madkv.client.io.fast_path import PlainCalls
+from madkv.client.core.groups import CLOSED, SingleFlight, ignore_result
+from madkv.client.io.event_loop import ABANDON_POLL_SECONDS, READ_BYTES, Loop, Waiter
+from madkv.client.io.fast_path import FastPath
 from madkv.client.io.system import READABLE
 from madkv.errors import Abandoned, InUse, InvalidArgument, MadKVError, TimedOut
 from madkv.limits import RELEASE_SECONDS_MAX
@@ -37,17 +37,19 @@ class BlockingWatch(Generic[Item]):
     def __init__(
         self,
         watched: WatchedRange[Item],
-        patience: float | None,
+        wait_timeout: float | None,
         call: Callable[..., None],
         close: Callable[[], None],
     ) -> None:
-        """`call` and `close` are methods of a client that only this watch uses. `patience` limits waits for servers."""
+        """`call` and `close` are methods of a client that only this watch uses. `wait_timeout` limits waits for
+        servers.
+        """
         self._watched = watched
-        self._patience = patience
+        self._patience = wait_timeout
         self._call = call
         self.close = close
         """Close the connections of this watch. Reading the next change would open new ones."""
-        self._calls: PlainCalls | None = None
+        self._calls: FastPath | None = None
         self._watch = Watch(lambda: self._calls.calls, watched)  # type: ignore[union-attr]
 
     def together(self) -> "BlockingWatch[list[Change]]":
@@ -64,13 +66,13 @@ class BlockingWatch(Generic[Item]):
             self._call(self._wait_for_change, user=self)
         return changes.popleft()
 
-    def _wait_for_change(self, calls: PlainCalls) -> None:
+    def _wait_for_change(self, calls: FastPath) -> None:
         self._calls, watching = calls, calls.calls.for_watches
-        watching.patience, watching.patient_since = self._patience, calls.loop.now()
+        watching.wait_timeout, watching.wait_started_at = self._patience, calls.loop.now()
         calls.run(self._watch.ready())
 
 
-class BlockingTransaction(Adapted):
+class BlockingTransaction(TransactionAdapter):
     """A `madkv.client.coordination.transactions.Transaction` without `await`."""
 
     def __init__(self, transaction: Transaction, run: Callable[[Coroutine[Any, Any, Any]], Any]) -> None:
@@ -88,9 +90,7 @@ class BlockingTransaction(Adapted):
         return pairs
 
 
-def transact_blocking(
-    calls: PlainCalls, function: Callable[[BlockingTransaction], Any]
-) -> tuple[Any, Exception | None]:
+def transact_blocking(calls: FastPath, function: Callable[[BlockingTransaction], Any]) -> tuple[Any, Exception | None]:
     """Run a transaction of a blocking client. Return its result, or the exception that the function has raised.
 
     The exception of a signal handler that interrupts a call to the store is raised, because `calls` need repair then.
@@ -130,7 +130,7 @@ def transact_blocking(
         return result
 
     try:
-        return calls.run(transact(Steps(calls.calls), called)), None
+        return calls.run(transact(StoreOps(calls.calls), called)), None
     except MadKVError:
         raise
     except Exception as error:
@@ -172,7 +172,7 @@ class BlockingLease(Lease):
             self._on_lost = lambda: threading.Thread(target=on_lost, name="madkv on_lost", daemon=True).start()
         self._new_background = new_background
         self._background: Background
-        self._entering: Shared | None = None
+        self._entering: SingleFlight | None = None
         self._leaving: tuple[int, Callable[[], object]] = 0, lambda: None  # of the last `with`: its thread, its method
         self._block: object = None
 
@@ -186,9 +186,9 @@ class BlockingLease(Lease):
         """
         self._check_free()
         background = self._background = self._new_background()
-        self._new_steps = partial(Steps, background.calls, is_for_locks=True)
+        self._new_ops = partial(StoreOps, background.calls, is_for_locks=True)
         own = weakref.proxy(self)  # a reference cycle would keep a dropped lock alive
-        entering = Shared(background.calls.driver, lambda: own._enter(entering))
+        entering = SingleFlight(background.calls.driver, lambda: own._enter(entering))
         thread, leaving_of = self._leaving
         if thread == get_ident() and (leaving := leaving_of()) is not None:
             self._block = weakref.ref(leaving, lambda _: background.start(self._give_up(entering)))
@@ -206,12 +206,12 @@ class BlockingLease(Lease):
             raise
         return self
 
-    async def _enter(self, entering: Shared) -> None:
+    async def _enter(self, entering: SingleFlight) -> None:
         self._check_free()  # two threads can try to enter at the same moment
         self._entering = entering
         await self._begin()
 
-    async def _give_up(self, entering: Shared | None) -> None:
+    async def _give_up(self, entering: SingleFlight | None) -> None:
         """End this lease if it was entered by `entering`, also while a thread waits for that."""
         if entering is not None:
             await entering.cancel()
@@ -225,8 +225,8 @@ class BlockingLease(Lease):
         """
         if self._entering is None:
             return  # it was never used
-        background, timeout = self._background, self._background.calls.patience
-        if background.calls.is_copied() or background.calls.closed:
+        background, timeout = self._background, self._background.calls.wait_timeout
+        if background.calls.is_forked() or background.calls.closed:
             self._block = None  # it belongs to the parent process, or has ended with the client
             return
         seconds = RELEASE_SECONDS_MAX if timeout is None else min(timeout, RELEASE_SECONDS_MAX)
@@ -297,7 +297,7 @@ class BlockingLiveCopy(LiveCopy):
         """Do the same as the beginning of a `with` block, and return this object. Call `close` at the end."""
         self._background = self._new_background()
         try:
-            self._background.run(self._start(), self._background.calls.patience)
+            self._background.run(self._start(), self._background.calls.wait_timeout)
         except InUse:
             raise
         except BaseException:
@@ -307,7 +307,7 @@ class BlockingLiveCopy(LiveCopy):
 
     def close(self) -> None:
         """End this copy. Closing the client does this, too."""
-        if self._calls is not None and not self._calls.is_copied():
+        if self._calls is not None and not self._calls.is_forked():
             try:
                 self._background.run(self._end(), RELEASE_SECONDS_MAX)
             except (TimedOut, Abandoned):
@@ -326,12 +326,12 @@ class BlockingLiveCopy(LiveCopy):
 class Background:
     """The thread, and its loop. The thread ends when this object is collected or closed."""
 
-    def __init__(self, calls: PlainCalls, patience: float | None) -> None:
-        """Start the thread, which makes these calls. `patience` is the client's timeout."""
+    def __init__(self, calls: FastPath, wait_timeout: float | None) -> None:
+        """Start the thread, which makes these calls. `wait_timeout` is the client's timeout."""
         self.calls = calls.calls
-        self.calls.patience = patience
+        self.calls.wait_timeout = wait_timeout
         self._loop = loop = calls.loop
-        self._door = _Door(loop)
+        self._door = _Waker(loop)
         self._stopped = Waiter()
         own = threading.get_native_id()
         self._thread = threading.Thread(target=_serve, args=(calls, self._stopped, own), name="madkv", daemon=True)
@@ -353,7 +353,7 @@ class Background:
             work.close()
             raise Abandoned(CLOSED)
         self.soon(partial(self._loop.start, work, ended))
-        while not has_ended.wait(LOOK_UP_SECONDS if seconds is None else seconds):
+        while not has_ended.wait(ABANDON_POLL_SECONDS if seconds is None else seconds):
             if seconds is not None:
                 raise TimedOut("no answer in time")
             if not self.is_alive:
@@ -370,7 +370,7 @@ class Background:
 
     def start(self, work: Coroutine[Any, Any, None]) -> None:
         """Run a coroutine in the thread. Do not wait for it."""
-        self.soon(partial(self._loop.start, work, ended))
+        self.soon(partial(self._loop.start, work, ignore_result))
 
     def soon(self, do: Callable[[], object]) -> None:
         """Call a function in the thread."""
@@ -386,12 +386,12 @@ class Background:
             self.soon(partial(self._loop.succeed, self._stopped, None))
 
     def __del__(self) -> None:
-        if self.calls.is_copied():
+        if self.calls.is_forked():
             return
         self.soon(partial(self._loop.succeed, self._stopped, None))
 
 
-class _Door:
+class _Waker:
     """Passes functions from other threads to a loop, as one of its files."""
 
     wants = READABLE
@@ -412,17 +412,17 @@ class _Door:
         except OSError:
             pass  # the loop will wake up because of earlier functions, or has ended
 
-    def happened(self, events: int) -> None:
+    def on_events(self, events: int) -> None:
         """Let the loop call the functions that have arrived. An error of one does not stop the others."""
         self.socket.recv(READ_BYTES)
         while self._waiting:
             self._loop.soon(self._waiting.popleft())
 
 
-def _serve(calls: PlainCalls, stopped: Waiter, creator: int) -> None:
+def _serve(calls: FastPath, stopped: Waiter, creator: int) -> None:
     """Run the loop of these calls until they are no longer needed."""
     if threading.get_native_id() != creator:  # with gevent, this runs in the thread that has created it
-        take_no_signals()
+        block_signals()
     while not stopped.is_done:
         try:
             calls.loop.wait(stopped)
@@ -436,7 +436,7 @@ def _raise(error: BaseException) -> None:
     raise error
 
 
-def take_no_signals() -> None:
+def block_signals() -> None:
     """Block signals in this thread, so that the main thread gets them. It runs the handlers, and might not wake up
     otherwise."""
     if hasattr(signal, "pthread_sigmask"):  # not on Windows

@@ -41,7 +41,7 @@ class LiveCopy:
         error, calls, pairs = self._error, self._calls, self._pairs
         if error is not None:
             raise error.with_traceback(None)
-        if calls is None or pairs is None or calls.is_copied():
+        if calls is None or pairs is None or calls.is_forked():
             raise InvalidArgument("this live copy belongs to another process, or has not read all pairs yet")
         return pairs
 
@@ -56,12 +56,12 @@ class LiveCopy:
 
     async def _start(self) -> None:
         """Return when all existing pairs were read."""
-        if self._watch is not None and self._calls is not None and not self._calls.is_copied():
+        if self._watch is not None and self._calls is not None and not self._calls.is_forked():
             raise InUse("this live copy was started already")
         calls = self._calls = self._calls_here()
         self._pairs = self._error = None
         self._waiters = Waiters()
-        watch = self._watch = Watch(lambda: calls.for_copies, self._watched.together())
+        watch = self._watch = Watch(lambda: calls.for_live_copies, self._watched.together())
         self._stop = calls.driver.start(self._follow(watch), partial(self._ended, watch)).cancel
         try:
             await self._newer(None)
@@ -87,12 +87,12 @@ class LiveCopy:
 
     def _ended(self, watch: Watch[list[Change]], _: None, error: BaseException | None) -> None:
         if watch is self._watch and self._calls is not None:
-            final = self._calls.final(error or Abandoned())
+            final = self._calls.final_error(error or Abandoned())
             self._close(final if isinstance(final, Exception) else None)
 
     def _close(self, why: Exception | None = None) -> None:
         """End this copy, unless it has ended, or belongs to the parent process."""
-        if self._watch is not None and self._calls is not None and not self._calls.is_copied():
+        if self._watch is not None and self._calls is not None and not self._calls.is_forked():
             self._watch = None
             self._error = why or Abandoned("this live copy was closed")
             self._stop()

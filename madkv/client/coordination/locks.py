@@ -20,7 +20,7 @@ from typing import Any, Self
 from weakref import WeakMethod, ref
 
 from madkv.arguments import check_key, check_seconds, check_value
-from madkv.client.coordination.steps import Steps
+from madkv.client.coordination.store_ops import StoreOps
 from madkv.client.coordination.transactions import execute
 from madkv.client.coordination.waiters import Waiters
 from madkv.client.core.groups import CLOSED
@@ -60,7 +60,7 @@ class Grant:
         """The key for which it was granted. The owner of this key is the group."""
         self.number = number
         self.ends = ends
-        """The time, by `Steps.now`, until which the lease is certain to exist."""
+        """The time, by `StoreOps.now`, until which the lease is certain to exist."""
 
 
 class Lease:
@@ -68,7 +68,7 @@ class Lease:
 
     lost: type[MadKVError] = LeaseLost
 
-    _new_steps: Callable[[], Steps]
+    _new_ops: Callable[[], StoreOps]
     """Returns the calls of the client when the lease begins."""
 
     def __init__(self, seconds: float, on_lost: Callable[[], object] | None = None) -> None:
@@ -78,8 +78,8 @@ class Lease:
             raise InvalidArgument(f"on_lost must be a function or None; it is {on_lost!r}")
         self.seconds = seconds * (1 - CLOCK_ERROR)
         """How long the lease is certain to exist after each renewal."""
-        self._life_ms = math.ceil(1000 * seconds)
-        self._steps: Steps | None = None
+        self._ttl_ms = math.ceil(1000 * seconds)
+        self._ops: StoreOps | None = None
         self._process: object = None
         self._has_begun = False  # False while it is being acquired
         self._grants: list[Grant] = []
@@ -105,10 +105,10 @@ class Lease:
     def seconds_left(self) -> float:
         """How long it is certain to last if no further renewal reaches the store; 0 if it may have ended."""
         grants = self._grants  # before `_has_begun`, since another thread may end it meanwhile
-        steps = self._steps
-        if not self._has_begun or steps is None or steps.process_mark() != self._process:
+        ops = self._ops
+        if not self._has_begun or ops is None or ops.process_mark() != self._process:
             return 0.0
-        now = steps.now()
+        now = ops.now()
         return max(0.0, min([grant.ends - now for grant in grants], default=self.seconds))
 
     def check(self) -> None:
@@ -125,20 +125,20 @@ class Lease:
 
     def _check_free(self) -> None:
         """Raise InUse if this process uses it already."""
-        if self._steps is not None and self._steps.process_mark() == self._process:
+        if self._ops is not None and self._ops.process_mark() == self._process:
             raise InUse(f"{self.shown} is in use already")
 
     async def _begin(self) -> None:
         self._check_free()
         self._has_begun = False  # it is True in a process that was forked during the block
-        self._steps = self._new_steps()
-        self._process = self._steps.process_mark()
+        self._ops = self._new_ops()
+        self._process = self._ops.process_mark()
         self._grants, self._renewals = [], {}
-        steps = self._steps
-        steps.at_close[WeakMethod(self._end, steps.at_close.pop)] = None
+        ops = self._ops
+        ops.at_close[WeakMethod(self._end, ops.at_close.pop)] = None
         try:
-            await self._acquire(steps)
-            if self._steps is not steps:
+            await self._acquire(ops)
+            if self._ops is not ops:
                 raise Abandoned(CLOSED)
             for grant in self._grants:
                 self._renew(grant)
@@ -149,14 +149,14 @@ class Lease:
         self._is_to_call = self._on_lost is not None
         self._look()
 
-    async def _acquire(self, steps: Steps) -> None:
+    async def _acquire(self, ops: StoreOps) -> None:
         """Get what the owner needs before its block begins."""
 
     async def _put(self, key: bytes, value: bytes) -> None:
         check_key(key)
         check_value(value)
-        grant, steps = await self._grant_for(key)
-        if not (await execute(steps.ordinary, Checks(), [Change(key, value, grant.number)])).is_done:
+        grant, ops = await self._grant_for(key)
+        if not (await execute(ops.ordinary, Checks(), [Change(key, value, grant.number)])).is_done:
             self._lose(grant)
             self.check()
 
@@ -166,83 +166,83 @@ class Lease:
 
     async def confirm(self) -> None:
         """Ask the store whether this still exists. Raises LeaseLost or LockLost if it does not."""
-        steps = self._steps
+        ops = self._ops
         for grant in list(self._grants):
-            if steps is not None:
-                await self._renew_once(grant, steps)
+            if ops is not None:
+                await self._renew_once(grant, ops)
         self.check()
 
-    async def _grant_for(self, key: bytes) -> tuple[Grant, Steps]:
+    async def _grant_for(self, key: bytes) -> tuple[Grant, StoreOps]:
         """Return the grant of the group that owns a key, and the client's calls. Get it if there is none."""
         self.check()
-        steps = self._steps
-        assert steps is not None
-        await steps.know_map()
-        group = steps.group_of(key)
+        ops = self._ops
+        assert ops is not None
+        await ops.ensure_map()
+        group = ops.group_of(key)
         for grant in self._grants:
-            if steps.group_of(grant.key) == group:
+            if ops.group_of(grant.key) == group:
                 break
         else:
-            while not await self._make_certain(grant := await self._grant(steps, key), steps):
-                await _revoke(grant, steps)
+            while not await self._make_certain(grant := await self._grant(ops, key), ops):
+                await _revoke(grant, ops)
                 self.check()
-            if self._steps is not steps:  # another task has ended this lease, and did not know of this grant
-                await _revoke(grant, steps)
+            if self._ops is not ops:  # another task has ended this lease, and did not know of this grant
+                await _revoke(grant, ops)
                 raise self.lost(f"{self.shown} has ended")
             self._grants.append(grant)
             self._renew(grant)
             self._look()
-        return grant, steps
+        return grant, ops
 
     async def _end(self, seconds_max: float | None = None) -> None:
         """Revoke all grants. A forked process does nothing, because they belong to its parent."""
         self._has_begun = self._is_to_call = False
-        steps, self._steps = self._steps, None
-        if steps is None or steps.process_mark() != self._process:
+        ops, self._ops = self._ops, None
+        if ops is None or ops.process_mark() != self._process:
             return
-        steps.at_close.pop(WeakMethod(self._end), None)
-        self._tell(steps)
+        ops.at_close.pop(WeakMethod(self._end), None)
+        self._tell(ops)
         for stop in self._renewals.values():
             stop()
         grants, self._grants = self._grants, []
         if grants:
-            await steps.finish([partial(_revoke, grant) for grant in grants], seconds_max or RELEASE_SECONDS_MAX)
+            await ops.finish([partial(_revoke, grant) for grant in grants], seconds_max or RELEASE_SECONDS_MAX)
 
-    async def _grant(self, steps: Steps, key: bytes) -> Grant:
-        sent = steps.now()
-        number = decode_number(await steps.write(GRANT, key, encode_number(self._life_ms)))
+    async def _grant(self, ops: StoreOps, key: bytes) -> Grant:
+        sent = ops.now()
+        number = decode_number(await ops.write(GRANT, key, encode_number(self._ttl_ms)))
         return Grant(key, number, sent + self.seconds)
 
     def _renew(self, grant: Grant) -> None:
         """Renew a grant in the background from now on."""
-        assert self._steps is not None
+        assert self._ops is not None
         if grant not in self._renewals:
-            self._renewals[grant] = self._steps.begin(partial(_keep, ref(self), self.seconds, grant))
+            self._renewals[grant] = self._ops.begin(partial(_keep, ref(self), self.seconds, grant))
 
-    async def _give_back(self, grant: Grant, steps: Steps) -> None:
+    async def _give_back(self, grant: Grant, ops: StoreOps) -> None:
         """Revoke a grant that is of no use."""
         self._renewals.pop(grant, lambda: None)()
-        await _revoke(grant, steps)
+        await _revoke(grant, ops)
         if grant in self._grants:
             self._grants.remove(grant)
 
-    async def _make_certain(self, grant: Grant, steps: Steps) -> bool:
+    async def _make_certain(self, grant: Grant, ops: StoreOps) -> bool:
         """Renew a new grant if late answers have left little of it. Return whether it is certain to exist."""
-        if grant.ends - self.seconds / 2 > steps.now():
+        if grant.ends - self.seconds / 2 > ops.now():
             return True
-        return await self._renew_once(grant, steps) and grant.ends > steps.now()
+        return await self._renew_once(grant, ops) and grant.ends > ops.now()
 
-    async def _renew_once(self, grant: Grant, steps: Steps) -> bool:
+    async def _renew_once(self, grant: Grant, ops: StoreOps) -> bool:
         """Renew a grant. Return whether it still exists and has its purpose."""
-        sent = steps.now()
-        is_kept = await steps.write(RENEW, grant.key, encode_number(grant.number)) and await self._is_kept(steps)
+        sent = ops.now()
+        is_kept = await ops.write(RENEW, grant.key, encode_number(grant.number)) and await self._is_kept(ops)
         if is_kept:
             grant.ends = sent + self.seconds
         else:
             self._lose(grant)
         return is_kept
 
-    async def _is_kept(self, steps: Steps) -> bool:
+    async def _is_kept(self, ops: StoreOps) -> bool:
         """Return whether the purpose of the lease still exists."""
         return True
 
@@ -255,45 +255,45 @@ class Lease:
 
     def _look(self) -> None:
         """Tell the program if this is not held any more. Otherwise look again when it may have ended."""
-        steps, left = self._steps, self.seconds_left
-        if steps is None or not (self._is_to_call or self._waiters):
+        ops, left = self._ops, self.seconds_left
+        if ops is None or not (self._is_to_call or self._waiters):
             return
         self._stop_looking()
         if left > 0:
             look = WeakMethod(self._look)
-            self._stop_looking = steps.driver.call_later(left, lambda: (again := look()) and again())
+            self._stop_looking = ops.driver.call_later(left, lambda: (again := look()) and again())
         else:
-            self._tell(steps)
+            self._tell(ops)
 
-    def _tell(self, steps: Steps) -> None:
+    def _tell(self, ops: StoreOps) -> None:
         """Tell the program that this has ended."""
         self._stop_looking()
         if self._is_to_call and self._on_lost is not None:
-            steps.driver.call_later(0, self._on_lost)
+            ops.driver.call_later(0, self._on_lost)
         self._is_to_call = False
-        self._waiters.tell(steps.driver)
+        self._waiters.tell(ops.driver)
 
     async def _until_lost(self, seconds: float | None = None) -> bool:
         """Return True when this is not held any more, or False after some seconds."""
-        steps = self._steps
-        if steps is None or not self.is_held:
+        ops = self._ops
+        if ops is None or not self.is_held:
             return True
-        await self._waiters.wait(steps.driver, seconds, self._look)
+        await self._waiters.wait(ops.driver, seconds, self._look)
         return not self.is_held
 
 
-async def _keep(owner: Callable[[], Lease | None], seconds: float, grant: Grant, steps: Steps) -> None:
+async def _keep(owner: Callable[[], Lease | None], seconds: float, grant: Grant, ops: StoreOps) -> None:
     """Renew a grant until its owner ends it or has lost it. Revoke it if the program has dropped the owner."""
     while True:
-        is_cut_off = await steps.rest(max(0.0, grant.ends - seconds * 2 / 3 - steps.now()))
+        is_cut_off = await ops.rest(max(0.0, grant.ends - seconds * 2 / 3 - ops.now()))
         lease = owner()
         if lease is None:
-            await _revoke(grant, steps)
+            await _revoke(grant, ops)
             return
         try:  # A signal handler's exception in this thread can end a renewal, so limit its time.
-            if not await steps.within(0 if is_cut_off else seconds / 2, lease._renew_once(grant, steps)):
+            if not await ops.within(0 if is_cut_off else seconds / 2, lease._renew_once(grant, ops)):
                 if grant in lease._grants:  # otherwise the owner has ended it during this renewal
-                    steps.notice(f"{lease.shown} was lost")
+                    ops.notice(f"{lease.shown} was lost")
                 return
         except Abandoned:
             return
@@ -301,7 +301,7 @@ async def _keep(owner: Callable[[], Lease | None], seconds: float, grant: Grant,
             if is_cut_off:
                 lease._lose(grant)  # the server has probably ended, with all that it had in memory
             lease = None
-            await steps.pause(min(RETRY_SECONDS_MAX, seconds / 10))
+            await ops.pause(min(RETRY_SECONDS_MAX, seconds / 10))
         lease = None
 
 
@@ -340,27 +340,27 @@ class Lock(Lease):
         """Its name in messages."""
         return f"the lock {shown(self.name)}"
 
-    async def _acquire(self, steps: Steps) -> None:
+    async def _acquire(self, ops: StoreOps) -> None:
         """Wait for the lock. Raises LockTaken after `wait` seconds."""
         self._holder = None
         if self._wait is None:
-            await self._wait_for_turn(steps, None)
+            await self._wait_for_turn(ops, None)
         else:
             try:
-                await steps.within(self._wait, self._wait_for_turn(steps, steps.now() + self._wait))
+                await ops.within(self._wait, self._wait_for_turn(ops, ops.now() + self._wait))
             except TimedOut as why:
                 raise self._refusal(str(why)) from None
 
-    async def _wait_for_turn(self, steps: Steps, ends: float | None) -> None:
+    async def _wait_for_turn(self, ops: StoreOps, ends: float | None) -> None:
         position: bytes | None = None
-        while not await self._take(steps, ends):
-            seconds = WATCH_SECONDS_MAX if ends is None else ends - steps.now()
+        while not await self._take(ops, ends):
+            seconds = WATCH_SECONDS_MAX if ends is None else ends - ops.now()
             if seconds <= 0:
                 raise self._refusal(LATE)
             if position is not None and seconds < 1:
-                await steps.pause(seconds)
+                await ops.pause(seconds)
             else:  # the first call only returns a position, so check the lock once more: it may have been released
-                position = await steps.watch(*self._watched, position, int(min(seconds, WATCH_SECONDS_MAX)))
+                position = await ops.watch(*self._watched, position, int(min(seconds, WATCH_SECONDS_MAX)))
 
     def _refusal(self, why: str) -> LockTaken:
         """Return the error after the last attempt. `why` says what has happened if the lock was not known as taken."""
@@ -369,37 +369,37 @@ class Lock(Lease):
         value = shown(self._holder[NUMBER_BYTES:])
         return LockTaken(f"{self.shown} is taken" + (f": {value}" if value else " by another client"))
 
-    async def _take(self, steps: Steps, ends: float | None) -> bool:
+    async def _take(self, ops: StoreOps, ends: float | None) -> bool:
         """Get the lock if it is free. Return whether this succeeded.
 
         If the store answers so late that the grant has ended, try again until `ends`.
         """
-        while (holder := await steps.get(self.name)) is None:
+        while (holder := await ops.get(self.name)) is None:
             self._holder = None
-            grant = await self._grant(steps, self.name)
+            grant = await self._grant(ops, self.name)
             self._grants.append(grant)
             checks = Checks()
             checks.value_check(self.name, None)
-            verdict = await execute(steps, checks, [Change(self.name, self._value, grant.number, is_stamped=True)])
+            verdict = await execute(ops, checks, [Change(self.name, self._value, grant.number, is_stamped=True)])
             if verdict.is_done:
                 self.token = self._entry_token = verdict.token
                 self.entry = encode_number(self.token) + self._value
-                if await self._make_certain(grant, steps):
+                if await self._make_certain(grant, ops):
                     return True
-            await self._give_back(grant, steps)
-            if ends is not None and steps.now() > ends:
+            await self._give_back(grant, ops)
+            if ends is not None and ops.now() > ends:
                 return False
         self._holder = holder
         return False
 
-    async def _is_kept(self, steps: Steps) -> bool:
+    async def _is_kept(self, ops: StoreOps) -> bool:
         """Return whether this client still owns the key. An operator may have deleted it."""
-        return self._is_own(await steps.get(self.name))
+        return self._is_own(await ops.get(self.name))
 
     def _is_own(self, entry: bytes | None) -> bool:
         return entry is not None and entry[:NUMBER_BYTES] == encode_number(self.token)
 
-    async def _grant_for(self, key: bytes) -> tuple[Grant, Steps]:
+    async def _grant_for(self, key: bytes) -> tuple[Grant, StoreOps]:
         if key == self.name:
             raise InvalidArgument(f"{shown(key)} is the lock's own name; `set_value` changes what it shows")
         return await super()._grant_for(key)
@@ -407,18 +407,18 @@ class Lock(Lease):
     async def _set_value(self, value: bytes) -> None:
         check_value(value)
         self.check()
-        steps, grant = self._steps, self._grants[0]
-        assert steps is not None
+        ops, grant = self._ops, self._grants[0]
+        assert ops is not None
         entry, expected = encode_number(self.token) + value, self.entry
         while True:
             checks = Checks()
             checks.value_check(self.name, expected)
-            verdict = await execute(steps, checks, [Change(self.name, entry, grant.number)])
+            verdict = await execute(ops, checks, [Change(self.name, entry, grant.number)])
             if verdict.is_done:
                 if verdict.token > self._entry_token:  # otherwise a later call was answered first
                     self.entry, self._entry_token = entry, verdict.token
                 return
-            found = await steps.get(self.name)
+            found = await ops.get(self.name)
             if verdict.conflict is None or found is None or not self._is_own(found):
                 self._lose(grant)
                 self.check()
@@ -429,10 +429,10 @@ class Lock(Lease):
 class AsyncLease(Lease):
     """A lease as an `async with` block, in the Deferred client and the asyncio client."""
 
-    def __init__(self, new_steps: Callable[[], Steps], *options: Any) -> None:
+    def __init__(self, new_ops: Callable[[], StoreOps], *options: Any) -> None:
         """See Lease and Lock for the options."""
         super().__init__(*options)
-        self._new_steps = new_steps
+        self._new_ops = new_ops
 
     async def __aenter__(self) -> Self:
         return await self.acquire()
@@ -473,14 +473,14 @@ class AsyncLock(AsyncLease, Lock):
         await self._set_value(value)
 
 
-async def _revoke(grant: Grant, steps: Steps) -> None:
-    await steps.write(REVOKE, grant.key, encode_number(grant.number))
+async def _revoke(grant: Grant, ops: StoreOps) -> None:
+    await ops.write(REVOKE, grant.key, encode_number(grant.number))
 
 
-async def lock_holder(steps: Steps, name: bytes) -> tuple[int, bytes] | None:
+async def lock_holder(ops: StoreOps, name: bytes) -> tuple[int, bytes] | None:
     """Return the token and the value of the client that holds a lock; None if no client holds it."""
     check_key(name)
-    entry = await steps.get(name)
+    entry = await ops.get(name)
     if entry is None:
         return None
     if len(entry) < NUMBER_BYTES:

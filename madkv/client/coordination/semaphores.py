@@ -10,7 +10,7 @@ from typing import Any
 
 from madkv.arguments import check_key
 from madkv.client.coordination.locks import AsyncLock, Lock
-from madkv.client.coordination.steps import Steps
+from madkv.client.coordination.store_ops import StoreOps
 from madkv.client.coordination.transactions import execute
 from madkv.errors import InvalidArgument, shown
 from madkv.wire.pages import PageRange
@@ -37,39 +37,39 @@ class Semaphore(Lock):
         """Its name in messages."""
         return f"the semaphore {shown(self._semaphore)}"
 
-    async def _take(self, steps: Steps, ends: float | None) -> bool:
+    async def _take(self, ops: StoreOps, ends: float | None) -> bool:
         """Wait in the queue from the first call on. Return whether this client has a place now."""
         while True:
             if not self._grants:
-                await self._join(steps)
+                await self._join(ops)
             entries: list[bytes] = []
             rest: PageRange | None = PageRange(*self._watched)
             while rest is not None:
-                pairs, rest = await steps.page(rest)
+                pairs, rest = await ops.page(rest)
                 entries += [value for _, value in pairs]
             if self.entry in entries:
                 earlier = [entry for entry in entries if entry < encode_number(self.token)]
                 if len(earlier) >= self._count:
                     self._holder = earlier[0]
                     return False
-                if await self._make_certain(self._grants[0], steps):
+                if await self._make_certain(self._grants[0], ops):
                     return True
             # The store has not answered for too long, or an operator has deleted the key.
-            await self._give_back(self._grants[0], steps)
-            if ends is not None and steps.now() > ends:
+            await self._give_back(self._grants[0], ops)
+            if ends is not None and ops.now() > ends:
                 return False
 
-    async def _join(self, steps: Steps) -> None:
+    async def _join(self, ops: StoreOps) -> None:
         """Get a lease, and write the key that is bound to it."""
-        await steps.know_map()
+        await ops.ensure_map()
         last = self._semaphore + SUFFIX % (2**64 - 1)
-        if len({group for group, _, _ in steps.pieces(self._watched[0], last)}) > 1:
+        if len({group for group, _, _ in ops.subranges(self._watched[0], last)}) > 1:
             raise InvalidArgument(f"the keys of {self.shown} belong to several partitions: choose another name")
-        grant = await self._grant(steps, self._watched[0])
+        grant = await self._grant(ops, self._watched[0])
         self._grants.append(grant)
         self.name = self._semaphore + SUFFIX % grant.number
         change = Change(self.name, self._value, grant.number, is_stamped=True)
-        self.token = self._entry_token = (await execute(steps, Checks(), [change])).token
+        self.token = self._entry_token = (await execute(ops, Checks(), [change])).token
         self.entry = encode_number(self.token) + self._value
         self._renew(grant)  # also while it waits
 

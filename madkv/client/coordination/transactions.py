@@ -20,8 +20,8 @@ from types import BuiltinMethodType, CellType, FunctionType, MethodType
 from typing import Protocol, TypeVar, runtime_checkable
 
 from madkv.arguments import check_key, check_scan, check_seconds, check_value, range_of
-from madkv.client.coordination.steps import Ahead, Steps, Turn
-from madkv.client.coordination.two_phase import Share
+from madkv.client.coordination.store_ops import Prefetched, StoreOps, Turn
+from madkv.client.coordination.two_phase import ReadWriteSet
 from madkv.client.core.inflight import CallsInFlight
 from madkv.errors import InvalidArgument, LeaseLost, Rejected, shown
 from madkv.limits import (
@@ -88,15 +88,17 @@ class Transaction:
     If the function reads a key or a range twice, it gets the same result.
     """
 
-    def __init__(self, steps: Steps, turn: Turn, ahead: Ahead | None = None, patience_seconds: int = 1) -> None:
-        """`ahead` has what was read after a conflict; None for the first attempt.
+    def __init__(
+        self, ops: StoreOps, turn: Turn, prefetched: Prefetched | None = None, recovery_seconds: int = 1
+    ) -> None:
+        """`prefetched` has what was read after a conflict; None for the first attempt.
 
-        `patience_seconds` is how long the groups wait for each other if there are several.
+        `recovery_seconds` is how long the groups wait for each other if there are several.
         """
-        self._steps = steps
-        self._patience_seconds = patience_seconds
+        self._ops = ops
+        self._patience_seconds = recovery_seconds
         self._turn = turn
-        self._ahead = ahead
+        self._prefetched = prefetched
         self._moments: set[int | None] = set()  # the calls whose values the function has read; see Ahead
         self._first: bytes | None = None  # the first key that the function has used
         self._peeked: bytes | None = None  # the last key whose value may have been old
@@ -122,13 +124,13 @@ class Transaction:
         if key in self._written:
             return self._written[key]
         if not self._is_seen(key):
-            if self._ahead is None:
-                self._ahead = await self._asked(self._turn.expect(key_range(key)))
-            if key in self._ahead:
-                moment, value = self._ahead[key]
+            if self._prefetched is None:
+                self._prefetched = await self._asked(self._turn.expect(key_range(key)))
+            if key in self._prefetched:
+                moment, value = self._prefetched[key]
                 self._moments.add(moment)
             else:
-                value = await self._asked(self._steps.peek(key))
+                value = await self._asked(self._ops.peek(key))
                 self._peeked = key
                 self._moments.add(-1 - len(self._moments))
             if key not in self._values:  # another task may have read it meanwhile
@@ -145,8 +147,8 @@ class Transaction:
             return []
         self._use(start)
         if (start, end) not in self._ranges:
-            if self._ahead is None:
-                self._ahead = await self._asked(self._turn.expect((start or b"\0", end + b"\0")))
+            if self._prefetched is None:
+                self._prefetched = await self._asked(self._turn.expect((start or b"\0", end + b"\0")))
             pairs, read_bytes = await self._read_range(start, end)
             if (start, end) not in self._ranges:  # another task may have read it meanwhile
                 self._count_read(read_bytes)
@@ -161,7 +163,7 @@ class Transaction:
         pairs: list[Pair] = []
         rest: PageRange | None = PageRange(start, end + b"\0")
         while rest is not None and self._read_bytes + read_bytes <= TRANSACTION_READ_BYTES_MAX:
-            page, rest = await self._asked(self._steps.page(rest))
+            page, rest = await self._asked(self._ops.page(rest))
             self._moments.add(-1 - len(self._moments))
             pairs += page
             read_bytes += sum([PAIR_READ_BYTES + len(key) + len(value) for key, value in page])
@@ -242,17 +244,17 @@ class Transaction:
         written = {} if is_failed else self._written
         if not written and len(self._moments) < 2 and None not in self._moments:
             # What one call has read was valid together, at the moment of that call.
-            is_valid = self._peeked is None or await self._steps.get(self._peeked) == self._values[self._peeked]
+            is_valid = self._peeked is None or await self._ops.get(self._peeked) == self._values[self._peeked]
             return None if is_valid else self._peeked
         leases = {key: await _number(lease, key) for key, lease in self._leases.items()} if written else {}
-        shares = self._shares(written, leases)
-        if not shares:  # the function has caught the error of a read, and writes nothing
+        rw_sets = self._rw_sets(written, leases)
+        if not rw_sets:  # the function has caught the error of a read, and writes nothing
             return None
-        if len(shares) == 1:
-            [share] = shares.values()
-            verdict = await execute(self._steps, *share)
+        if len(rw_sets) == 1:
+            [rw_set] = rw_sets.values()
+            verdict = await execute(self._ops, *rw_set)
         else:
-            verdict = await _execute_across(self._steps, shares, self._patience_seconds)
+            verdict = await _execute_across(self._ops, rw_sets, self._patience_seconds)
         if verdict.lost_lease:
             await self._raise_loss(verdict.lost_lease)
         self.is_executed = verdict.is_done
@@ -269,26 +271,26 @@ class Transaction:
                 await lease.confirm()
         raise InvalidArgument("the lease belongs to another store")
 
-    def _shares(self, written: dict[bytes, bytes | None], leases: dict[bytes, int]) -> dict[int, Share]:
+    def _rw_sets(self, written: dict[bytes, bytes | None], leases: dict[bytes, int]) -> dict[int, ReadWriteSet]:
         """Return what the transaction has read and writes in each group. The one that decides comes first.
 
         `leases` has the numbers of the leases to which keys are bound.
         """
-        group_of = self._steps.group_of
-        shares: defaultdict[int, Share] = defaultdict(lambda: (Checks(), []))
-        decider = shares[group_of(self._first or b"")]
+        group_of = self._ops.group_of
+        rw_sets: defaultdict[int, ReadWriteSet] = defaultdict(lambda: (Checks(), []))
+        coordinator = rw_sets[group_of(self._first or b"")]
         for key, value in self._values.items():
-            shares[group_of(key)][0].value_check(key, value)
+            rw_sets[group_of(key)][0].value_check(key, value)
         for (start, end), pairs in self._ranges.items():
-            for group, begin, before in self._steps.pieces(start, end):
+            for group, begin, before in self._ops.subranges(start, end):
                 before = before or end + b"\0"
                 own = pairs[bisect_left(pairs, (begin,)) : bisect_left(pairs, (before,))]
-                shares[group][0].range_check(begin, before, own)
+                rw_sets[group][0].range_check(begin, before, own)
         for key, value in written.items():
-            shares[group_of(key)][1].append(Change(key, value, leases.get(key, 0)))
-        if not any(decider):  # the function has failed, so it only reads
-            del shares[next(iter(shares))]
-        return shares
+            rw_sets[group_of(key)][1].append(Change(key, value, leases.get(key, 0)))
+        if not any(coordinator):  # the function has failed, so it only reads
+            del rw_sets[next(iter(rw_sets))]
+        return rw_sets
 
     @property
     def writes(self) -> bool:
@@ -303,8 +305,8 @@ class Transaction:
         """Return the ranges for which the next attempt needs a turn after a conflict about this key."""
         ranges = [key_range(key) for key in {**self._values, **self._written}]
         for start, end in self._ranges:
-            ranges += [(begin or b"\0", before or end + b"\0") for _, begin, before in self._steps.pieces(start, end)]
-        if len({self._steps.group_of(start) for start, _ in ranges}) > 1:
+            ranges += [(begin or b"\0", before or end + b"\0") for _, begin, before in self._ops.subranges(start, end)]
+        if len({self._ops.group_of(start) for start, _ in ranges}) > 1:
             return sorted(ranges)[:TURN_RANGES_MAX]
         return [self._range_of(conflict)]
 
@@ -314,7 +316,7 @@ class Transaction:
         return (conflict, max(ends) + b"\0") if ends else key_range(conflict)
 
 
-class Adapted:
+class TransactionAdapter:
     """A transaction as the functions of one client get it. Subclasses define `get` and `scan`."""
 
     def __init__(self, transaction: Transaction) -> None:
@@ -327,21 +329,21 @@ async def _number(lease: Lease | None, key: bytes) -> int:
     return KEPT if lease is None else await lease.number_for(key)
 
 
-async def execute(steps: Steps, checks: Checks, changes: list[Change]) -> Verdict:
+async def execute(ops: StoreOps, checks: Checks, changes: list[Change]) -> Verdict:
     """Make all changes at one point if all checks are true there. Raises InvalidArgument if a limit is exceeded."""
     data = encode_transaction(checks, changes)
     _check_size(len(data))
     key = checks[0].key if checks else changes[0][0]
-    return decode_verdict(await steps.write(TRANSACT, key, data))
+    return decode_verdict(await ops.write(TRANSACT, key, data))
 
 
-async def _execute_across(steps: Steps, shares: dict[int, Share], patience_seconds: int) -> Verdict:
+async def _execute_across(ops: StoreOps, rw_sets: dict[int, ReadWriteSet], recovery_seconds: int) -> Verdict:
     """Do the same with keys of several groups."""
-    _check_size(sum([len(encode_transaction(*share)) + PREPARE_BYTES for share in shares.values()]))
+    _check_size(sum([len(encode_transaction(*rw_set)) + PREPARE_BYTES for rw_set in rw_sets.values()]))
     try:
-        return await steps.execute_across(shares, patience_seconds)
+        return await ops.execute_two_phase(rw_sets, recovery_seconds)
     except Rejected as why:
-        owned = [f"s{group} owns {shown((checks or changes)[0].key)}" for group, (checks, changes) in shares.items()]
+        owned = [f"s{group} owns {shown((checks or changes)[0].key)}" for group, (checks, changes) in rw_sets.items()]
         raise InvalidArgument(f"a transaction needs keys of one partition: {', and '.join(owned[:2])}; {why}") from None
 
 
@@ -353,45 +355,45 @@ def _check_size(size_bytes: int) -> None:
         )
 
 
-async def transact(steps: Steps, function: Callable[[Transaction], Awaitable[T] | T]) -> T:
+async def transact(ops: StoreOps, function: Callable[[Transaction], Awaitable[T] | T]) -> T:
     """Call a function with a Transaction until no other client changes what it reads. Return its result.
 
     The function may return an awaitable.
     """
-    await steps.know_map()
+    await ops.ensure_map()
     conflicts, tell_at, seconds = 0, CONFLICTS_TOLD, CONFLICT_SECONDS_MIN
-    patience_seconds = 1
-    turn = Turn(steps)
-    transaction = Transaction(steps, turn)
+    recovery_seconds = 1
+    turn = Turn(ops)
+    transaction = Transaction(ops, turn)
     try:
         while True:
             try:
                 result = await _call(function, transaction)
             except (Exception, SystemExit) as error:
-                is_final = isinstance(error, steps.cancelled) or any(error is each for each in transaction.failures)
-                ends = steps.now() + patience_seconds
+                is_final = isinstance(error, ops.cancelled) or any(error is each for each in transaction.failures)
+                ends = ops.now() + recovery_seconds
                 if is_final or (conflict := await transaction.end(is_failed=True)) is None:
                     raise
             else:
-                ends = steps.now() + patience_seconds
+                ends = ops.now() + recovery_seconds
                 if (conflict := await transaction.end()) is None:
                     return result
             conflicts += 1
-            if steps.now() >= ends:  # otherwise a slow disk could end every attempt
-                patience_seconds = min(2 * patience_seconds, PATIENCE_SECONDS_MAX)
+            if ops.now() >= ends:  # otherwise a slow disk could end every attempt
+                recovery_seconds = min(2 * recovery_seconds, PATIENCE_SECONDS_MAX)
             if conflicts == tell_at:
-                steps.notice(
+                ops.notice(
                     f"a transaction has had {conflicts:,} conflicts and is tried again; the last key: {shown(conflict)}"
                 )
                 tell_at *= 10
-            await steps.pause(seconds * steps.random())
+            await ops.pause(seconds * ops.random())
             seconds = min(2 * seconds, CONFLICT_SECONDS_MAX)
             needs_turn = transaction.writes or conflicts >= CONFLICTS_BEFORE_TURN
-            ahead = await turn.after_conflict(transaction.contended(conflict), transaction.keys_read(), needs_turn)
-            transaction = Transaction(steps, turn, ahead, patience_seconds)
+            prefetched = await turn.after_conflict(transaction.contended(conflict), transaction.keys_read(), needs_turn)
+            transaction = Transaction(ops, turn, prefetched, recovery_seconds)
     finally:
         if not transaction.is_executed:
-            steps.end_turn()
+            ops.end_turn()
 
 
 async def _call(function: Callable[[Transaction], Awaitable[T] | T], transaction: Transaction) -> T:
@@ -423,7 +425,7 @@ def _is_late(result: object, transaction: Transaction) -> bool:
     waiting: list[object] = [result] if isinstance(result, (Iterator, AsyncIterator, Awaitable)) else []
     while waiting:
         each = waiting.pop()
-        if each is transaction or (isinstance(each, Adapted) and each._transaction is transaction):
+        if each is transaction or (isinstance(each, TransactionAdapter) and each._transaction is transaction):
             return True
         has_begun = getattr(each, "gi_suspended", False)  # then it may have read all that it needs
         if isinstance(each, _CODE) and not has_begun and id(each) not in seen:
@@ -436,24 +438,24 @@ async def add(calls: CallsInFlight, key: bytes, number: int, seconds: float | No
     """See the method `add` of the clients."""
     if not isinstance(number, int) or not -(2**63) <= number < 2**63:
         raise InvalidArgument("the number to add must be an integer from -2**63 to 2**63-1")
-    return int(await calls.written(ADD, key, encode_addition(number, 0 if seconds is None else _life_ms(seconds))))
+    return int(await calls.execute_write(ADD, key, encode_addition(number, 0 if seconds is None else _ttl_ms(seconds))))
 
 
 async def put_for(calls: CallsInFlight, key: bytes, value: bytes, seconds: float) -> bool:
     """Set the value of a key that expires. See the method `put` of the clients."""
     check_value(value)
-    expiring = encode_expiring(value, _life_ms(seconds))
+    expiring = encode_expiring(value, _ttl_ms(seconds))
     if len(expiring) > VALUE_BYTES_MAX:
         raise InvalidArgument(f"a value that expires has at most {VALUE_BYTES_MAX - 8:,} bytes; it has {len(value):,}")
-    return bool(await calls.written(PUT_FOR, key, expiring))
+    return bool(await calls.execute_write(PUT_FOR, key, expiring))
 
 
-def _life_ms(seconds: float) -> int:
+def _ttl_ms(seconds: float) -> int:
     check_seconds("seconds", seconds, LEASE_SECONDS_MIN, EXPIRY_SECONDS_MAX)
     return math.ceil(1000 * seconds)
 
 
-async def compare_and_swap(steps: Steps, key: bytes, expected: bytes | None, value: bytes | None) -> bool:
+async def compare_and_swap(ops: StoreOps, key: bytes, expected: bytes | None, value: bytes | None) -> bool:
     """Set the value of a key if it has the expected one. Return whether it had. None stands for an absent key."""
     check_key(key)
     for each in (expected, value):
@@ -461,10 +463,10 @@ async def compare_and_swap(steps: Steps, key: bytes, expected: bytes | None, val
             check_value(each)
     checks = Checks()
     checks.value_check(key, expected)
-    return (await execute(steps, checks, [Change(key, value)])).is_done
+    return (await execute(ops, checks, [Change(key, value)])).is_done
 
 
-async def delete_range(steps: Steps, start: bytes | None, end: bytes | None, prefix: bytes | None) -> int:
+async def delete_range(ops: StoreOps, start: bytes | None, end: bytes | None, prefix: bytes | None) -> int:
     """Delete the pairs with start <= key <= end, or those whose keys begin with `prefix`. Return their number.
 
     Raises InvalidArgument if no bound is given, because a forgotten argument must not delete everything.
@@ -476,10 +478,10 @@ async def delete_range(steps: Steps, start: bytes | None, end: bytes | None, pre
     deleted = 0
     while following is not None and (before is None or following < before):
         try:
-            outcome = await steps.write(DELETE_RANGE, following, encode_range_delete(before))
-        except steps.cancelled:
+            outcome = await ops.write(DELETE_RANGE, following, encode_range_delete(before))
+        except ops.cancelled:
             if deleted:
-                steps.note_unfinished(f"{deleted:,} pairs of the range were deleted")
+                ops.note_unfinished(f"{deleted:,} pairs of the range were deleted")
             raise
         count, following = decode_deleted(outcome)
         deleted += count

@@ -15,7 +15,7 @@ from typing import Any
 
 from madkv.client.core.driver import Driver
 from madkv.client.core.inflight import CallsInFlight
-from madkv.client.core.writer import Write
+from madkv.client.core.write_queue import Write
 from madkv.errors import MadKVError, OutcomeUnknown, Rejected, TooOld, WrongPartition
 from madkv.limits import SESSION_CALLS_MAX
 from madkv.wire import codec
@@ -33,21 +33,21 @@ from madkv.wire.two_phase import (
 )
 from madkv.wire.writes import COMMIT, PREPARE
 
-Share = tuple[Checks, list[Change]]
+ReadWriteSet = tuple[Checks, list[Change]]
 """What a transaction has read and changes in one group."""
-TOGETHER_MAX = SESSION_CALLS_MAX // 4
+CONCURRENT_MAX = SESSION_CALLS_MAX // 4
 """How many transactions of a client may be on their way. Their COMMITs have places in the sessions of the client before
 their PREPAREs have. If they filled these sessions, no transaction could go on."""
 
 
-class Across:
+class TwoPhaseState:
     """What the transactions of one client share."""
 
     def __init__(self, driver: Driver) -> None:
-        self.deciding: set[int] = set()
+        self.coordinators: set[int] = set()
         """The groups that can decide, as far as this client knows."""
         self._driver = driver
-        self._free = TOGETHER_MAX
+        self._free = CONCURRENT_MAX
         self._waiting: deque[Any] = deque()
 
     async def enter(self) -> None:
@@ -74,48 +74,54 @@ class Across:
             self._free += 1
 
 
-async def execute_across(
-    calls: CallsInFlight, shares: Mapping[int, Share], patience_seconds: int, turns: Mapping[int, int]
+async def execute_two_phase(
+    calls: CallsInFlight, rw_sets: Mapping[int, ReadWriteSet], recovery_seconds: int, turns: Mapping[int, int]
 ) -> Verdict:
     """Make all changes at one point if all checks are true there. The first group decides.
 
-    If a group does not answer or is busy, the verdict is a conflict: try again. `patience_seconds` is how long the
+    If a group does not answer or is busy, the verdict is a conflict: try again. `recovery_seconds` is how long the
     others wait before they ask for the outcome. `turns` has the transaction's turns by group. Raises Rejected if the
     format level of a group is too low.
     """
-    across: Across = calls.across or Across(calls.driver)
-    calls.across = across
-    await across.enter()
+    two_phase: TwoPhaseState = calls.two_phase or TwoPhaseState(calls.driver)
+    calls.two_phase = two_phase
+    await two_phase.enter()
     try:
-        return await _execute(calls, across, shares, patience_seconds, turns)
+        return await _execute(calls, two_phase, rw_sets, recovery_seconds, turns)
     finally:
-        across.leave()
+        two_phase.leave()
 
 
 async def _execute(
-    calls: CallsInFlight, across: Across, shares: Mapping[int, Share], patience_seconds: int, turns: Mapping[int, int]
+    calls: CallsInFlight,
+    two_phase: TwoPhaseState,
+    rw_sets: Mapping[int, ReadWriteSet],
+    recovery_seconds: int,
+    turns: Mapping[int, int],
 ) -> Verdict:
-    decider, *others = shares
-    commit = _write(calls, COMMIT, shares[decider])
-    commit.turn = turns.get(decider, 0)
-    if decider not in across.deciding:  # a group of an older level could not tell the others what it has decided
+    coordinator, *others = rw_sets
+    commit = _write(calls, COMMIT, rw_sets[coordinator])
+    commit.turn = turns.get(coordinator, 0)
+    if (
+        coordinator not in two_phase.coordinators
+    ):  # a group of an older level could not tell the others what it has decided
         try:
-            await calls.retried(decider, lambda: commit.key, _check_level)
+            await calls.with_retries(coordinator, lambda: commit.key, _check_level)
         except WrongPartition:
             return _verdict(commit, None)
-        across.deciding.add(decider)
-    writer = calls.writer(decider)
+        two_phase.coordinators.add(coordinator)
+    writer = calls.writer(coordinator)
     prepares: list[Write] = []
     transaction: TransactionId | None = None
     try:
-        transaction = TransactionId(decider, *await writer.reserve(commit))
+        transaction = TransactionId(coordinator, *await writer.reserve(commit))
         for group in others:
-            prepare = _write(calls, PREPARE, shares[group])
-            prepare.value = encode_prepare(PreparedTransaction(transaction, patience_seconds, *shares[group]))
+            prepare = _write(calls, PREPARE, rw_sets[group])
+            prepare.value = encode_prepare(PreparedTransaction(transaction, recovery_seconds, *rw_sets[group]))
             prepare.turn = turns.get(group, 0)
             prepares.append(prepare)
             calls.writer(group).add(prepare)
-        await _all_ready(calls, prepares, patience_seconds)
+        await _all_ready(calls, prepares, recovery_seconds)
     except (Exception, calls.driver.cancelled) as error:
         for write in (commit, *prepares):
             write.give_up()
@@ -124,7 +130,7 @@ async def _execute(
         if isinstance(error, _NotReady):
             return error.verdict
         raise
-    commit.value = encode_commit(others, *shares[decider])
+    commit.value = encode_commit(others, *rw_sets[coordinator])
     writer.send_reserved(commit)
     try:
         outcome = await commit.waiter
@@ -144,8 +150,8 @@ async def _check_level(caller: Caller) -> None:
         raise TooOld(str(why)) from None
 
 
-def _write(calls: CallsInFlight, kind: int, share: Share) -> Write:
-    checks, changes = share
+def _write(calls: CallsInFlight, kind: int, rw_set: ReadWriteSet) -> Write:
+    checks, changes = rw_set
     write = Write(kind, checks[0].key if checks else changes[0].key, b"", is_urgent=True)
     write.waiter = calls.driver.waiter(write.give_up)
     return write
@@ -183,7 +189,7 @@ async def _all_ready(calls: CallsInFlight, prepares: list[Write], seconds_max: f
 
     stop = driver.call_later(seconds_max, give_up)
     try:
-        await driver.together([is_ready(prepare) for prepare in prepares])
+        await driver.gather([is_ready(prepare) for prepare in prepares])
     finally:
         stop()
 
@@ -192,4 +198,4 @@ def _end(calls: CallsInFlight, action: int, transaction: TransactionId, groups: 
     """Let groups end their parts. If this does not reach them, they ask for the outcome."""
     steps = blob(b"steps", encode_steps([(action, transaction)]))
     for group in groups:
-        calls.tell(group, codec.SETTLE, steps)
+        calls.send_oneway(group, codec.SETTLE, steps)

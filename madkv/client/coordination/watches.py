@@ -39,7 +39,7 @@ from madkv.wire.pending_calls import Caller
 LAST_KEY = b"\xff" * KEY_BYTES_MAX
 
 Item = TypeVar("Item")
-Piece = tuple[bytes, bytes | None]
+KeyRange = tuple[bytes, bytes | None]
 """The first key of a range, and the key before which it ends; None if it has no end."""
 
 
@@ -60,10 +60,10 @@ START = Change(None, None)
 TOO_OLD = "a server is too old for watches: upgrade all nodes"
 
 
-class Part:
+class GroupWatch:
     """The keys of a watch that one partition owns."""
 
-    def __init__(self, group: int, start: bytes, before: bytes | None, pieces: list[Piece]) -> None:
+    def __init__(self, group: int, start: bytes, before: bytes | None, pieces: list[KeyRange]) -> None:
         """`pieces` are the partition's ranges within the watched range, in key order."""
         self.group = group
         self._start = start
@@ -164,16 +164,16 @@ class WatchedRange(Generic[Item]):
         self._pieces: list[tuple[int, bytes, bytes | None]] = []
         self.changes: deque[Item] = deque()
         """The items that the user has not read yet."""
-        self.parts: list[Part] = []
+        self.parts: list[GroupWatch] = []
         """One for each partition that owns a part of the range."""
 
-    def together(self) -> "ChangesTogether":
+    def together(self) -> "BatchedChanges":
         """Return a new watch of the same range."""
-        return ChangesTogether(*self._bounds)
+        return BatchedChanges(*self._bounds)
 
     def follow(self, router: Router) -> None:
         """Start again if other partitions own the keys now."""
-        pieces = router.pieces(self._start, self._before, LAST_KEY)
+        pieces = router.subranges(self._start, self._before, LAST_KEY)
         if pieces != self._pieces:
             self._begin(pieces)
 
@@ -183,13 +183,13 @@ class WatchedRange(Generic[Item]):
 
     def _begin(self, pieces: list[tuple[int, bytes, bytes | None]]) -> None:
         self.changes.clear()
-        owned: dict[int, list[Piece]] = {}
+        owned: dict[int, list[KeyRange]] = {}
         for group, begin, before in pieces:
             owned.setdefault(group, []).append((begin, before))
-        self.parts = [Part(group, self._start, self._before, ranges) for group, ranges in owned.items()]
+        self.parts = [GroupWatch(group, self._start, self._before, ranges) for group, ranges in owned.items()]
         self._pieces = pieces  # do this last: after an earlier Ctrl-C, `follow` starts again
 
-    def take(self, part: Part, answer: Box) -> None:
+    def take(self, part: GroupWatch, answer: Box) -> None:
         """Process the answer to a part's request. Raises ProtocolError."""
         if part in self.parts:  # otherwise, the watch has started again since the request
             found = part.take(answer)
@@ -218,7 +218,7 @@ class SingleChanges(WatchedRange[Change]):
             self.changes += together
 
 
-class ChangesTogether(WatchedRange[list[Change]]):
+class BatchedChanges(WatchedRange[list[Change]]):
     """A watch whose items are lists: first a start with all existing pairs, then the changes of one log entry each."""
 
     def _begin(self, pieces: list[tuple[int, bytes, bytes | None]]) -> None:
@@ -251,7 +251,7 @@ class Watch(Generic[Item]):
         self._calls_here = calls_here
         self._watched = watched
         self._calls: CallsInFlight | None = None
-        self._asked: set[Part] = set()
+        self._asked: set[GroupWatch] = set()
         self._heard: dict[int, float] = {}  # when each group has answered last
         self._error: BaseException | None = None
         self._reader: object = None  # the wait for the next change, if there is one
@@ -310,7 +310,7 @@ class Watch(Generic[Item]):
         if self._error is not None:
             error, self._error = self._error, None
             raise error
-        await calls.know_map()
+        await calls.ensure_map()
         self._watched.follow(calls.router)
         waiter = self._waiter = calls.driver.waiter()
         for part in self._watched.parts:
@@ -319,7 +319,7 @@ class Watch(Generic[Item]):
                 calls.driver.start(self._ask(calls, part), partial(self._answered, calls, part))
         await waiter
 
-    async def _ask(self, calls: CallsInFlight, part: Part) -> None:
+    async def _ask(self, calls: CallsInFlight, part: GroupWatch) -> None:
         """Make the next call of a part. Stop its retries if the reader no longer waits, or the part is obsolete."""
 
         def is_wanted() -> bool:
@@ -340,17 +340,17 @@ class Watch(Generic[Item]):
             self._heard[part.group] = calls.driver.now()
 
         try:
-            await calls.retried(part.group, lambda: part.key if is_wanted() else None, attempt)
+            await calls.with_retries(part.group, lambda: part.key if is_wanted() else None, attempt)
         except WrongPartition:
             pass  # `follow` will find the new owner
         except Abandoned:
             if is_wanted():
                 raise
 
-    def _answered(self, calls: CallsInFlight, part: Part, result: None, error: BaseException | None) -> None:
+    def _answered(self, calls: CallsInFlight, part: GroupWatch, result: None, error: BaseException | None) -> None:
         if calls is not self._calls:
             return
         self._asked.discard(part)
         if error is not None:
-            self._error = calls.final(error)
+            self._error = calls.final_error(error)
         calls.driver.succeed(self._waiter, None)

@@ -18,7 +18,7 @@ if TYPE_CHECKING:  # the line client loads this module when it starts, and `typi
 
     T = TypeVar("T")
 
-    class Work(Protocol):
+    class TaskHandle(Protocol):
         """A coroutine that runs in the background."""
 
         def cancel(self) -> object:
@@ -42,7 +42,7 @@ class Driver(Protocol):
         """Return a random id that no other client has."""
 
     def now(self) -> float:
-        """Return `system.seconds_passed`."""
+        """Return `system.monotonic_seconds`."""
 
     def is_quiet(self, connection: Any) -> bool:
         """Return whether a connection has no unread data, not even the end of the stream."""
@@ -62,7 +62,7 @@ class Driver(Protocol):
     def call_later(self, seconds: float, do: Callable[[], object]) -> Callable[[], object]:
         """Call `do` after some seconds. Return a function that prevents this, and may be called at any time."""
 
-    def start(self, work: Coroutine[Any, Any, T], done: Callable[[T | None, BaseException | None], None]) -> Work:
+    def start(self, work: Coroutine[Any, Any, T], done: Callable[[T | None, BaseException | None], None]) -> TaskHandle:
         """Run a coroutine in the background. `done` gets its result or its error, also if it was cancelled."""
 
     def soon(self, do: Callable[[], None]) -> None:
@@ -71,7 +71,7 @@ class Driver(Protocol):
     def connect(self, address: Address, try_seconds: float) -> Awaitable[Caller]:
         """Connect to one of the addresses of a host within CONNECT_SECONDS_MAX."""
 
-    async def together(self, works: list[Coroutine[Any, Any, T]]) -> list[T]:
+    async def gather(self, works: list[Coroutine[Any, Any, T]]) -> list[T]:
         """Run coroutines concurrently, and return their results in order. If one raises an error, cancel the others."""
         if not works:
             return []

@@ -9,7 +9,8 @@ from __future__ import annotations
 import math
 from itertools import count
 
-from madkv.client.core.router import RETRYABLE, Router, Tries
+from madkv.client.core.retry import RETRYABLE, RetryState
+from madkv.client.core.router import Router
 from madkv.errors import Abandoned, Busy, TimedOut, WrongPartition
 from madkv.limits import ATTEMPT_SECONDS_MAX, FIRST_ATTEMPT_SECONDS, NOTICE_THROTTLE_SECONDS
 from madkv.partitions import MANAGERS, group_name
@@ -21,7 +22,7 @@ if TYPE_CHECKING:  # the line client loads this module when it starts, and `typi
     from typing import Any, TypeVar
 
     from madkv.addresses import Address
-    from madkv.client.core.driver import Driver, Work
+    from madkv.client.core.driver import Driver, TaskHandle
     from madkv.client.core.session import Session
     from madkv.wire.boxes import Box
     from madkv.wire.pending_calls import Caller
@@ -31,17 +32,17 @@ if TYPE_CHECKING:  # the line client loads this module when it starts, and `typi
     """A replica at which a try failed, and why."""
 
 CLOSED = "the client was closed before this call had its answer"
-COPIED = "this call was made before a fork, by the parent process"
+FORKED = "this call was made before a fork, by the parent process"
 
 
-class Shared:
+class SingleFlight:
     """Work that runs once for all callers that wait for its result. The first caller starts it with its arguments."""
 
     def __init__(self, driver: Driver, start: Callable[..., Coroutine[Any, Any, Any]]) -> None:
         self._driver = driver
         self._start = start
         self._waiting: dict[Any, None] = {}  # in the order of arrival
-        self._work: Work | None = None
+        self._work: TaskHandle | None = None
         self.is_running = False
         self._given_up = False
 
@@ -114,7 +115,7 @@ class Link:
         self._greeted = greeted
         self._told = told
         self._last: Caller | None = None  # the last connection, including one whose handshake failed
-        self.connecting = Shared(driver, self._connect)
+        self.connecting = SingleFlight(driver, self._connect)
         """The connection attempt."""
         self.connection: Caller | None = None
         """The last connection with a complete handshake. It may be closed."""
@@ -152,7 +153,7 @@ class Link:
             await connection.abort()
 
 
-class Works:
+class TaskTracker:
     """Counts the coroutines that work on calls, and the `with` blocks that do."""
 
     def __init__(self, driver: Driver) -> None:
@@ -172,9 +173,9 @@ class Works:
 
     def __exit__(self, *_: object) -> None:
         self.count -= 1
-        self.one_ended()
+        self.notify()
 
-    def one_ended(self) -> None:
+    def notify(self) -> None:
         """Let `until` look again, because a call may have ended."""
         if not self._waiters:
             return
@@ -204,41 +205,41 @@ class Groups:
         self.notice = notice
         self.retryable: tuple[type[Exception], ...] = (*driver.unreachable, *RETRYABLE)
         """Errors after which a retry can succeed."""
-        self.works = Works(driver)
+        self.tasks = TaskTracker(driver)
         self.closed = False
         """Whether the user has closed the client. Calls that were made before that can still get their answers."""
         self.is_dropped = False
         """Whether all calls have ended, because the client was closed or collected."""
         self._mark = driver.process_mark()
         self._links: dict[tuple[int, int, Address], Link] = {}  # by group, replica and address
-        self._learning = Shared(driver, self._learn_map)
-        self._looking = Shared(driver, self._look_at_map)
+        self._map_fetch = SingleFlight(driver, self._learn_map)
+        self._map_refresh = SingleFlight(driver, self._look_at_map)
         self._pauses: dict[Any, None] = {}
         self._busy_since: dict[str, float] = {}  # the last notice about a busy group, and its time
         self._waited_for: dict[int, float] = {}  # groups that a notice has named, and that have not answered since
         self.last_wait = ""
         """For whom a call has waited last, and why."""
-        self.unfinished = ""
+        self.partial_effect = ""
         """What a call that was cancelled has done already, or may still do."""
-        self.late: dict[tuple[int, int], bytes | None] | None = None
+        self.abandoned_sessions: dict[tuple[int, int], bytes | None] | None = None
         """By group and index: the sessions of all threads in which a write was given up, with the server's boot id.
 
         They are closed before the next write in another session. None if the given-up write may take effect after that.
         """
-        self.patience: float | None = None
+        self.wait_timeout: float | None = None
         """How long a call may wait for a group that does not answer. Then it raises TimedOut. None for ever."""
-        self.patient_since = 0.0
+        self.wait_started_at = 0.0
         """The time before which waiting does not count."""
         self.turns = count(1)
         """The numbers of the client's turns."""
-        self.impatient: dict[Callable[[], None], None] = {}
+        self.on_unreachable: dict[Callable[[], None], None] = {}
         """Functions to call each time that no replica of a group could be reached."""
 
     def session(self, group: int) -> Session:
         """Return the client's session at a group."""
         raise NotImplementedError
 
-    async def retried(
+    async def with_retries(
         self,
         group: int,
         key_of: Callable[[], bytes | None],
@@ -252,32 +253,32 @@ class Groups:
         no caller waits any more, which ends the retries. `note_pause` gets the waiter of each wait between two tries,
         which can be fired to end the wait early, and then None. `failed` is a first try that has failed already.
         """
-        if self.router.given_up and not self._is_over() and self.router.is_look_due(group, self.driver.now()):
-            self.driver.start(self._looking.wait(), ended)
-        tries = Tries(self.router, group)
+        if self.router.abandoned_since and not self._is_over() and self.router.is_refresh_due(group, self.driver.now()):
+            self.driver.start(self._map_refresh.wait(), ignore_result)
+        tries = RetryState(self.router, group)
         while not self._is_over() and key_of() is not None:
             try:
                 if failed is not None:
-                    (tries.asked, why), failed = failed, None
+                    (tries.replica, why), failed = failed, None
                     raise why
                 link = self._link(group, tries.choose())
                 connection = link.connection
-                if connection is None or not self.is_unbroken(connection):
+                if connection is None or not self.is_intact(connection):
                     try:
                         connection = await link.connecting.wait()
                     except self.driver.cancelled:
-                        tries.gave_up(self.driver.now())
+                        tries.note_abandoned(self.driver.now())
                         raise
                 result = await attempt(connection)
                 self._waited_for.pop(group, None)
-                self.router.given_up.pop(group, None)
+                self.router.abandoned_since.pop(group, None)
                 return result
             except WrongPartition as refusal:
-                if self.router.misplaced(refusal.epoch):
-                    await self.know_newer_map()
-                elif self._is_of(group, key_of()) and (seconds := self._failed(tries, refusal)):
+                if self.router.needs_newer_map(refusal.epoch):
+                    await self.await_newer_map()
+                elif self._owns(group, key_of()) and (seconds := self._failed(tries, refusal)):
                     await self._wait(tries, refusal, seconds)
-                if not self._is_of(group, key_of()):
+                if not self._owns(group, key_of()):
                     raise
             except self.retryable as why:
                 if self._is_over():
@@ -286,44 +287,48 @@ class Groups:
                 if seconds:
                     await self._wait(tries, why, seconds, note_pause)
                 if key_of() is None:
-                    tries.gave_up(self.driver.now())
+                    tries.note_abandoned(self.driver.now())
         raise self._abandoned()
 
-    def _is_of(self, group: int, key: bytes | None) -> bool:
+    def _owns(self, group: int, key: bytes | None) -> bool:
         return key is None or self.router.group_of(key) == group
 
-    def is_copied(self) -> bool:
+    def is_forked(self) -> bool:
         """Return whether this process is a fork of the one that made these calls. It must not continue them."""
         return self.driver.process_mark() != self._mark
 
     def _is_over(self) -> bool:
         return self.is_dropped
 
-    def final(self, error: BaseException) -> BaseException:
+    def final_error(self, error: BaseException) -> BaseException:
         """Return the error for the caller if this error has ended its call."""
         return Abandoned(CLOSED) if isinstance(error, self.driver.cancelled) else error
 
     def _abandoned(self) -> Abandoned:
-        return Abandoned(COPIED if self.is_copied() else CLOSED)
+        return Abandoned(FORKED if self.is_forked() else CLOSED)
 
-    def _failed(self, tries: Tries, why: Exception) -> float:
-        """Return the result of `Tries.failed`. Notify the user if a wrong node answered."""
+    def _failed(self, tries: RetryState, why: Exception) -> float:
+        """Return the result of `RetryState.failed`. Notify the user if a wrong node answered."""
         why.__traceback__ = None  # it refers to the frames of the caller, which would keep a waiting client alive
         seconds = tries.failed(why)
-        news = tries.news(why)
+        news = tries.warning(why)
         if news is not None:
             self.notice(news)
         return seconds
 
     async def _wait(
-        self, tries: Tries, why: Exception, seconds: float, note_pause: Callable[[Any], object] = lambda pause: None
+        self,
+        tries: RetryState,
+        why: Exception,
+        seconds: float,
+        note_pause: Callable[[Any], object] = lambda pause: None,
     ) -> None:
         """Wait before the next try. Notify the user, unless a notice has named the group since its last answer.
 
         If a group is too busy for some calls, and answers others, the same line comes every NOTICE_THROTTLE_SECONDS.
         """
         now = self.driver.now()
-        self.last_wait = f"{tries.whom()}: {why}"
+        self.last_wait = f"{tries.target()}: {why}"
         if tries.group not in self._waited_for:
             self._waited_for[tries.group] = now
             line = tries.notice(why)
@@ -331,22 +336,22 @@ class Groups:
                 self.notice(line)
                 if isinstance(why, Busy):
                     self._busy_since = {line: now}
-        if tries.is_unreached:
-            for give_up in list(self.impatient):
+        if tries.is_unreachable:
+            for give_up in list(self.on_unreachable):
                 self.driver.soon(give_up)  # it may cancel the coroutine that runs now, which has to wait for that
-        if self.patience is not None:
-            seconds_left = max(self._waited_for[tries.group], self.patient_since) + self.patience - now
+        if self.wait_timeout is not None:
+            seconds_left = max(self._waited_for[tries.group], self.wait_started_at) + self.wait_timeout - now
             if seconds_left <= 0:
-                tries.gave_up(now)
+                tries.note_abandoned(now)
                 raise TimedOut(f"no answer in time from {self.last_wait}")
             seconds = min(seconds, seconds_left)
         try:
             await self.pause(seconds, note_pause)
         except self.driver.cancelled:
-            tries.gave_up(self.driver.now())
+            tries.note_abandoned(self.driver.now())
             raise
-        if tries.may_have_moved() and not self._is_over():
-            await self._looking.wait()
+        if tries.should_refresh_map() and not self._is_over():
+            await self._map_refresh.wait()
 
     async def pause(self, seconds: float, note_pause: Callable[[Any], object] = lambda pause: None) -> None:
         """Wait, but stop when the client is closed."""
@@ -363,61 +368,61 @@ class Groups:
             stop()
             self._pauses.pop(pause, None)
 
-    def at_hand(self, group: int) -> Any:
+    def ready_connection(self, group: int) -> Any:
         """Return a connection on which a call to the group can be sent at once.
 
-        Return None if the client must connect first, or if `retried` has to note that the group answers again.
+        Return None if the client must connect first, or if `with_retries` has to note that the group answers again.
         """
         router = self.router
-        replica = router.first(group)
+        replica = router.preferred(group)
         link = self._links.get((group, replica, router.addresses(group)[replica]))
         connection = None if link is None else link.connection
         if connection is None or not connection.open or group in self._waited_for or self.closed:
             return None
         return connection
 
-    def tell(self, group: int, command: bytes, fields: bytes) -> None:
+    def send_oneway(self, group: int, command: bytes, fields: bytes) -> None:
         """Send a call whose answer is not needed, if there is a connection to the group."""
-        replica = self.router.first(group)
+        replica = self.router.preferred(group)
         link = self._links.get((group, replica, self.router.addresses(group)[replica]))
         if link is not None and link.connection is not None and link.connection.open:
             link.connection.send(codec.unanswered(command, fields))
 
     # --- The map, and connections -------------------------------------------------------------------------------------
 
-    async def know_map(self) -> None:
+    async def ensure_map(self) -> None:
         """Wait until the client knows which partition owns which keys."""
         if self.router.map is None:
-            await self._learning.wait()
+            await self._map_fetch.wait()
 
-    async def know_newer_map(self) -> None:
+    async def await_newer_map(self) -> None:
         """Wait until the client has the map that a server has told it to ask for.
 
         If only addresses have changed, the present map may still work, and managers may be down. So a client that has a
         map from them tries it again soon, and gets the new one in the background.
         """
         has_map = self.router.map is not None and self.router.map.epoch
-        await self._learning.wait(seconds_max=FIRST_ATTEMPT_SECONDS if has_map else None)
+        await self._map_fetch.wait(seconds_max=FIRST_ATTEMPT_SECONDS if has_map else None)
 
     async def _learn_map(self) -> None:
         """Ask the managers until one of them returns a current map."""
-        await self.retried(MANAGERS, lambda: b"", self._ask_for_map)
+        await self.with_retries(MANAGERS, lambda: b"", self._ask_for_map)
 
     async def _look_at_map(self) -> None:
         """Ask one manager for the map. If it does not answer, keep the current map."""
-        asked = Tries(self.router, MANAGERS).choose()
+        asked = RetryState(self.router, MANAGERS).choose()
         try:
             await self._ask_for_map(await self._link(MANAGERS, asked).connecting.wait())
         except self.retryable:
-            self.router.turn_from(MANAGERS, asked, (asked + 1) % len(self.router.addresses(MANAGERS)))
+            self.router.fail_over(MANAGERS, asked, (asked + 1) % len(self.router.addresses(MANAGERS)))
 
     async def _ask_for_map(self, connection: Caller) -> None:
         try:
-            self.router.learn(await connection.call(codec.GET_MAP, b""))
+            self.router.update_map(await connection.call(codec.GET_MAP, b""))
         finally:
             await connection.abort()  # the client rarely needs another map
 
-    def is_unbroken(self, connection: Caller) -> bool:
+    def is_intact(self, connection: Caller) -> bool:
         """Return whether the connection is open on both sides.
 
         The event loop may not have noticed yet that the other side closed it, for example in a process image that was
@@ -431,22 +436,22 @@ class Groups:
         if link is None:
 
             def greeted(hello: Box) -> None:
-                if self._is_over() or self.is_copied():
+                if self._is_over() or self.is_forked():
                     raise self._abandoned()
                 boot = self.router.check_hello(group, replica, hello)
                 if group != MANAGERS:
                     others = [each.connection for (of, _, _), each in self._links.items() if of == group]
-                    is_alone = not any(each is not None and self.is_unbroken(each) for each in others)
+                    is_alone = not any(each is not None and self.is_intact(each) for each in others)
                     client_id = self.driver.new_client_id() if is_alone else None
                     self.session(group).connected(boot, client_id)
 
-            first_try_seconds = Tries(self.router, group).try_seconds
+            first_try_seconds = RetryState(self.router, group).try_seconds
             to = "" if self.router.is_single else group_name(group)
             link = self._links[group, replica, address] = Link(
-                self.driver, address, to, first_try_seconds, greeted, self.router.meet
+                self.driver, address, to, first_try_seconds, greeted, self.router.learn_managers
             )
         return link
 
 
-def ended(result: object, error: BaseException | None) -> None:
+def ignore_result(result: object, error: BaseException | None) -> None:
     """Do nothing at the end of a coroutine that handles its own errors."""

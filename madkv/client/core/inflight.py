@@ -9,9 +9,11 @@ from functools import partial
 
 from madkv.arguments import check_key, check_keys, check_scan, check_value
 from madkv.client.core.groups import Groups
-from madkv.client.core.router import Router, pace_of
-from madkv.client.core.scan import Part, Piece, keys_by_group, read_at_one_point
-from madkv.client.core.writer import MAY_STILL_HAPPEN, Write, Writer
+from madkv.client.core.retry import jitter_of
+from madkv.client.core.router import Router
+from madkv.client.core.scan import GroupRead, RangeRead, keys_by_group, read_atomically
+from madkv.client.core.write_queue import Write
+from madkv.client.core.writer import MAY_STILL_APPLY, Writer
 from madkv.errors import MadKVError, WrongPartition
 from madkv.limits import CLOSE_SECONDS_MAX, READ_KEYS_MAX
 from madkv.wire import codec
@@ -37,11 +39,11 @@ if TYPE_CHECKING:  # the line client loads this module when it starts, and `typi
     Get = tuple[bytes, Any]
     """A key, and the waiter that gets its value."""
 
-Place = tuple[int, int]
+ReplicaRef = tuple[int, int]
 """A group, and the number of one of its replicas."""
 
 
-class Gets:
+class GetBatcher:
     """The gets of one client on one connection. Each gets its value, or the first error; nothing is retried here."""
 
     def __init__(self, groups: Groups, caller: Caller) -> None:
@@ -66,7 +68,7 @@ class Gets:
         return bool(self._queue)
 
     def _send_queue(self) -> None:
-        if self._groups.is_copied():
+        if self._groups.is_forked():
             return  # the parent process made these gets before a fork, and sends them
         queue, self._queue = self._queue, []
         self._send(queue, READ_KEYS_MAX)
@@ -80,7 +82,7 @@ class Gets:
 
     def _answered(self, gets: list[Get], answer: Box | Exception) -> None:
         driver = self._groups.driver
-        self._groups.works.one_ended()
+        self._groups.tasks.notify()
         try:
             answer = codec.raise_if_error(answer, codec.READ)
             outcomes = decode_outcomes(codec.take_answer_blob(answer, b"outcomes"), len(gets))
@@ -114,26 +116,26 @@ class CallsInFlight(Groups):
     ) -> None:
         """`notice` gets one line each time that calls begin to wait for a group."""
         super().__init__(driver, Router(server, managers), notice)
-        self.router.pace = pace_of(driver.new_client_id())
+        self.router.jitter = jitter_of(driver.new_client_id())
         self._errors: tuple[type[Exception], ...] = (MadKVError, *driver.unreachable)
         self._writers: dict[int, Writer] = {}
-        self._gets: dict[int, Gets] = {}
-        self._homeless: dict[Write, None] = {}  # writes that wait for the map
-        self._apart: dict[str, CallsInFlight] = {}
+        self._gets: dict[int, GetBatcher] = {}
+        self._unrouted: dict[Write, None] = {}  # writes that wait for the map
+        self._dedicated: dict[str, CallsInFlight] = {}
         self.at_close: dict[Callable[[], Callable[[float], Coroutine[Any, Any, None]] | None], None] = {}
         """Weak references to coroutine functions that release the locks when the user closes the client."""
         self.contended: dict[Range, tuple[float, list[Range]]] = {}
-        """See `madkv.client.coordination.steps.Steps`."""
-        self.across: Any = None
+        """See `madkv.client.coordination.store_ops.StoreOps`."""
+        self.two_phase: Any = None
         """What the transactions across groups share. See `madkv.client.coordination.two_phase`."""
 
-    def renewed(self, driver: Driver) -> CallsInFlight:
+    def rebuilt(self, driver: Driver) -> CallsInFlight:
         """Return calls of the same client that replace these, after an exception has interrupted them at any line."""
         new = CallsInFlight(driver, *self.router.store, self.notice)
         new.router = self.router
-        new.patience, new.late = self.patience, self.late
+        new.wait_timeout, new.abandoned_sessions = self.wait_timeout, self.abandoned_sessions
         for group, writer in list(self._writers.items()):
-            new.writer(group).session = writer.session.renewed()
+            new.writer(group).session = writer.session.rebuilt()
         return new
 
     # --- Operations ---------------------------------------------------------------------------------------------------
@@ -150,10 +152,12 @@ class CallsInFlight(Groups):
         if (self.closed and kind != REVOKE) or self._is_over():
             self.driver.fail(write.waiter, self._abandoned())
         else:
-            self.place(write)
+            self.route(write)
         return write
 
-    async def written(self, kind: int, key: bytes, value: bytes = b"", turn: int = 0, is_urgent: bool = False) -> Any:
+    async def execute_write(
+        self, kind: int, key: bytes, value: bytes = b"", turn: int = 0, is_urgent: bool = False
+    ) -> Any:
         """Make a write, and return its outcome. If this coroutine is cancelled, give up the write."""
         write = self.write(kind, key, value, is_urgent)
         write.turn = turn
@@ -164,55 +168,55 @@ class CallsInFlight(Groups):
             raise
 
     def give_up(self, write: Write) -> None:
-        """Give up a write because its caller no longer waits. Note in `unfinished` if it may have been executed."""
+        """Give up a write because its caller no longer waits. Note in `partial_effect` if it may have been executed."""
         if write.sent_in is not None and write.writer is not None:
-            self.unfinished = MAY_STILL_HAPPEN
-            write.writer.note_late()
+            self.partial_effect = MAY_STILL_APPLY
+            write.writer.note_abandoned()
         write.give_up()
 
-    def place(self, write: Write) -> None:
+    def route(self, write: Write) -> None:
         """Pass a write to the partition that owns its key, once the map is known."""
         if self.router.map is not None:
             self.writer(self.router.group_of(write.key)).add(write)
             return
-        write.queue = self._homeless
-        self._homeless[write] = None
-        if len(self._homeless) == 1:
-            self.works.start(self._place_all())
+        write.queue = self._unrouted
+        self._unrouted[write] = None
+        if len(self._unrouted) == 1:
+            self.tasks.start(self._place_all())
 
     async def _place_all(self) -> None:
         try:
-            await self._learning.wait()
+            await self._map_fetch.wait()
         except (Exception, self.driver.cancelled) as error:
-            self._abandon(self._homeless, self.final(error))
+            self._abandon(self._unrouted, self.final_error(error))
             if not isinstance(error, (*self._errors, self.driver.cancelled)):
                 raise  # of a signal handler, or a fault in this code
             return
-        homeless = list(self._homeless)
-        self._homeless.clear()
+        homeless = list(self._unrouted)
+        self._unrouted.clear()
         for write in homeless:
-            self.place(write)
+            self.route(write)
 
-    def ask(self, key: bytes) -> tuple[Place, Any] | None:
+    def try_get(self, key: bytes) -> tuple[ReplicaRef, Any] | None:
         """Ask for the value of a key at once, together with others that are asked for now.
 
         Return the replica that is asked, and a waiter that gets the value or an error. After one of the `retryable`
-        errors, call `get_again`. Return None if the client has to learn the map or to connect first: then call `get`.
+        errors, call `retry_get`. Return None if the client has to learn the map or to connect first: then call `get`.
         Raises InvalidArgument.
         """
         check_key(key)
         if self.router.map is None:
             return None
         group = self.router.group_of(key)
-        caller = self.at_hand(group)
+        caller = self.ready_connection(group)
         if caller is None or caller.takes_writes < codec.WRITES_VERSION:
             return None
         gets = self._gets.get(group)
         if gets is None or gets.caller is not caller:
-            gets = self._gets[group] = Gets(self, caller)
-        return (group, self.router.first(group)), gets.add(key)
+            gets = self._gets[group] = GetBatcher(self, caller)
+        return (group, self.router.preferred(group)), gets.add(key)
 
-    async def get_again(self, key: bytes, asked: Place, why: Exception) -> bytes | None:
+    async def retry_get(self, key: bytes, asked: ReplicaRef, why: Exception) -> bytes | None:
         """Return the value of a key for which this replica was asked first, but `why` was the answer."""
         group, replica = asked
         is_moved = self.router.group_of(key) != group  # then the failure says nothing about the present owner
@@ -221,9 +225,9 @@ class CallsInFlight(Groups):
 
     async def get(self, key: bytes) -> bytes | None:
         """Return the value of a key."""
-        return await self.ask_about(key, codec.GET, codec.take_value)
+        return await self.query_key(key, codec.GET, codec.take_value)
 
-    async def ask_about(self, key: bytes, command: bytes, answer_in: Callable[[Box], T]) -> T:
+    async def query_key(self, key: bytes, command: bytes, answer_in: Callable[[Box], T]) -> T:
         """Send a command whose only argument is a key. Return `answer_in(answer)`."""
         check_key(key)
         self._check_open()
@@ -232,17 +236,17 @@ class CallsInFlight(Groups):
     async def read(
         self, command: bytes, key: bytes, fields: bytes, answer_in: Callable[[Box], T], failed: Failed | None = None
     ) -> T:
-        """Send a call to the group that owns `key`, and return `answer_in(answer)`. See `retried` for `failed`."""
+        """Send a call to the group that owns `key`, and return `answer_in(answer)`. See `with_retries` for `failed`."""
 
         async def attempt(connection: Caller) -> T:
             return answer_in(await connection.call(command, fields))
 
-        with self.works:
+        with self.tasks:
             while True:
                 if self.router.map is None:
-                    await self._learning.wait()
+                    await self._map_fetch.wait()
                 try:
-                    return await self.retried(self.router.group_of(key), lambda: key, attempt, failed=failed)
+                    return await self.with_retries(self.router.group_of(key), lambda: key, attempt, failed=failed)
                 except WrongPartition:
                     failed = None  # another group owns the key now
 
@@ -257,10 +261,10 @@ class CallsInFlight(Groups):
         self._check_open()
         if start > end:
             return []
-        with self.works:
-            await self.know_map()
-            pieces: list[Part] = [Piece(*piece, end) for piece in self.router.pieces(start, None, end)]
-            return [pair for piece in await read_at_one_point(self, pieces) for pair in piece.pairs]
+        with self.tasks:
+            await self.ensure_map()
+            pieces: list[GroupRead] = [RangeRead(*piece, end) for piece in self.router.subranges(start, None, end)]
+            return [pair for piece in await read_atomically(self, pieces) for pair in piece.pairs]
 
     async def get_many(self, keys: Iterable[bytes]) -> dict[bytes, bytes | None]:
         """Return the values of keys, as of one point in time."""
@@ -269,9 +273,9 @@ class CallsInFlight(Groups):
         for key in values:
             check_key(key)
         self._check_open()
-        with self.works:
-            await self.know_map()
-            for part in await read_at_one_point(self, keys_by_group(self.router, values)):
+        with self.tasks:
+            await self.ensure_map()
+            for part in await read_atomically(self, keys_by_group(self.router, values)):
                 values.update(part.pairs)
         return values
 
@@ -281,10 +285,10 @@ class CallsInFlight(Groups):
         return self._calls_apart("watches")
 
     @property
-    def for_copies(self) -> CallsInFlight:
+    def for_live_copies(self) -> CallsInFlight:
         """The calls of live copies, which wait for servers without limit."""
         calls = self._calls_apart("copies")
-        calls.patience = None
+        calls.wait_timeout = None
         return calls
 
     @property
@@ -296,13 +300,13 @@ class CallsInFlight(Groups):
         return self._calls_apart("locks")
 
     def _calls_apart(self, purpose: str) -> CallsInFlight:
-        calls = self._apart.get(purpose)
+        calls = self._dedicated.get(purpose)
         if calls is None:
-            calls = self._apart[purpose] = CallsInFlight(self.driver, *self.router.store, self.notice)
+            calls = self._dedicated[purpose] = CallsInFlight(self.driver, *self.router.store, self.notice)
             calls.closed = calls.is_dropped = self.closed
-            calls.impatient = self.impatient
-            calls.patience = self.patience
-            calls.router.map, calls.router.only = self.router.map, self.router.only
+            calls.on_unreachable = self.on_unreachable
+            calls.wait_timeout = self.wait_timeout
+            calls.router.map, calls.router.sole_address = self.router.map, self.router.sole_address
         return calls
 
     def _check_open(self) -> None:
@@ -324,7 +328,7 @@ class CallsInFlight(Groups):
     def writer(self, group: int) -> Writer:
         writer = self._writers.get(group)
         if writer is None:
-            writer = self._writers[group] = Writer(self, group, self.place)
+            writer = self._writers[group] = Writer(self, group, self.route)
         return writer
 
     def session(self, group: int) -> Session:
@@ -336,39 +340,39 @@ class CallsInFlight(Groups):
         Calls that have no answer after CLOSE_SECONDS_MAX raise Abandoned. `waited_seconds` of these have passed.
         """
         self.closed = True
-        if self.is_copied():
+        if self.is_forked():
             return
         stop = self.driver.call_later(max(0.0, CLOSE_SECONDS_MAX - waited_seconds), self._abort)
         try:
             works = [self._release_locks(), self._end_calls()]
-            if (watches := self._apart.get("watches")) is not None:
+            if (watches := self._dedicated.get("watches")) is not None:
                 works.append(watches.drop())
-            await self.driver.together(works)
+            await self.driver.gather(works)
         finally:
             stop()
             self._give_up()
             await self.drop()
 
     async def _release_locks(self) -> None:
-        if (calls := self._apart.get("locks")) is not None:
+        if (calls := self._dedicated.get("locks")) is not None:
             calls.closed = True  # it still revokes leases
             for writer in calls._writers.values():
                 writer.give_up_grants(self._abandoned())
             releases = [each() for each in list(self.at_close)]
-            await self.driver.together([release(CLOSE_SECONDS_MAX) for release in releases if release is not None])
+            await self.driver.gather([release(CLOSE_SECONDS_MAX) for release in releases if release is not None])
             await calls.close()
 
     async def _end_calls(self) -> None:
         """Wait for the answers to all calls. Close each session when its last write has ended."""
-        await self.works.until(lambda: not self._homeless)
+        await self.tasks.until(lambda: not self._unrouted)
         closing = [self._close_session(*each) for each in self._writers.items()]
-        await self.driver.together([self.works.until(lambda: not self._has_calls()), *closing])
+        await self.driver.gather([self.tasks.until(lambda: not self._has_calls()), *closing])
 
     def _has_calls(self) -> bool:
         """Return whether a call waits for its answer."""
         connections = [link.connection for link in self._links.values()]
         return (
-            self.works.count > 0
+            self.tasks.count > 0
             or any(writer.is_due for writer in self._writers.values())
             or any(gets.is_due for gets in self._gets.values())
             or any(each is not None and each.open and not each.is_idle for each in connections)
@@ -376,19 +380,19 @@ class CallsInFlight(Groups):
 
     def _give_up(self) -> None:
         """End all calls that still wait."""
-        self.is_dropped = self.works.is_given_up = True
-        for queue in (self._homeless, *(writer.queue for writer in self._writers.values())):
+        self.is_dropped = self.tasks.is_given_up = True
+        for queue in (self._unrouted, *(writer.queue for writer in self._writers.values())):
             self._abandon(queue, self._abandoned())
         for pause in list(self._pauses):
             self.driver.succeed(pause, None)
-        for calls in self._apart.values():
+        for calls in self._dedicated.values():
             calls._give_up()
-        self.works.one_ended()
+        self.tasks.notify()
 
     def _abort(self) -> None:
         """End all calls, and close the connections on which they wait."""
         self._give_up()
-        for calls in (self, *self._apart.values()):
+        for calls in (self, *self._dedicated.values()):
             for link in calls._links.values():
                 if link.connection is not None and link.connection.open:
                     link.connection.abort()
@@ -396,25 +400,25 @@ class CallsInFlight(Groups):
     async def drop(self) -> None:
         """Close all connections, unless another process uses them."""
         self.is_dropped = True
-        if not self.is_copied():
+        if not self.is_forked():
             # Await only what is necessary: when an event loop ends, a task may not run again.
             if used := [link for link in self._links.values() if link.is_used]:
-                await self.driver.together([link.close() for link in used])
-            await self._learning.cancel()
-            await self._looking.cancel()
-            for calls in self._apart.values():
+                await self.driver.gather([link.close() for link in used])
+            await self._map_fetch.cancel()
+            await self._map_refresh.cancel()
+            for calls in self._dedicated.values():
                 await calls.drop()
 
     @property
     def is_connected(self) -> bool:
         """Whether there is a connection or a connection attempt."""
         return any(link.is_used for link in self._links.values()) or any(
-            calls.is_connected for calls in self._apart.values()
+            calls.is_connected for calls in self._dedicated.values()
         )
 
     async def _close_session(self, group: int, writer: Writer) -> None:
-        await self.works.until(lambda: not writer.has_writes)
-        connection = self._link(group, self.router.first(group)).connection
+        await self.tasks.until(lambda: not writer.has_writes)
+        connection = self._link(group, self.router.preferred(group)).connection
         index = writer.session.index
         if self._is_over() or index is None or connection is None or not connection.open:
             return
@@ -423,4 +427,4 @@ class CallsInFlight(Groups):
         except self._errors:
             pass  # the session will expire
         finally:
-            self.works.one_ended()
+            self.tasks.notify()

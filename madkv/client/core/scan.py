@@ -31,19 +31,19 @@ if TYPE_CHECKING:
     from madkv.client.core.router import Router
     from madkv.wire.pending_calls import Caller
 
-ANSWERS_MAX = 16
+RESPONSES_MAX = 16
 """After this many answers, the client asks for changes before it reads on. Servers keep a limited number of them."""
 ROUNDS_WITHOUT_TURN = 3
 """After this many rounds with news, the leaders hold writes back."""
 TOO_OLD = "a server is too old for get_many: upgrade all nodes"
 
 
-class Part:
+class GroupRead:
     """What a read needs from one group. The calls of all parts are made at the same time."""
 
     __slots__ = (
         *("_answers", "_before", "_changed", "_first", "_is_read", "_position"),
-        *("connection", "done", "group", "has_news"),
+        *("connection", "done", "group", "has_changes"),
     )
 
     def __init__(self, group: int, first: bytes, before: bytes) -> None:
@@ -53,13 +53,13 @@ class Part:
         self._before = before
         self.done = False
         """Whether the part is known as it was at one moment."""
-        self.has_news = False
-        """Whether something was read or has changed since `look_again`."""
+        self.has_changes = False
+        """Whether something was read or has changed since `start_round`."""
         self.connection: Caller | None = None
         """Where the last call was made."""
-        self._start_anew()
+        self._reset()
 
-    def _start_anew(self) -> None:
+    def _reset(self) -> None:
         self._is_read = False
         self._answers = 0  # those that have come since everything was as of one moment
         self._position: bytes | None = None
@@ -80,14 +80,14 @@ class Part:
         """The range that has all keys of this part."""
         return self._first, self._before
 
-    def look_again(self) -> None:
+    def start_round(self) -> None:
         """Ask for news in the next call."""
-        self.has_news = False
+        self.has_changes = False
         self.done = self._position is None
 
     @property
     def _needs_changes(self) -> bool:
-        return self._position is not None and (self._is_read or self._answers >= ANSWERS_MAX)
+        return self._position is not None and (self._is_read or self._answers >= RESPONSES_MAX)
 
     def request(self) -> tuple[bytes, bytes]:
         """Return the command and the fields of the next call."""
@@ -106,7 +106,7 @@ class Part:
         if not self._answers:
             self._position = answer.get(b"position")
         self._answers += 1
-        self.has_news = True
+        self.has_changes = True
         self.done = self._is_read and (self._answers == 1 or self._position is None)
 
     def _take_changes(self, answer: Box) -> None:
@@ -120,13 +120,13 @@ class Part:
         for _, changed in entries:
             news = self._own(changed)
             self._changed.update(news)
-            self.has_news = self.has_news or bool(news)
+            self.has_changes = self.has_changes or bool(news)
         if b"more" not in answer:
             self._answers, self.done = 1, self._is_read
 
     def begin_again(self) -> None:
         """Read everything again."""
-        self._start_anew()
+        self._reset()
 
     def restart(self) -> None:
         """Drop what cannot be continued on another connection."""
@@ -136,7 +136,7 @@ class Part:
         if self._needs_changes:
             self.begin_again()
 
-    def divided(self, router: Router) -> list[Part]:
+    def divided(self, router: Router) -> list[GroupRead]:
         """Return parts for the present owners of what the group has refused, and before them this part for the rest."""
         raise NotImplementedError
 
@@ -153,7 +153,7 @@ class Part:
         return changed
 
 
-class Piece(Part):
+class RangeRead(GroupRead):
     """The part of a scan that one group answers, from `begin` until before `before`, or to `end` if `before` is None.
 
     The answer comes in pages. A group can own fewer or more keys than the map says. If it owns fewer, the next request
@@ -212,7 +212,7 @@ class Piece(Part):
         del self._pairs[self._kept :]
         self._cursor = None
         if self._begin == self._first:
-            self._start_anew()
+            self._reset()
 
     def begin_again(self) -> None:
         self._begin, self._kept = self._first, 0
@@ -222,8 +222,8 @@ class Piece(Part):
         super().refused()
         self.restart()  # the group may still own a part of it, and other groups the rest
 
-    def divided(self, router: Router) -> list[Part]:
-        rest = [Piece(*piece, self._end) for piece in router.pieces(self._begin, self._limit, self._end)]
+    def divided(self, router: Router) -> list[GroupRead]:
+        rest = [RangeRead(*piece, self._end) for piece in router.subranges(self._begin, self._limit, self._end)]
         if self._begin == self._first:
             return [*rest]
         self._before = self._limit = self._begin
@@ -232,7 +232,7 @@ class Piece(Part):
         return [self, *rest]
 
 
-class Keys(Part):
+class KeysRead(GroupRead):
     """The keys of `get_many` that one group owns."""
 
     __slots__ = ("_all", "_left", "_values")
@@ -275,7 +275,7 @@ class Keys(Part):
         self._left = self._all
         self._values = {}
 
-    def divided(self, router: Router) -> list[Part]:
+    def divided(self, router: Router) -> list[GroupRead]:
         rest = keys_by_group(router, self._left)
         if not self._values:
             return rest
@@ -288,15 +288,15 @@ class Keys(Part):
         return [change for change in changed if change[0] in self._values]
 
 
-def keys_by_group(router: Router, keys: Iterable[bytes]) -> list[Part]:
+def keys_by_group(router: Router, keys: Iterable[bytes]) -> list[GroupRead]:
     """Return the parts of a `get_many`."""
     owned: dict[int, list[bytes]] = {}
     for key in keys:
         owned.setdefault(router.group_of(key), []).append(key)
-    return [Keys(group, each) for group, each in owned.items()]
+    return [KeysRead(group, each) for group, each in owned.items()]
 
 
-async def read_at_one_point(groups: Groups, parts: list[Part]) -> list[Part]:
+async def read_atomically(groups: Groups, parts: list[GroupRead]) -> list[GroupRead]:
     """Make the calls of all parts until they show the same point in time. Return the parts, which may be others."""
     parts = await _read_all(groups, parts)
     turns: Turns | None = None
@@ -304,9 +304,9 @@ async def read_at_one_point(groups: Groups, parts: list[Part]) -> list[Part]:
     try:
         while len(parts) > 1:
             for part in parts:
-                part.look_again()
+                part.start_round()
             parts = await _read_all(groups, parts)
-            if not any(part.has_news for part in parts):
+            if not any(part.has_changes for part in parts):
                 break
             rounds += 1
             if not rounds % ROUNDS_WITHOUT_TURN:
@@ -319,17 +319,17 @@ async def read_at_one_point(groups: Groups, parts: list[Part]) -> list[Part]:
                     await turns.values([key], [whole])
     finally:
         if turns is not None:
-            turns.end()
+            turns.release()
     return parts
 
 
-async def _read_all(groups: Groups, parts: list[Part]) -> list[Part]:
+async def _read_all(groups: Groups, parts: list[GroupRead]) -> list[GroupRead]:
     if len(parts) == 1:
         return await _read(groups, parts[0])
-    return [part for found in await groups.driver.together([_read(groups, each) for each in parts]) for part in found]
+    return [part for found in await groups.driver.gather([_read(groups, each) for each in parts]) for part in found]
 
 
-async def _read(groups: Groups, part: Part) -> list[Part]:
+async def _read(groups: Groups, part: GroupRead) -> list[GroupRead]:
     """Make the calls of a part until it is done. Return it, and further ones if other groups own some of its keys."""
 
     async def attempt(connection: Caller) -> None:
@@ -346,7 +346,7 @@ async def _read(groups: Groups, part: Part) -> list[Part]:
     if part.done:
         return [part]
     try:
-        await groups.retried(part.group, lambda: part.begin, attempt)
+        await groups.with_retries(part.group, lambda: part.begin, attempt)
         return [part]
     except WrongPartition:
         return await _read_all(groups, part.divided(groups.router))

@@ -71,7 +71,7 @@ class Session:
         self._next_client_id: bytes | None = None  # replaces `client_id` when no call needs the current session
         self._is_one_given_up = False  # whether a write of the current session ended without its answer
 
-    def renewed(self) -> "Session":
+    def rebuilt(self) -> "Session":
         """Return a Session that continues after an exception at any line. It closes this one before it begins."""
         new = Session()
         new.boot = self.boot
@@ -120,17 +120,17 @@ class Session:
         self._next_sequence = sequence + 1
         self._waiting[sequence] = call
 
-    def next_alone(self) -> int:
+    def next_fast_sequence(self) -> int:
         """Return the next sequence number, for a call that is sent at once while no other waits.
 
-        If its answer does not come at once, call `begun_alone`.
+        If its answer does not come at once, call `adopt_fast`.
         """
         sequence = self._next_sequence
         self._next_sequence = sequence + 1
         return sequence
 
-    def begun_alone(self, call: Call) -> None:
-        """Add a call that was sent with the last number of `next_alone`."""
+    def adopt_fast(self, call: Call) -> None:
+        """Add a call that was sent with the last number of `next_fast_sequence`."""
         call.sequence = self._next_sequence - 1
         self._waiting[call.sequence] = call
         self.sending(call)
@@ -149,7 +149,7 @@ class Session:
         """Note that the answer to the call has arrived. Call `end` afterwards."""
         call.sent_in = None
 
-    def end(self, call: Call) -> None:
+    def finish(self, call: Call) -> None:
         """Forget a call. If it was sent and not `answered`, its caller has given it up."""
         if call.sent_in == self._incarnation:  # do this first: Ctrl-C may interrupt at any point
             self._is_one_given_up = True
@@ -175,7 +175,7 @@ class Session:
         connection to the group.
         """
         if self.boot is not None and boot != self.boot:
-            self._start_anew()
+            self._reset()
             self.to_close = None
             for call in self._waiting.values():
                 call.sent_in = None
@@ -209,7 +209,7 @@ class Session:
         Raises OutcomeUnknown if an earlier attempt may have been executed.
         """
         if self.index == index:
-            self._start_anew()
+            self._reset()
         if call.uncertain:
             raise OutcomeUnknown(_UNKNOWN)
         call.sent_in = None
@@ -237,9 +237,9 @@ class Session:
             return
         if self._is_one_given_up and self.index is not None:
             self.to_close = self.index
-        self._start_anew()
+        self._reset()
 
-    def _start_anew(self) -> None:
+    def _reset(self) -> None:
         self.index = None
         self._incarnation += 1
         self._is_one_given_up = False

@@ -36,14 +36,14 @@ class Turns:
             return values
 
         try:
-            return await groups.retried(group, lambda: first, attempt)
+            return await groups.with_retries(group, lambda: first, attempt)
         except WrongPartition:
             return {}
 
-    def end(self, but: int | None = None) -> None:
+    def release(self, but: int | None = None) -> None:
         """End all turns, except that in the group `but`."""
         for group in [group for group in self.numbers if group != but]:
             turn = self.numbers.pop(group)
-            caller = self._groups.at_hand(group)
+            caller = self._groups.ready_connection(group)
             if caller is not None and caller.takes_writes >= codec.TURN_VERSION:
                 caller.send(codec.unanswered(codec.TURN, codec.integer(b"turn", turn)))

@@ -20,9 +20,9 @@ if TYPE_CHECKING:
     from madkv.wire.pending_calls import Answered
 
 
-AT_ONCE: int = getattr(socket, "MSG_DONTWAIT", 0)
+DONT_WAIT: int = getattr(socket, "MSG_DONTWAIT", 0)
 """Makes one call to a socket not wait. Windows does not have it."""
-_DIRECT_WAIT = struct.pack("ll", 0, 250_000)
+_RECV_TIMEOUT = struct.pack("ll", 0, 250_000)
 """How long `recv` waits for an answer, as a `struct timeval`. Then the event loop waits, which also notices the loss of
 the reader."""
 
@@ -49,16 +49,16 @@ class Connection(Caller):
         loop.files[self._fd] = self
 
     def wait_directly(self) -> None:
-        """Let `ask` wait in `recv`, which saves the poll before it, if the system can do this.
+        """Let `call_fast` wait in `recv`, which saves the poll before it, if the system can do this.
 
         This is for programs without timeouts, and without signal handlers that return: `recv` would begin to wait again
         after each signal.
         """
         try:
-            self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, _DIRECT_WAIT)
+            self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, _RECV_TIMEOUT)
         except OSError:
             return
-        if AT_ONCE:
+        if DONT_WAIT:
             self.socket.setblocking(True)
             self._waits = True
 
@@ -73,10 +73,10 @@ class Connection(Caller):
         """
         if not self._poll.poll(0):
             return True
-        self.happened(READABLE)
+        self.on_events(READABLE)
         return self.open and not self._poll.poll(0)
 
-    def ask(self, command: bytes, fields: bytes, name: bytes) -> bytes | None:
+    def call_fast(self, command: bytes, fields: bytes, name: bytes) -> bytes | None:
         """Send a call while no other is in flight. Return the field `name` of its answer, which has no other fields.
 
         This takes the shortest way: the system takes the whole call at once, and soon returns a short answer. Return
@@ -87,7 +87,7 @@ class Connection(Caller):
         began = time.monotonic()
         sent, received = 0, None
         try:
-            sent = self.socket.send(data, AT_ONCE)
+            sent = self.socket.send(data, DONT_WAIT)
             if sent == len(data) and (
                 self._waits or self._loop.is_readable(self._fd, self._poll, began, self.try_seconds)
             ):
@@ -107,7 +107,7 @@ class Connection(Caller):
         return None
 
     def resume(self, command: bytes, answered: Answered) -> None:
-        """Continue the last call of `ask`, whose answer is missing or unusual. See `post` for `answered`."""
+        """Continue the last call of `call_fast`, whose answer is missing or unusual. See `post` for `answered`."""
         began, data, sent, received = self._begun
         self._outgoing = data[sent:]
         self.sent(began, data, command, answered)
@@ -146,13 +146,13 @@ class Connection(Caller):
         """The events for which the connection waits."""
         return READABLE | WRITABLE if self._outgoing else READABLE
 
-    def happened(self, events: int) -> None:
+    def on_events(self, events: int) -> None:
         """Send and receive what is possible now."""
         if self._outgoing:
             self._send()
         if events & ~WRITABLE:
             try:
-                received = self.socket.recv(READ_BYTES, AT_ONCE)
+                received = self.socket.recv(READ_BYTES, DONT_WAIT)
             except BlockingIOError:
                 return
             except OSError as error:
@@ -176,7 +176,7 @@ class Connection(Caller):
 
     def _send(self) -> None:
         try:
-            self._outgoing = self._outgoing[self.socket.send(self._outgoing, AT_ONCE) :]
+            self._outgoing = self._outgoing[self.socket.send(self._outgoing, DONT_WAIT) :]
         except OSError as error:
             if not is_from_system(error):
                 raise

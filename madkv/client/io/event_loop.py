@@ -17,22 +17,22 @@ from collections import deque
 from functools import partial
 
 from madkv.client.core.driver import Driver
-from madkv.client.core.groups import CLOSED, COPIED
+from madkv.client.core.groups import CLOSED, FORKED
 from madkv.client.io.system import (
     READABLE,
     READER_GONE,
     WRITABLE,
     check_files,
+    monotonic_seconds,
     new_client_id,
     new_poll,
     process_mark,
-    seconds_passed,
 )
 from madkv.errors import Abandoned, MadKVError, ProtocolError, TimedOut
 from madkv.limits import CONNECT_SECONDS_MAX, NEXT_ADDRESS_SECONDS
 
 READ_BYTES = 1 << 16
-LOOK_UP_SECONDS = 1.0
+ABANDON_POLL_SECONDS = 1.0
 """How often the loop looks whether another thread has abandoned it while it has no connection."""
 _SOCKET_PACKAGES = "madkv", "socket", "ssl", "gevent", "eventlet"
 """Those that make the system calls."""
@@ -140,10 +140,10 @@ class Task:
 class Event:
     """A socket that waits for one event."""
 
-    def __init__(self, sock: Any, wants: int, happened: Callable[[int], object]) -> None:
+    def __init__(self, sock: Any, wants: int, on_events: Callable[[int], object]) -> None:
         self.socket = sock
         self.wants = wants
-        self.happened = happened
+        self.on_events = on_events
 
 
 class Loop(Driver):
@@ -153,7 +153,7 @@ class Loop(Driver):
     cancelled: type[BaseException] = Cancelled
     process_mark = staticmethod(process_mark)
     new_client_id = staticmethod(new_client_id)
-    now = staticmethod(seconds_passed)
+    now = staticmethod(monotonic_seconds)
 
     def __init__(self, connector: Connector, abandon_fd: int | None = None) -> None:
         """See `connector`. `abandon_fd` is a file from which another process reads."""
@@ -170,7 +170,7 @@ class Loop(Driver):
         self._is_abandoned = False
         self._process = self.process_mark()
 
-    def renewed(self) -> Loop:
+    def rebuilt(self) -> Loop:
         """Return a new loop with the same settings."""
         new = Loop(self._connection_of, self._abandon_fd)
         new.check_files = self.check_files
@@ -229,12 +229,12 @@ class Loop(Driver):
         if self._is_abandoned:
             raise Abandoned(CLOSED)
         if self._process != self.process_mark():  # this process was forked in the middle of a call
-            raise Abandoned(COPIED)
+            raise Abandoned(FORKED)
         now = time.monotonic()
         if self.deadline is not None and now >= self.deadline:
             raise TimedOut("no answer in time")
         poll = self.new_poll()
-        until = [now + LOOK_UP_SECONDS, *(when for when, _ in self._timers.values())]
+        until = [now + ABANDON_POLL_SECONDS, *(when for when, _ in self._timers.values())]
         if self.deadline is not None:
             until.append(self.deadline)
         for fd, file in self.files.items():
@@ -243,7 +243,7 @@ class Loop(Driver):
             if fd == self._abandon_fd:
                 raise Abandoned(READER_GONE)
             if fd in self.files:
-                self.files[fd].happened(events)
+                self.files[fd].on_events(events)
 
     async def event(self, sock: Any, wants: int, ends: float) -> None:
         """Wait for an event on a socket, such as the end of a connection attempt. Raises Unreachable if it is late."""

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from functools import partial
 
-from madkv.client.core.scan import Piece
-from madkv.client.core.writer import Write
+from madkv.client.core.scan import RangeRead
+from madkv.client.core.write_queue import Write
 from madkv.errors import MadKVError, TimedOut, WriteTimedOut, WrongPartition
 from madkv.wire import codec
 from madkv.wire.boxes import blob
@@ -31,14 +31,14 @@ _FOUND = {b"\0": False, b"\1": True}
 """The encoded outcomes of a single Put or Delete."""
 
 
-class PlainCalls:
+class FastPath:
     """The calls, sessions and connections of one thread. Only one call may run at a time."""
 
     def __init__(self, loop: Loop, calls: CallsInFlight) -> None:
         """`calls` belong to this loop."""
         self.loop = loop
         self.calls = calls
-        self._at_hand: dict[int, Connection] = {}
+        self._connections: dict[int, Connection] = {}
         """By partition: an idle connection to its leader. Everything but the shortest way may change that."""
 
     def get(self, key: bytes) -> bytes | None:
@@ -48,19 +48,19 @@ class PlainCalls:
         if caller is None:
             return self.run(calls.get(key))
         size = len(key)
-        value = caller.ask(codec.GET, b"\0\3key%c%c%b" % (size >> 8, size & 255, key), b"value")
+        value = caller.call_fast(codec.GET, b"\0\3key%c%c%b" % (size >> 8, size & 255, key), b"value")
         if value is not None:
             return value
-        self._at_hand.clear()
+        self._connections.clear()
         waiter = self.loop.waiter()
         caller.resume(codec.GET, partial(caller.answer, waiter, codec.GET))
         group = calls.router.group_of(key)
-        asked = group, calls.router.first(group)
+        asked = group, calls.router.preferred(group)
         try:
             return codec.take_value(self.loop.wait(waiter))
         except calls.retryable as why:
             failure = why.with_traceback(None)
-        return self.run(calls.get_again(key, asked, failure))
+        return self.run(calls.retry_get(key, asked, failure))
 
     def write(self, kind: int, key: bytes, value: bytes) -> Any:
         """Make a write, and return its outcome."""
@@ -71,10 +71,10 @@ class PlainCalls:
             writer = calls.writer(group)
             session = writer.session
             index = session.index
-            if index is not None and session.is_free and not calls.late and caller.is_quiet():
-                sequence = session.next_alone()
+            if index is not None and session.is_free and not calls.abandoned_sessions and caller.is_quiet():
+                sequence = session.next_fast_sequence()
                 data = blob(b"writes", encode_write(index, kind, sequence, key, value))
-                outcome = caller.ask(codec.WRITE, data, b"outcomes")
+                outcome = caller.call_fast(codec.WRITE, data, b"outcomes")
                 if kind != SWAP:
                     if outcome in _FOUND:
                         return _FOUND[outcome]
@@ -82,30 +82,30 @@ class PlainCalls:
                     return None
                 elif outcome is not None and outcome[:1] == b"\3":
                     return outcome[5:]
-                self._at_hand.clear()
+                self._connections.clear()
                 write = Write(kind, key, value)
                 write.waiter = self.loop.waiter()
                 writer.adopt(write)
-                replica = calls.router.first(group)
+                replica = calls.router.preferred(group)
                 caller.resume(codec.WRITE, partial(writer.answered, index, sequence, replica, [write]))
                 return self._outcome(write)
-        self._at_hand.clear()
+        self._connections.clear()
         return self._outcome(calls.write(kind, key, value))
 
     def scan(self, start: bytes, end: bytes) -> list[codec.Pair]:
         """Return all pairs with start <= key <= end."""
         calls = self.calls
         caller = self._caller(start)
-        if caller is not None and len(pieces := calls.router.pieces(start, None, end)) == 1:
-            self._at_hand.clear()
-            piece = Piece(*pieces[0], end)
+        if caller is not None and len(pieces := calls.router.subranges(start, None, end)) == 1:
+            self._connections.clear()
+            piece = RangeRead(*pieces[0], end)
             try:
                 while not piece.done:
                     piece.take(self.loop.wait(caller.call(*piece.request())))
                 return piece.pairs
             except calls.retryable as why:  # begin again, and retry
-                if isinstance(why, WrongPartition) and calls.router.misplaced(why.epoch):
-                    self.run(calls.know_newer_map())  # the server says it only once
+                if isinstance(why, WrongPartition) and calls.router.needs_newer_map(why.epoch):
+                    self.run(calls.await_newer_map())  # the server says it only once
         return self.run(calls.scan(start, end))
 
     def read_page(self, pages: Pages) -> None:
@@ -115,8 +115,8 @@ class PlainCalls:
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine of `calls`, and return its result."""
-        self._at_hand.clear()
-        self.calls.last_wait = self.calls.unfinished = ""
+        self._connections.clear()
+        self.calls.last_wait = self.calls.partial_effect = ""
         try:
             return self.loop.run(work)
         except TimedOut as why:
@@ -126,7 +126,7 @@ class PlainCalls:
         """Return the error for a call that has taken too long."""
         calls = self.calls
         text = f"{why} from {calls.last_wait}" if calls.last_wait else str(why)
-        return WriteTimedOut(f"{text}; {calls.unfinished}") if calls.unfinished else TimedOut(text)
+        return WriteTimedOut(f"{text}; {calls.partial_effect}") if calls.partial_effect else TimedOut(text)
 
     def close(self, waited_seconds: float = 0.0) -> None:
         """Close all sessions and connections. See `CallsInFlight.close`."""
@@ -138,11 +138,11 @@ class PlainCalls:
         finally:
             self.loop.close()
 
-    def renewed(self) -> PlainCalls:
+    def rebuilt(self) -> FastPath:
         """Return calls that continue after an exception of a signal handler has interrupted these at any line."""
         self.loop.close()
-        loop = self.loop.renewed()
-        return PlainCalls(loop, self.calls.renewed(loop))
+        loop = self.loop.rebuilt()
+        return FastPath(loop, self.calls.rebuilt(loop))
 
     def __del__(self) -> None:
         if (loop := self.__dict__.get("loop")) is not None:
@@ -154,9 +154,9 @@ class PlainCalls:
         if partitions is None:
             return None
         group = partitions.partition_of(key)
-        caller = self._at_hand.get(group)
+        caller = self._connections.get(group)
         if caller is None:
-            caller = self.calls.at_hand(group)
+            caller = self.calls.ready_connection(group)
             if (
                 caller is None
                 or caller.certified is not None
@@ -164,7 +164,7 @@ class PlainCalls:
                 or caller.takes_writes < codec.WRITES_VERSION
             ):
                 return None
-            self._at_hand[group] = caller
+            self._connections[group] = caller
         return caller
 
     def _outcome(self, write: Write) -> Any:
@@ -172,6 +172,6 @@ class PlainCalls:
         try:
             return self.loop.wait(write.waiter)
         except TimedOut as late:
-            self.calls.unfinished = ""
+            self.calls.partial_effect = ""
             self.calls.give_up(write)
             raise self._late(late) from None  # a variable with the error would keep this frame alive

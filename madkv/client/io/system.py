@@ -54,7 +54,7 @@ def new_poll() -> "Poll":
     return select.poll() if hasattr(select, "poll") else SelectPoll()
 
 
-def has_signs_of_readers(fd: int) -> bool:
+def reports_reader_loss(fd: int) -> bool:
     """Return whether the system reports that a file has lost its reader. macOS does not for some kinds of files."""
     poll = new_poll()
     poll.register(fd, 0)
@@ -91,7 +91,7 @@ def process_mark() -> tuple[int, int]:
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
 
 
-def seconds_passed() -> float:
+def monotonic_seconds() -> float:
     """Return the time in seconds from an arbitrary start, including the time in which the machine slept.
 
     On Linux, `time.monotonic` stops while the machine sleeps.

@@ -26,7 +26,7 @@ from madkv.tls import (
 )
 
 
-def context_of(files: TLSFiles) -> ssl.SSLContext:
+def ssl_context(files: TLSFiles) -> ssl.SSLContext:
     """Return the context for connections with these files. Raises InvalidArgument for unusable files."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
@@ -61,7 +61,7 @@ def fresh_context(files: TLSFiles) -> ssl.SSLContext:
     """Return the context for a further connection. Raises TLSError, after which the client retries: the files may be
     incomplete while an operator replaces them."""
     try:
-        return context_of(files)
+        return ssl_context(files)
     except InvalidArgument as error:
         raise TLSError(str(error)) from None
 

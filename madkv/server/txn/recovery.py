@@ -53,12 +53,12 @@ class OtherPartitions:
                 self._managers(),
                 lambda line: self.log.info("to end transactions across partitions: {line}", line=line),
             )
-        await calls.know_map()
+        await calls.ensure_map()
         assert calls.router.map is not None
         if partition >= len(calls.router.map.replicas):
             return bytes(len(steps))  # it has decided nothing
         fields = blob(b"steps", encode_steps(steps))
-        answer = await calls.retried(partition, lambda: b"", lambda caller: caller.call(codec.SETTLE, fields))
+        answer = await calls.with_retries(partition, lambda: b"", lambda caller: caller.call(codec.SETTLE, fields))
         return codec.take_answer_field(answer, b"answers")
 
     async def close(self) -> None:
