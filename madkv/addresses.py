@@ -1,4 +1,4 @@
-"""Network addresses as users write them: HOST:PORT."""
+"""Parses and formats network addresses of the form HOST:PORT."""
 
 from collections.abc import Mapping
 
@@ -8,13 +8,13 @@ from madkv.limits import HOST_CHARACTERS_MAX
 Address = tuple[str, int]
 """Host name or IP address, and TCP port."""
 WILDCARDS = ("0.0.0.0", "::")
-"""Hosts that stand for all addresses of a machine."""
+"""Wildcard hosts, which bind all interfaces."""
 
 
 def parse_address(text: str, *, port_min: int = 1) -> Address:
-    """Read `host:port` or `[ipv6]:port`.
+    """Parse `host:port` or `[ipv6]:port`.
 
-    Raises InvalidArgument with one line that says what an address looks like.
+    Raises InvalidArgument with a message that shows the expected form.
     """
     host, colon, port = text.strip().rpartition(":")
     if host.startswith("[") and host.endswith("]"):
@@ -29,9 +29,9 @@ def parse_address(text: str, *, port_min: int = 1) -> Address:
 
 
 def parse_addresses(text: str) -> list[Address]:
-    """Read addresses that are separated by commas, also with spaces. A comma may follow the last one.
+    """Parse a comma-separated list of addresses. Spaces and a trailing comma are allowed.
 
-    Raises InvalidArgument, also for duplicates.
+    Raises InvalidArgument if an address is malformed or duplicated.
     """
     parts = text.split(",")
     if len(parts) > 1 and not parts[-1].strip():
@@ -46,24 +46,24 @@ def parse_addresses(text: str) -> list[Address]:
 
 
 def parse_nodes(text: str) -> dict[str, Address]:
-    """Read NODE=HOST:PORT for each node, separated by commas. Raises InvalidArgument."""
+    """Parse a comma-separated list of NODE=HOST:PORT. Raises InvalidArgument."""
     words = [each.partition("=") for each in text.split(",")]
     return {name.strip(): parse_address(where) for name, _, where in words}
 
 
 def show_nodes(addresses: Mapping[str, Address]) -> str:
-    """Return the addresses of nodes as text that `parse_nodes` reads."""
+    """Format node addresses; the inverse of `parse_nodes`."""
     return ",".join(f"{name}={show_address(address)}" for name, address in addresses.items())
 
 
 def _is_host(text: str) -> bool:
-    """Return whether this can be a host name or an IP address.
+    """Return whether this is a syntactically valid host name or IP address.
 
     Without this check, a name that cannot be encoded would fail later, with an error that does not mention the name.
     """
     if len(text) > HOST_CHARACTERS_MAX:
-        return False  # Python's IDNA codec needs quadratic time: minutes for the longest label that a box can carry
-    if text.isascii():  # checked here, since a client would spend more time on the import of the codec than on the rest
+        return False  # Python's IDNA codec is quadratic: it takes minutes on the longest label that fits in a box
+    if text.isascii():  # validated by hand, because importing the codec would dominate a client's start-up time
         if not all(0 < len(label) < 64 for label in text.removesuffix(".").split(".")):
             return False
     else:
@@ -75,11 +75,11 @@ def _is_host(text: str) -> bool:
 
 
 def show_address(address: Address) -> str:
-    """Return an address as text that `parse_address` reads."""
+    """Format an address; the inverse of `parse_address`."""
     host, port = address
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def is_loopback(host: str) -> bool:
-    """Return whether only processes on the same machine can connect to this host."""
+    """Return whether this host is reachable only from the same machine."""
     return host in ("localhost", "::1") or host.startswith("127.")

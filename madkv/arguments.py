@@ -1,11 +1,11 @@
-"""Checks of keys, values and bounds, for clients and servers. They raise InvalidArgument, with one line."""
+"""Validates keys, values and range bounds, on clients and servers alike. All checks raise InvalidArgument."""
 
 from madkv.errors import InvalidArgument
 from madkv.limits import KEY_BYTES_MAX, KEY_BYTES_MIN, VALUE_BYTES_MAX
 
 
 def check_key(key: bytes) -> None:
-    """Check that a key has 1 to 511 bytes."""
+    """Check that a key is 1 to 511 bytes long."""
     if not isinstance(key, bytes):
         raise InvalidArgument(f"keys and values are bytes; this key is of type {type(key).__name__}")
     if not KEY_BYTES_MIN <= len(key) <= KEY_BYTES_MAX:
@@ -13,13 +13,13 @@ def check_key(key: bytes) -> None:
 
 
 def check_keys(keys: object) -> None:
-    """Check that the argument of `get_many` can have keys, and is not a single one."""
+    """Check that the argument of `get_many` is an iterable of keys rather than a single key."""
     if isinstance(keys, (bytes, str)) or not hasattr(keys, "__iter__"):
         raise InvalidArgument(f"get_many takes a list of keys, not {type(keys).__name__}")
 
 
 def check_value(value: bytes) -> None:
-    """Check that a value has at most 1 MiB."""
+    """Check that a value is at most 1 MiB long."""
     if not isinstance(value, bytes):
         raise InvalidArgument(f"keys and values are bytes; this value is of type {type(value).__name__}")
     if len(value) > VALUE_BYTES_MAX:
@@ -27,7 +27,7 @@ def check_value(value: bytes) -> None:
 
 
 def check_seconds(name: str, seconds: float, least: float, most: float) -> None:
-    """Check a time in seconds that the user has given as the argument `name`."""
+    """Check that the duration passed as argument `name` is within bounds."""
     if isinstance(seconds, (int, float)) and least <= seconds <= most:
         return
     bounds = f"{least:g} or more" if most == float("inf") else f"{least:,} to {most:,}"
@@ -35,7 +35,7 @@ def check_seconds(name: str, seconds: float, least: float, most: float) -> None:
 
 
 def check_scan(start: bytes, end: bytes, what: str = "scan") -> None:
-    """Check that the bounds of a scan are at most as long as keys. Unlike keys, they may be empty."""
+    """Check that the bounds of a scan do not exceed the key size limit. Unlike keys, they may be empty."""
     if not (isinstance(start, bytes) and isinstance(end, bytes)):
         raise InvalidArgument(f"the bounds of a {what} are bytes")
     longest = max(len(start), len(end))
@@ -44,10 +44,9 @@ def check_scan(start: bytes, end: bytes, what: str = "scan") -> None:
 
 
 def range_of(start: bytes | None, end: bytes | None, prefix: bytes | None) -> tuple[bytes, bytes | None]:
-    """Return the first key of a range, and the key before which it ends; None if it has no end.
+    """Convert the range arguments of a client method to an inclusive start and an exclusive end (None if unbounded).
 
-    The arguments are those of the client's methods. `end` itself belongs to the range. Without arguments, the range has
-    all keys.
+    The argument `end` is inclusive. Without arguments, the range covers all keys.
     """
     if prefix is None:
         check_scan(b"" if start is None else start, b"" if end is None else end, "range")

@@ -1,4 +1,4 @@
-"""The output and the end of commands. A command's work is done even if its output cannot be written."""
+"""Output and exit statuses of commands. A command completes its work even if its output cannot be written."""
 
 import os
 import sys
@@ -6,35 +6,34 @@ import time
 from collections.abc import Callable
 from typing import TextIO
 
-from madkv.errors import InvalidArgument, MadKVError, NotSeen
+from madkv.errors import ClusterUnreachable, InvalidArgument, MadKVError
 from madkv.os_errors import explain
 
 PROGRESS_SECONDS = 3.0
 
 
 def run(command: str, work: Callable[[], str], *others: type[MadKVError]) -> int:
-    """Print the text that `work` returns, or its error. Return the exit status.
+    """Run `work`, print its result or its error, and return the exit status.
 
-    That is 0, 1 after an error, or 2 after one of the `others`. By default these are wrong arguments, and managers that
-    do not answer.
+    The status is 0 on success, 2 for the error classes in `others`, and 1 for any other error. `others` defaults to
+    invalid arguments and unreachable managers.
     """
     try:
         done = work()
     except (MadKVError, OSError) as error:
-        return fail(command, error, 2 if isinstance(error, others or (NotSeen, InvalidArgument)) else 1)
+        return fail(command, error, 2 if isinstance(error, others or (ClusterUnreachable, InvalidArgument)) else 1)
     say(done)
     return 0
 
 
 def fail(command: str, why: object, status: int) -> int:
-    """Print an error in one line on stderr, and return the exit status."""
+    """Print a one-line error on stderr, and return the exit status."""
     tell(f"madkv {command}: {explain(why) if isinstance(why, OSError) else why}")
     return status
 
 
 def say(text: str) -> bool:
-    """Print a result. Return False, after a line on stderr, if it could not be written. A closed pipe is not an
-    error."""
+    """Print a result. If that fails, report it on stderr and return False. A closed pipe is not an error."""
     error = _print(text, sys.stdout)
     if error is None or isinstance(error, BrokenPipeError):
         return True
@@ -48,28 +47,28 @@ def tell(text: str) -> None:
 
 
 class Progress:
-    """Says when to print a line about progress: every PROGRESS_SECONDS."""
+    """Limits progress messages to one every PROGRESS_SECONDS."""
 
     def __init__(self) -> None:
-        self._told = time.monotonic()
+        self._last_printed = time.monotonic()
 
     def is_due(self) -> bool:
-        """Return whether it is time for a line, which the caller then prints."""
+        """Return whether the caller should print a progress message now."""
         now = time.monotonic()
-        is_due = now - self._told >= PROGRESS_SECONDS
+        is_due = now - self._last_printed >= PROGRESS_SECONDS
         if is_due:
-            self._told = now
+            self._last_printed = now
         return is_due
 
 
 def _print(text: str, stream: TextIO | None) -> OSError | None:
-    if stream is None:  # it was closed when the process started
+    if stream is None:  # the descriptor was already closed when the process started
         return None
     encoding = stream.encoding or "utf-8"
     try:  # file names may contain any bytes
         print(text.encode(encoding, "backslashreplace").decode(encoding), file=stream, flush=True)
     except OSError as error:
-        # Otherwise Python would try again at its end, and print a traceback.
+        # Otherwise Python would flush again at exit, and print a traceback.
         null = os.open(os.devnull, os.O_WRONLY)
         os.dup2(null, stream.fileno())
         os.close(null)

@@ -1,28 +1,28 @@
-"""All errors that MadKV raises for its users. If one of its own invariants is broken, it raises AssertionError.
+"""The errors that MadKV raises to its users. A violated internal invariant raises AssertionError instead.
 
-Errors with a `code` can be sent: a server answers with the code and one line of text, as a declared AMP error, and the
-client raises the same error again (`from_code`).
+Errors with a `code` cross the wire: a server responds with the code and a one-line description as a declared AMP error,
+and the client raises the same class (`from_code`).
 """
 
 
 class MadKVError(Exception):
-    """Base of all errors for users."""
+    """The base class of all MadKV errors."""
 
     code = b""
 
 
 class InvalidArgument(MadKVError):
-    """An argument is missing, malformed, or has a wrong size. The call was not executed. Do not retry it."""
+    """An argument is missing, malformed or out of bounds. The call was not executed. Do not retry it."""
 
     code = b"INVALID_ARGUMENT"
 
 
 class Refused(MadKVError):
-    """Base of temporary refusals. The call was not executed, and can be tried again unchanged."""
+    """The base class of transient errors. The call was not executed, and can be retried unchanged."""
 
 
 class Busy(Refused):
-    """There are too many calls, sessions or recorded answers. The call was not executed. Wait, and try it again."""
+    """There are too many calls, sessions or recorded results. The call was not executed. Back off and retry."""
 
     code = b"BUSY"
 
@@ -35,22 +35,22 @@ class NotLeader(Refused):
     def __init__(self, description: str, leader: int | None = None) -> None:
         super().__init__(description)
         self.leader = leader
-        """The number of the leader, as far as this replica knows; None if it knows of none."""
+        """The leader's replica number, as far as this replica knows; None if it knows no leader."""
 
 
 class WrongPartition(Refused):
-    """The key belongs to another group now. The call was not executed. The partition map tells which group owns it."""
+    """Another group owns the key now. The call was not executed. Refresh the partition map to find the owner."""
 
     code = b"WRONG_PARTITION"
 
     def __init__(self, description: str, epoch: int = 0) -> None:
         super().__init__(description)
         self.epoch = epoch
-        """The epoch of the map that the replica uses. An older map does not help."""
+        """The epoch of the replica's partition map. The client needs a map that is at least as new."""
 
 
 class Rejected(MadKVError):
-    """The configuration or the request does not match this cluster. Trying again does not help."""
+    """The configuration or the request does not match this cluster. Retrying does not help."""
 
     code = b"REFUSED"
 
@@ -62,17 +62,17 @@ class Removed(Rejected):
 
 
 class TooOld(Rejected):
-    """The leader of a group has a version or a format level without what was asked, so no other replica can help."""
+    """The leader's version or the group's format level does not support the request, so no replica can serve it."""
 
 
 class Interrupted(MadKVError):
-    """The replica lost its leadership or stopped before it knew the outcome. Try the same call again to learn it."""
+    """The replica stepped down or stopped before it knew the outcome. Retry the same call to learn the outcome."""
 
     code = b"INTERRUPTED"
 
 
 class Locked(Busy):
-    """A transaction across partitions has locked a key. The call was not executed. Clients see this as Busy."""
+    """A cross-partition transaction has locked a key. The call was not executed. Clients see this as Busy."""
 
 
 class UnknownSession(MadKVError):
@@ -82,86 +82,85 @@ class UnknownSession(MadKVError):
 
 
 class StaleCall(MadKVError):
-    """The sequence number is below the session's floor, so the client already has the answer. The call was not executed
-    again."""
+    """The sequence number is below the session floor, so the client already has the result. Nothing was executed."""
 
     code = b"STALE_CALL"
 
 
 class ScanExpired(MadKVError):
-    """The server no longer keeps the state that this scan or backup reads. Start again from the beginning."""
+    """The server has discarded the read view of this scan or backup. Restart it from the beginning."""
 
     code = b"SCAN_EXPIRED"
 
 
 class VersionMismatch(MadKVError):
-    """The two sides speak different versions of the protocol."""
+    """The two sides use different protocol versions."""
 
     code = b"VERSION_MISMATCH"
 
 
 class InternalError(MadKVError):
-    """The server had an unexpected failure, which its log describes. It is unknown whether the call took effect."""
+    """The server failed unexpectedly; its log has the details. The call may or may not have taken effect."""
 
     code = b"INTERNAL_ERROR"
 
 
 class ProtocolError(MadKVError):
-    """The other side sent data that does not follow the protocol. The connection cannot be used any more."""
+    """The peer violated the protocol. The connection is no longer usable."""
 
 
 class UnknownCommand(ProtocolError):
-    """The other side does not know the command. It runs an older version, or is another kind of node."""
+    """The peer does not know the command. It runs an older version, or is a different kind of node."""
 
-    code = b"UNHANDLED"  # AMP's own
+    code = b"UNHANDLED"  # defined by AMP
 
 
 class TLSError(ProtocolError):
-    """One side refuses the other's certificate, or does not use TLS. Trying again helps after this is corrected."""
+    """One side rejected the other's certificate, or does not use TLS. A retry succeeds once this is corrected."""
 
 
 class OutOfFiles(MadKVError):
-    """The process or the system has too many open files for another connection. The call was not executed."""
+    """The process or the system has no file descriptor left for a connection. The call was not executed."""
 
 
 class OutcomeUnknown(MadKVError):
-    """A write's answer was lost, and the session that recorded it has ended. The write may have taken effect or not."""
+    """A write's response was lost, and its session has expired. The write may or may not have taken effect."""
 
 
 class TimedOut(MadKVError):
-    """A call took longer than the client's time-out. Unless it is a WriteTimedOut, it has no effect, now or later."""
+    """A call exceeded the client's timeout. Unless it is a WriteTimedOut, it has no effect, now or later."""
 
 
 class WriteTimedOut(TimedOut, OutcomeUnknown):
-    """A write was sent and took longer than the client's time-out. It may have taken effect, or may still do so.
+    """A write was sent and exceeded the client's timeout. It may have taken effect, or may still do so.
 
-    It does not take effect after a later write of the same client to the same key. In a cluster, that does not hold for
-    keys of different partitions.
+    It never takes effect after a later write by the same client to the same key. In a cluster, there is no such
+    ordering between keys of different partitions.
     """
 
 
 class InUse(MadKVError):
-    """Another call of this client is running, in the code that a signal handler has interrupted. Nothing was sent."""
+    """A signal handler called the client while it was in the middle of another call. Nothing was sent."""
 
 
 class LockTaken(MadKVError):
-    """Another client held the lock for as long as this one was willing to wait."""
+    """Another client held the lock for the whole of the `wait` period."""
 
 
 class LockTimedOut(LockTaken, TimedOut):
-    """The store did not answer for as long as this client was willing to wait for a lock."""
+    """The store did not respond within the `wait` period of a lock."""
 
 
 class LeaseLost(MadKVError):
-    """The lease has ended. Or it may have ended, because the store did not answer for the whole life of the lease."""
+    """The lease has expired or was released, or it may have expired because no renewal succeeded within its TTL."""
 
 
 class LockLost(LeaseLost):
-    """The lease of a lock has ended, or may have ended. Another client may hold the lock now."""
+    """A lock's lease has expired, or may have. Another client may hold the lock now."""
 
 
 class Abandoned(MadKVError):
-    """The client was closed, or its results have no reader any more. The call may have taken effect or not."""
+    """The client was closed, or nothing reads its output any more. The call may or may not have taken effect."""
 
 
 WIRE_ERRORS: tuple[type[MadKVError], ...] = (
@@ -182,7 +181,7 @@ _BY_CODE = {error.code: error for error in WIRE_ERRORS}
 
 
 def from_code(code: bytes, description: str) -> MadKVError:
-    """Return the error with this code. For a code that this version does not know, return a ProtocolError."""
+    """Return the error with this code, or a ProtocolError if this version does not know the code."""
     kind = _BY_CODE.get(code)
     if kind is None:
         error = UnknownCommand if code == UnknownCommand.code else ProtocolError
@@ -191,10 +190,10 @@ def from_code(code: bytes, description: str) -> MadKVError:
 
 
 def shown(text: bytes, bytes_max: int = 40) -> str:
-    """Return received bytes as printable text that fits on one line of a message or log."""
+    """Format received bytes as printable text that fits on one line of a message or log."""
     line = text[:bytes_max].decode(errors="backslashreplace")
     return line if line.isprintable() else ascii(line)
 
 
-class NotSeen(MadKVError):
-    """The state of a cluster is not known: no manager answers, or the addresses are not those of its managers."""
+class ClusterUnreachable(MadKVError):
+    """The cluster's state is unknown: no manager responds, or the addresses do not belong to its managers."""

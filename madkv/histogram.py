@@ -1,4 +1,4 @@
-"""Histograms of a daemon's work. They are plain lists, so adding a value is cheap. Pure."""
+"""Histograms for a daemon's metrics. The buckets are a plain list, so recording a value is cheap. No I/O."""
 
 from bisect import bisect_left
 from collections.abc import Sequence
@@ -7,15 +7,15 @@ SECONDS = (
     *(0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025),
     *(0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0),
 )
-"""Bounds for the times of calls and commits."""
+"""Bucket bounds for request and commit latencies."""
 ENTRIES = tuple(2**power for power in range(12))
-"""Bounds for the number of log entries in a commit."""
+"""Bucket bounds for the number of log entries in a commit."""
 
 
 class Histogram:
-    """Counts values between ascending bounds and above the last one, and adds them up.
+    """Counts values in buckets with ascending upper bounds, plus an overflow bucket, and keeps their sum.
 
-    One thread at a time may add. Any thread may read, but `counts` and `total` may belong to different moments.
+    Only one thread may add at a time. Any thread may read, but `counts` and `total` are not updated atomically.
     """
 
     __slots__ = ("bounds", "counts", "total")
@@ -26,17 +26,17 @@ class Histogram:
         self.total = 0.0
 
     def add(self, value: float, times: int = 1) -> None:
-        """Count a value, or the same value several times."""
+        """Record a value, `times` times."""
         self.counts[bisect_left(self.bounds, value)] += times
         self.total += value * times
 
 
-def quantile(bounds: Sequence[float], counts: Sequence[int], share: float) -> float | None:
-    """Return the value below which about this share of all values lies; None if there are no values.
+def quantile(bounds: Sequence[float], counts: Sequence[int], fraction: float) -> float | None:
+    """Estimate a quantile, given as a fraction; None if the histogram is empty.
 
-    This assumes that values are spread evenly between two bounds. For values above the last bound, return that bound.
+    This interpolates linearly within a bucket. A quantile in the overflow bucket is reported as the last bound.
     """
-    rank = share * sum(counts)
+    rank = fraction * sum(counts)
     below = 0
     for at, count in enumerate(counts):
         if count and below + count >= rank:

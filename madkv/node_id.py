@@ -1,4 +1,4 @@
-"""Nodes by their ids: `m` and `s0`, `s1`, … of groups of one, `m.0`, `s1.0` and so on of replicated ones. Pure."""
+"""Node ids: `m`, `s0`, `s1`, … in unreplicated groups, and `m.0`, `s1.0`, … in replicated ones. No I/O."""
 
 import re
 from typing import NamedTuple
@@ -9,13 +9,13 @@ _NUMBER = "0|[1-9][0-9]{0,3}"
 _NODE = re.compile(rf"m(?:\.({_NUMBER}))?|s({_NUMBER})(?:\.({_NUMBER}))?")
 
 
-class Node(NamedTuple):
-    """One process of a cluster."""
+class NodeId(NamedTuple):
+    """Identifies one manager or server of a cluster."""
 
     partition: int | None
     """None for a manager."""
     replica: int | None
-    """None for a node without a number, which is the only one of its group."""
+    """None for the unnumbered node of a single-replica group."""
 
     @property
     def group(self) -> str:
@@ -24,9 +24,9 @@ class Node(NamedTuple):
 
     @property
     def place(self) -> tuple[int, int]:
-        """Return its position in lists, managers first.
+        """Return the node's sort key; managers sort first.
 
-        `s0` and `s0.0` have the same position, since the only replica of a group may use either name.
+        `s0` and `s0.0` have the same key, because the only replica of a group may use either name.
         """
         return -1 if self.partition is None else self.partition, self.replica or 0
 
@@ -39,12 +39,12 @@ def is_node(text: str) -> bool:
     return _NODE.fullmatch(text) is not None
 
 
-def parse_node(text: str) -> Node:
-    """Read a node id. Raises InvalidArgument."""
+def parse_node(text: str) -> NodeId:
+    """Parse a node id. Raises InvalidArgument."""
     match = _NODE.fullmatch(text)
     if match is None:
         raise InvalidArgument(f"{text!r} is not a node; write s0, s0.1, m or m.1")
     manager_replica, partition, replica = match.groups()
     if partition is None:
-        return Node(None, None if manager_replica is None else int(manager_replica))
-    return Node(int(partition), None if replica is None else int(replica))
+        return NodeId(None, None if manager_replica is None else int(manager_replica))
+    return NodeId(int(partition), None if replica is None else int(replica))

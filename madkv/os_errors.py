@@ -16,32 +16,32 @@ _LISTENING = "0A"
 
 
 def explain(error: OSError) -> str:
-    """Return an error as text: the path, if there is one, and the reason."""
+    """Format an error as its path, if it has one, and its reason."""
     if error.errno is None or not isinstance(error.filename, (str, os.PathLike)):
         return str(error)
     return f"{error.filename}: {reason(error, error.filename)}"
 
 
 def reason(error: OSError, path: str | os.PathLike[str]) -> str:
-    """Return why `path` cannot be used, such as `Permission denied: it belongs to root, and this process runs as me`.
+    """Return why `path` is unusable, such as `Permission denied: it belongs to root, and this process runs as me`.
 
-    The owner that counts is that of the path or, if it does not exist, of the nearest directory above it. A daemon
-    that was started once by another user leaves such files.
+    If the path does not exist, the owner of its nearest existing ancestor is reported. Such files are typically left by
+    a daemon that another user once started.
     """
     text = error.strerror or str(error)
     if error.errno not in (errno.EACCES, errno.EPERM):
         return text
-    refused = asked = Path(path).absolute()
-    while not _is_seen(refused):
-        refused = refused.parent
-    owner, user = refused.stat().st_uid, os.geteuid()
+    existing = requested = Path(path).absolute()
+    while not _can_stat(existing):
+        existing = existing.parent
+    owner, user = existing.stat().st_uid, os.geteuid()
     if owner == user:
         return text
-    what = "it" if refused == asked else refused
+    what = "it" if existing == requested else existing
     return f"{text}: {what} belongs to {_name(owner)}, and this process runs as {_name(user)}"
 
 
-def _is_seen(path: Path) -> bool:
+def _can_stat(path: Path) -> bool:
     try:
         path.stat()
     except OSError:
@@ -57,7 +57,7 @@ def _name(user: int) -> str:
 
 
 def holder_of_lock(file: int) -> str:
-    """Return the process that has locked an open file or directory, such as `process 42 (madkv)`."""
+    """Return the process that holds the lock on an open file or directory, such as `process 42 (madkv)`."""
     inode = str(os.fstat(file).st_ino)
     for lock in _rows("locks"):
         if lock[1] == "FLOCK" and lock[5].rpartition(":")[2] == inode:
@@ -66,11 +66,11 @@ def holder_of_lock(file: int) -> str:
 
 
 def holder_of_port(port: int) -> str:
-    """Return the process that listens on a TCP port, as `holder_of_lock` does."""
+    """Return the process that listens on a TCP port, in the same form as `holder_of_lock`."""
     rows = [row for table in ("net/tcp", "net/tcp6") for row in _rows(table) if row[3] == _LISTENING]
     sockets = {f"socket:[{row[9]}]" for row in rows if int(row[1].rpartition(":")[2], 16) == port}
     for process in _PROC.glob("[0-9]*") if sockets else ():
-        with suppress(OSError):  # it has ended, or belongs to another user
+        with suppress(OSError):  # the process has exited, or belongs to another user
             if any(os.readlink(file) in sockets for file in (process / "fd").iterdir()):
                 return _shown(process.name)
     return UNKNOWN

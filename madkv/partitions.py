@@ -1,6 +1,6 @@
-"""The partition map: which range of keys belongs to which partition, and the addresses of its replicas. Pure.
+"""The partition map: the key ranges that each partition owns, and the addresses of its replicas. No I/O.
 
-This module has few imports, because the line client loads it before its first call.
+The line client loads this module before its first call, so it keeps its imports minimal.
 """
 
 import struct
@@ -11,7 +11,7 @@ from madkv.addresses import Address, parse_address, show_address
 from madkv.errors import InvalidArgument, ProtocolError
 
 MANAGERS = 0xFFFF
-"""Stands for the managers' group where a partition number is expected."""
+"""The pseudo partition number of the manager group."""
 
 _HEAD = struct.Struct(">QHHH")  # epoch, length of the cluster id, numbers of ranges and of partitions
 _RANGE = struct.Struct(">HH")  # owner, length of the start
@@ -19,22 +19,22 @@ _COUNT = struct.Struct(">H")
 
 
 def group_name(partition: int) -> str:
-    """Return the name of the group that replicates a partition, or of the MANAGERS."""
+    """Return the name of the Raft group for a partition number or MANAGERS."""
     return "m" if partition == MANAGERS else f"s{partition}"
 
 
 class PartitionMap:
-    """A list of ranges in key order that cover every key, each with its partition; a partition may own several."""
+    """Sorted ranges that cover the whole key space, each with its owner. A partition may own several ranges."""
 
     __slots__ = ("cluster", "epoch", "owners", "replicas", "starts")
 
     def __init__(
         self, epoch: int, cluster: str, starts: list[bytes], owners: list[int], replicas: list[list[Address]]
     ) -> None:
-        """Create a map. Range i begins at `starts[i]`, ends where the next one begins, and belongs to `owners[i]`.
+        """Create a map. Range i starts at `starts[i]`, extends to the next start, and belongs to `owners[i]`.
 
-        The first range begins at the empty key. `replicas[p][r]` is the address of replica r of partition p for
-        clients. Raises ValueError if the ranges are not in order, or if an owner is not a partition.
+        The first range starts at the empty key. `replicas[p][r]` is the client address of replica r of partition p.
+        Raises ValueError if the ranges are unsorted, or if an owner is not a partition.
         """
         if not starts or starts[0] or any(a >= b for a, b in pairwise(starts)):
             raise ValueError("the ranges of a partition map must begin at the empty key and ascend")
@@ -58,10 +58,10 @@ class PartitionMap:
         return self.owners[bisect_right(self.starts, key) - 1]
 
     def pieces(self, start: bytes, end: bytes) -> list[tuple[int, bytes, bytes | None]]:
-        """Divide a scan from `start` to `end`, both included, into one piece for each owner, in key order.
+        """Split the inclusive range from `start` to `end` at partition boundaries, in key order.
 
-        A piece is the partition, the first key, and the key at which the next piece begins, or None for the last one.
-        Adjacent ranges of one owner are one piece.
+        Each segment is a partition, its first key, and the start of the next segment (None for the last). Adjacent
+        ranges with the same owner form one segment.
         """
         if start > end:
             return []
@@ -74,7 +74,7 @@ class PartitionMap:
         return [(owner, begin, following) for (owner, begin), following in zip(begins, [*nexts, None], strict=True)]
 
     def ranges(self) -> list[list[tuple[bytes, bytes | None]]]:
-        """Return the first key of each partition's ranges and the key before which each ends; None for no end."""
+        """Return each partition's ranges as an inclusive start and an exclusive end (None if unbounded)."""
         ranges: list[list[tuple[bytes, bytes | None]]] = [[] for _ in self.replicas]
         ends: list[bytes | None] = [*self.starts[1:], None]
         for start, end, owner in zip(self.starts, ends, self.owners, strict=True):
@@ -82,7 +82,7 @@ class PartitionMap:
         return ranges
 
     def encode(self) -> bytes:
-        """Encode epoch, cluster, ranges, and each partition's addresses as text."""
+        """Encode the epoch, cluster id and ranges, followed by each partition's addresses as text."""
         cluster = self.cluster.encode()
         parts = [_HEAD.pack(self.epoch, len(cluster), len(self.starts), len(self.replicas)), cluster]
         for start, owner in zip(self.starts, self.owners, strict=True):
@@ -94,7 +94,7 @@ class PartitionMap:
 
     @classmethod
     def decode(cls, data: bytes) -> "PartitionMap":
-        """Decode what `encode` returned. Raises ProtocolError for other data."""
+        """Decode the output of `encode`. Raises ProtocolError if the data is malformed."""
         try:
             epoch, cluster_bytes, ranges, partitions = _HEAD.unpack_from(data)
             at = _HEAD.size + cluster_bytes

@@ -1,4 +1,4 @@
-"""Free ports for new nodes, reserved until this process ends."""
+"""Allocates free ports for new nodes, and reserves them until this process exits."""
 
 import fcntl
 import os
@@ -8,24 +8,24 @@ from pathlib import Path
 
 OUTGOING_PORTS = Path("/proc/sys/net/ipv4/ip_local_port_range")
 FIRST_OUTGOING = 49_152
-"""The first port for outgoing connections in IANA's list, for systems that do not report their own."""
+"""The start of IANA's ephemeral port range, for systems that do not report their own."""
 PORT_MIN = 10_000
 PORTS_MIN = 4096
-"""The least number of ports to consider."""
+"""The minimum number of candidate ports."""
 
-_given: set[int] = set()
+_allocated: set[int] = set()
 _reservations: int | None = None
 
 
 def candidates() -> list[int]:
-    """Return all ports to choose from, in random order.
+    """Return all candidate ports, in random order.
 
-    The kernel must not use them for outgoing connections. Otherwise a client that calls a stopped server would sooner
-    or later get the server's port as its own, and be connected to itself.
+    They must lie outside the ephemeral range. Otherwise a client that keeps dialling a stopped server would eventually
+    be assigned the server's port as its source port, and connect to itself.
     """
     try:
         first_outgoing = int(OUTGOING_PORTS.read_text().split()[0])
-    except FileNotFoundError:  # on other systems than Linux
+    except FileNotFoundError:  # not Linux
         first_outgoing = FIRST_OUTGOING
     ports = list(range(PORT_MIN, max(first_outgoing, PORT_MIN + PORTS_MIN)))
     random.SystemRandom().shuffle(ports)
@@ -33,9 +33,9 @@ def candidates() -> list[int]:
 
 
 def free_ports(count: int) -> list[int]:
-    """Return ports on which nothing listens, and which no running process of this user has reserved. Raises OSError.
+    """Return ports that are neither in use nor reserved by a running process of this user. Raises OSError.
 
-    Without reservations a second cluster could get the port of a killed node, and answer its clients.
+    Without reservations, a second cluster could take the port of a killed node and serve its clients.
     """
     ports: list[int] = []
     sockets: list[socket.socket] = []
@@ -43,7 +43,7 @@ def free_ports(count: int) -> list[int]:
         for port in candidates():
             if len(ports) == count:
                 break
-            if port in _given or not _reserve(port):
+            if port in _allocated or not _reserve(port):
                 continue
             try:
                 sockets.append(socket.create_server(("127.0.0.1", port)))
@@ -55,16 +55,16 @@ def free_ports(count: int) -> list[int]:
             each.close()
     if len(ports) < count:
         raise OSError(f"fewer than {count} ports are free")
-    _given.update(ports)
+    _allocated.update(ports)
     return ports
 
 
 def _reserve(port: int) -> bool:
-    """Lock the byte that stands for the port, until this process ends. Return False if another process has it."""
+    """Lock the port's byte in the reservation file until this process exits. Return False if it is already locked."""
     global _reservations
     if _reservations is None:
         # Never closed, since that would release all locks.
-        path = f"/tmp/madkv-ports-{os.getuid()}"  # the same for all processes, whatever TMPDIR is
+        path = f"/tmp/madkv-ports-{os.getuid()}"  # shared by all processes, regardless of TMPDIR
         _reservations = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
     try:
         fcntl.lockf(_reservations, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, port)

@@ -1,4 +1,4 @@
-"""Fixtures of pytest for programs that use MadKV. Installing MadKV makes them available in every test."""
+"""pytest fixtures for programs that use MadKV. Installing MadKV makes them available in every test."""
 
 import subprocess
 import sys
@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-if TYPE_CHECKING:  # each run of pytest loads this module, also for programs that do not use MadKV
+if TYPE_CHECKING:  # every pytest run loads this module, even in projects that do not use MadKV
     from madkv.client.blocking import BlockingClient
 
 START_SECONDS_MAX = 30.0
@@ -17,7 +17,7 @@ from twisted.scripts.twistd import run
 threading.Thread(target=lambda: (sys.stdin.read(), os._exit(0)), daemon=True).start()
 run()
 """
-"""Runs `twistd` until its input ends. So it ends with the test run, even if that one is killed."""
+"""Runs `twistd` until stdin is closed, so that it exits with the test run even if that is killed."""
 
 
 @pytest.fixture(scope="session")
@@ -35,7 +35,7 @@ def _madkv_server() -> Iterator[str]:
 
 @pytest.fixture
 def madkv_store(_madkv_server: str) -> "Iterator[BlockingClient]":
-    """A client of a MadKV server whose store is empty. All tests share the server, which keeps its pairs in memory."""
+    """A client of an empty MadKV store. All tests share one in-memory server."""
     from madkv.client.blocking import BlockingClient
 
     with BlockingClient(_madkv_server) as store:
@@ -45,5 +45,5 @@ def madkv_store(_madkv_server: str) -> "Iterator[BlockingClient]":
 
 @pytest.fixture
 def madkv_address(madkv_store: "BlockingClient", _madkv_server: str) -> str:
-    """The address of the server of `madkv_store`, as HOST:PORT, for programs with clients of their own."""
+    """The HOST:PORT of the server behind `madkv_store`, for programs that create their own clients."""
     return _madkv_server

@@ -1,4 +1,4 @@
-"""Ranges of keys, and which of them a group owns."""
+"""Key ranges, and the set of ranges that a group owns."""
 
 import struct
 from bisect import bisect_right
@@ -11,7 +11,7 @@ _RANGE = struct.Struct(">HBH")  # length of the start, whether there is an end, 
 
 @attrs.frozen(order=True)
 class KeyRange:
-    """The keys from `start` to before `end`. None as the end stands for all keys from `start` on."""
+    """The half-open range from `start` to `end`. An `end` of None means that the range is unbounded."""
 
     start: bytes = b""
     end: bytes | None = None
@@ -22,7 +22,7 @@ class KeyRange:
 
 @attrs.frozen
 class Ownership:
-    """The ranges that a group owns in an epoch of the partition map. They are in key order and do not overlap."""
+    """The sorted, disjoint ranges that a group owns in one epoch of the partition map."""
 
     epoch: int
     ranges: tuple[KeyRange, ...]
@@ -44,8 +44,8 @@ class Ownership:
         found = self.ranges[at]
         return found if found.end is None or key < found.end else None
 
-    def stretch_of(self, key: bytes) -> KeyRange | None:
-        """Return the same range as `range_of`, joined with those that follow without a gap."""
+    def contiguous_range_of(self, key: bytes) -> KeyRange | None:
+        """Like `range_of`, but merged with the adjacent ranges that follow it."""
         at = bisect_right(self._starts, key) - 1
         if at < 0 or key not in self.ranges[at]:
             return None
@@ -55,7 +55,7 @@ class Ownership:
         return KeyRange(self.ranges[at].start, self.ranges[last].end)
 
     def encode(self) -> bytes:
-        """Encode epoch, number of ranges, and the bounds of each range."""
+        """Encode the epoch, the number of ranges, and the bounds of each range."""
         parts = [_HEAD.pack(self.epoch, len(self.ranges))]
         for each in self.ranges:
             end = each.end or b""
@@ -64,7 +64,7 @@ class Ownership:
 
     @classmethod
     def decode(cls, data: bytes) -> "Ownership":
-        """Decode what `encode` returned. Raises ValueError for other data."""
+        """Decode the output of `encode`. Raises ValueError if the data is malformed."""
         try:
             epoch, count = _HEAD.unpack_from(data)
             ranges, at = [], _HEAD.size
@@ -77,7 +77,7 @@ class Ownership:
                 at += start_bytes + end_bytes
                 ranges.append(KeyRange(start, end if has_end else None))
         except struct.error:
-            raise ValueError("the ranges of a group were cut short") from None
+            raise ValueError("the ranges of a group are truncated") from None
         if at != len(data):
             raise ValueError("the ranges of a group have a wrong length")
         return cls(epoch, tuple(ranges))
@@ -86,4 +86,4 @@ class Ownership:
 EVERYTHING = Ownership(0, (KeyRange(),))
 """The ownership of a single server."""
 NOTHING = Ownership(0, ())
-"""The ownership of a group in a cluster until its log contains another one."""
+"""The initial ownership of a group in a cluster, until a log entry assigns it ranges."""

@@ -1,4 +1,4 @@
-"""The settings that a cluster is founded with. They never change."""
+"""The immutable settings that a cluster is bootstrapped with."""
 
 import json
 from collections.abc import Iterator, Sequence
@@ -14,7 +14,7 @@ from madkv.limits import KEY_BYTES_MAX, PARTITIONS_MAX, REPLICAS_MAX
 
 @contextmanager
 def about(name: str) -> Iterator[None]:
-    """Put the name of an argument before the text of each InvalidArgument."""
+    """Prefix the message of any InvalidArgument with the argument's name."""
     try:
         yield
     except InvalidArgument as error:
@@ -24,7 +24,7 @@ def about(name: str) -> Iterator[None]:
 def check_group_size(size: int) -> None:
     """Raise InvalidArgument unless the size is odd and in range.
 
-    An even group would tolerate no more failures than a group with one replica less.
+    An even-sized group tolerates no more failures than a group with one replica fewer.
     """
     if not 1 <= size <= REPLICAS_MAX or size % 2 == 0:
         raise InvalidArgument(f"a group has 1, 3, 5, 7 or {REPLICAS_MAX} replicas, not {size}")
@@ -33,10 +33,10 @@ def check_group_size(size: int) -> None:
 def check_ports(
     group: str, one: int, its: Sequence[int], other: int, others: Sequence[int], *, before: str = ""
 ) -> None:
-    """Raise Rejected if two replicas have different options for the p2p ports of their group.
+    """Raise Rejected if two replicas disagree about the p2p ports of their group.
 
-    `its` are the ports that replica `one` knows, by replica number; `others` are those that replica `other` knows.
-    `before` comes before "with" in the second half of the line.
+    `its` and `others` are the ports known to replicas `one` and `other`, indexed by replica number. `before` is
+    inserted before the second "with" in the message.
     """
     for number, (here, there) in enumerate(zip(its, others, strict=True)):
         if here != there:
@@ -49,17 +49,17 @@ def check_ports(
 
 @attrs.frozen
 class Settings:
-    """The number of servers, their addresses, and the keys at which partitions begin.
+    """The replication factor, the server addresses and the split keys.
 
-    Raises InvalidArgument if they contradict each other.
+    Raises InvalidArgument if they are inconsistent.
     """
 
     rf: int
-    """Replicas of each partition."""
+    """The replication factor: replicas per partition."""
     servers: tuple[Address, ...]
-    """The servers' addresses for clients: partition 0 in the order of the replica numbers, then partition 1."""
+    """The servers' client addresses, ordered by partition and then by replica."""
     splits: tuple[bytes, ...] = ()
-    """The first key of each partition, except partition 0; empty if MadKV divides the keys."""
+    """The first key of each partition except partition 0; empty if MadKV chooses the ranges."""
 
     def __attrs_post_init__(self) -> None:
         check_group_size(self.rf)
@@ -79,7 +79,7 @@ class Settings:
             if not all(0 < len(split) <= KEY_BYTES_MAX for split in self.splits):
                 raise InvalidArgument(f"a split key has 1 to {KEY_BYTES_MAX} bytes")
             for split, following in pairwise(self.splits):
-                if following <= split:  # often because of a space before it, so quote both
+                if following <= split:  # often caused by a leading space, so quote both keys
                     why = f"'{shown(split)}' is followed by '{shown(following)}'"
                     raise InvalidArgument(f"split keys must ascend, without duplicates: {why}")
 
@@ -90,24 +90,24 @@ class Settings:
 
     @property
     def addresses(self) -> dict[tuple[int, int], Address]:
-        """Return the servers' addresses for clients, by partition and replica."""
+        """Return the servers' client addresses, keyed by partition and replica."""
         return {divmod(number, self.rf): address for number, address in enumerate(self.servers)}
 
     def encode(self) -> bytes:
         """Encode the settings as JSON, with split keys in hexadecimal."""
-        facts = {
+        fields = {
             "rf": self.rf,
             "servers": [show_address(address) for address in self.servers],
             "splits": [split.hex() for split in self.splits],
         }
-        return json.dumps(facts).encode()
+        return json.dumps(fields).encode()
 
     @classmethod
     def decode(cls, data: bytes) -> "Settings":
-        """Decode what `encode` returned. Raises ValueError for other data."""
+        """Decode the output of `encode`. Raises ValueError if the data is malformed."""
         try:
-            facts = json.loads(data)
-            rf, servers, splits = facts["rf"], facts["servers"], facts["splits"]
+            fields = json.loads(data)
+            rf, servers, splits = fields["rf"], fields["servers"], fields["splits"]
             if type(rf) is not int:
                 raise ValueError("rf is not a number")
             return cls(rf, tuple(map(parse_address, servers)), tuple(map(bytes.fromhex, splits)))
@@ -115,9 +115,9 @@ class Settings:
             raise ValueError(f"not settings of a cluster: {error}") from None
 
     def difference(self, other: "Settings", *, may_have_moved: bool = False) -> str | None:
-        """Return how these settings differ from `other`, as options of a manager; None if they are equal.
+        """Describe how these settings differ from `other`, in terms of manager options; None if they are equal.
 
-        With `may_have_moved`, the same number of servers may have other addresses.
+        With `may_have_moved`, server addresses may differ as long as their number is the same.
         """
         if self.rf != other.rf:
             return f"--server-rf {self.rf}, not {other.rf}"

@@ -1,8 +1,8 @@
-"""The options for TLS, the names and lifetimes of certificates, and the messages about refused ones.
+"""TLS options, certificate identities and lifetimes, and the messages for rejected certificates.
 
-A certificate names its holder by a URI among its subject alternative names: `madkv://server/s0.1`,
-`madkv://manager/m.0`, `madkv://client/NAME` or `madkv://operator/NAME`. This package calls these its *names*. A node's
-certificate also has the node's addresses, as IP addresses and DNS names. docs/tls.md says which side checks what.
+A certificate identifies its holder by a URI among its subject alternative names: `madkv://server/s0.1`,
+`madkv://manager/m.0`, `madkv://client/NAME` or `madkv://operator/NAME`. The code calls these URIs the certificate's
+*names*. A node's certificate also lists its IP addresses and DNS names. docs/tls.md describes which side verifies what.
 """
 
 from collections.abc import Iterable, Mapping
@@ -35,13 +35,13 @@ _VERIFY_ERRORS = {
     **dict.fromkeys((66, 67), "has a key that is too short, or was issued with one"),
     68: "was signed with a hash that is too weak",
 }
-"""What is wrong with a certificate, by the numbers of OpenSSL's X509_V_ERR_ constants."""
+"""Messages for certificate verification errors, keyed by OpenSSL's X509_V_ERR_ codes."""
 _ALERTS = {
     "certificate required": "it requires a certificate, and got none",
     "certificate expired": "it refuses this side's certificate, which has expired",
     "unknown ca": "it refuses this side's certificate, which was not issued by the CA that is trusted there",
     **dict.fromkeys(
-        # pyOpenSSL sends the second one if the chain is good but the certificate is not the expected one.
+        # pyOpenSSL sends the latter if the chain is valid but the certificate is not the expected one.
         ("certificate unknown", "internal error"),
         "it refuses this side's certificate: its role, node or address is not allowed there",
     ),
@@ -49,7 +49,7 @@ _ALERTS = {
     "bad certificate": "it refuses this side's certificate, which is not valid there",
     "protocol version": "it supports no version of TLS that this side accepts",
 }
-"""The alerts with which the other side refuses a connection."""
+"""Messages for the TLS alerts with which a peer rejects a connection."""
 _NOT_TLS = ("wrong version number", "http request", "packet length too long", "record layer failure")
 
 
@@ -67,7 +67,7 @@ class TLSFiles:
 def tls_files(
     ca: str | None, certificate: str | None, key: str | None, environment: Mapping[str, str]
 ) -> TLSFiles | None:
-    """Return the files from the options or else from environment variables; None, which means no TLS, without any.
+    """Return the TLS files from the options, falling back to environment variables; None (no TLS) if there are none.
 
     Raises InvalidArgument if only one or two are given.
     """
@@ -87,16 +87,16 @@ def tls_files(
 
 
 def read_pem(option: str, path: str) -> bytes:
-    """Return the text of a PEM file. Raises InvalidArgument if it cannot be read or is cut short."""
+    """Return the contents of a PEM file. Raises InvalidArgument if it is unreadable or truncated."""
     try:
         with open(path, "rb") as file:
             text = file.read()
     except OSError as error:
         hint = "; docs/tls.md says how to make certificates" if isinstance(error, FileNotFoundError) else ""
         raise InvalidArgument(f"--{option}: {path}: {reason(error, path)}{hint}") from None
-    # Parsers silently skip an unfinished block.
+    # PEM parsers silently skip an unterminated block.
     if text.count(b"-----BEGIN ") != sum(b"-----" in rest for rest in text.split(b"-----END ")[1:]):
-        raise InvalidArgument(f"--{option}: {path} is cut short")
+        raise InvalidArgument(f"--{option}: {path} is truncated")
     return text
 
 
@@ -108,8 +108,8 @@ def name_of(node: str) -> str:
     return f"{SCHEME}{MANAGER if node.startswith('m') else SERVER}/{node}"
 
 
-def names_among(uris: Iterable[str]) -> frozenset[str]:
-    """Return those of a certificate's URIs that are names."""
+def identities_among(uris: Iterable[str]) -> frozenset[str]:
+    """Return the `madkv://` names among a certificate's URIs."""
     return frozenset(uri for uri in uris if uri.startswith(SCHEME))
 
 
@@ -119,72 +119,72 @@ def roles_of(names: Iterable[str]) -> frozenset[str]:
 
 
 def holder(names: Iterable[str]) -> str:
-    """Return the names in a certificate as text, such as `server s0.1`."""
+    """Format a certificate's names, such as `server s0.1`."""
     return (
         " and ".join(sorted(name.removeprefix(SCHEME).replace("/", " ", 1) for name in names))
         or "a holder without a madkv:// name"
     )
 
 
-def role_fault(names: Iterable[str], roles: Iterable[str]) -> str:
-    """Return what is wrong with a certificate that has none of these roles; empty if it has one."""
+def role_mismatch(names: Iterable[str], roles: Iterable[str]) -> str:
+    """Return an error message if the certificate has none of these roles, and an empty string otherwise."""
     if not roles_of(names).isdisjoint(roles):
         return ""
-    return f"its certificate is of {holder(names)}, but one of a {' or '.join(sorted(roles))} is needed here"
+    return f"its certificate belongs to {holder(names)}, but a {' or '.join(sorted(roles))} certificate is needed"
 
 
 def check_claim(names: frozenset[str] | None, *nodes: str) -> None:
-    """Raise Rejected unless the certificate has the name of the node that the other side claims to be.
+    """Raise Rejected unless the certificate belongs to the node that the peer claims to be.
 
-    `nodes` are the possible names of that node. `names` are None on a connection without TLS, which has no certificate.
+    `nodes` are the accepted ids of that node. `names` is None on a connection without TLS.
     """
     if names is not None and names.isdisjoint(map(name_of, nodes)):
-        raise Rejected(f"{nodes[0]} shows a certificate of {holder(names)}")
+        raise Rejected(f"{nodes[0]} presents the certificate of {holder(names)}")
 
 
 def check_operator(names: frozenset[str] | None, command: str) -> None:
-    """Raise Rejected unless the certificate is an operator's, which this command needs.
+    """Raise Rejected unless the certificate has the operator role that this command requires.
 
-    `names` are None without TLS. Then every client may use the command.
+    `names` is None without TLS, in which case any client may use the command.
     """
     if names is not None and OPERATOR not in roles_of(names):
-        raise Rejected(f"{command} is for operators: the certificate is of {holder(names)}; see docs/tls.md")
+        raise Rejected(f"{command} is for operators: the certificate belongs to {holder(names)}; see docs/tls.md")
 
 
 def check_joining(names: frozenset[str] | None, manager: str) -> None:
     """Raise Rejected unless a machine may join with this certificate: an operator's, or that of its own `manager`."""
     if names is not None and OPERATOR not in roles_of(names) and name_of(manager) not in names:
         raise Rejected(
-            f"this machine would have the nodes {manager}, s0{manager[1:]} and so on, but its certificate is of "
+            f"this machine would have the nodes {manager}, s0{manager[1:]} and so on, but its certificate belongs to "
             f"{holder(names)}; see docs/tls.md"
         )
 
 
 def check_hello(names: frozenset[str] | None, hello: Mapping[bytes, bytes]) -> None:
-    """Raise TLSError unless the certificate has the name and the role with which the node answered Hello."""
+    """Raise TLSError unless the certificate matches the node id and role in the response to Hello."""
     node = hello.get(b"node", b"").decode("ascii", "backslashreplace")
     try:
         check_claim(names, node)
     except Rejected as error:
         raise TLSError(str(error)) from None
     if names is not None and hello.get(b"role") == b"manager" and MANAGER not in roles_of([name_of(node)]):
-        raise TLSError(f"{node} shows a certificate of {holder(names)}, but claims to be a manager")
+        raise TLSError(f"{node} presents the certificate of {holder(names)}, but claims to be a manager")
 
 
 # --- Time -----------------------------------------------------------------------------------------------------------
 
 
 def due(begins: float, expires: float) -> float:
-    """Return the time from which a certificate should be replaced. All times are in seconds since 1970.
+    """Return the Unix time at which a certificate is due for renewal.
 
-    That is the last tenth of its lifetime, but at most 30 days. So a certificate of 24 hours causes no warning if a
-    service renews it after 16 hours, for example.
+    The renewal window is the last tenth of its lifetime, but at most 30 days. So a 24-hour certificate that is renewed
+    after 16 hours never causes a warning.
     """
     return expires - min(CERTIFICATE_DAYS_MIN * DAY_SECONDS, (expires - begins) * CERTIFICATE_FRACTION_MIN)
 
 
 def span(seconds: int) -> str:
-    """Return the time for which a certificate is still valid as text, such as `19 days`."""
+    """Format a certificate's remaining validity, such as `19 days`."""
     for unit, length in (("days", DAY_SECONDS), ("hours", 3600)):
         if seconds >= 2 * length:
             return f"{seconds // length} {unit}"
@@ -194,20 +194,20 @@ def span(seconds: int) -> str:
 # --- Refusals ---------------------------------------------------------------------------------------------------------
 
 
-def certificate_fault(code: int, whose: str = "its certificate") -> str:
-    """Return what is wrong with a certificate that OpenSSL refused with this number."""
+def certificate_error(code: int, whose: str = "its certificate") -> str:
+    """Return the message for an OpenSSL verification error code."""
     return f"{whose} {_VERIFY_ERRORS.get(code, f'is refused by OpenSSL with X509 error {code}')}"
 
 
 def explain(reason: str) -> str:
-    """Return OpenSSL's reason for a failed connection as a line for the operator of this side."""
+    """Translate OpenSSL's reason for a failed connection into a message for the local operator."""
     reason = reason.lower().replace("_", " ")
-    _, alert, said = reason.partition(" alert ")
+    _, alert, description = reason.partition(" alert ")
     if alert:
-        said = said.partition(" (")[0]
-        return _ALERTS.get(said, f"it ended the connection with TLS's alert {said!r}")
+        description = description.partition(" (")[0]
+        return _ALERTS.get(description, f"it closed the connection with the TLS alert {description!r}")
     if "did not return a certificate" in reason:
-        return "it has shown no certificate"
+        return "it presented no certificate"
     if any(each in reason for each in _NOT_TLS):
         return "it does not speak TLS"
     if "eof" in reason:

@@ -1,7 +1,7 @@
-"""The shape of a cluster: its nodes by their ids, their addresses, and the command line of each. Pure.
+"""The topology of a cluster: its node ids, their addresses, and each node's command line. No I/O.
 
-Node ids: `m` and `s0`, `s1`, … in project 2, whose servers have no replicas; `m.0`, … and `s<partition>.<replica>`,
-such as `s1.0`, in project 3. Lists of servers count first by partition, then by replica.
+Node ids are `m` and `s0`, `s1`, … in project 2, which has no replication, and `m.0`, … and `s<partition>.<replica>` in
+project 3. Server lists are ordered by partition and then by replica.
 """
 
 from collections.abc import Sequence
@@ -12,15 +12,15 @@ import attrs
 from madkv.addresses import parse_address, parse_addresses, show_address
 from madkv.errors import InvalidArgument
 from madkv.limits import PARTITIONS_MAX
-from madkv.node_id import Node
+from madkv.node_id import NodeId
 from madkv.settings import Settings, about, check_group_size
 
 NONE = "none"
-"""Stands for a list without addresses."""
+"""The spelling of an empty address list."""
 
 
 def addresses(name: str, text: str) -> tuple[str, ...]:
-    """Read a list of addresses, or `none`. Raises InvalidArgument if one is malformed or comes twice."""
+    """Parse an address list, or `none`. Raises InvalidArgument if an address is malformed or duplicated."""
     if text.strip() in ("", NONE):
         return ()
     with about(name):
@@ -28,14 +28,14 @@ def addresses(name: str, text: str) -> tuple[str, ...]:
 
 
 @attrs.frozen
-class Shape:
-    """The settings that all nodes of a cluster share. Raises InvalidArgument if they contradict each other."""
+class Topology:
+    """The settings that all nodes of a cluster share. Raises InvalidArgument if they are inconsistent."""
 
     managers: tuple[str, ...]
     manager_p2ps: tuple[str, ...]
-    """Ports of their own for the replicas of a group. Empty if they use those for clients, and so are the servers'."""
+    """The managers' dedicated peer addresses. Empty, like `server_p2ps`, if peers share the client ports."""
     rf: int | None
-    """Replicas of each partition; None in project 2, whose nodes have no replica numbers."""
+    """The replication factor; None in project 2, whose nodes have no replica numbers."""
     servers: tuple[str, ...]
     server_p2ps: tuple[str, ...]
     http: tuple[str, ...] = ()
@@ -77,9 +77,10 @@ class Shape:
     def local(
         cls, ports: Sequence[int], partitions: int, rf: int | None, managers: int = 1, *, p2p: bool = False
     ) -> Self:
-        """Return a cluster on this machine, with the first `ports_needed` of these ports.
+        """Return a cluster on this machine that uses the first `ports_needed` of these ports.
 
-        Others are for status pages. With `p2p`, replicas have a second port for each other, as in the first versions.
+        Any remaining ports serve status pages. With `p2p`, each replica has a dedicated peer port, as in early
+        versions.
         """
         left = iter(f"127.0.0.1:{port}" for port in ports)
 
@@ -94,7 +95,7 @@ class Shape:
     def ports_needed(
         partitions: int, rf: int | None, managers: int = 1, *, http: bool = False, p2p: bool = False
     ) -> int:
-        """Return how many ports `local` needs. Raises InvalidArgument if there is no such cluster."""
+        """Return how many ports `local` needs. Raises InvalidArgument if the arguments describe no valid cluster."""
         if not 1 <= partitions <= PARTITIONS_MAX:
             raise InvalidArgument(f"partitions: {partitions} is not from 1 to {PARTITIONS_MAX}")
         for name, size in (("rf", 1 if rf is None else rf), ("managers", managers)):
@@ -103,7 +104,7 @@ class Shape:
         ports_of_each = 1 + (p2p and rf is not None) + http
         return ports_of_each * (managers + partitions * (rf or 1))
 
-    def pages(self) -> dict[Node, str]:
+    def pages(self) -> dict[NodeId, str]:
         """Return the URLs of the nodes' status pages; empty without status pages."""
         return dict(zip(self.nodes(), (f"http://{address}/" for address in self.http), strict=False))
 
@@ -114,19 +115,19 @@ class Shape:
 
     @property
     def groups(self) -> list[str]:
-        """Return all Raft groups: the managers', then each partition's."""
+        """Return the names of all Raft groups, managers first."""
         return ["m", *(f"s{partition}" for partition in range(self.partitions))]
 
-    def nodes(self, group: str | None = None) -> list[Node]:
+    def nodes(self, group: str | None = None) -> list[NodeId]:
         """Return all nodes, managers first, or those of one group."""
         if self.rf is None:
-            every = [Node(None, None), *(Node(partition, None) for partition in range(self.partitions))]
+            every = [NodeId(None, None), *(NodeId(partition, None) for partition in range(self.partitions))]
         else:
-            every = [Node(None, replica) for replica in range(len(self.managers))]
-            every += [Node(partition, replica) for partition in range(self.partitions) for replica in range(self.rf)]
+            every = [NodeId(None, replica) for replica in range(len(self.managers))]
+            every += [NodeId(partition, replica) for partition in range(self.partitions) for replica in range(self.rf)]
         return [node for node in every if group in (None, node.group)]
 
-    def node(self, text: str) -> Node:
+    def node(self, text: str) -> NodeId:
         """Return the node with this id. Raises InvalidArgument if there is none."""
         nodes = {str(node): node for node in self.nodes()}
         if text not in nodes:
@@ -135,18 +136,18 @@ class Shape:
             raise InvalidArgument(f"there is no {text} in this cluster; its nodes are {known}")
         return nodes[text]
 
-    def address(self, node: Node) -> str:
-        """Return a node's address for clients and tools."""
+    def address(self, node: NodeId) -> str:
+        """Return a node's client address."""
         return self.addresses(node)[0]
 
-    def addresses(self, node: Node) -> list[str]:
-        """Return a node's address for clients and tools, then that for the other replicas, if it has one."""
+    def addresses(self, node: NodeId) -> list[str]:
+        """Return a node's client address, followed by its peer address if it has a separate one."""
         place = self.nodes().index(node)
         lists = (*self.managers, *self.servers), (*self.manager_p2ps, *self.server_p2ps)
         return [address for each in lists for address in each[place : place + 1]]
 
-    def command(self, node: Node, directory: str) -> list[str]:
-        """Return twistd's plugin and its options for the node, whose durable files are in `directory`."""
+    def command(self, node: NodeId, directory: str) -> list[str]:
+        """Return the twistd plugin and options that run the node with its data in `directory`."""
         shown = ["--http", self.http[self.nodes().index(node)]] if self.http else []
         is_manager = node.partition is None
         port = _port(self.address(node))

@@ -37,7 +37,7 @@ from madkv.tls import (
     check_operator,
     explain,
     holder,
-    names_among,
+    identities_among,
     roles_of,
     tls_files,
 )
@@ -118,7 +118,7 @@ def test_a_file_that_is_being_written_is_of_no_use(certificates: Certificates, t
     for cut in (1, 3, 10, 20, 300, len(two) - 20):
         both.write_bytes((one + two.rstrip())[:-cut])
         for read in (ssl_context, lambda files: Credentials(files, "s0")):
-            with pytest.raises(InvalidArgument, match=r"^--tls-ca: .*both\.pem is cut short$"):
+            with pytest.raises(InvalidArgument, match=r"^--tls-ca: .*both\.pem is truncated$"):
                 read(files)
 
 
@@ -126,23 +126,25 @@ def test_a_file_that_is_being_written_is_of_no_use(certificates: Certificates, t
 
 
 def test_names() -> None:
-    names = names_among(["madkv://server/s0.1", "https://example.com", "madkv://client/alice"])
+    names = identities_among(["madkv://server/s0.1", "https://example.com", "madkv://client/alice"])
     assert roles_of(names) == {"server", "client"}
     assert holder(names) == "client alice and server s0.1"
     assert holder([]) == "a holder without a madkv:// name"
     check_claim(None, "s0.1")
     check_claim(names, "s0.0", "s0.1")
     for claimed in ("s0.0", "s0.11", "m.0", "", "s0.1 "):
-        with pytest.raises(Rejected, match=r"shows a certificate of client alice and server s0\.1$"):
+        with pytest.raises(Rejected, match=r"presents the certificate of client alice and server s0\.1$"):
             check_claim(names, claimed)
     for allowed in (None, frozenset(["madkv://operator/o"]), names | {"madkv://operator/o"}):
         check_operator(allowed, "Backup")
     for refused in (names, frozenset[str](), frozenset(["madkv://operators/o", "madkv://client/operator"])):
-        with pytest.raises(Rejected, match=r"^Backup is for operators: the certificate is of .*; see docs/tls\.md$"):
+        with pytest.raises(
+            Rejected, match=r"^Backup is for operators: the certificate belongs to .*; see docs/tls\.md$"
+        ):
             check_operator(refused, "Backup")
     check_hello(None, {})
     check_hello(names, {b"node": b"s0.1"})
-    with pytest.raises(TLSError, match=r"^m\.0 shows a certificate of"):
+    with pytest.raises(TLSError, match=r"^m\.0 presents the certificate of"):
         check_hello(names, {b"node": b"m.0"})
     with pytest.raises(TLSError):
         check_hello(names, {})
@@ -159,8 +161,8 @@ def test_names() -> None:
         ("sslv3 alert certificate expired", "it refuses this side's certificate, which has expired"),
         ("SSL/TLS_ALERT_CERTIFICATE_EXPIRED", "it refuses this side's certificate, which has expired"),
         ("TLSV13_ALERT_CERTIFICATE_REQUIRED", "it requires a certificate, and got none"),
-        ("tlsv1 alert no renegotiation", "it ended the connection with TLS's alert 'no renegotiation'"),
-        ("peer did not return a certificate", "it has shown no certificate"),
+        ("tlsv1 alert no renegotiation", "it closed the connection with the TLS alert 'no renegotiation'"),
+        ("peer did not return a certificate", "it presented no certificate"),
         ("WRONG_VERSION_NUMBER", "it does not speak TLS"),
         (
             "unexpected eof while reading",

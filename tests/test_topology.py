@@ -8,7 +8,7 @@ import pytest
 
 from madkv.errors import InvalidArgument
 from madkv.node_id import parse_node
-from madkv.topology import Node, Shape
+from madkv.topology import NodeId, Topology
 from tests.processes import ROOT
 from tools.harness.network import on_hosts
 from tools.recipes import node as node_tool
@@ -21,8 +21,8 @@ MANAGERS = "h:1,h:2,h:3"
 MANAGER_P2PS = "h:11,h:12,h:13"
 SERVERS = "h:21,h:22,h:23,i:21,i:22,i:23"
 SERVER_P2PS = "h:31,h:32,h:33,i:31,i:32,i:33"
-P2 = Shape.project_2("h:1", "h:21,h:22")
-P3 = Shape.project_3(MANAGERS, MANAGER_P2PS, "3", SERVERS, SERVER_P2PS)
+P2 = Topology.project_2("h:1", "h:21,h:22")
+P3 = Topology.project_3(MANAGERS, MANAGER_P2PS, "3", SERVERS, SERVER_P2PS)
 
 
 # --- node ids ---------------------------------------------------------------------------------------------------------
@@ -31,15 +31,15 @@ P3 = Shape.project_3(MANAGERS, MANAGER_P2PS, "3", SERVERS, SERVER_P2PS)
 @pytest.mark.parametrize(
     ("text", "node", "group"),
     [
-        ("m", Node(None, None), "m"),
-        ("s0", Node(0, None), "s0"),
-        ("s12", Node(12, None), "s12"),
-        ("m.0", Node(None, 0), "m"),
-        ("m.10", Node(None, 10), "m"),
-        ("s1.2", Node(1, 2), "s1"),
+        ("m", NodeId(None, None), "m"),
+        ("s0", NodeId(0, None), "s0"),
+        ("s12", NodeId(12, None), "s12"),
+        ("m.0", NodeId(None, 0), "m"),
+        ("m.10", NodeId(None, 10), "m"),
+        ("s1.2", NodeId(1, 2), "s1"),
     ],
 )
-def test_a_node_id_is_read_and_written(text: str, node: Node, group: str) -> None:
+def test_a_node_id_is_read_and_written(text: str, node: NodeId, group: str) -> None:
     assert parse_node(text) == node
     assert (str(node), node.group) == (text, group)
 
@@ -55,7 +55,7 @@ def test_what_is_no_node_id_is_refused(text: str) -> None:
 @pytest.mark.parametrize(
     ("shape", "text"), [(P2, "s2"), (P2, "m.0"), (P2, "s0.0"), (P3, "m"), (P3, "m.3"), (P3, "s2.0"), (P3, "s0.3")]
 )
-def test_a_node_of_another_cluster_is_refused(shape: Shape, text: str) -> None:
+def test_a_node_of_another_cluster_is_refused(shape: Topology, text: str) -> None:
     with pytest.raises(InvalidArgument, match=f"there is no {text} in this cluster"):
         shape.node(text)
 
@@ -90,23 +90,23 @@ def test_lists_that_do_not_fit_are_one_line(
     managers: str, manager_p2ps: str, rf: str, servers: str, server_p2ps: str, why: str
 ) -> None:
     with pytest.raises(InvalidArgument) as caught:
-        Shape.project_3(managers, manager_p2ps, rf, servers, server_p2ps)
+        Topology.project_3(managers, manager_p2ps, rf, servers, server_p2ps)
     assert str(caught.value).startswith(why) and "\n" not in str(caught.value)
 
 
 def test_project_2_has_one_manager_and_at_most_fifty_servers() -> None:
     with pytest.raises(InvalidArgument, match="manager: one address is needed, not 2"):
-        Shape.project_2("h:1,h:2", "h:3")
-    assert Shape.project_2("h:1", ",".join(f"h:{port}" for port in range(2, 52))).partitions == 50
+        Topology.project_2("h:1,h:2", "h:3")
+    assert Topology.project_2("h:1", ",".join(f"h:{port}" for port in range(2, 52))).partitions == 50
     with pytest.raises(InvalidArgument, match="at most 50 partitions, not 51"):
-        Shape.project_2("h:1", ",".join(f"h:{port}" for port in range(2, 53)))
+        Topology.project_2("h:1", ",".join(f"h:{port}" for port in range(2, 53)))
 
 
 @pytest.mark.parametrize("p2p", [False, True])
 @pytest.mark.parametrize(("partitions", "rf", "managers"), [(3, None, 1), (2, 3, 3), (1, 1, 1), (2, 5, 3)])
 def test_a_local_cluster_takes_every_port_once(partitions: int, rf: int | None, managers: int, p2p: bool) -> None:
-    ports = range(100, 100 + Shape.ports_needed(partitions, rf, managers, p2p=p2p))
-    shape = Shape.local(ports, partitions, rf, managers, p2p=p2p)
+    ports = range(100, 100 + Topology.ports_needed(partitions, rf, managers, p2p=p2p))
+    shape = Topology.local(ports, partitions, rf, managers, p2p=p2p)
     assert bool(shape.server_p2ps) == bool(shape.manager_p2ps) == (p2p and rf is not None)
     taken = [*shape.managers, *shape.manager_p2ps, *shape.servers, *shape.server_p2ps]
     assert sorted(taken) == [f"127.0.0.1:{port}" for port in ports]
@@ -143,19 +143,19 @@ def test_a_cluster_can_be_put_on_other_hosts() -> None:
             " --peers i:32,i:33 --backer D",
         ),
         (
-            Shape.project_3("h:1", "h:11", "1", "h:21", "h:31"),
+            Topology.project_3("h:1", "h:11", "1", "h:21", "h:31"),
             "s0.0",
             "madkv-server --partition 0 --managers h:1 --api-port 21 --replica 0 --p2p-port 31 --peers none --backer D",
         ),
     ],
 )
-def test_the_command_line_of_a_node(shape: Shape, node: str, command: str) -> None:
+def test_the_command_line_of_a_node(shape: Topology, node: str, command: str) -> None:
     assert shape.command(parse_node(node), "D") == command.split()
 
 
 def test_a_cluster_that_shows_itself() -> None:
     """A port for each node beside those that it has anyway; recipes take `http=` also right behind the node."""
-    shape = Shape.local(range(1, 28), 2, 3, 3, p2p=True)
+    shape = Topology.local(range(1, 28), 2, 3, 3, p2p=True)
     for at, node in enumerate(shape.nodes()):
         assert shape.command(node, "d")[-2:] == ["--http", f"127.0.0.1:{19 + at}"]
         assert shape.pages()[node] == f"http://127.0.0.1:{19 + at}/"

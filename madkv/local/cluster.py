@@ -28,7 +28,7 @@ from madkv.status.health import leader_of, listed
 from madkv.status.query import Status, ask_map, ask_statuses
 from madkv.storage.directory import WrongDirectory, locked_for_reading
 from madkv.tls import OPERATOR, TLSFiles
-from madkv.topology import Node, Shape
+from madkv.topology import NodeId, Topology
 from madkv.wire import codec
 from madkv.wire.boxes import field
 
@@ -56,7 +56,7 @@ class Cluster:
     p2p = False
     """Whether replicas of a `local` cluster have a second port for each other."""
 
-    def __init__(self, shape: Shape, root: Path, tls: bool = False) -> None:
+    def __init__(self, shape: Topology, root: Path, tls: bool = False) -> None:
         """Describe a cluster in the directory `root`, without starting it.
 
         With `tls`, certificates are made when the first node is started.
@@ -65,7 +65,7 @@ class Cluster:
         self.root = root
         self.tls = tls
         self._is_prepared = False
-        self._processes: dict[Node, subprocess.Popen[bytes] | FoundProcess] = {}
+        self._processes: dict[NodeId, subprocess.Popen[bytes] | FoundProcess] = {}
         """Processes that this object has started or found, and has not ended. They may have ended by themselves."""
 
     @classmethod
@@ -73,15 +73,15 @@ class Cluster:
         cls, root: Path, partitions: int, rf: int | None, managers: int = 1, tls: bool = False, http: bool = False
     ) -> Self:
         """Return a cluster on free ports; without `rf`, one of project 2. With `http`, each node has a status page."""
-        ports = free_ports(Shape.ports_needed(partitions, rf, managers, http=http, p2p=cls.p2p))
-        return cls(Shape.local(ports, partitions, rf, managers, p2p=cls.p2p), root, tls=tls)
+        ports = free_ports(Topology.ports_needed(partitions, rf, managers, http=http, p2p=cls.p2p))
+        return cls(Topology.local(ports, partitions, rf, managers, p2p=cls.p2p), root, tls=tls)
 
     @classmethod
     def load(cls, root: Path) -> Self:
         """Return the cluster that was started in `root`. Raises ClusterError if there is none."""
         try:
             state = json.loads((root / STATE).read_text())
-            shape = Shape(**{name: _tuple(value) for name, value in state["shape"].items()})
+            shape = Topology(**{name: _tuple(value) for name, value in state["shape"].items()})
             cluster = cls(shape, root, tls=state.get("tls", False))
         except FileNotFoundError:
             raise ClusterError(f"there is no cluster in {root}") from None
@@ -102,7 +102,7 @@ class Cluster:
 
     # --- One node ---------------------------------------------------------------------------------------------------
 
-    def directory(self, node: Node) -> Path:
+    def directory(self, node: NodeId) -> Path:
         """Return the directory of the node's durable files."""
         return self.root / str(node)
 
@@ -124,29 +124,29 @@ class Cluster:
         self._scratch.replace(self.root / STATE)
         self._is_prepared = True
 
-    def log(self, node: Node) -> Path:
+    def log(self, node: NodeId) -> Path:
         """Return the path of the node's log, which covers all its runs."""
         return self.root / f"{node}.log"
 
-    def is_running(self, node: Node) -> bool:
+    def is_running(self, node: NodeId) -> bool:
         """Return whether the node's process exists, paused or not."""
         process = self._processes.get(node)
         return process is not None and process.poll() is None
 
-    def pid(self, node: Node) -> int | None:
+    def pid(self, node: NodeId) -> int | None:
         """Return the id of the node's process; None if it does not run."""
         return self._processes[node].pid if self.is_running(node) else None
 
-    def program(self, node: Node) -> list[str]:
+    def program(self, node: NodeId) -> list[str]:
         """Return the command that runs twistd for a node, without the node's options."""
         return twistd()
 
-    def bound(self, node: Node) -> list[str]:
+    def bound(self, node: NodeId) -> list[str]:
         """Return the option that keeps other machines away from a node, if its cluster is on this one alone."""
         host, _ = parse_address(self.shape.address(node))
         return [f"--bind={host}"] if host == LOOPBACK else []  # it must be a number, not a name such as localhost
 
-    def command(self, node: Node) -> list[str]:
+    def command(self, node: NodeId) -> list[str]:
         """Return the command that runs a node."""
         return [
             *self.program(node),
@@ -155,7 +155,7 @@ class Cluster:
             *(authority.options_of(self.certificates, str(node)) if self.tls else ()),
         ]
 
-    def start(self, node: Node) -> None:
+    def start(self, node: NodeId) -> None:
         """Start a node on its existing directory, without waiting for it."""
         assert not self.is_running(node), f"{node} runs already"
         self.root.mkdir(parents=True, exist_ok=True)
@@ -171,20 +171,20 @@ class Cluster:
                 start_new_session=True,
             )
 
-    def kill(self, *nodes: Node) -> None:
+    def kill(self, *nodes: NodeId) -> None:
         """Kill nodes (SIGKILL), all at the same time."""
         self._end(signal.SIGKILL, nodes)
 
-    def terminate(self, *nodes: Node) -> bool:
+    def terminate(self, *nodes: NodeId) -> bool:
         """End nodes (SIGTERM), and kill those that take too long. Return whether none had to be killed."""
         return self._end(signal.SIGTERM, nodes)
 
-    def wipe(self, node: Node) -> None:
+    def wipe(self, node: NodeId) -> None:
         """Remove a node's directory. Raises WrongDirectory if a process uses it."""
         self.check_unused(node)
         shutil.rmtree(self.directory(node), ignore_errors=True)
 
-    def check_unused(self, *nodes: Node) -> None:
+    def check_unused(self, *nodes: NodeId) -> None:
         """Raise WrongDirectory if a process uses the directory of one of these nodes.
 
         `is_running` does not know all such processes, for example after the root was renamed while its nodes ran. Wait
@@ -201,7 +201,7 @@ class Cluster:
                         raise
                 time.sleep(ENDED_LOOK_SECONDS)  # the lock of another process has no event to wait for
 
-    def replace_disk(self, node: Node) -> str | None:
+    def replace_disk(self, node: NodeId) -> str | None:
         """Tell the managers that a node's disk is lost. Return None if they have recorded it, else the reason.
 
         The node must not run, so that a repeated call cannot give up its new disk.
@@ -213,7 +213,7 @@ class Cluster:
             return str(error)
         return None
 
-    def last_words(self, node: Node) -> str:
+    def last_words(self, node: NodeId) -> str:
         """Return the last lines of a node's log."""
         try:
             lines = self.log(node).read_text(errors="backslashreplace").splitlines()
@@ -245,7 +245,7 @@ class Cluster:
             self.root.rmdir()
         return left
 
-    def fallen(self) -> list[Node]:
+    def fallen(self) -> list[NodeId]:
         """Return the nodes that have ended by themselves, or that another process has ended."""
         return [node for node in self._processes if not self.is_running(node)]
 
@@ -259,13 +259,13 @@ class Cluster:
         """Return the last lines of all logs."""
         return "\n".join(filter(None, map(self.last_words, self.shape.nodes())))
 
-    def statuses(self, nodes: Iterable[Node] | None = None) -> dict[Node, Status | None]:
+    def statuses(self, nodes: Iterable[NodeId] | None = None) -> dict[NodeId, Status | None]:
         """Return the answer of each node to Status; None for those that do not answer."""
         addresses = {node: self.shape.address(node) for node in (self.shape.nodes() if nodes is None else nodes)}
         said = ask_statuses(addresses.values(), self.operator)
         return {node: each if isinstance(each, dict) else None for node, each in zip(addresses, said, strict=True)}
 
-    def leader(self, group: str) -> Node | None:
+    def leader(self, group: str) -> NodeId | None:
         """Return the leader of a group, if a replica says that it leads."""
         return leader_of(self.statuses(self.shape.nodes(group)))
 
@@ -284,14 +284,14 @@ class Cluster:
             lambda: self._each_group_serves() and ask_map(self.address, self.operator) is not None, "the whole cluster"
         )
 
-    def wait_until_caught_up(self, *nodes: Node) -> None:
+    def wait_until_caught_up(self, *nodes: NodeId) -> None:
         """Wait until nodes have applied what their leaders have committed, and all replicas of their groups vote.
 
         A replica on a new disk has no vote at first, and until then its group needs the others.
         """
         self.wait_until(self.catching_up(nodes), f"{listed(nodes)} to catch up")
 
-    def catching_up(self, nodes: Iterable[Node]) -> Callable[[], bool]:
+    def catching_up(self, nodes: Iterable[NodeId]) -> Callable[[], bool]:
         """Return a function that returns whether these nodes have caught up since its first call.
 
         A node has caught up if it has applied what its leader had committed at that call. Later entries do not count,
@@ -321,7 +321,7 @@ class Cluster:
                 return False
         return True
 
-    def _end(self, number: signal.Signals, nodes: Iterable[Node]) -> bool:
+    def _end(self, number: signal.Signals, nodes: Iterable[NodeId]) -> bool:
         ending = [self._processes.pop(node) for node in nodes if node in self._processes]
         for with_signal in (number, signal.SIGCONT):  # a paused process ends only when it continues
             for process in ending:
@@ -347,7 +347,7 @@ def _wait(
     return alive
 
 
-def _has_caught_up(statuses: Mapping[Node, Status | None], node: Node, leaders: Status, target: int) -> bool:
+def _has_caught_up(statuses: Mapping[NodeId, Status | None], node: NodeId, leaders: Status, target: int) -> bool:
     mine = statuses[node]
     if mine is None:
         return False

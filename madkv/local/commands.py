@@ -21,9 +21,9 @@ from madkv.monitor.option import read_http
 from madkv.pki import authority
 from madkv.settings import about
 from madkv.status.health import slot_state, table, why_needed
-from madkv.status.survey import Look, Looker
+from madkv.status.survey import ClusterStatus, Survey
 from madkv.tls import VARIABLES, TLSFiles
-from madkv.topology import Node
+from madkv.topology import NodeId
 
 REPLACED_SECONDS_MAX = 60.0
 INTERRUPTED = 130
@@ -138,7 +138,7 @@ def up(options: argparse.Namespace) -> int:
     if not is_new:
         again = f"started again: {listed(idle)}" if idle else "all nodes are running"
         say(f"the cluster exists already: {described(cluster)}; {again}")
-    started: list[Node] = []
+    started: list[NodeId] = []
     try:
         for node in idle:
             with hold_interrupts():  # every process that was started has to be in `started`
@@ -244,14 +244,14 @@ def status(options: argparse.Namespace) -> int:
 def _report(cluster: Cluster) -> int:
     addresses = {node: cluster.shape.address(node) for node in cluster.shape.nodes()}
     files = authority.files(cluster.certificates, authority.USUAL_CLIENT) if cluster.tls else None
-    look = Looker(cluster.operator).look_at(addresses)
+    look = Survey(cluster.operator).poll_addresses(addresses)
     code = report(look, {node: cluster.pid(node) for node in addresses}, cluster.address, files)
     for node, page in cluster.shape.pages().items():
         say(f"{'pages' if node == cluster.shape.nodes()[0] else ''.ljust(5)}  {str(node).ljust(6)}{page}")
     return code
 
 
-def report(look: Look, pids: Mapping[Node, int | None] | None, managers: str, files: TLSFiles | None) -> int:
+def report(look: ClusterStatus, pids: Mapping[NodeId, int | None] | None, managers: str, files: TLSFiles | None) -> int:
     """Print the state of a cluster, and the command that opens a shell on it with these TLS files.
 
     Return the exit status: 1 if there are problems.

@@ -8,10 +8,10 @@ from madkv.errors import MadKVError
 from madkv.local.cluster import Cluster, ClusterError
 from madkv.operate.admin import transfer_to
 from madkv.operate.groups import Groups
-from madkv.topology import Node
+from madkv.topology import NodeId
 
 Say = Callable[[str], object]
-Restarted = Callable[[Node, int, int], None]
+Restarted = Callable[[NodeId, int, int], None]
 """Called with a restarted node, and when it was asked to end and had caught up, in nanoseconds."""
 
 
@@ -20,7 +20,7 @@ def restart_all(
     say: Say,
     restarted: Restarted = lambda node, began, ended: None,
     held: Callable[[], AbstractContextManager[None]] = nullcontext,
-    only: Container[Node] | None = None,
+    only: Container[NodeId] | None = None,
 ) -> None:
     """Restart every node, or `only` some, so that no call fails.
 
@@ -32,7 +32,7 @@ def restart_all(
     """
     for group in cluster.shape.groups:
         nodes = cluster.shape.nodes(group)
-        done: list[Node] = []
+        done: list[NodeId] = []
         while left := [node for node in nodes if node not in done and (only is None or node in only)]:
             cluster.wait_until_caught_up(*nodes)
             leader = cluster.leader(group)
@@ -50,14 +50,14 @@ def restart_all(
             restarted(node, began_ns, time.monotonic_ns())
 
 
-def _transfer_leader(cluster: Cluster, to: Node) -> int:
+def _transfer_leader(cluster: Cluster, to: NodeId) -> int:
     try:
         return transfer_to(to, Groups(cluster.address, cluster.operator))
     except MadKVError as error:
         raise ClusterError(f"{to} does not take over: {error}") from None
 
 
-def _restart(cluster: Cluster, node: Node) -> None:
+def _restart(cluster: Cluster, node: NodeId) -> None:
     in_order = cluster.terminate(node)
     cluster.start(node)
     if not in_order:

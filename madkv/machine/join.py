@@ -14,14 +14,14 @@ from shutil import rmtree
 import attrs
 
 from madkv.addresses import Address, parse_addresses, show_address, show_nodes
-from madkv.errors import InvalidArgument, MadKVError, NotSeen, Rejected, Removed
+from madkv.errors import ClusterUnreachable, InvalidArgument, MadKVError, Rejected, Removed
 from madkv.limits import ATTEMPT_SECONDS_MAX
 from madkv.node_id import parse_node
 from madkv.operate.groups import PAUSE_SECONDS, Groups
 from madkv.os_errors import holder_of_port
 from madkv.partitions import MANAGERS
 from madkv.status.query import ask_statuses
-from madkv.status.survey import look_by_managers
+from madkv.status.survey import survey_cluster
 from madkv.storage.directory import IDENTITY_FILE, Identity, new_disk_id, parse_disk_id, write_durably
 from madkv.tls import TLSFiles
 from madkv.wire import codec
@@ -74,7 +74,9 @@ def join(root: Path, address: Address, bind: str, machines: str, files: TLSFiles
     try:
         return _ask_to_join(root, address, bind, machines, files)
     except MadKVError as error:
-        is_refused = isinstance(error, (NotSeen, InvalidArgument, Rejected)) or isinstance(error.__cause__, Rejected)
+        is_refused = isinstance(error, (ClusterUnreachable, InvalidArgument, Rejected)) or isinstance(
+            error.__cause__, Rejected
+        )
         if is_refused and not has_asked:
             (root / JOINING).unlink(missing_ok=True)
             if not was_there:
@@ -93,7 +95,7 @@ def _ask_to_join(root: Path, address: Address, bind: str, machines: str, files: 
         raise Rejected(f"cannot listen on {show_address(address)}: {error.strerror}{holder}") from None
     with port:
         wait_for(parse_addresses(machines))
-        groups = Groups(machines, files, at_all=True)
+        groups = Groups(machines, files, require_all=True)
         if managers := _separate_managers(machines, files):
             groups.call(MANAGERS, codec.MOVE, field(b"nodes", show_nodes(managers).encode()))
         try:
@@ -133,8 +135,8 @@ def _separate_managers(machines: str, files: TLSFiles | None) -> dict[str, Addre
 def check_cluster(manager: Path, machine: str, files: TLSFiles | None) -> None:
     """Raise Rejected if the directory of a manager belongs to another cluster than a machine, if that answers."""
     try:
-        theirs = look_by_managers(machine, files, at_all=False).cluster
-    except NotSeen:
+        theirs = survey_cluster(machine, files, require_all=False).cluster
+    except ClusterUnreachable:
         return
     ours = Identity.from_json((manager / IDENTITY_FILE).read_text()).cluster
     if theirs and theirs != ours:

@@ -35,7 +35,7 @@ from madkv.settings import Settings, check_ports
 from madkv.wire import codec
 from madkv.wire.boxes import Box
 
-ASK_SECONDS = 0.2
+QUERY_TIMEOUT_SECONDS = 0.2
 """The pause between an answer or a failed question and the next question to the same peer."""
 
 _EXPECTED = (
@@ -203,7 +203,7 @@ class Bootstrap:
     def _ask_again(self, peer: int) -> None:
         self._asked.pop(peer, None)
         if not self._is_over:
-            self._timers[peer] = self._clock.callLater(ASK_SECONDS, self._ask_peer, peer)
+            self._timers[peer] = self._clock.callLater(QUERY_TIMEOUT_SECONDS, self._ask_peer, peer)
 
     def _answered(self, peer: int, answer: IntroduceResponse) -> None:
         if self._is_over:

@@ -9,7 +9,7 @@ from madkv.rpc.server import RPCServerFactory
 
 
 @attrs.frozen
-class Inside:
+class NodeInternals:
     """The parts of a node that exist by now."""
 
     service: RPCServerFactory

@@ -23,7 +23,7 @@ from madkv import __version__
 from madkv.errors import WIRE_ERRORS
 from madkv.histogram import Histogram
 from madkv.limits import METRICS_SECONDS
-from madkv.monitor.daemon import Inside
+from madkv.monitor.daemon import NodeInternals
 from madkv.raft.core import RaftCore
 from madkv.replica.interfaces import TICK_SECONDS
 
@@ -50,7 +50,7 @@ WAITING = {
 class Metrics:
     """The metrics of one process."""
 
-    def __init__(self, node: str, inside: Callable[[], Inside], seconds: Callable[[], float]) -> None:
+    def __init__(self, node: str, inside: Callable[[], NodeInternals], seconds: Callable[[], float]) -> None:
         """Register all collectors. `seconds` is a clock."""
         self._seconds = seconds
         self._text = b""
@@ -109,7 +109,7 @@ class _Pauses(Collector):
 class _Daemon(Collector):
     """The counts of all parts of the process."""
 
-    def __init__(self, node: str, inside: Callable[[], Inside]) -> None:
+    def __init__(self, node: str, inside: Callable[[], NodeInternals]) -> None:
         self._node = node
         self._inside = inside
 
@@ -163,7 +163,7 @@ def _buckets(found: Histogram) -> tuple[list[tuple[str, float]], float]:
     return buckets, total
 
 
-def _of_service(inside: Inside) -> Iterator[Metric]:
+def _of_service(inside: NodeInternals) -> Iterator[Metric]:
     service = inside.service
     calls = HistogramMetricFamily(
         "madkv_call_seconds", "Time from reading a call to its answer, for calls that succeeded.", labels=["call"]

@@ -3,12 +3,12 @@
 from typing import Any
 
 from madkv.limits import READY_LAG_ENTRIES_MAX
-from madkv.monitor.daemon import Inside
+from madkv.monitor.daemon import NodeInternals
 from madkv.raft.bounds import ELECTION_TICKS, SLOW_TICKS_MAX
 from madkv.replica.interfaces import TICK_SECONDS
 
 
-def unhealthy(inside: Inside) -> list[str]:
+def unhealthy(inside: NodeInternals) -> list[str]:
     """Return what is wrong with the process itself.
 
     An answer proves that its reactor works, and a process whose disk has failed has ended. A slow disk is no reason to
@@ -20,7 +20,7 @@ def unhealthy(inside: Inside) -> list[str]:
     return [f"the disk has done nothing for {ticks * TICK_SECONDS:.1f} s"] if ticks > SLOW_TICKS_MAX else []
 
 
-def not_ready(inside: Inside) -> list[str]:
+def not_ready(inside: NodeInternals) -> list[str]:
     """Return why clients should not use this node now."""
     if inside.replica is None:
         return ["it is starting, and waits for other nodes"]
@@ -41,7 +41,7 @@ def not_ready(inside: Inside) -> list[str]:
     return reasons
 
 
-def told(inside: Inside, node: str, reasons: list[str]) -> dict[str, Any]:
+def told(inside: NodeInternals, node: str, reasons: list[str]) -> dict[str, Any]:
     """Return the body of the answer to either probe."""
     facts = inside.service.status()
     names = ("role", "term", "leader", "commit", "applied")

@@ -16,12 +16,12 @@ from twisted.web import http
 
 from madkv import __version__
 from madkv.addresses import Address, is_loopback, show_address
-from madkv.monitor.daemon import Inside
+from madkv.monitor.daemon import NodeInternals
 from madkv.monitor.metrics import CONTENT_TYPE, Metrics
 from madkv.monitor.port import JSON, Response, Route, Site
 from madkv.monitor.probes import not_ready, told, unhealthy
 from madkv.monitor.view import STEP_SECONDS, View
-from madkv.status.survey import Look, Looker
+from madkv.status.survey import ClusterStatus, Survey
 
 LOOK_SECONDS = 0.9
 """How old the look at the cluster may be that a viewer gets. Viewers ask once a second."""
@@ -84,7 +84,7 @@ class MonitorService(Service):
     async def _scrape(self) -> Response:
         return Response(CONTENT_TYPE, self._metrics.text())
 
-    async def _probe(self, reasons_of: Callable[[Inside], list[str]]) -> Response:
+    async def _probe(self, reasons_of: Callable[[NodeInternals], list[str]]) -> Response:
         inside = self._process.inside()
         reasons = reasons_of(inside)
         body = json.dumps(told(inside, self._node, reasons), indent=2).encode() + b"\n"
@@ -102,7 +102,7 @@ class Watch:
     def __init__(self, node: str, process: Any) -> None:
         self._node = node
         self._process = process
-        self._looker = Looker(process.tls_files)
+        self._looker = Survey(process.tls_files)
         self._view = View(node)
         self._body = b""
         self._looked_at = float("-inf")
@@ -134,10 +134,10 @@ class Watch:
             self._body, self._looked_at = json.dumps(self._view.told(look)).encode(), seconds()
         return self._body
 
-    def _look(self) -> Deferred[Look]:
+    def _look(self) -> Deferred[ClusterStatus]:
         inside, node, reactor = self._process.inside(), self._node, self._process.reactor
         own = {"node": node, "version": __version__, **inside.service.counted(), **inside.service.status()}
-        look = self._looker.look_from
+        look = self._looker.poll_from
         return deferToThreadPool(reactor, reactor.getThreadPool(), look, node, own, inside.managers, inside.servers)
 
 

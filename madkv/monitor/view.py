@@ -10,10 +10,10 @@ from typing import Any
 
 from madkv import __version__
 from madkv.histogram import SECONDS, quantile
-from madkv.node_id import Node, parse_node
+from madkv.node_id import NodeId, parse_node
 from madkv.status import health
 from madkv.status.query import Status
-from madkv.status.survey import Look
+from madkv.status.survey import ClusterStatus
 
 READS, WRITES = ("get", "scan"), ("put", "swap", "delete", "transact", "delete_range", "add")
 STEP_SECONDS = 5.0
@@ -42,13 +42,13 @@ class View:
         """Begin without history. `node` is the node whose page this is."""
         self._node = node
         self._place = parse_node(node).place  # the node may have another name if its group has one replica
-        self._last: Look | None = None
-        self._marked: Look | None = None
+        self._last: ClusterStatus | None = None
+        self._marked: ClusterStatus | None = None
         """The look at the latest point of the history."""
         self._history: deque[Point] = deque(maxlen=HISTORY_POINTS)
         self._seen: deque[dict[str, Any]] = deque(maxlen=EVENTS_SHOWN)  # events that this node noticed by its looks
 
-    def told(self, look: Look) -> dict[str, Any]:
+    def told(self, look: ClusterStatus) -> dict[str, Any]:
         """Return everything that the page shows, after one more look."""
         last, self._last = self._last, look
         if last is not None and look.at - last.at > GAP_SECONDS:
@@ -72,7 +72,7 @@ class View:
             "events": merged([*self._seen, *_events(look.statuses, now)]),
         }
 
-    def _note_rates(self, look: Look, now: float) -> None:
+    def _note_rates(self, look: ClusterStatus, now: float) -> None:
         """Add a point to the history if it is time for one."""
         since = self._marked
         if since is not None and look.at - since.at < STEP_SECONDS - EARLY_SECONDS:
@@ -88,7 +88,7 @@ class View:
 
     # --- Groups and nodes -------------------------------------------------------------------------------------------
 
-    def _group(self, name: str, look: Look, last: Look | None) -> dict[str, Any]:
+    def _group(self, name: str, look: ClusterStatus, last: ClusterStatus | None) -> dict[str, Any]:
         statuses = health.group_of(look.statuses, name)
         leader = health.leader_of(statuses)
         status = (statuses[leader] if leader is not None else None) or {}
@@ -109,7 +109,7 @@ class View:
             "nodes": [self._shown(node, statuses, look) for node in statuses],
         }
 
-    def _shown(self, node: Node, group: dict[Node, Status | None], look: Look) -> dict[str, Any]:
+    def _shown(self, node: NodeId, group: dict[NodeId, Status | None], look: ClusterStatus) -> dict[str, Any]:
         first, last = ((group[node] or {}).get(name) for name in ("first", "last"))
         return health.facts_of(node, group, SHOWN) | {
             "here": node.place == self._place,
@@ -119,30 +119,30 @@ class View:
 
     # --- Events -----------------------------------------------------------------------------------------------------
 
-    def _note_changes(self, last: Look, look: Look, now: float) -> None:
+    def _note_changes(self, last: ClusterStatus, look: ClusterStatus, now: float) -> None:
         """Note which nodes stopped answering or answer again. There may be no peer left to report that."""
         for node, status in look.statuses.items():
             if node in last.statuses and (status is None) != (last.statuses[node] is None):
                 self._seen.append(_event(now, node.group, "lost" if status is None else "back", str(node)))
 
 
-def _groups(look: Look) -> Iterable[str]:
+def _groups(look: ClusterStatus) -> Iterable[str]:
     return dict.fromkeys(node.group for node in look.statuses)
 
 
-def _rate(counts: list[int], since: Look | None, look: Look) -> float | None:
+def _rate(counts: list[int], since: ClusterStatus | None, look: ClusterStatus) -> float | None:
     """Return calls a second between two looks."""
     return None if since is None else round(sum(counts) / (look.at - since.at), 1)
 
 
-def _owned(group: str, look: Look, *, in_short: bool) -> str:
+def _owned(group: str, look: ClusterStatus, *, in_short: bool) -> str:
     """Return which keys a group owns, as `madkv status` prints it; empty for managers and without a partition map."""
     if group == "m" or look.partition_map is None:
         return ""
     return health.owners(look.partition_map, in_short=in_short)[int(group[1:])]
 
 
-def _counts(statuses: Mapping[Node, Status | None], last: Look | None, calls: Iterable[str]) -> list[int]:
+def _counts(statuses: Mapping[NodeId, Status | None], last: ClusterStatus | None, calls: Iterable[str]) -> list[int]:
     """Return the counts of the histogram of these calls' times since the last look; empty if they are not known."""
     total: list[int] = []
     for node, status in statuses.items():
@@ -164,18 +164,18 @@ def _milliseconds(counts: list[int]) -> list[float] | None:
     return None if None in found else [round((each or 0.0) * 1000, 3) for each in found]
 
 
-def _events(statuses: Mapping[Node, Status | None], now: float) -> list[dict[str, Any]]:
+def _events(statuses: Mapping[NodeId, Status | None], now: float) -> list[dict[str, Any]]:
     """Return the events that all nodes report."""
     found = []
     for node, status in statuses.items():
         for said in (status or {}).get("events", ()):
             at = now - said["ago"]
-            peer = "" if said.get("peer") is None else str(Node(node.partition, said["peer"]))
+            peer = "" if said.get("peer") is None else str(NodeId(node.partition, said["peer"]))
             match said.get("what"):
                 case "leader" if said.get("leader") is None:
                     found.append(_event(at, node.group, "no leader", ""))
                 case "leader":
-                    leader = Node(node.partition, None if node.replica is None else said["leader"])
+                    leader = NodeId(node.partition, None if node.replica is None else said["leader"])
                     found.append(_event(at, node.group, "leader", str(leader), term=said["term"]))
                 case "lost" | "back" as what:
                     found.append(_event(at, node.group, what, peer))

@@ -22,7 +22,7 @@ from twisted.logger import Logger
 from madkv.addresses import Address, is_loopback, show_address
 from madkv.errors import MadKVError, Rejected
 from madkv.limits import TRANSFER_LAG_ENTRIES_MAX
-from madkv.monitor.daemon import Inside
+from madkv.monitor.daemon import NodeInternals
 from madkv.node.address_cache import AddressCache
 from madkv.node.options import Setup
 from madkv.node.peer_port import Introduce, PeerFactory
@@ -361,11 +361,11 @@ class Node(Service):
     def _give_up_closing(self, result: object, seconds: float) -> None:
         self.log.warn("the shutdown was not complete after {seconds:g} seconds", seconds=seconds)
 
-    def inside(self) -> Inside:
+    def inside(self) -> NodeInternals:
         """Return the parts of this node that exist by now."""
         if (host := self._host) is None:
-            return Inside(self._service, None, None, None, *self.known_addresses())
-        return Inside(self._service, host.replica, host.storage, host.links, *self.known_addresses())
+            return NodeInternals(self._service, None, None, None, *self.known_addresses())
+        return NodeInternals(self._service, host.replica, host.storage, host.links, *self.known_addresses())
 
     def learn(self, addresses: Mapping[str, Address], left: Collection[int] = ()) -> None:
         """Note where other nodes may be, by their names. Those of this node's group count as its members from now on.

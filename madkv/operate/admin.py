@@ -7,14 +7,14 @@ from collections.abc import Sequence
 
 from madkv.addresses import parse_address, show_address
 from madkv.console import run
-from madkv.errors import InvalidArgument, MadKVError, NotSeen
+from madkv.errors import ClusterUnreachable, InvalidArgument, MadKVError
 from madkv.levels import LATEST
-from madkv.node_id import Node, is_node, parse_node
+from madkv.node_id import NodeId, is_node, parse_node
 from madkv.operate.groups import AnswerLost, Groups
 from madkv.partitions import MANAGERS, group_name
 from madkv.status.health import group_of, leading_manager, levels_of, listed, why_needed
 from madkv.status.query import known_level
-from madkv.status.survey import Look
+from madkv.status.survey import ClusterStatus
 from madkv.wire import codec
 from madkv.wire.boxes import field
 
@@ -53,7 +53,7 @@ def transfer_leader(name: str, group: str | None, managers: str) -> int:
     return run("transfer-leader", work)
 
 
-def _node(name: str, group: str | None) -> Node:
+def _node(name: str, group: str | None) -> NodeId:
     """Return the node with this id, or with this number in the given group."""
     if group is not None:
         named = parse_node(group)
@@ -67,7 +67,7 @@ def _node(name: str, group: str | None) -> Node:
     return node
 
 
-def transfer_to(node: Node, groups: Groups) -> int:
+def transfer_to(node: NodeId, groups: Groups) -> int:
     """Make the leader of a node's group transfer the leadership to that node. Return the new term.
 
     Repeating the call does no harm. Raises MadKVError if the transfer fails, or if there is no such group.
@@ -100,18 +100,18 @@ def replace_disk(node: str, managers: str) -> int:
     return run("replace-disk", work, AnswerLost)
 
 
-def why_not(node: Node, look: Look) -> str | None:
+def why_not(node: NodeId, look: ClusterStatus) -> str | None:
     """Return why a node's disk must not be given up: its group needs it, or it is in use.
 
     Return None if it may be given up, and also where the managers themselves refuse: there is no such node, it is the
     only replica, or not all nodes have registered yet. Raises NotSeen if the state of the group is not known.
     """
     if not any(status and "nodes" in status for status in look.statuses.values()):
-        raise NotSeen("no manager has reported the cluster's nodes: try again")
+        raise ClusterUnreachable("no manager has reported the cluster's nodes: try again")
     if node.partition is not None and look.partition_map is None:
         if leading_manager(look.statuses).get("waiting"):
             return None
-        raise NotSeen("no manager has a partition map: try again")
+        raise ClusterUnreachable("no manager has a partition map: try again")
     group = group_of(look.statuses, node.group)
     if node not in group or len(group) == 1:
         return None
@@ -132,7 +132,7 @@ def finish_upgrade(managers: str) -> int:
     """
 
     def work() -> str:
-        groups = Groups(managers, at_all=True)
+        groups = Groups(managers, require_all=True)
         statuses = groups.look.statuses
         done = f"all groups have format level {LATEST}; older versions of MadKV refuse their directories from now on"
         if min(levels_of(statuses).values()) >= LATEST:

@@ -12,10 +12,19 @@ from madkv.client.core.router import Router
 from madkv.client.core.scan import RangeRead
 from madkv.client.io.event_loop import Loop, Unreachable
 from madkv.console import tell
-from madkv.errors import InternalError, Interrupted, MadKVError, NotSeen, ProtocolError, Rejected, UnknownCommand, shown
+from madkv.errors import (
+    ClusterUnreachable,
+    InternalError,
+    Interrupted,
+    MadKVError,
+    ProtocolError,
+    Rejected,
+    UnknownCommand,
+    shown,
+)
 from madkv.limits import ATTEMPT_SECONDS_MAX, KEY_BYTES_MAX
 from madkv.partitions import PartitionMap
-from madkv.status.survey import Look, look_by_managers
+from madkv.status.survey import ClusterStatus, survey_cluster
 from madkv.tls import TLSFiles
 from madkv.wire.boxes import Box
 from madkv.wire.pending_calls import Caller
@@ -63,13 +72,15 @@ class Groups:
     """The groups of a cluster, by the addresses of its managers."""
 
     def __init__(
-        self, managers: str, files: TLSFiles | None = None, *, at_all: bool = False, by_most: bool = False
+        self, managers: str, files: TLSFiles | None = None, *, require_all: bool = False, by_most: bool = False
     ) -> None:
         """Look at the cluster. With `by_most`, a majority of the managers has to answer; wait for it.
 
-        `files` are those of TLS, as `ask` takes them. Raises NotSeen and InvalidArgument, as `look_by_managers` does.
+        `files` are those of TLS, as `ask` takes them. Raises NotSeen and InvalidArgument, as `survey_cluster` does.
         """
-        self.look = _seen_by_most(managers, files) if by_most else look_by_managers(managers, files, at_all=at_all)
+        self.look = (
+            _seen_by_most(managers, files) if by_most else survey_cluster(managers, files, require_all=require_all)
+        )
         """The cluster as it was then."""
         self._files = files
         self._router = _Router(None, managers)
@@ -79,7 +90,7 @@ class Groups:
     def map(self) -> PartitionMap:
         """Return the partition map. Raises NotSeen if no manager has it."""
         if self.look.partition_map is None:
-            raise NotSeen("; ".join(self.look.ailments))
+            raise ClusterUnreachable("; ".join(self.look.ailments))
         return self.look.partition_map
 
     def call(self, group: int, command: bytes, fields: bytes, *, repeats: bool = True) -> Box:
@@ -145,7 +156,7 @@ async def at_leader(calls: CallsInFlight, group: int, work: Callable[[Caller], A
     return await calls.with_retries(group, lambda: b"", attempt)
 
 
-def _seen_by_most(managers: str, files: TLSFiles | None) -> Look:
+def _seen_by_most(managers: str, files: TLSFiles | None) -> ClusterStatus:
     """Look at the cluster that a majority of these managers names, and wait for it. Raises NotSeen.
 
     A single manager may belong to another cluster than the one that is meant.
@@ -153,15 +164,15 @@ def _seen_by_most(managers: str, files: TLSFiles | None) -> Look:
     ends, count, told = time.monotonic() + SILENT_SECONDS_MAX, managers.count(",") + 1, ""
     while True:
         try:
-            look = look_by_managers(managers, files, at_all=False)
+            look = survey_cluster(managers, files, require_all=False)
             named = [node for node, said in look.statuses.items() if node.group == "m" and said and said.get("cluster")]
             if len(named) > count / 2:
                 return look
             why = f"it is not clear whose managers these are: only {len(named)} of {count} say it"
-        except NotSeen as error:
+        except ClusterUnreachable as error:
             why = str(error)
         if time.monotonic() > ends:
-            raise NotSeen(why)
+            raise ClusterUnreachable(why)
         if not told:
             tell(f"waiting: {why}")
             told = why

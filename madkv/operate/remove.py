@@ -9,12 +9,12 @@ from collections.abc import Mapping
 
 from madkv.addresses import parse_address, show_address
 from madkv.console import Progress, run, tell
-from madkv.errors import MadKVError, NotSeen
-from madkv.node_id import Node, parse_node
+from madkv.errors import ClusterUnreachable, MadKVError
+from madkv.node_id import NodeId, parse_node
 from madkv.operate.groups import PAUSE_SECONDS, SILENT_SECONDS_MAX, Groups
 from madkv.partitions import MANAGERS
 from madkv.status.health import group_of, leader_of, slot_state, slots_of, spare_machines, why_needed
-from madkv.status.survey import Look, look_by_managers
+from madkv.status.survey import ClusterStatus, survey_cluster
 from madkv.wire import codec
 from madkv.wire.boxes import field
 
@@ -27,7 +27,7 @@ def remove(address: str, managers: str) -> int:
         groups = Groups(managers)
         slots = {parse_node(name): slot for name, slot in slots_of(groups.look.statuses).items()}
         if not slots:
-            raise NotSeen("no manager leads: try again")
+            raise ClusterUnreachable("no manager leads: try again")
         disks = {node: slot["disk"] for node, slot in slots.items() if slot["address"] == gone}
         others = sorted({slot["address"] for slot in slots.values()} - {"", gone})
         if not disks:
@@ -47,7 +47,7 @@ def remove(address: str, managers: str) -> int:
     return run("remove", work)
 
 
-def _settled(others: str, disks: Mapping[Node, str]) -> Look | None:
+def _settled(others: str, disks: Mapping[NodeId, str]) -> ClusterStatus | None:
     """Return how the other machines are when all groups have changed their members, or after some time.
 
     Return None if they do not answer.
@@ -55,7 +55,7 @@ def _settled(others: str, disks: Mapping[Node, str]) -> Look | None:
     ends, progress, look = time.monotonic() + SILENT_SECONDS_MAX, Progress(), None
     while time.monotonic() < ends:
         try:
-            look = look_by_managers(others, at_all=False)
+            look = survey_cluster(others, require_all=False)
             waiting = [node.group for node, disk in disks.items() if not _has_settled(look, node, disk)]
         except MadKVError:
             waiting = ["m"]
@@ -67,7 +67,7 @@ def _settled(others: str, disks: Mapping[Node, str]) -> Look | None:
     return look
 
 
-def _has_settled(look: Look, gone: Node, disk: str) -> bool:
+def _has_settled(look: ClusterStatus, gone: NodeId, disk: str) -> bool:
     """Return whether the group of a node is complete without it: it has an odd number of votes.
 
     It also is if another machine died right before it got a vote. Then the votes change when that one is removed.
@@ -81,7 +81,7 @@ def _has_settled(look: Look, gone: Node, disk: str) -> bool:
     return is_without and (len(voters) % 2 == 1 or died)
 
 
-def _left(look: Look | None) -> str:
+def _left(look: ClusterStatus | None) -> str:
     count = len({node.replica or 0 for node in look.statuses}) if look else 0
     spare = spare_machines(look.statuses) if look else None
     if look is None or spare is None:

@@ -8,7 +8,7 @@ from madkv.console import fail, say
 from madkv.errors import MadKVError
 from madkv.status import health
 from madkv.status.query import known_level
-from madkv.status.survey import Look, look_by_managers
+from madkv.status.survey import ClusterStatus, survey_cluster
 
 WELL, AILING, NOT_SEEN = 0, 1, 2
 REPORTED = (
@@ -24,7 +24,7 @@ def status(managers: str, as_json: bool = False) -> int:
     Return the exit status: WELL, also with warnings, AILING or NOT_SEEN.
     """
     try:
-        look = look_by_managers(managers)
+        look = survey_cluster(managers)
     except MadKVError as error:
         return fail("status", error, NOT_SEEN)
     if as_json:
@@ -36,7 +36,7 @@ def status(managers: str, as_json: bool = False) -> int:
     return AILING if look.ailments else WELL if has_said else NOT_SEEN
 
 
-def facts(look: Look) -> dict[str, Any]:
+def facts(look: ClusterStatus) -> dict[str, Any]:
     """Return the JSON object that docs/operations.md describes."""
     statuses, partition_map = look.statuses, look.partition_map
     nodes = [

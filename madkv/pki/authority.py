@@ -27,7 +27,7 @@ from madkv.addresses import parse_address
 from madkv.console import fail, say
 from madkv.errors import MadKVError
 from madkv.tls import CA_DAYS, CLIENT, DAYS, OPERATOR, SCHEME, VARIABLES, TLSFiles, name_of
-from madkv.topology import Shape, addresses
+from madkv.topology import Topology, addresses
 
 DIRECTORY = "tls"
 """The usual directory of certificates, also in that of a local cluster."""
@@ -221,7 +221,7 @@ def environment(directory: Path) -> dict[str, str]:
     return {VARIABLE: str(directory.absolute()), **dict(zip(VARIABLES, paths, strict=True))}
 
 
-def hosts_of(shape: Shape) -> dict[str, list[str]]:
+def hosts_of(shape: Topology) -> dict[str, list[str]]:
     """Return the hosts of each node of a cluster."""
     hosts: dict[str, list[str]] = {}
     for node in shape.nodes():
@@ -283,9 +283,9 @@ def _hosts(options: argparse.Namespace) -> dict[str, list[str]]:
         return {SOLO: hosts}
     managers, servers = options.managers or "", options.servers or ""
     if options.server_rf == "0":
-        return hosts_of(Shape.project_2(managers, servers))
+        return hosts_of(Topology.project_2(managers, servers))
     manager_p2ps, server_p2ps = options.manager_p2ps or managers, options.server_p2ps or servers
-    return hosts_of(Shape.project_3(managers, manager_p2ps, options.server_rf, servers, server_p2ps))
+    return hosts_of(Topology.project_3(managers, manager_p2ps, options.server_rf, servers, server_p2ps))
 
 
 def _check_clients(names: Iterable[str], taken: list[str]) -> None:

@@ -33,7 +33,7 @@ from madkv.limits import TLS_HANDSHAKE_SECONDS_MAX, TLS_REFUSALS_KEPT, TLS_UNVER
 from madkv.rpc.log_throttle import DeduplicatedLog
 from madkv.rpc.protocol import send_now, unsent_in
 from madkv.rpc.tls_context import Wanted, read_context, reason_of
-from madkv.tls import DAY_SECONDS, NO_TLS, NODES, TLSFiles, certificate_fault, due, explain, names_among
+from madkv.tls import DAY_SECONDS, NO_TLS, NODES, TLSFiles, certificate_error, due, explain, identities_among
 
 _HANDSHAKE_RECORD = 0x16
 """The first byte of a TLS connection; no box begins with it."""
@@ -162,7 +162,7 @@ class _Transport(TLSMemoryBIOProtocol):
         if self._is_newcomer:
             return code in (0, SELF_SIGNED)
         if not is_good:
-            self._fault = self._fault or certificate_fault(code)
+            self._fault = self._fault or certificate_error(code)
         elif depth == 0:
             try:
                 alternatives = alternative_names(crypto.dump_certificate(crypto.FILETYPE_ASN1, certificate))
@@ -170,7 +170,7 @@ class _Transport(TLSMemoryBIOProtocol):
             except Exception:  # a certificate may contain anything
                 self._fault = "its certificate cannot be read"
             else:
-                self.certified_names = names_among(texts(alternatives, URI))
+                self.certified_names = identities_among(texts(alternatives, URI))
         return not self._fault
 
     # --- For Twisted --------------------------------------------------------------------------------------------------
@@ -214,7 +214,7 @@ class _Transport(TLSMemoryBIOProtocol):
             self.wrappedProtocol.makeConnection(self)
             return
         if not self.certified_names:  # No certificate was checked: this would be a resumed session.
-            self._fault = "it has shown no certificate"
+            self._fault = "it presented no certificate"
             self.abortConnection()
             return
         self._stop_waiting()

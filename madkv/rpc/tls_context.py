@@ -30,13 +30,13 @@ from madkv.limits import CONNECT_SECONDS_MAX
 from madkv.tls import (
     NO_TLS,
     TLSFiles,
-    certificate_fault,
+    certificate_error,
     explain,
     holder,
+    identities_among,
     name_of,
-    names_among,
     read_pem,
-    role_fault,
+    role_mismatch,
 )
 
 _HANDSHAKE_BYTES_MAX = 1 << 20
@@ -56,11 +56,11 @@ class Wanted:
 
     def fault(self, alternatives: list[tuple[int, bytes]]) -> str:
         """Return what is wrong with a certificate of the CA that has these alternative names; empty for nothing."""
-        names = names_among(texts(alternatives, URI))
-        if fault := role_fault(names, self.roles):
+        names = identities_among(texts(alternatives, URI))
+        if fault := role_mismatch(names, self.roles):
             return fault
         if self.node and name_of(self.node) not in names:
-            return f"its certificate is of {holder(names)}, not of {holder([name_of(self.node)])}"
+            return f"its certificate belongs to {holder(names)}, not to {holder([name_of(self.node)])}"
         if self.host:
             is_ip = isIPAddress(self.host) or isIPv6Address(self.host)
             wanted = IPAddress_ID(self.host) if is_ip else DNS_ID(self.host.encode("idna").decode())
@@ -146,7 +146,7 @@ def _accepted_chain(context: SSL.Context, files: TLSFiles) -> list[x509.Certific
         server.do_handshake()
     except SSL.Error as error:
         if faults:
-            raise InvalidArgument(f"--tls-cert: {certificate_fault(faults[0], files.certificate)}") from None
+            raise InvalidArgument(f"--tls-cert: {certificate_error(faults[0], files.certificate)}") from None
         why = f"{files.certificate} and its key cannot be used for TLS 1.3: {reason_of(error)}"
         raise InvalidArgument(f"--tls-cert: {why}") from None
     return [each.to_cryptography() for each in client.get_verified_chain() or ()]
@@ -208,4 +208,4 @@ def _certificates(option: str, path: str) -> list[x509.Certificate]:
 
 def _names(certificate: x509.Certificate) -> frozenset[str]:
     names = alternative_names(certificate.public_bytes(Encoding.DER))
-    return names_among(texts(names, URI))
+    return identities_among(texts(names, URI))

@@ -7,7 +7,7 @@ from typing import Any
 
 from madkv.addresses import Address, show_address
 from madkv.limits import KIB
-from madkv.monitor.daemon import Inside
+from madkv.monitor.daemon import NodeInternals
 from madkv.node.node import Dependencies, Node, ReplicaHost
 from madkv.node.options import Setup
 from madkv.raft.bounds import Bounds
@@ -90,9 +90,9 @@ class ServerInMemory(Node):
         # Clients and resources may still know tokens and leases of the last start.
         self._host.replica.propose(single(RAISE_TOKEN, b"\0", token), lambda result: None)
 
-    def inside(self) -> Inside:
+    def inside(self) -> NodeInternals:
         """Return the parts of this node, which has no disk and no peers."""
-        return Inside(self._service, None if self._host is None else self._host.replica)
+        return NodeInternals(self._service, None if self._host is None else self._host.replica)
 
     def _status(self) -> dict[str, Any]:
         """Return the state of the replica for Status, with the same names as in a cluster."""

@@ -212,7 +212,7 @@ class ServerProtocol(WritingProtocol):
     def _stretch_answer(self, asked: PageRange, tag: bytes, pairs: OverlaidPairs) -> bytes:
         """Return a page of the keys that this group owns from its start on. Each page shows its own point in time."""
         assert self._service.ownership is not None
-        stretch = self._service.ownership().stretch_of(asked.start)
+        stretch = self._service.ownership().contiguous_range_of(asked.start)
         assert stretch is not None, "the replica refuses to read what is not owned"
         page, rest = self._page_of(pairs, asked, stretch)
         fields = blob(b"pairs", codec.encode_pairs(page)) + field(b"position", self._service.watches.position)

@@ -333,7 +333,7 @@ class Executor:
 
     def _delete_range(self, start: bytes, limit: int, before: bytes | None, entry: Entry) -> Outcome:
         """Delete the first pairs of a range, as far as the group owns it."""
-        stretch = entry.ownership.stretch_of(start)
+        stretch = entry.ownership.contiguous_range_of(start)
         assert stretch is not None, "the group owns the key of each write that it executes"
         ends_here = stretch.end is None or (before is not None and before <= stretch.end)
         rest = None if ends_here else stretch.end
@@ -367,7 +367,7 @@ def not_owned(ownership: Ownership) -> WrongPartition:
 def _first_not_owned(checks: Checks, changes: list[Change], ownership: Ownership) -> bytes | None:
     """Return the first key of a transaction, or the start of the first range, that the group does not own."""
     for check in checks:
-        stretch = ownership.stretch_of(check.key)
+        stretch = ownership.contiguous_range_of(check.key)
         if stretch is None or (check.is_range and not _holds(stretch, check.before)):
             return check.key
     return next((change.key for change in changes if ownership.range_of(change.key) is None), None)

@@ -1,1 +1,5 @@
-"""Queries the nodes of a cluster, and judges its health."""
+"""Cluster status, for the operator commands and the status page.
+
+`query` asks a single node, `survey` discovers and polls all nodes of a cluster, and `health` turns their responses into
+problems, warnings and a table. Start with `survey`.
+"""

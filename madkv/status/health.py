@@ -1,56 +1,57 @@
-"""The state of a cluster, by the statuses of its nodes: a table, what is wrong, and warnings."""
+"""Derives a cluster's health from the statuses of its nodes: a table, problems and warnings."""
 
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
 from madkv.limits import CERTIFICATE_DAYS_MIN, TRANSFER_LAG_ENTRIES_MAX
-from madkv.node_id import Node, is_node, parse_node
+from madkv.node_id import NodeId, is_node, parse_node
 from madkv.partitions import PartitionMap
 from madkv.status.query import Status, known_level
 from madkv.tls import DAY_SECONDS, span
 
 LEADERLESS_SECONDS = 3
-"""An election takes less."""
+"""Longer than a normal election."""
 OPEN_SECONDS = 10
-"""For so long, a transaction across partitions is open only if one of them does not answer."""
+"""A cross-partition transaction stays open this long only if one of its partitions is unavailable."""
 COLUMNS = ("node", "role", "term", "leader", "commit", "applied", "lag", "size")
 AT_ADDRESSES_OF = "at_addresses_of"
-"""In the status of a server: a tuple of those at whose addresses it answered too, or instead of at its own."""
+"""A key in a server's status: a tuple of the other nodes at whose addresses it responded."""
 LEFT_ALIGNED = ("node", "role", "leader", "version")
 RANGES_SHOWN = 3
 """A new cluster may have dozens of ranges; `madkv status --json` lists all."""
 
-Statuses = Mapping[Node, Status | None]
-"""The status that each node reports; None for those that do not answer. Managers come first."""
+Statuses = Mapping[NodeId, Status | None]
+"""Each node's status, or None if it did not respond. Managers come first."""
 
 
-class Seen(dict[Node, Status | None]):
-    """Statuses, and why some of them are missing."""
+class StatusMap(dict[NodeId, Status | None]):
+    """Statuses, with the reasons why some are missing."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.faults: dict[Node, str] = {}
-        """What is wrong with nodes whose status is None, such as "its certificate has expired". Nodes that just do not
-        answer are not in it."""
+        self.faults: dict[NodeId, str] = {}
+        """Why a node's status is None, such as "its certificate has expired". Nodes that merely do not respond have no
+        entry.
+        """
 
-    def add(self, node: Node, said: Status | str | None) -> None:
-        """Add a node's status, or its fault as `ask_status` returns it."""
-        self[node] = said if isinstance(said, dict) else None
+    def add(self, node: NodeId, reported: Status | str | None) -> None:
+        """Add a node's status, or the failure reason that `ask_status` returned."""
+        self[node] = reported if isinstance(reported, dict) else None
         self.faults.pop(node, None)
-        if isinstance(said, str) and said:
-            self.faults[node] = said
+        if isinstance(reported, str) and reported:
+            self.faults[node] = reported
 
 
-def leader_of(statuses: Statuses) -> Node | None:
-    """Return the leader of a group. A replica that was cut off may still claim to lead, in an earlier term."""
+def leader_of(statuses: Statuses) -> NodeId | None:
+    """Return the leader of a group. An isolated replica may still claim leadership, but with an earlier term."""
     leaders = [(status["term"], node) for node, status in statuses.items() if status and status.get("role") == "leader"]
     return max(leaders)[1] if leaders else None
 
 
-def table(statuses: Statuses, pids: Mapping[Node, int | None] | None = None) -> list[str]:
-    """Return a heading and a line for each node, with its process id if `pids` are given, or else its version.
+def table(statuses: Statuses, pids: Mapping[NodeId, int | None] | None = None) -> list[str]:
+    """Return a header and a row for each node. The last column is the process id if `pids` is given, else the version.
 
-    Lag counts log entries behind the group's leader. `-` stands for an unknown value.
+    Lag is the number of log entries behind the group's leader. `-` marks an unknown value.
     """
     columns = (*COLUMNS, "version" if pids is None else "pid")
     rows = [dict(zip(columns, columns, strict=True))]
@@ -72,12 +73,12 @@ def table(statuses: Statuses, pids: Mapping[Node, int | None] | None = None) -> 
     ]
 
 
-def group_of(statuses: Statuses, group: str) -> dict[Node, Status | None]:
+def group_of(statuses: Statuses, group: str) -> dict[NodeId, Status | None]:
     """Return the statuses of one group."""
     return {node: status for node, status in statuses.items() if node.group == group}
 
 
-def _row(node: Node, status: Status | None, group: dict[Node, Status | None]) -> dict[str, str]:
+def _row(node: NodeId, status: Status | None, group: dict[NodeId, Status | None]) -> dict[str, str]:
     row = dict.fromkeys((*COLUMNS, "version"), "-") | {"node": str(node)}
     if status is None:
         return row | {"role": "silent"}
@@ -93,23 +94,23 @@ def _row(node: Node, status: Status | None, group: dict[Node, Status | None]) ->
     return row
 
 
-def known_leader(node: Node, status: Status) -> Node | None:
-    """Return the leader of the group, as far as this node knows it."""
+def known_leader(node: NodeId, status: Status) -> NodeId | None:
+    """Return the group's leader according to this node."""
     leader = status.get("leader")
-    return None if leader is None else Node(node.partition, None if node.replica is None else leader)
+    return None if leader is None else NodeId(node.partition, None if node.replica is None else leader)
 
 
-def facts_of(node: Node, statuses: Statuses, names: Iterable[str]) -> dict[str, Any]:
-    """Return what programs and the page get to know of a node. `names` are values that are copied from its status."""
+def facts_of(node: NodeId, statuses: Statuses, names: Iterable[str]) -> dict[str, Any]:
+    """Return a node's entry for JSON output and the status page. `names` are the fields to copy from its status."""
     status = statuses[node]
-    said = status or {}
-    leader = known_leader(node, said)
+    reported = status or {}
+    leader = known_leader(node, reported)
     return {
         "node": str(node),
         "answers": status is not None,
         "leader": None if leader is None else str(leader),
-        "lag": lag_of(said, group_of(statuses, node.group)),
-        **{name: said.get(name) for name in names},
+        "lag": lag_of(reported, group_of(statuses, node.group)),
+        **{name: reported.get(name) for name in names},
     }
 
 
@@ -121,7 +122,7 @@ def lag_of(status: Status, group: Statuses) -> int | None:
 
 
 def size(count: int) -> str:
-    """Return a number of bytes as text with a unit, such as `1.5 MiB`."""
+    """Format a byte count with a unit, such as `1.5 MiB`."""
     for unit in ("B", "KiB", "MiB"):
         if count < 1024:
             return f"{count} {unit}" if unit == "B" else f"{count:.1f} {unit}"
@@ -129,9 +130,8 @@ def size(count: int) -> str:
     return f"{count:.1f} GiB"
 
 
-def slot_state(statuses: Statuses, node: Node) -> str | None:
-    """Return the state of a node's disk, `registered`, `vacant` or `catching up`, by the leading manager; None without
-    one."""
+def slot_state(statuses: Statuses, node: NodeId) -> str | None:
+    """Return the state of a node's slot, such as `registered` or `vacant`; None if the managers have no leader."""
     for name, slot in slots_of(statuses).items():
         if parse_node(name).place == node.place:
             return str(slot["state"])
@@ -139,10 +139,13 @@ def slot_state(statuses: Statuses, node: Node) -> str | None:
 
 
 def ailments(statuses: Statuses, partition_map: PartitionMap | None) -> list[str]:
-    """Return what is wrong, a line each. The list is empty if all nodes answer, each on its disk, every group has a
-    leader, and there is a partition map."""
-    faults = statuses.faults if isinstance(statuses, Seen) else {}
-    taken = [node for status in statuses.values() for node in _stands_for(status or {})]
+    """Return one line per problem.
+
+    The list is empty if every node responds and has its registered disk, every group has a leader, and a partition map
+    exists.
+    """
+    faults = statuses.faults if isinstance(statuses, StatusMap) else {}
+    taken = [node for status in statuses.values() for node in _other_addresses(status or {})]
     down = [node for node, status in statuses.items() if status is None and node not in faults and node not in taken]
     found = [f"{listed(down)} {'do' if len(down) > 1 else 'does'} not answer"] if down else []
     for fault in dict.fromkeys(faults.values()):
@@ -152,7 +155,7 @@ def ailments(statuses: Statuses, partition_map: PartitionMap | None) -> list[str
         if leader_of(members) is None:
             found.append(_leaderless(group, len(members), len([node for node in members if node in down])))
     for node, status in statuses.items():
-        found += [f"{node} {fault}" for fault in _faults(status or {}, group_of(statuses, node.group))]
+        found += [f"{node} {fault}" for fault in _node_problems(status or {}, group_of(statuses, node.group))]
     for name, slot in slots_of(statuses).items():
         if slot["state"] == "catching up":
             found.append(f"{name} is catching up on an empty disk")
@@ -165,28 +168,27 @@ def ailments(statuses: Statuses, partition_map: PartitionMap | None) -> list[str
     return found
 
 
-def listed(nodes: Iterable[Node]) -> str:
-    """Return the names of nodes for a line."""
+def listed(nodes: Iterable[NodeId]) -> str:
+    """Format node ids as a comma-separated list."""
     return ", ".join(map(str, nodes))
 
 
 def survival(statuses: Statuses) -> list[str]:
-    """Return where the machines are, and how many of them may fail. Clusters that no machine has joined have no such
-    lines."""
+    """Return the lines that list the machines and the failure tolerance; none if no machine has ever joined."""
     slots = {parse_node(name): slot["address"] for name, slot in slots_of(statuses).items()}
     machines = [f"{node.replica or 0} at {address}" for node, address in slots.items() if address and node.group == "m"]
     if not machines:
         return []
-    told = [f"machines: {', '.join(machines)}"]
+    lines = [f"machines: {', '.join(machines)}"]
     if (count := spare_machines(statuses)) is None:
-        return told
+        return lines
     if count > 0:
-        return [*told, f"survives the loss of {count} machine{'s' * (count > 1)}"]
-    return [*told, f"survives no loss of a machine{': add one' * (len(machines) == 2)}"]
+        return [*lines, f"survives the loss of {count} machine{'s' * (count > 1)}"]
+    return [*lines, f"survives no loss of a machine{': add one' * (len(machines) == 2)}"]
 
 
 def spare_machines(statuses: Statuses) -> int | None:
-    """Return how many machines may fail while all groups go on; None if a group has no leader."""
+    """Return how many machines may fail without any group losing its quorum; None if a group has no leader."""
     spare = []
     for group in dict.fromkeys(node.group for node in statuses):
         members = group_of(statuses, group)
@@ -194,22 +196,22 @@ def spare_machines(statuses: Statuses) -> int | None:
         if leader is None:
             return None
         voters = {int(member.partition("/")[0]) for member in (members[leader] or {}).get("voters", ())}
-        able = [node for node, status in members.items() if status is not None and (node.replica or 0) in voters]
-        spare.append(len(able) - len(voters) // 2 - 1)
+        live_voters = [node for node, status in members.items() if status is not None and (node.replica or 0) in voters]
+        spare.append(len(live_voters) - len(voters) // 2 - 1)
     return min(spare)
 
 
 def _leaderless(group: str, replicas: int, down: int) -> str:
-    """Return the line about a group without a leader."""
+    """Return the problem line for a group without a leader."""
     effect = "no node can register" if group == "m" else "its keys can be neither read nor written"
-    if down < replicas - replicas // 2:  # those that are left can elect one
+    if down < replicas - replicas // 2:  # the remaining replicas are a quorum
         return f"group {group} has no leader: {effect}"
     which = "its only replica is" if replicas == 1 else f"{down} of its {replicas} replicas are"
     return f"group {group} has no leader: {which} down, so {effect}"
 
 
 def warnings(statuses: Statuses) -> list[str]:
-    """Return what will go wrong unless the operator acts, a line each. A cluster with warnings alone is well."""
+    """Return one line per condition that needs the operator's attention. Warnings do not make a cluster unhealthy."""
     found = []
     if exposed := [node for node, status in statuses.items() if status and status.get("exposed")]:
         found.append(
@@ -236,7 +238,7 @@ def warnings(statuses: Statuses) -> list[str]:
 
 
 def _certificate_seconds(status: Status) -> int:
-    """Return for how long a node's certificate is still valid. Earlier versions report whole days alone."""
+    """Return the remaining validity of a node's certificate. Older versions report only whole days."""
     return int(status.get("certificate_seconds", status.get("certificate_days", 0) * DAY_SECONDS))
 
 
@@ -245,10 +247,11 @@ def _expires_soon(status: Status) -> bool:
     return days is not None and days >= 0 and bool(status.get("certificate_due", days < CERTIFICATE_DAYS_MIN))
 
 
-def _faults(status: Status, group: Statuses) -> list[str]:
-    """Return what is wrong with a node that answers; each text follows the node's name."""
+def _node_problems(status: Status, group: Statuses) -> list[str]:
+    """Return the problems of a responding node, each phrased to follow its id."""
     faults = [
-        f"answers at the address of {other}: see the order of the managers' --servers" for other in _stands_for(status)
+        f"answers at the address of {other}: see the order of the managers' --servers"
+        for other in _other_addresses(status)
     ]
     level = max((int(each.get("level", 1)) for each in group.values() if each), default=1)
     if status and known_level(status) < level:
@@ -271,8 +274,8 @@ def _faults(status: Status, group: Statuses) -> list[str]:
     return faults
 
 
-def why_needed(node: Node, group: Statuses) -> str | None:
-    """Return why a group needs a node, by the statuses of its members; None if the others suffice."""
+def why_needed(node: NodeId, group: Statuses) -> str | None:
+    """Return why a group cannot do without a node; None if the other members suffice."""
     others = [each for each in group if each != node]
     if not others:
         return "there is no other replica to get its data from"
@@ -282,30 +285,30 @@ def why_needed(node: Node, group: Statuses) -> str | None:
     voters = {int(member.partition("/")[0]) for member in (group[leader] or {}).get("voters", ())}
     if voters == {node.replica or 0}:
         return "it has the only vote. Let a third machine join first"
-    # A member without a leader is cut off or has just started, and a learner has no vote.
-    able = [
+    # A member that knows no leader is isolated or has just started, and a learner cannot vote.
+    live_voters = [
         each
         for each in others
         if each.replica in voters and (status := group[each]) is not None and status.get("leader") is not None
     ]
     needed = len(voters) // 2 + 1
-    if len(able) < needed:
-        others_text = f"only {listed(able)}" if able else "none"
+    if len(live_voters) < needed:
+        others_text = f"only {listed(live_voters)}" if live_voters else "none"
         return f"{needed} replicas must be able to vote, and without it {others_text} can"
     return None
 
 
-def name_in(status: Status, cluster: str) -> Node | None:
-    """Return which node a status is from; None if it belongs to another cluster, as far as both are known."""
+def name_in(status: Status, cluster: str) -> NodeId | None:
+    """Return the node that a status came from; None if it is known to belong to another cluster."""
     is_ours = not cluster or status.get("cluster", "") in ("", cluster)
     return parse_node(name) if is_ours and is_node(name := str(status.get("node"))) else None
 
 
-def by_who_answered(places: Collection[tuple[Node, Status | str]], cluster: str) -> Seen:
-    """Return the statuses of nodes, given the answer from each address at which a node should be.
+def statuses_by_node(places: Collection[tuple[NodeId, Status | str]], cluster: str) -> StatusMap:
+    """Attribute the responses from the expected node addresses to the nodes that sent them.
 
-    The managers' --servers may have been in a wrong order since the founding. Then a server answers at the address of
-    another, and its status says so.
+    The managers' --servers may have been in the wrong order since bootstrap. A server then responds at another one's
+    address, which is recorded in its status.
     """
     nodes = {node.place: node for node, _ in places}
     answers: dict[tuple[int, int], Status | str] = {}
@@ -318,34 +321,34 @@ def by_who_answered(places: Collection[tuple[Node, Status | str]], cluster: str)
             known = answers.get(other.place)
             answers[other.place] = status = known if isinstance(known, dict) else answer
             if other.place != node.place:
-                answers[other.place] = status | {AT_ADDRESSES_OF: (*_stands_for(status), node)}
-    seen = Seen()
+                answers[other.place] = status | {AT_ADDRESSES_OF: (*_other_addresses(status), node)}
+    seen = StatusMap()
     for place, node in sorted(nodes.items()):
         seen.add(node, answers.get(place))
     return seen
 
 
-def _stands_for(status: Status) -> tuple[Node, ...]:
-    """Return the servers at whose addresses this one answered."""
+def _other_addresses(status: Status) -> tuple[NodeId, ...]:
+    """Return the other servers at whose addresses this one responded."""
     others = status.get(AT_ADDRESSES_OF)
-    return others if isinstance(others, tuple) else ()  # a list would come from the node's own status
+    return others if isinstance(others, tuple) else ()  # only we add tuples; a list came from the node's JSON
 
 
 def leading_manager(statuses: Statuses) -> Status:
-    """Return the status of the manager that leads; empty without one."""
+    """Return the status of the managers' leader; empty if there is none."""
     managers = group_of(statuses, "m")
     leader = leader_of(managers)
     return (managers[leader] if leader else None) or {}
 
 
 def slots_of(statuses: Statuses) -> dict[str, dict[str, str]]:
-    """Return the disk, the state and the address of each node by its name, as the leading manager knows them."""
+    """Return each node's disk id, state and address according to the managers' leader."""
     slots: dict[str, dict[str, str]] = leading_manager(statuses).get("nodes", {})
     return slots
 
 
 def levels_of(statuses: Statuses) -> dict[str, int]:
-    """Return the level of each group; 0 if none of its nodes answers."""
+    """Return the format level of each group; 0 if none of its nodes responds."""
     found: dict[str, int] = {}
     for node, status in statuses.items():
         level = 0 if status is None else int(status.get("level", 1))
@@ -361,8 +364,8 @@ def level_lines(statuses: Statuses) -> list[str]:
         groups.setdefault(level, []).append(group)
     if not groups:
         return []
-    told = ", ".join(f"{level} in {' '.join(names)}" for level, names in sorted(groups.items()))
-    found = [f"format level {told if len(groups) > 1 else next(iter(groups))}"]
+    lines = ", ".join(f"{level} in {' '.join(names)}" for level, names in sorted(groups.items()))
+    found = [f"format level {lines if len(groups) > 1 else next(iter(groups))}"]
     newest = max(map(known_level, answering.values()))
     if min(groups) < newest:
         knowing = [node for node, status in answering.items() if known_level(status) >= newest]
@@ -376,17 +379,17 @@ def level_lines(statuses: Statuses) -> list[str]:
 
 
 def owners(partition_map: PartitionMap | None, *, in_short: bool = True) -> list[str]:
-    """Return a line for each partition with the keys that it owns. `in_short` only counts them if they are many."""
+    """Return a line with each partition's key ranges. With `in_short`, long lists are summarised by their count."""
     if partition_map is None:
         return []
-    told = []
+    lines = []
     for partition, ranges in enumerate(partition_map.ranges()):
         if in_short and len(ranges) > RANGES_SHOWN:
-            told.append(f"s{partition} owns {len(ranges)} ranges of keys")
+            lines.append(f"s{partition} owns {len(ranges)} ranges of keys")
             continue
         named = " and ".join(_shown(start, end) for start, end in ranges)
-        told.append(f"s{partition} owns {named or 'no keys'}")
-    return told
+        lines.append(f"s{partition} owns {named or 'no keys'}")
+    return lines
 
 
 def _shown(start: bytes, end: bytes | None) -> str:

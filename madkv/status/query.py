@@ -1,4 +1,4 @@
-"""Asks nodes over the network for their state: one or many, each once."""
+"""One-shot queries to nodes, such as for their status or the partition map. There are no retries."""
 
 import errno
 import json
@@ -18,9 +18,9 @@ from madkv.tls import TLSFiles, check_hello
 from madkv.wire import codec
 from madkv.wire.boxes import Box
 
-ASK_SECONDS = 1.0
-"""How long a node may take to answer. A stopped process never answers."""
-ASKED_AT_ONCE = 64
+QUERY_TIMEOUT_SECONDS = 1.0
+"""The time limit for a response. A process under SIGSTOP never responds."""
+PARALLEL_QUERIES_MAX = 64
 
 _UNREACHABLE = (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EHOSTDOWN, errno.ENETDOWN)
 
@@ -38,7 +38,7 @@ _KINDS = {
     "calls": dict,
     "nodes": dict,
 }
-"""The types of all values in a status that are used here. A later version may report more."""
+"""The types of the status fields that are used here. A later version may report more fields."""
 _SLOT = ("disk", "state", "address")
 _AGO_SECONDS_MAX = 1e9
 
@@ -48,19 +48,18 @@ def ask(
     command: bytes,
     fields: bytes = b"",
     files: TLSFiles | None = None,
-    seconds_max: float = ASK_SECONDS,
+    seconds_max: float = QUERY_TIMEOUT_SECONDS,
 ) -> Box:
-    """Return the answer to a command; `fields` are its encoded arguments.
+    """Send a command with its encoded arguments, and return the response.
 
-    If a port has nodes of several groups, a manager answers, or the group that `address` names, as in
-    `s0@127.0.0.1:3777`.
+    If the port serves several groups, the manager responds unless `address` names a group, as in `s0@127.0.0.1:3777`.
 
-    `files` are the TLS files. If they are None, environment variables may name them; otherwise there is no TLS. Raises
-    OSError, MadKVError, and TimeoutError if the answer is not complete after `seconds_max`.
+    If `files` is None, the TLS files come from environment variables, if set. Raises OSError, MadKVError, or
+    TimeoutError if the response is incomplete after `seconds_max`.
     """
     group, _, where = address.rpartition("@")
     loop = Loop(connector(files))
-    loop.deadline = time.monotonic() + ASK_SECONDS
+    loop.deadline = time.monotonic() + QUERY_TIMEOUT_SECONDS
 
     async def work() -> Box:
         connection = await loop.connect(parse_address(where), seconds_max)
@@ -82,24 +81,24 @@ def ask(
 
 
 def ask_statuses(addresses: Iterable[str], files: TLSFiles | None = None) -> list[Status | str]:
-    """Return the status of the node at each address, or its fault. All are asked at the same time."""
-    with ThreadPoolExecutor(ASKED_AT_ONCE) as pool:
+    """Query all addresses in parallel, and return each node's status or failure reason."""
+    with ThreadPoolExecutor(PARALLEL_QUERIES_MAX) as pool:
         return list(pool.map(partial(ask_status, files=files), addresses))
 
 
 def ask_status(address: str, files: TLSFiles | None = None) -> Status | str:
-    """Return a node's status, or what is wrong with its answer in the words of `fault_of`."""
+    """Return a node's status, or the reason for the failure as `failure_reason` formats it."""
     try:
         status = read_status(codec.take_answer_blob(ask(address, codec.STATUS, files=files), b"status"))
     except (OSError, MadKVError) as error:
-        return fault_of(error)
+        return failure_reason(error)
     return "its answer is not the status of a node" if status is None else status
 
 
-def fault_of(error: Exception) -> str:
-    """Return why a node could not be asked, such as an expired certificate or an unknown host name.
+def failure_reason(error: Exception) -> str:
+    """Return why a query failed, such as an expired certificate or an unknown host name.
 
-    Return an empty text if the node simply does not answer.
+    The result is empty if the node simply did not respond.
     """
     if isinstance(error, (ConnectionError, TimeoutError)):
         return ""
@@ -109,7 +108,7 @@ def fault_of(error: Exception) -> str:
 
 
 def read_status(text: bytes) -> Status | None:
-    """Decode a node's status. Return None if a value has a wrong type or contains characters that cannot be printed."""
+    """Decode a node's status. Return None if a field has the wrong type or contains unprintable characters."""
     try:
         status = json.loads(text)
     except (ValueError, RecursionError):
@@ -117,42 +116,46 @@ def read_status(text: bytes) -> Status | None:
     return status if isinstance(status, dict) and _is_status(status) else None
 
 
-def _is_status(said: Status) -> bool:
-    if not all(type(said[name]) is kind for name, kind in _KINDS.items() if name in said):
+def _is_status(reported: Status) -> bool:
+    if not all(type(reported[name]) is kind for name, kind in _KINDS.items() if name in reported):
         return False
-    slots, calls = said.get("nodes", {}), said.get("calls", {})
-    texts = [value for name, value in said.items() if _KINDS.get(name) is str]
+    slots, calls = reported.get("nodes", {}), reported.get("calls", {})
+    texts = [value for name, value in reported.items() if _KINDS.get(name) is str]
     for name, slot in slots.items():
         texts += [name if is_node(name) else None, *(slot.get(part) if type(slot) is dict else None for part in _SLOT)]
     return (
         all(type(text) is str and text.isprintable() for text in texts)
-        and type(said.get("leader")) in (int, type(None))
-        and ("term" in said or said.get("role") != "leader")
-        and ("applied" in said or not slots)
+        and type(reported.get("leader")) in (int, type(None))
+        and ("term" in reported or reported.get("role") != "leader")
+        and ("applied" in reported or not slots)
         and all(type(counts) is list and all(type(count) is int for count in counts) for counts in calls.values())
-        and all(map(_is_event, said.get("events", ())))
+        and all(map(_is_event, reported.get("events", ())))
     )
 
 
-def _is_event(said: Any) -> bool:
-    """Return whether this is an event as nodes report it."""
-    if type(said) is not dict or type(said.get("ago")) not in (int, float) or not 0 <= said["ago"] < _AGO_SECONDS_MAX:
+def _is_event(reported: Any) -> bool:
+    """Return whether this is a well-formed event."""
+    if (
+        type(reported) is not dict
+        or type(reported.get("ago")) not in (int, float)
+        or not 0 <= reported["ago"] < _AGO_SECONDS_MAX
+    ):
         return False
-    numbers = [said.get(name) for name in ("peer", "term", "leader")]
-    is_leader_known = said.get("what") != "leader" or type(said.get("term")) is int
+    numbers = [reported.get(name) for name in ("peer", "term", "leader")]
+    is_leader_known = reported.get("what") != "leader" or type(reported.get("term")) is int
     return is_leader_known and all(number is None or type(number) is int for number in numbers)
 
 
 def known_level(status: Status) -> int:
-    """Return the highest format level that a node knows. The first version does not report it, and knows 1."""
+    """Return the highest format level that a node supports. The first release supports 1, and does not report it."""
     return int(status.get("known_level", 1))
 
 
 def ask_map(managers: str, files: TLSFiles | None = None) -> PartitionMap | None:
-    """Return the partition map of the first of these managers that has it; None if no manager has it."""
+    """Return the partition map from the first of these managers that has one, or None."""
     for address in managers.split(","):
         try:
             return PartitionMap.decode(codec.take_answer_blob(ask(address, codec.GET_MAP, files=files), b"map"))
         except (OSError, MadKVError):
-            pass  # the next one may have it
+            pass  # try the next manager
     return None

@@ -1,4 +1,4 @@
-"""Finds the nodes of a cluster by its managers, asks all of them, and judges the answers. It blocks."""
+"""Discovers a cluster's nodes through its managers, polls them, and evaluates their health. All calls block."""
 
 import time
 from collections.abc import Iterable, Mapping, Sequence
@@ -8,181 +8,181 @@ import attrs
 
 from madkv.addresses import WILDCARDS, is_loopback, parse_address, parse_addresses, show_address
 from madkv.client.blocking import connector
-from madkv.errors import InvalidArgument, NotSeen
-from madkv.node_id import Node, parse_node
+from madkv.errors import ClusterUnreachable, InvalidArgument
+from madkv.node_id import NodeId, parse_node
 from madkv.partitions import PartitionMap
 from madkv.settings import about
 from madkv.status import health
-from madkv.status.health import Seen, by_who_answered, name_in
+from madkv.status.health import StatusMap, name_in, statuses_by_node
 from madkv.status.query import Status, ask_map, ask_statuses
 from madkv.tls import TLSFiles
 
-Said = dict[str, Status | str]
-"""The status at each address, or its fault, as `ask_statuses` returns them."""
+Responses = dict[str, Status | str]
+"""The status or failure reason for each address, as `ask_statuses` returns them."""
 
 
 @attrs.frozen
-class Look:
+class ClusterStatus:
     """The state of a cluster at one moment."""
 
     at: float
-    """On the monotonic clock, in seconds."""
-    statuses: dict[Node, Status | None]
+    """The time of the poll, in seconds on the monotonic clock."""
+    statuses: dict[NodeId, Status | None]
     """Managers come first."""
     partition_map: PartitionMap | None
     ailments: list[str]
     warnings: list[str] = attrs.Factory(list)
-    pages: dict[Node, str] = attrs.Factory(dict)
-    """The URLs of the nodes' status pages, as far as they can be reached from other machines or all run on this one."""
+    pages: dict[NodeId, str] = attrs.Factory(dict)
+    """The URLs of the status pages that are reachable: all if the cluster is local, else only non-loopback ones."""
     cluster: str = ""
-    """The id of the cluster, as far as it is known."""
+    """The cluster id, if known."""
 
     @property
     def remarks(self) -> list[str]:
-        """Return what is wrong, and warnings, as lines for operators."""
+        """Return the problems and warnings as lines for operators."""
         return [*(f"unwell: {each}" for each in self.ailments), *(f"warning: {each}" for each in self.warnings)]
 
 
-class Looker:
-    """Looks at a cluster, and remembers the addresses of its nodes. For one thread at a time.
+class Survey:
+    """Polls a cluster, and caches the addresses of its nodes. Not thread-safe.
 
-    The first look asks the managers, and then the servers. Later ones ask all nodes at the same time.
+    The first poll queries the managers and then the servers. Later polls query all nodes in parallel.
     """
 
     def __init__(self, files: TLSFiles | None = None) -> None:
-        """Begin without any address. `files` are those of TLS, as `ask` takes them."""
+        """Start with an empty cache. `files` are the TLS files, as for `ask`."""
         self._files = files
         self._managers: tuple[str, ...] = ()
-        self._registered: dict[Node, str] = {}
-        """The addresses of the registered nodes. That of a manager is empty unless it has moved."""
+        self._registered: dict[NodeId, str] = {}
+        """The addresses of the registered nodes. A manager's is empty unless it has moved."""
         self._addresses: dict[tuple[int, int], str] = {}
-        """The addresses that the last look has asked, by the places of the nodes."""
+        """The addresses queried by the last poll, keyed by `NodeId.place`."""
         self._map: PartitionMap | None = None
 
-    def look_from(self, node: str, own: Status, managers: Sequence[str], servers: Sequence[str]) -> Look:
-        """Look at the cluster of `node`, whose own status is `own`.
+    def poll_from(self, node: str, own: Status, managers: Sequence[str], servers: Sequence[str]) -> ClusterStatus:
+        """Poll the cluster of `node`, whose own status is `own`.
 
-        `managers` are the addresses of the managers. If the node does not know them, `servers` are those of servers
+        `managers` are the managers' addresses. If the node does not know them, `servers` are the addresses of servers
         that do. Without either, the node is not part of a cluster.
         """
         me = parse_node(node)
         if managers or servers:
             self._managers = tuple(managers) or self._managers or self._managers_by(servers)
-            said = self._ask((*self._managers, *self._registered.values()))
-            seen = self._seen(self._managers, said, str(own.get("cluster", "")))
+            responses = self._query((*self._managers, *self._registered.values()))
+            results = self._collect(self._managers, responses, str(own.get("cluster", "")))
             if self._registered:
-                for each in seen:
-                    if each.place == me.place and seen[each] is None:  # it may be unable to reach itself
-                        seen.add(each, own)
-                return self._judged(seen)
+                for each in results:
+                    if each.place == me.place and results[each] is None:  # the node may be unable to reach itself
+                        results.add(each, own)
+                return self._evaluate(results)
         why = ["this node does not know the addresses of the others yet"] if managers or servers else []
-        return Look(time.monotonic(), {me: own}, None, why, health.warnings({me: own}))
+        return ClusterStatus(time.monotonic(), {me: own}, None, why, health.warnings({me: own}))
 
-    def look(self, managers: Sequence[str], *, at_all: bool = True) -> Look:
-        """Look at the cluster of these managers.
+    def poll(self, managers: Sequence[str], *, require_all: bool = True) -> ClusterStatus:
+        """Poll the cluster of these managers.
 
-        Raises NotSeen if none of them answers. Raises InvalidArgument if they belong to several clusters or, with
-        `at_all`, if they are not all the managers of the cluster, each named once.
+        Raises ClusterUnreachable if none of them responds. Raises InvalidArgument if they belong to several clusters
+        or, with `require_all`, unless every manager of the cluster is listed exactly once.
         """
-        said = self._ask(managers)
-        found = _managers_in(said, "")
+        responses = self._query(managers)
+        found = _managers_in(responses, "")
         places = {cluster: address for address, (_, status) in found.items() if (cluster := status.get("cluster"))}
-        if len(places) > 1:  # it is not clear which one is meant
+        if len(places) > 1:  # ambiguous
             named = ", ".join(f"{address} of {cluster}" for cluster, address in places.items())
             raise InvalidArgument(f"managers: name those of one cluster, and not of several: {named}")
         if not found:
-            for address, answer in said.items():
+            for address, answer in responses.items():
                 if isinstance(answer, dict):
                     raise InvalidArgument(f"managers: {address} is {answer.get('node')}, not a manager")
-            why = next(filter(None, said.values()), "")
-            raise NotSeen(f"no manager answers at {','.join(said)}{why and f': {why}'}")
+            why = next(filter(None, responses.values()), "")
+            raise ClusterUnreachable(f"no manager answers at {','.join(responses)}{why and f': {why}'}")
         addresses = [address for node, address in _registered(found).items() if node.partition is None]
         count = len(addresses)
-        given = len({node for node, _ in found.values()}) + len(said) - len(found)
-        # Managers that have moved or joined are known by their addresses.
-        if at_all and count and not addresses.count("") <= given <= count:
+        given = len({node for node, _ in found.values()}) + len(responses) - len(found)
+        # Managers that have moved or joined have a registered address, and need not be listed.
+        if require_all and count and not addresses.count("") <= given <= count:
             raise InvalidArgument(f"managers: name all {count} of this cluster, each once, not {given}")
         cluster = "".join(places)
-        return attrs.evolve(self._judged(self._seen(managers, said, cluster)), cluster=cluster)
+        return attrs.evolve(self._evaluate(self._collect(managers, responses, cluster)), cluster=cluster)
 
-    def look_at(self, addresses: Mapping[Node, str]) -> Look:
-        """Look at a cluster whose nodes have these addresses."""
-        return self._judged(self._seen_at(list(addresses.items()), {}, ""))
+    def poll_addresses(self, addresses: Mapping[NodeId, str]) -> ClusterStatus:
+        """Poll a cluster whose node addresses are already known."""
+        return self._evaluate(self._collect_at(list(addresses.items()), {}, ""))
 
-    def _ask(self, addresses: Iterable[str]) -> Said:
+    def _query(self, addresses: Iterable[str]) -> Responses:
         asked = list(dict.fromkeys(filter(None, addresses)))
         return dict(zip(asked, ask_statuses(asked, self._files), strict=True))
 
     def _managers_by(self, servers: Sequence[str]) -> tuple[str, ...]:
-        """Return the addresses of the managers, by the first of these servers that answers; empty if none does."""
-        for status in self._ask(servers).values():
+        """Return the managers' addresses from the first of these servers that responds; empty if none does."""
+        for status in self._query(servers).values():
             if isinstance(status, dict) and isinstance(managers := status.get("managers"), list):
                 return tuple(map(str, managers))
         return ()
 
-    def _seen(self, managers: Sequence[str], said: Said, cluster: str) -> Seen:
-        """Return the statuses of all nodes of this cluster. Ask those whose answers are not in `said` yet."""
-        found = _managers_in(said, cluster)
+    def _collect(self, managers: Sequence[str], responses: Responses, cluster: str) -> StatusMap:
+        """Return the statuses of all nodes of this cluster, querying those that are not in `responses` yet."""
+        found = _managers_in(responses, cluster)
         self._registered = _registered(found) or self._registered
-        # Lists count managers from 0 on. Those that do not answer get the numbers that are left.
+        # Managers are numbered from 0. Those that do not respond are assigned the unused numbers.
         known = [node for node in self._registered if node.partition is None]
         taken = {node.place for node, _ in found.values()}
-        free = [node for node in known or [Node(None, at) for at in range(len(managers))] if node.place not in taken]
-        silent = [address for address in managers if address not in found]
-        # Without an address, a node cannot be asked.
-        places = [(node, address or "") for node, address in zip_longest(free, silent[: len(free)])]
+        free = [node for node in known or [NodeId(None, at) for at in range(len(managers))] if node.place not in taken]
+        unresponsive = [address for address in managers if address not in found]
+        # A node without an address cannot be queried.
+        places = [(node, address or "") for node, address in zip_longest(free, unresponsive[: len(free)])]
         places += [(node, address) for node, address in self._registered.items() if address]
         places += [(node, address) for address, (node, _) in found.items()]
-        return self._seen_at(places, said, cluster)
+        return self._collect_at(places, responses, cluster)
 
-    def _seen_at(self, places: Sequence[tuple[Node, str]], said: Said, cluster: str) -> Seen:
+    def _collect_at(self, places: Sequence[tuple[NodeId, str]], responses: Responses, cluster: str) -> StatusMap:
         self._addresses = {node.place: address for node, address in places}
-        said |= self._ask(address for _, address in places if address not in said)
-        return by_who_answered([(node, said.get(address, "")) for node, address in places], cluster)
+        responses |= self._query(address for _, address in places if address not in responses)
+        return statuses_by_node([(node, responses.get(address, "")) for node, address in places], cluster)
 
-    def _judged(self, seen: Seen) -> Look:
-        for node, status in seen.items():
+    def _evaluate(self, results: StatusMap) -> ClusterStatus:
+        for node, status in results.items():
             # A manager may have a newer map.
             if status and node.partition is None and (self._map is None or status.get("epoch", 0) > self._map.epoch):
                 self._map = ask_map(self._addresses[node.place], self._files) or self._map
-        pages = {node: page_at(status, self._addresses[node.place]) for node, status in seen.items() if status}
-        ailments, warnings = health.ailments(seen, self._map), health.warnings(seen)
-        return Look(time.monotonic(), seen, self._map, ailments, warnings, pages)
+        pages = {node: page_at(status, self._addresses[node.place]) for node, status in results.items() if status}
+        ailments, warnings = health.ailments(results, self._map), health.warnings(results)
+        return ClusterStatus(time.monotonic(), results, self._map, ailments, warnings, pages)
 
 
-def look_by_managers(text: str, files: TLSFiles | None = None, *, at_all: bool = True) -> Look:
-    """Look at a cluster, by the addresses of its managers, separated by commas.
+def survey_cluster(text: str, files: TLSFiles | None = None, *, require_all: bool = True) -> ClusterStatus:
+    """Poll a cluster, given its managers' addresses as a comma-separated list.
 
-    Raises InvalidArgument for a text that is not such a list, and as `Looker.look` does.
+    Raises InvalidArgument if the list is malformed, and the errors of `Survey.poll`.
     """
     if not text.strip():
         raise InvalidArgument("managers: at least one address is needed")
     with about("managers"):
         managers = list(map(show_address, parse_addresses(text)))
-    connector(files)  # This refuses unusable TLS files, with which no node would seem to answer.
-    return Looker(files).look(managers, at_all=at_all)
+    connector(files)  # Fail early on unusable TLS files, which would otherwise make every node look unreachable.
+    return Survey(files).poll(managers, require_all=require_all)
 
 
-def _managers_in(said: Said, cluster: str) -> dict[str, tuple[Node, Status]]:
-    """Return the name and the status of each manager of this cluster among these answers, by its address."""
-    statuses = {address: answer for address, answer in said.items() if isinstance(answer, dict)}
+def _managers_in(responses: Responses, cluster: str) -> dict[str, tuple[NodeId, Status]]:
+    """Return the id and status of each of this cluster's managers among the responses, keyed by address."""
+    statuses = {address: answer for address, answer in responses.items() if isinstance(answer, dict)}
     named = {address: name_in(status, cluster) for address, status in statuses.items()}
     return {address: (node, statuses[address]) for address, node in named.items() if node and node.partition is None}
 
 
-def _registered(managers: Mapping[str, tuple[Node, Status]]) -> dict[Node, str]:
-    """Return the address of each registered node, by the manager that has applied most entries."""
-    having = [status for _, status in managers.values() if "nodes" in status]
-    slots = max(having, key=lambda status: int(status["applied"]))["nodes"] if having else {}
+def _registered(managers: Mapping[str, tuple[NodeId, Status]]) -> dict[NodeId, str]:
+    """Return the address of each registered node, according to the manager with the highest applied index."""
+    with_slots = [status for _, status in managers.values() if "nodes" in status]
+    slots = max(with_slots, key=lambda status: int(status["applied"]))["nodes"] if with_slots else {}
     found = {parse_node(name): str(slot["address"]) for name, slot in slots.items()}
     return {node: address and f"{node.group}@{address}" for node, address in found.items()}
 
 
 def page_at(status: Status, address: str) -> str:
-    """Return the URL of the status page of a node whose cluster knows it by `address`; empty if it has none to link to.
+    """Return the URL of the status page of the node at `address`; empty if there is none to link to.
 
-    A page on all interfaces is reached at that address, too. One on loopback is reached only from its own machine, so
-    there is a link only if the whole cluster runs there.
+    A page bound to all interfaces is reachable at the node's host. A page on loopback is reachable only from its own
+    machine, so it is linked only if the whole cluster runs there.
     """
     try:
         (host, port), (known, _) = parse_address(str(status.get("http"))), parse_address(address.rpartition("@")[2])

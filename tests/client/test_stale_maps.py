@@ -12,7 +12,7 @@ from madkv.node_id import parse_node
 from madkv.operate.admin import transfer_to
 from madkv.operate.groups import Groups
 from madkv.partitions import PartitionMap
-from madkv.status.survey import Looker, look_by_managers
+from madkv.status.survey import Survey, survey_cluster
 from madkv.wire import codec
 from madkv.wire.boxes import field
 from tests.client.cluster_in_process import (
@@ -324,16 +324,16 @@ async def test_the_status_does_not_show_a_wrong_node_for_a_replica() -> None:
             server.factory.status = facts.copy
         cluster.groups[0].servers[1].factory.status = {**facts, "cluster": "another"}.copy
         expected = {"m": True, "s0.0": True, "s0.1": False, "s0.2": True}
-        found = await deferToThread(look_by_managers, cluster.managers_text)
+        found = await deferToThread(survey_cluster, cluster.managers_text)
         assert {str(node): status is not None for node, status in found.statuses.items()} == expected
-        looked = await deferToThread(Looker().look_from, "s0.0", facts, [cluster.managers_text], [])
+        looked = await deferToThread(Survey().poll_from, "s0.0", facts, [cluster.managers_text], [])
         assert {str(node): status is not None for node, status in looked.statuses.items()} == expected
         assert "s0.1 does not answer" in looked.ailments
         # The cluster is still found if one manager's address belongs to another node.
         several = f"{show_address(cluster.addresses[0][1])},{cluster.managers_text}"
         slots["m.0"], slots["m.1"] = slots.pop("m"), {"disk": "d", "state": "registered", "address": ""}
         manager.factory.node = b"m.0"
-        found = await deferToThread(look_by_managers, several)
+        found = await deferToThread(survey_cluster, several)
         assert {str(node): status is not None for node, status in found.statuses.items()} == {
             "m.0": True,
             "m.1": False,

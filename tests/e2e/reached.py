@@ -26,7 +26,7 @@ from twisted.internet.threads import deferToThread  # noqa: E402
 from madkv.client.aio import AsyncClient  # noqa: E402
 from madkv.client.api import TwistedClient  # noqa: E402
 from madkv.client.blocking import BlockingClient  # noqa: E402
-from madkv.topology import Node, Shape  # noqa: E402
+from madkv.topology import NodeId, Topology  # noqa: E402
 from tools.harness.cluster import Cluster  # noqa: E402
 from tools.harness.network import on_hosts  # noqa: E402
 
@@ -38,7 +38,7 @@ def run(*words: str) -> None:
     subprocess.run(words, check=True)
 
 
-def hosts(kind: str, directory: Path, shape: Shape) -> dict[Node, str]:
+def hosts(kind: str, directory: Path, shape: Topology) -> dict[NodeId, str]:
     """Give this namespace an address, or a name, for each node; those."""
     if kind == "ipv6":
         run("ip", "addr", "del", "127.0.0.1/8", "dev", "lo")
@@ -101,7 +101,7 @@ async def _awaited(called: Awaitable[bytes | None]) -> bytes | None:
 def main(kind: str, text: str, *options: str) -> None:
     directory = Path(text)
     run("ip", "link", "set", "lo", "up")
-    shape = Shape.local(range(4000, 4000 + Shape.ports_needed(1, 3, 3)), 1, 3, 3)
+    shape = Topology.local(range(4000, 4000 + Topology.ports_needed(1, 3, 3)), 1, 3, 3)
     shape = on_hosts(shape, hosts(kind, directory, shape).__getitem__)
     with Cluster(shape, directory / "cluster", tls="tls" in options) as cluster:
         status = [sys.executable, "-m", "madkv.cli", "status", "--managers", cluster.address]

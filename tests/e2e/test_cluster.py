@@ -17,7 +17,7 @@ from madkv.addresses import parse_address
 from madkv.client.aio import AsyncClient
 from madkv.client.blocking import BlockingClient
 from madkv.limits import TRANSFER_LAG_ENTRIES_MAX
-from madkv.topology import Node
+from madkv.topology import NodeId
 from madkv.wire import codec
 from tests.e2e.clusters import command, refusal
 from tests.processes import free_address, madkv
@@ -103,7 +103,7 @@ def p3(root: Path) -> Cluster:
 
 
 @contextmanager
-def started(cluster: Cluster, order: Sequence[Node]) -> Iterator[Cluster]:
+def started(cluster: Cluster, order: Sequence[NodeId]) -> Iterator[Cluster]:
     """Nodes started in this order, and a client before them all."""
     try:
         with Worker(cluster.address) as worker:
@@ -139,7 +139,7 @@ def worker(cluster: Cluster) -> Iterator[Worker]:
         worker.goes_on()
 
 
-def end_in_order(cluster: Cluster, *nodes: Node, meanwhile: Callable[[], None] = lambda: None) -> None:
+def end_in_order(cluster: Cluster, *nodes: NodeId, meanwhile: Callable[[], None] = lambda: None) -> None:
     """SIGTERM: all of them end with status 0, also when none is there for another."""
     daemons = [cluster.process(node) for node in nodes]
     for daemon in daemons:
@@ -271,7 +271,7 @@ def test_it_ends_when_its_peers_are_dead(cluster: Cluster) -> None:
         worker.goes_on()
 
 
-def replace_disk(cluster: Cluster, node: Node) -> str:
+def replace_disk(cluster: Cluster, node: NodeId) -> str:
     """Run `madkv replace-disk`; what it complains of."""
     return madkv("replace-disk", node, "--managers", cluster.address).stderr
 

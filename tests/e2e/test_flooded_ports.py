@@ -13,7 +13,7 @@ import pytest
 from madkv.addresses import parse_address
 from madkv.client.blocking import BlockingClient
 from madkv.limits import CONNECTIONS_MIN, FILES_RESERVED
-from madkv.node_id import Node
+from madkv.node_id import NodeId
 from madkv.wire import codec
 from tests.processes import StoreProcess, wait_until_it_survives, with_files
 from tools.harness.cluster import Cluster
@@ -29,7 +29,7 @@ class SmallCluster(Cluster):
 
     p2p = False
 
-    def program(self, node: Node) -> list[str]:
+    def program(self, node: NodeId) -> list[str]:
         return with_files(FILES, super().program(node))
 
 

@@ -9,11 +9,11 @@ import attrs
 import pytest
 
 from madkv.client.blocking import BlockingClient
-from madkv.node_id import Node
+from madkv.node_id import NodeId
 from madkv.operate.admin import move, transfer_to
 from madkv.operate.groups import Groups
 from madkv.ports import free_ports
-from madkv.topology import Shape
+from madkv.topology import Topology
 from tools.harness.cluster import Cluster
 
 pytestmark = pytest.mark.full
@@ -60,9 +60,9 @@ class Counting:
 class FirstArguments(Cluster):
     """Its nodes keep the arguments with which they were first started, except their own ports."""
 
-    first: Shape | None = None
+    first: Topology | None = None
 
-    def start(self, node: Node) -> None:
+    def start(self, node: NodeId) -> None:
         now = self.shape
         if self.first is not None:
             lists = {}
@@ -75,7 +75,7 @@ class FirstArguments(Cluster):
         self.shape = now
 
 
-def elsewhere(cluster: Cluster, *nodes: Node) -> None:
+def elsewhere(cluster: Cluster, *nodes: NodeId) -> None:
     """From now on these nodes are started at other addresses."""
     shape = cluster.shape
     lists = {name: list(getattr(shape, name)) for name in LISTS}

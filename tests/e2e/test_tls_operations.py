@@ -111,7 +111,7 @@ def test_what_is_for_operators(cluster: Cluster, tmp_path: Path) -> None:
         if command == "replace-disk":
             cluster.kill(down)
         done = madkv(cluster, command, word, certified_as="client")
-        line = f"{called} is for operators: the certificate is of client client; see docs/tls.md"
+        line = f"{called} is for operators: the certificate belongs to client client; see docs/tls.md"
         assert (done.returncode, done.stdout, done.stderr) == (1, "", f"madkv {command}: {line}\n")
         log = cluster.log(cluster.shape.node(node)).read_text()
         assert re.findall(rf"refused a call of \S+:\d+: {re.escape(line)}$", log, re.MULTILINE), log

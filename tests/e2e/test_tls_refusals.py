@@ -101,7 +101,7 @@ def test_no_certificate(server: ServerProcess, certificates: Certificates) -> No
         connection.sendall(codec.request(1, codec.HELLO, codec.integer(b"version", codec.PROTOCOL_VERSION)))
         connection.recv(1)
     assert why_failed(raised.value) == "it requires a certificate, and got none"
-    refused(server, "it has shown no certificate")
+    refused(server, "it presented no certificate")
 
 
 def test_a_certificate_without_a_name_of_madkv(server: ServerProcess, certificates: Certificates) -> None:
@@ -109,8 +109,8 @@ def test_a_certificate_without_a_name_of_madkv(server: ServerProcess, certificat
     assert refusal_of(stranger, server.address) == f"{REFUSES}: its role, node or address is not allowed there"
     refused(
         server,
-        "its certificate is of a holder without a madkv:// name, "
-        "but one of a client or manager or operator or server is needed here",
+        "its certificate belongs to a holder without a madkv:// name, "
+        "but a client or manager or operator or server certificate is needed",
     )
 
 
@@ -148,10 +148,10 @@ def test_a_client_with_tls_at_a_server_without(certificates: Certificates, tmp_p
             "10.1.2.3",
             "its certificate is not for the address at which it was reached",
         ),
-        ("other-node", "madkv://server/s1", "127.0.0.1", "s0 shows a certificate of server s1"),
+        ("other-node", "madkv://server/s1", "127.0.0.1", "s0 presents the certificate of server s1"),
         (
             *("a-client", "madkv://client/x", "127.0.0.1"),
-            "its certificate is of client x, but one of a manager or server is needed here",
+            "its certificate belongs to client x, but a manager or server certificate is needed",
         ),
     ],
 )
@@ -317,20 +317,20 @@ def test_a_certificate_of_a_client_at_a_port_for_peers(cluster: Cluster) -> None
     assert refusal_of(theirs(cluster, "client"), cluster.shape.server_p2ps[0]) == (
         f"{REFUSES}: its role, node or address is not allowed there"
     )
-    logged(cluster, "s0.0", "its certificate is of client client, but one of a server is needed here")
+    logged(cluster, "s0.0", "its certificate belongs to client client, but a server certificate is needed")
     assert refusal_of(theirs(cluster, "s0.0"), cluster.shape.manager_p2ps[0]) == (
         f"{REFUSES}: its role, node or address is not allowed there"
     )
-    logged(cluster, "m.0", "its certificate is of server s0.0, but one of a manager is needed here")
+    logged(cluster, "m.0", "its certificate belongs to server s0.0, but a manager certificate is needed")
 
 
 def test_a_node_that_poses_as_another_one_at_a_peer(cluster: Cluster) -> None:
     with (
         connected(theirs(cluster, "s0.1"), cluster.shape.server_p2ps[0]) as connection,
-        pytest.raises(Rejected, match=r"^s0\.2 shows a certificate of server s0\.1$"),
+        pytest.raises(Rejected, match=r"^s0\.2 presents the certificate of server s0\.1$"),
     ):
         connection.ask(codec.PEER_HELLO, peer_hello(cluster, 2), 5.0)
-    logged(cluster, "s0.0", ": s0.2 shows a certificate of server s0.1")
+    logged(cluster, "s0.0", ": s0.2 presents the certificate of server s0.1")
 
 
 def test_a_node_that_poses_as_another_one_at_a_manager(cluster: Cluster) -> None:
@@ -349,10 +349,10 @@ def test_a_node_that_poses_as_another_one_at_a_manager(cluster: Cluster) -> None
     for name, shown in (("s0.1", "server s0.1"), ("client", "client client")):
         with (
             connected(theirs(cluster, name), cluster.shape.managers[0]) as connection,
-            pytest.raises(Rejected, match=rf"^s0\.2 shows a certificate of {shown}$"),
+            pytest.raises(Rejected, match=rf"^s0\.2 presents the certificate of {shown}$"),
         ):
             connection.ask(codec.REGISTER, fields, 5.0)
-        logged(cluster, "m.0", f": s0.2 shows a certificate of {shown}")
+        logged(cluster, "m.0", f": s0.2 presents the certificate of {shown}")
 
 
 def test_a_node_at_whose_address_another_one_answers(cluster: Cluster) -> None:
@@ -360,7 +360,7 @@ def test_a_node_at_whose_address_another_one_answers(cluster: Cluster) -> None:
     assert cluster.terminate(node)
     try:
         with impostor(theirs(cluster, "s0.1"), parse_address(address)) as (_, refusals):
-            wrong = "its certificate is of server s0.1, not of server s0.2"
+            wrong = "its certificate belongs to server s0.1, not to server s0.2"
             logged(cluster, "s0.0", f"no connection to s0.2 ({address}): {wrong}")
         assert set(refusals) == {f"{REFUSES}: its role, node or address is not allowed there"}
     finally:

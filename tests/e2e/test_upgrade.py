@@ -20,7 +20,7 @@ from madkv.levels import LATEST
 from madkv.local.restart import restart_all
 from madkv.operate.backup_file import BackupPoint, BackupWriter
 from madkv.ranges import EVERYTHING
-from madkv.topology import Node
+from madkv.topology import NodeId
 from madkv.wire.transactions import token_at
 from tests.processes import StoreProcess, madkv, madkv_refusal, wait_until_it_survives
 from tools.common.checkout import ROOT
@@ -118,7 +118,7 @@ def test_an_upgrade(installed: Path, tmp_path: Path) -> None:
     cluster.installed = installed
     nodes = cluster.shape.nodes()
 
-    def restart_with(upgraded: frozenset[Node]) -> None:
+    def restart_with(upgraded: frozenset[NodeId]) -> None:
         """Restart those nodes whose version changes."""
         changing, cluster.upgraded = upgraded ^ cluster.upgraded, upgraded
         restart_all(cluster, print, only=changing)
@@ -218,7 +218,7 @@ def check_that_it_grows(cluster: released.MixedCluster, tmp_path: Path) -> None:
         wait_until_it_survives(first, lost)
 
 
-def check_that_there_is_no_way_back(cluster: released.MixedCluster, node: Node) -> None:
+def check_that_there_is_no_way_back(cluster: released.MixedCluster, node: NodeId) -> None:
     """The released version says why in one line, and changes nothing."""
     cluster.terminate(node)
     directory = cluster.directory(node)

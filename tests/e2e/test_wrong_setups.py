@@ -14,7 +14,7 @@ import pytest
 from madkv.addresses import parse_address
 from madkv.client.blocking import BlockingClient
 from madkv.ports import free_ports
-from madkv.status.survey import look_by_managers
+from madkv.status.survey import survey_cluster
 from tests.e2e.clusters import REFUSED_SECONDS_MAX, client_refusal, command, out_of_the_way, refusal
 from tests.processes import ROOT, TWISTD, Process, ServerProcess, madkv
 from tools.harness.cluster import Cluster
@@ -76,7 +76,7 @@ def peers(count: int) -> str:
 
 def is_well(cluster: Cluster) -> bool:
     """Whether all nodes take part."""
-    return look_by_managers(cluster.address).ailments == []
+    return survey_cluster(cluster.address).ailments == []
 
 
 @contextmanager

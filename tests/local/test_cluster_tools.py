@@ -15,16 +15,16 @@ from madkv.node_id import parse_node
 from madkv.partitions import PartitionMap
 from madkv.ports import OUTGOING_PORTS, free_ports
 from madkv.status import health, survey
-from madkv.status.health import Seen, leader_of, table
+from madkv.status.health import StatusMap, leader_of, table
 from madkv.status.query import Status, ask_map, ask_status
 from madkv.tls import TLSFiles
-from madkv.topology import Node, Shape
+from madkv.topology import NodeId, Topology
 from tools.course.cluster_cases import keys_of
 from tools.harness.cluster import Cluster
 
 pytestmark = pytest.mark.full
 
-S00, S01, S02 = (Node(0, replica) for replica in range(3))
+S00, S01, S02 = (NodeId(0, replica) for replica in range(3))
 TWO = PartitionMap(1, "", [b"", b"k"], [0, 1], [[("h", 1)], [("h", 2)]])
 
 
@@ -37,7 +37,7 @@ def status(role: str, term: int, leader: int | None, commit: int, applied: int) 
 
 
 def test_of_two_that_think_they_lead_the_later_term_counts() -> None:
-    statuses: dict[Node, Status | None] = {
+    statuses: dict[NodeId, Status | None] = {
         S00: status("leader", 3, 0, 9, 9),
         S01: status("leader", 4, 1, 12, 12),
         S02: None,
@@ -47,12 +47,12 @@ def test_of_two_that_think_they_lead_the_later_term_counts() -> None:
 
 
 def test_the_table_of_a_cluster() -> None:
-    statuses: dict[Node, Status | None] = {
+    statuses: dict[NodeId, Status | None] = {
         S00: status("leader", 3, 0, 12, 12),
         S01: status("follower", 3, 0, 9, 8),
         S02: None,
-        Node(1, 0): None,
-        Node(None, 0): {"role": "starting"},
+        NodeId(1, 0): None,
+        NodeId(None, 0): {"role": "starting"},
     }
     pids = {**dict.fromkeys(statuses), S00: 41, S01: 42, S02: 43}
     assert table(statuses, pids) == [
@@ -66,9 +66,9 @@ def test_the_table_of_a_cluster() -> None:
 
 
 def test_what_is_wrong_with_a_cluster_is_said() -> None:
-    shape = Shape.local(range(100, 100 + Shape.ports_needed(1, 3, 1)), 1, 3)
-    well: dict[Node, Status | None] = {node: status("follower", 1, 0, 1, 1) for node in shape.nodes()}
-    well |= {Node(None, 0): status("leader", 1, 0, 1, 1), S00: status("leader", 1, 0, 1, 1)}
+    shape = Topology.local(range(100, 100 + Topology.ports_needed(1, 3, 1)), 1, 3)
+    well: dict[NodeId, Status | None] = {node: status("follower", 1, 0, 1, 1) for node in shape.nodes()}
+    well |= {NodeId(None, 0): status("leader", 1, 0, 1, 1), S00: status("leader", 1, 0, 1, 1)}
     assert health.ailments(well, TWO) == []
     assert health.ailments({**well, S02: None}, TWO) == ["s0.2 does not answer"]
     assert health.ailments({**well, S00: None}, TWO) == [
@@ -79,18 +79,18 @@ def test_what_is_wrong_with_a_cluster_is_said() -> None:
         "s0.0, s0.2 do not answer",
         "group s0 has no leader: 2 of its 3 replicas are down, so its keys can be neither read nor written",
     ]
-    assert health.ailments({Node(None, 0): well[Node(None, 0)], Node(0, None): None}, TWO) == [
+    assert health.ailments({NodeId(None, 0): well[NodeId(None, 0)], NodeId(0, None): None}, TWO) == [
         "s0 does not answer",
         "group s0 has no leader: its only replica is down, so its keys can be neither read nor written",
     ]
-    followers = {**well, Node(None, 0): status("follower", 1, 0, 1, 1)}
+    followers = {**well, NodeId(None, 0): status("follower", 1, 0, 1, 1)}
     assert health.ailments(followers, TWO) == ["group m has no leader: no node can register"]
 
 
 def test_what_is_wrong_with_an_answer_is_said_once_for_all_nodes() -> None:
     leads = status("leader", 1, 0, 1, 1)
-    seen = Seen()
-    for node, said in ((Node(None, 0), leads), (S00, leads), (S01, ""), (S02, "its certificate has expired")):
+    seen = StatusMap()
+    for node, said in ((NodeId(None, 0), leads), (S00, leads), (S01, ""), (S02, "its certificate has expired")):
         seen.add(node, said)
     assert health.ailments(seen, TWO) == ["s0.1 does not answer", "s0.2: its certificate has expired"]
     seen.add(S01, "its certificate has expired")
@@ -105,13 +105,13 @@ def test_certificates_that_expire_soon_are_one_warning_and_no_ailment() -> None:
     due = leads | {"certificate_days": 19, "certificate_seconds": 19 * 86_400 + 5, "certificate_due": True}
     short = leads | {"certificate_days": 0, "certificate_seconds": 9 * 3600, "certificate_due": False}
     earlier = leads | {"certificate_days": 25}  # a node of a version that says no more
-    statuses: dict[Node, Status | None] = {Node(None, 0): due, S00: short, S01: None}
+    statuses: dict[NodeId, Status | None] = {NodeId(None, 0): due, S00: short, S01: None}
     assert health.warnings(statuses) == ["the certificate of m.0 expires in 19 days"]
     assert health.warnings({S00: short, S01: earlier | {"certificate_days": 30}}) == []
-    statuses = {Node(None, 0): earlier, S00: due}
+    statuses = {NodeId(None, 0): earlier, S00: due}
     assert health.warnings(statuses) == ["2 certificates expire soon, the first in 19 days: those of m.0, s0.0"]
     assert health.ailments(statuses, TWO) == []
-    assert health.ailments({Node(None, 0): leads, S00: leads | {"certificate_days": -1}}, TWO) == [
+    assert health.ailments({NodeId(None, 0): leads, S00: leads | {"certificate_days": -1}}, TWO) == [
         "s0.0 has a certificate that has expired"
     ]
 
@@ -146,8 +146,8 @@ def test_servers_that_answer_at_the_address_of_another(
     found["h:1"] = leads | {"node": "m", "nodes": slots}
     monkeypatch.setattr(survey, "ask_statuses", lambda addresses, files: [found.get(_bare(a), "") for a in addresses])
     monkeypatch.setattr(survey, "ask_map", lambda address, files: TWO)
-    pages = [survey.Looker().look_from(name, found[address], ["h:1"], []) for address, name in answering.items()]
-    for looked in (survey.look_by_managers("h:1"), *pages):
+    pages = [survey.Survey().poll_from(name, found[address], ["h:1"], []) for address, name in answering.items()]
+    for looked in (survey.survey_cluster("h:1"), *pages):
         if "s7.2" not in answering.values():
             assert [str(node) for node in looked.statuses] == ["m", "s0.0", "s0.1", "s0.2"]
         assert [line.partition(":")[0] for line in looked.ailments] == said
@@ -175,11 +175,11 @@ def test_managers_that_were_silent_at_first_are_known_later(monkeypatch: pytest.
 
     monkeypatch.setattr(survey, "ask_statuses", ask)
     monkeypatch.setattr(survey, "ask_map", lambda address, files: TWO)
-    looker = survey.Looker()
+    looker = survey.Survey()
     managers = ["a:2", "a:1", "a:0"]
-    assert looker.look_from("m.0", said["a:0"], managers, []).ailments == ["m.1, m.2 do not answer"]
+    assert looker.poll_from("m.0", said["a:0"], managers, []).ailments == ["m.1, m.2 do not answer"]
     silent.clear()
-    assert looker.look_from("m.0", said["a:0"], managers, []).ailments == []
+    assert looker.poll_from("m.0", said["a:0"], managers, []).ailments == []
 
 
 def test_a_page_finds_a_server_that_has_moved_since_the_last_look(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -199,11 +199,11 @@ def test_a_page_finds_a_server_that_has_moved_since_the_last_look(monkeypatch: p
 
     monkeypatch.setattr(survey, "ask_statuses", ask)
     monkeypatch.setattr(survey, "ask_map", lambda address, files: TWO)
-    looker = survey.Looker()
+    looker = survey.Survey()
     for _ in range(2):
-        assert looker.look_from("m", said["h:1"], ["h:1"], []).ailments == []
+        assert looker.poll_from("m", said["h:1"], ["h:1"], []).ailments == []
     said = answers("b:1")
-    assert looker.look_from("m", said["h:1"], ["h:1"], []).ailments == []
+    assert looker.poll_from("m", said["h:1"], ["h:1"], []).ailments == []
     assert list(filter(None, asked)) == [["h:1"], ["s0@a:1"], ["h:1", "s0@a:1"], ["h:1", "s0@a:1"], ["s0@b:1"]]
 
 
@@ -213,8 +213,8 @@ def test_a_node_that_cannot_reach_itself_is_shown_on_its_page(monkeypatch: pytes
     said: dict[str, Status] = {"h:1": leads | {"node": "m", "nodes": slots}}
     monkeypatch.setattr(survey, "ask_statuses", lambda addresses, files: [said.get(a, "") for a in addresses])
     monkeypatch.setattr(survey, "ask_map", lambda address, files: TWO)
-    assert survey.look_by_managers("h:1").ailments[0] == "s0 does not answer"
-    assert survey.Looker().look_from("s0.0", leads, ["h:1"], []).ailments == []
+    assert survey.survey_cluster("h:1").ailments[0] == "s0 does not answer"
+    assert survey.Survey().poll_from("s0.0", leads, ["h:1"], []).ailments == []
 
 
 # --- real ones --------------------------------------------------------------------------------------------------------
@@ -300,10 +300,10 @@ def test_under_load_nodes_that_are_a_moment_behind_have_caught_up(
 ) -> None:
     """At every look one or the other lacks what its leader has just committed."""
     group = [parse_node(f"s0.{replica}") for replica in range(3)]
-    cluster = Cluster(Shape.local(range(1, 1 + Shape.ports_needed(1, 3, 1)), 1, 3, 1), tmp_path)
+    cluster = Cluster(Topology.local(range(1, 1 + Topology.ports_needed(1, 3, 1)), 1, 3, 1), tmp_path)
     looks = iter([(100, 0, 90), (200, 0, 199), (300, 150, 290), (400, 390, 400)])
 
-    def statuses(nodes: object) -> dict[Node, dict[str, object]]:
+    def statuses(nodes: object) -> dict[NodeId, dict[str, object]]:
         return {
             node: {"role": "follower", "term": 1, "applied": applied, "commit": 0, "voters": group}
             for node, applied in zip(group, next(looks), strict=True)

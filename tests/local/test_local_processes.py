@@ -16,7 +16,7 @@ from madkv.local import cluster, commands, processes
 from madkv.local.cluster import Cluster
 from madkv.local.processes import FoundProcess, find_nodes
 from madkv.storage.directory import Directory, WrongDirectory
-from madkv.topology import Shape
+from madkv.topology import Topology
 
 
 @pytest.mark.parametrize(
@@ -92,7 +92,7 @@ def test_files_stay_while_an_unknown_process_uses_one_of_the_directories(
 ) -> None:
     """Its command line has another path if the root was renamed while the nodes ran."""
     monkeypatch.setattr(cluster, "STOP_SECONDS_MAX", 0.0)
-    ended = Cluster(Shape.local(range(1, 3), 1, None), tmp_path / "root")
+    ended = Cluster(Topology.local(range(1, 3), 1, None), tmp_path / "root")
     manager, server = map(ended.directory, ended.shape.nodes())
     manager.mkdir(parents=True)
     running = Directory(server, None, "s0", bytes(16))

@@ -18,7 +18,7 @@ from madkv.node_id import parse_node
 from madkv.partitions import PartitionMap
 from madkv.status import health
 from madkv.status.query import Status
-from madkv.topology import Node
+from madkv.topology import NodeId
 from tests.monitor.daemons import get
 from tests.processes import ROOT, madkv
 from tools.harness.cluster import Cluster
@@ -86,10 +86,10 @@ def test_every_node_is_restarted(root: Path, capsys: pytest.CaptureFixture[str])
     assert moved.startswith(f"{restarted[-2]} leads group s0 in term ")
     cluster = Cluster.load(root)
     assert not set(pids.values()) & {cluster.pid(node) for node in cluster.shape.nodes()}
-    cluster.kill(Node(0, 1))
+    cluster.kill(NodeId(0, 1))
     assert operate.main(["rolling-restart", f"root={root}"]) == 1
     assert capsys.readouterr().err.startswith("madkv cluster: s0.1: not running, so others may be needed")
-    for node in (Node(0, 0), Node(0, 2)):
+    for node in (NodeId(0, 0), NodeId(0, 2)):
         cluster.kill(node)
     assert operate.main(["start-node", "s0.0", f"root={root}"]) == 0
     assert capsys.readouterr().out.startswith("s0.0 runs, but too few of its group do")
@@ -298,7 +298,7 @@ def test_slots_that_are_not_as_they_should_be_are_said() -> None:
     leads = {"role": "leader", "term": 1, "leader": 0, "commit": 1, "applied": 1}
     states = {"m.0": "registered", "s0.0": "registered", "s0.1": "catching up", "s0.2": "vacant"}
     manager = leads | {"waiting": "", "nodes": {name: {"state": state} for name, state in states.items()}}
-    well: dict[Node, Status | None] = {parse_node("m.0"): manager, parse_node("s0.0"): leads}
+    well: dict[NodeId, Status | None] = {parse_node("m.0"): manager, parse_node("s0.0"): leads}
     assert health.ailments(well, ONE) == [
         "s0.1 is catching up on an empty disk",
         "the disk of s0.2 was given up: start s0.2 on an empty directory",

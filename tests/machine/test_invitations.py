@@ -147,7 +147,7 @@ def refuse_as_another(where: Address, cluster: str, mine: TLSFiles) -> None:
             if command == codec.REGISTER:
                 connection.ask(codec.HELLO, codec.hello_fields("m"), CALL_SECONDS_MAX)
             shown = "manager m.1 and operator 127.0.0.1 and server s0.1"
-            with pytest.raises(Rejected, match=f"s0.2 shows a certificate of {shown}"):
+            with pytest.raises(Rejected, match=f"s0.2 presents the certificate of {shown}"):
                 connection.ask(command, codec.fields(**fields), CALL_SECONDS_MAX)
 
 
@@ -165,7 +165,7 @@ def test_a_program_gets_a_certificate(store: StoreProcess, root: Path, tmp_path:
         assert client.get(b"k") == b"v"
     words = "start", free_address(), "--dir", tmp_path / "1", "--join", store.address
     refusal = madkv_refusal(1, *words, *options_of(tmp_path / "web", "client"))
-    assert "but its certificate is of client web" in refusal
+    assert "but its certificate belongs to client web" in refusal
     assert "--secret is not complete" in madkv_refusal(1, *words, "--secret", line[-1][:-1])
 
 
@@ -300,7 +300,10 @@ def test_machines_join_with_certificates_that_people_bring(tmp_path: Path) -> No
         refusal = madkv_refusal(
             *(1, "start", free_address(), "--dir", tmp_path / "1", "--join", first.address, *options_of(tls, "kv0"))
         )
-        assert "this machine would have the nodes m.1, s0.1 and so on, but its certificate is of manager m.0" in refusal
+        assert (
+            "this machine would have the nodes m.1, s0.1 and so on, but its certificate belongs to manager m.0"
+            in refusal
+        )
         words = "--join", first.address, *options_of(tls, "kv1")
         second = stack.enter_context(StoreProcess(tmp_path / "1", *words))
         assert second.cluster == first.cluster

@@ -11,7 +11,7 @@ from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.errors import Busy, InvalidArgument, MadKVError, NotLeader, ProtocolError, Rejected
-from madkv.manager.bootstrap import ASK_SECONDS, Bootstrap, IntroduceRequest, IntroduceResponse
+from madkv.manager.bootstrap import QUERY_TIMEOUT_SECONDS, Bootstrap, IntroduceRequest, IntroduceResponse
 from madkv.manager.placement import cluster_id
 from madkv.raft.configuration import Configuration, Member
 from madkv.settings import Settings
@@ -251,7 +251,7 @@ class IntroductionTest(SynchronousTestCase):
             me = self.introduction(clock, 1, lambda *_, them=answers: them.pop(0), decided.append)
             me.start()
             self.assertEqual(decided, [])
-            clock.advance(ASK_SECONDS)
+            clock.advance(QUERY_TIMEOUT_SECONDS)
             self.assertEqual(decided, [group(0, 1, 2)])
             self.assertEqual(clock.getDelayedCalls(), [])
 
@@ -274,7 +274,7 @@ class IntroductionTest(SynchronousTestCase):
         me = self.introduction(clock, 0, lambda peer, claim: fail(ZeroDivisionError()), self.fail)
         me.start()
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
-        clock.advance(ASK_SECONDS)
+        clock.advance(QUERY_TIMEOUT_SECONDS)
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
         me.stop()
 

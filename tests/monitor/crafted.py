@@ -15,11 +15,11 @@ from twisted.internet import reactor
 from madkv.monitor.port import JSON, Response, Site
 from madkv.monitor.service import FILES, _file
 from madkv.monitor.view import HISTORY_POINTS, STEP_SECONDS, View
-from madkv.node_id import Node
+from madkv.node_id import NodeId
 from madkv.partitions import PartitionMap
 from madkv.status import health
 from madkv.status.query import Status
-from madkv.status.survey import Look
+from madkv.status.survey import ClusterStatus
 
 EVIL = "<img src=x onerror=\"document.body.dataset.evil='yes'\"><script>document.body.dataset.evil='yes'</script>&amp;"
 EVENTS = ("leader", "no leader", "lost", "back", "snapshot begun", "snapshot sent", "snapshot given up", EVIL)
@@ -45,9 +45,9 @@ def evil() -> dict[str, Any]:
     }
 
 
-def cluster(days: int = 300, down: tuple[Node, ...] = ()) -> dict[str, Any]:
+def cluster(days: int = 300, down: tuple[NodeId, ...] = ()) -> dict[str, Any]:
     """A cluster of nine nodes whose certificates are valid for so many days, without those that are down."""
-    statuses: dict[Node, Status | None] = {}
+    statuses: dict[NodeId, Status | None] = {}
     for partition in (None, 0, 1):
         for replica in range(3):
             facts = {"role": "follower" if replica else "leader", "term": 2, "leader": 0, "commit": 120_000 + replica}
@@ -55,9 +55,9 @@ def cluster(days: int = 300, down: tuple[Node, ...] = ()) -> dict[str, Any]:
             facts |= {"uptime": 90_000.0, "connections": 4, "version": "0.1.0", "http": f"127.0.0.1:{9100 + replica}"}
             facts |= {"certificate_days": days, "certificate_due": days < 30, "voters": ["0/a", "1/b", "2/c"]}
             facts["events"] = [{"ago": 4000.0 + 900 * replica, "what": "snapshot installed"}]
-            node = Node(partition, replica)
+            node = NodeId(partition, replica)
             statuses[node] = None if node in down else facts
-            if partition is not None and Node(partition, 0) in down and node not in down:
+            if partition is not None and NodeId(partition, 0) in down and node not in down:
                 facts |= {"role": "candidate", "leader": None}
                 facts["events"] += [{"ago": 9.0, "what": "leader", "leader": None, "term": 3}]
                 facts["events"] += [{"ago": 8.0, "what": "lost", "peer": each.replica} for each in down]
@@ -70,7 +70,7 @@ def cluster(days: int = 300, down: tuple[Node, ...] = ()) -> dict[str, Any]:
     )
     pages = {node: f"http://127.0.0.1:{9100 + node.place[1]}/" for node, status in statuses.items() if status}
     ailments, warnings = health.ailments(statuses, partition_map), health.warnings(statuses)
-    found = View("m.0").told(Look(0.0, statuses, partition_map, ailments, warnings, pages))
+    found = View("m.0").told(ClusterStatus(0.0, statuses, partition_map, ailments, warnings, pages))
     for number in range(HISTORY_POINTS):
         calls = round(800 + 300 * math.sin(number / 9), 1)
         at = found["at"] - round((HISTORY_POINTS - 1 - number) * STEP_SECONDS * 1000)
@@ -86,7 +86,7 @@ def cluster(days: int = 300, down: tuple[Node, ...] = ()) -> dict[str, Any]:
 SCENES = {
     "evil": evil,
     "certificates": partial(cluster, days=19),
-    "down": partial(cluster, down=(Node(0, 0), Node(0, 2))),
+    "down": partial(cluster, down=(NodeId(0, 0), NodeId(0, 2))),
 }
 
 

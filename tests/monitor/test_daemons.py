@@ -22,7 +22,7 @@ from madkv.limits import HTTP_CONNECTIONS_MAX
 from madkv.server.service import CALLS
 from madkv.server.tap import Options
 from madkv.status.health import owners
-from madkv.topology import Node
+from madkv.topology import NodeId
 from tests.monitor.daemons import ONLY_WITH_TLS, Samples, get, get_json, samples, value
 from tests.processes import ROOT, ServerProcess, free_address, madkv, server_command
 from tools.harness.cluster import Cluster
@@ -71,7 +71,7 @@ def test_all_daemons_tell_what_has_happened(cluster: Cluster) -> None:
         for _ in range(GETS):
             client.get(b"A")
         client.scan(b"", b"z")
-    after: dict[Node, Samples] = {}
+    after: dict[NodeId, Samples] = {}
 
     def grown(name: str, **labels: str) -> float:
         servers = [node for node in after if node.partition is not None]
@@ -116,7 +116,7 @@ def test_all_daemons_tell_what_has_happened(cluster: Cluster) -> None:
         assert found["process_cpu_seconds_total"] and found["python_gc_collections_total"]
     servers = [found for node, found in after.items() if node.partition is not None]
     assert {value(found, "madkv_ranges_owned") >= 1 for found in servers} == {True}
-    manager = after[Node(None, 0)]
+    manager = after[NodeId(None, 0)]
     assert value(manager, "madkv_disks", state="registered") == 9
     assert sum(value(found, "madkv_call_seconds_count", call="get_map") for node, found in after.items()
                if node.partition is None) > 0  # fmt: skip

@@ -4,7 +4,7 @@ from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.limits import HTTP_CONNECTIONS_MAX, METRICS_SECONDS
-from madkv.monitor.daemon import Inside
+from madkv.monitor.daemon import NodeInternals
 from madkv.monitor.metrics import Metrics
 from madkv.server.service import ServerFactory
 
@@ -16,9 +16,9 @@ class MetricsTest(SynchronousTestCase):
 
         service = ServerFactory(clock, None, b"s0", b"")  # type: ignore[arg-type]
 
-        def inside() -> Inside:
+        def inside() -> NodeInternals:
             made.append(clock.seconds())
-            return Inside(service)
+            return NodeInternals(service)
 
         metrics = Metrics("s0", inside, clock.seconds)
         for _ in range(3):

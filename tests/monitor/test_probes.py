@@ -5,7 +5,7 @@ from typing import Any
 from twisted.internet.task import Clock
 
 from madkv.limits import READY_LAG_ENTRIES_MAX
-from madkv.monitor.daemon import Inside
+from madkv.monitor.daemon import NodeInternals
 from madkv.monitor.probes import not_ready, told, unhealthy
 from madkv.raft.bounds import ELECTION_TICKS, SLOW_TICKS_MAX
 from madkv.server.service import ServerFactory
@@ -19,15 +19,15 @@ class ProbesTest(ReplicaTestCase):
         self.ranges: list[Any] = [["", None]]
         self.waiting = ""
 
-    def inside(self, machine: Machine) -> Inside:
+    def inside(self, machine: Machine) -> NodeInternals:
         def status() -> dict[str, Any]:
             return {"role": machine.replica.core.role.value, "ranges": self.ranges, "waiting": self.waiting}
 
         service = ServerFactory(Clock(), machine.replica, b"s0.0", b"", status)
-        return Inside(service, machine.replica)
+        return NodeInternals(service, machine.replica)
 
     def test_before_it_has_begun(self) -> None:
-        inside = Inside(ServerFactory(Clock(), None, b"s0", b""))  # type: ignore[arg-type]
+        inside = NodeInternals(ServerFactory(Clock(), None, b"s0", b""))  # type: ignore[arg-type]
         self.assertEqual(unhealthy(inside), [])
         (reason,) = not_ready(inside)
         self.assertIn("it is starting", reason)

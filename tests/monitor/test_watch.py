@@ -14,12 +14,12 @@ from twisted.trial.unittest import SynchronousTestCase
 from madkv.histogram import SECONDS
 from madkv.monitor.service import FILES, LOOK_SECONDS, PAGE, Watch
 from madkv.monitor.view import EVENTS_SHOWN, GAP_SECONDS, HISTORY_POINTS, STEP_SECONDS, View, merged
-from madkv.node_id import Node
+from madkv.node_id import NodeId
 from madkv.partitions import PartitionMap
 from madkv.status.query import Status
-from madkv.status.survey import Look, page_at
+from madkv.status.survey import ClusterStatus, page_at
 
-S00, S01 = Node(0, 0), Node(0, 1)
+S00, S01 = NodeId(0, 0), NodeId(0, 1)
 MAP = PartitionMap(3, "c0ffee", [b""], [0], [[("127.0.0.1", 1), ("127.0.0.1", 2)]])
 
 
@@ -28,9 +28,9 @@ class StandingWatch(Watch):
 
     def __init__(self, clock: Clock) -> None:
         super().__init__("s0.0", SimpleNamespace(reactor=clock, tls_files=None))  # type: ignore[arg-type]
-        self.looks: list[Deferred[Look]] = []
+        self.looks: list[Deferred[ClusterStatus]] = []
 
-    def _look(self) -> Deferred[Look]:
+    def _look(self) -> Deferred[ClusterStatus]:
         self.looks.append(Deferred())
         return self.looks[-1]
 
@@ -44,8 +44,8 @@ def status(role: str = "follower", uptime: float = 100.0, **facts: Any) -> Statu
     return {"role": role, "term": 2, "leader": 0, "commit": 9, "applied": 9, "uptime": uptime, **facts}
 
 
-def look(at: float, *statuses: Status | None, ailments: tuple[str, ...] = ()) -> Look:
-    return Look(at, {Node(0, number): each for number, each in enumerate(statuses)}, MAP, list(ailments))
+def look(at: float, *statuses: Status | None, ailments: tuple[str, ...] = ()) -> ClusterStatus:
+    return ClusterStatus(at, {NodeId(0, number): each for number, each in enumerate(statuses)}, MAP, list(ailments))
 
 
 class WatchTest(SynchronousTestCase):
@@ -137,7 +137,7 @@ class ViewTest(SynchronousTestCase):
 
     def test_a_group_of_one_has_two_names(self) -> None:
         """Its managers know `s0`, and it knows itself as `s0.0`."""
-        told = self.view.told(Look(0.0, {Node(0, None): status("leader")}, MAP, []))
+        told = self.view.told(ClusterStatus(0.0, {NodeId(0, None): status("leader")}, MAP, []))
         (node,) = told["groups"][0]["nodes"]
         self.assertEqual((node["node"], node["here"], told["groups"][0]["leader"]), ("s0", True, "s0"))
 
@@ -179,14 +179,14 @@ class ViewTest(SynchronousTestCase):
 
     def test_of_what_several_tell_the_first_counts(self) -> None:
         lost = {"what": "lost", "peer": 1}
-        statuses: dict[Node, Status | None] = {
-            Node(0, 0): status("leader", events=[{"ago": 9.0, "what": "leader", "term": 2, "leader": 0}]),
-            Node(0, 1): None,
-            Node(0, 2): status(events=[{"ago": 8.5, "what": "leader", "term": 2, "leader": 0}, {"ago": 3.0, **lost}]),
-            Node(0, 3): status(events=[{"ago": 4.0, **lost}, {"ago": 1.0, "what": "back", "peer": 1}]),
+        statuses: dict[NodeId, Status | None] = {
+            NodeId(0, 0): status("leader", events=[{"ago": 9.0, "what": "leader", "term": 2, "leader": 0}]),
+            NodeId(0, 1): None,
+            NodeId(0, 2): status(events=[{"ago": 8.5, "what": "leader", "term": 2, "leader": 0}, {"ago": 3.0, **lost}]),
+            NodeId(0, 3): status(events=[{"ago": 4.0, **lost}, {"ago": 1.0, "what": "back", "peer": 1}]),
         }
         before = time.time()
-        told = self.view.told(Look(0.0, statuses, MAP, []))["events"]
+        told = self.view.told(ClusterStatus(0.0, statuses, MAP, []))["events"]
         self.assertEqual([(each["what"], each["node"]) for each in told], [("back", "s0.1"), ("lost", "s0.1"),
                                                                            ("leader", "s0.0")])  # fmt: skip
         self.assertTrue(0 <= told[1]["at"] / 1000 - (before - 4.0) + 0.001 < 0.5)

@@ -27,7 +27,7 @@ from madkv.operate.consistent_read import BEGINNINGS_MAX, read_all
 from madkv.operate.groups import SILENT_SECONDS_MAX, AnswerLost, Groups
 from madkv.partitions import MANAGERS, PartitionMap
 from madkv.ranges import EVERYTHING
-from madkv.status.survey import Look
+from madkv.status.survey import ClusterStatus
 from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field, parse_boxes
 from madkv.wire.codec import encode_pairs
@@ -60,8 +60,8 @@ class Nodes:
         monkeypatch.setattr(groups._Loop, "now", lambda _: self.seconds)
         monkeypatch.setattr(groups._Loop, "connect", connect)
         monkeypatch.setattr(groups._Loop, "_poll", poll)
-        look = Look(0.0, {}, PartitionMap(1, "c", [b""], [0], [ADDRESSES]), [], cluster="c")
-        monkeypatch.setattr(groups, "look_by_managers", lambda *_, **__: look)
+        look = ClusterStatus(0.0, {}, PartitionMap(1, "c", [b""], [0], [ADDRESSES]), [], cluster="c")
+        monkeypatch.setattr(groups, "survey_cluster", lambda *_, **__: look)
         self.groups = Groups("127.0.0.1:1")
 
     def sleep(self, seconds: float) -> None:

@@ -4,23 +4,23 @@ from typing import Any
 
 import pytest
 
-from madkv.node_id import Node
+from madkv.node_id import NodeId
 from madkv.operate import remove as removing
 from madkv.operate.remove import remove
-from madkv.status.survey import Look
+from madkv.status.survey import ClusterStatus
 
-GONE, GONE_DISK = Node(0, 1), "22" * 16
+GONE, GONE_DISK = NodeId(0, 1), "22" * 16
 
 
-def look(voters: str, states: str, silent: int | None = None) -> Look:
+def look(voters: str, states: str, silent: int | None = None) -> ClusterStatus:
     """A group whose replicas have these disks. `states` has the slots' first letters."""
     names = {"r": "registered", "s": "standby", "c": "catching up"}
     slots = {f"s0.{number}": {"state": names[state], "address": "", "disk": ""} for number, state in enumerate(states)}
-    statuses: dict[Node, Any] = {Node(None, 0): {"role": "leader", "term": 1, "nodes": slots}}
+    statuses: dict[NodeId, Any] = {NodeId(None, 0): {"role": "leader", "term": 1, "nodes": slots}}
     for number in range(len(states)):
-        statuses[Node(0, number)] = None if number == silent else {}
-    statuses[Node(0, 0)] = {"role": "leader", "term": 1, "voters": voters.split(), "learners": ["2/cccc"]}
-    return Look(0.0, statuses, None, [])
+        statuses[NodeId(0, number)] = None if number == silent else {}
+    statuses[NodeId(0, 0)] = {"role": "leader", "term": 1, "voters": voters.split(), "learners": ["2/cccc"]}
+    return ClusterStatus(0.0, statuses, None, [])
 
 
 def test_it_waits_for_an_odd_number_of_votes() -> None:
@@ -40,11 +40,11 @@ def test_separate_daemons_stay(monkeypatch: pytest.MonkeyPatch, capsys: pytest.C
         name: {"state": "registered", "address": address, "disk": "11" * 16}
         for name, address in (("m.0", ""), ("m.1", ""), ("s0.0", "10.0.0.1:3777"), ("s0.1", "10.0.0.2:3777"))
     }
-    statuses = {Node(None, 0): {"role": "leader", "term": 1, "nodes": slots}}
+    statuses = {NodeId(None, 0): {"role": "leader", "term": 1, "nodes": slots}}
 
     class Groups:
         def __init__(self, managers: str) -> None:
-            self.look = Look(0.0, statuses, None, [])
+            self.look = ClusterStatus(0.0, statuses, None, [])
 
     monkeypatch.setattr(removing, "Groups", Groups)
     assert remove("10.0.0.2:3777", "10.0.0.1:3666") == 1

@@ -2,16 +2,16 @@
 
 import pytest
 
-from madkv.errors import NotSeen
-from madkv.node_id import Node, parse_node
+from madkv.errors import ClusterUnreachable
+from madkv.node_id import NodeId, parse_node
 from madkv.operate.admin import why_not
 from madkv.status.query import Status
-from madkv.status.survey import Look
+from madkv.status.survey import ClusterStatus
 
 
-def seen(manager: Status) -> Look:
+def seen(manager: Status) -> ClusterStatus:
     """One manager says this; the others are silent for now, and nobody has shown a partition map."""
-    return Look(0.0, {Node(None, 0): manager, Node(None, 1): None, Node(None, 2): None}, None, [])
+    return ClusterStatus(0.0, {NodeId(None, 0): manager, NodeId(None, 1): None, NodeId(None, 2): None}, None, [])
 
 
 @pytest.mark.parametrize("node", ["s0.1", "m.1", "m.3"])
@@ -19,7 +19,7 @@ def test_a_manager_that_has_just_been_restarted_does_not_consent(node: str) -> N
     """The others may know nodes that run."""
     for role in ("starting", "follower"):
         look = seen({"node": "m.0", "role": role, "cluster": "", "waiting": "for the other managers"})
-        with pytest.raises(NotSeen):
+        with pytest.raises(ClusterUnreachable):
             why_not(parse_node(node), look)
 
 

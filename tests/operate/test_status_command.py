@@ -9,7 +9,7 @@ from madkv.operate.status import facts
 from madkv.partitions import PartitionMap
 from madkv.status.health import owners, warnings
 from madkv.status.query import read_status
-from madkv.status.survey import Look
+from madkv.status.survey import ClusterStatus
 from tests.processes import madkv
 
 
@@ -25,9 +25,9 @@ def test_who_owns_what() -> None:
     many = PartitionMap(1, "c", [b"", *(b"%d" % number for number in range(9))], [0, 1] * 5, [[("h", 1)], [("h", 2)]])
     assert owners(many) == ["s0 owns 5 ranges of keys", "s1 owns 5 ranges of keys"]
     assert owners(None) == []
-    found = facts(Look(0.0, {}, several, []))["partitions"]
+    found = facts(ClusterStatus(0.0, {}, several, []))["partitions"]
     assert [each["ranges"] for each in found] == [[["g", "\xff"]], [["", "g"], ["\xff", None]], []]
-    assert facts(Look(0.0, {}, None, ["no map"])) == {
+    assert facts(ClusterStatus(0.0, {}, None, ["no map"])) == {
         "cluster": None,
         "epoch": None,
         "nodes": [],

@@ -18,7 +18,7 @@ from madkv.replica.group_level import BEGIN_SECONDS_MAX, GroupLevel
 from madkv.replica.interfaces import Tuning
 from madkv.state.operations import RaiseLevel
 from madkv.status import health
-from madkv.status.survey import Look
+from madkv.status.survey import ClusterStatus
 from madkv.wire import codec
 from tests.replica.stepped import TICK_SECONDS, Group
 
@@ -248,7 +248,7 @@ class TestFinishUpgrade:
         }
         self.raised: list[int] = []
         self.fails: int | None = None
-        monkeypatch.setattr(groups, "look_by_managers", lambda *_, **__: Look(0.0, self.statuses, self.MAP, []))
+        monkeypatch.setattr(groups, "survey_cluster", lambda *_, **__: ClusterStatus(0.0, self.statuses, self.MAP, []))
         monkeypatch.setattr(Groups, "call", self.call)
 
     def call(self, group: int, command: bytes, fields: bytes) -> None:

@@ -14,7 +14,7 @@ from madkv.client.blocking import BlockingClient
 from madkv.client.io import connection
 from madkv.errors import MadKVError, ProtocolError, TLSError
 from madkv.partitions import PartitionMap
-from madkv.status.query import ask, ask_map, ask_status, fault_of
+from madkv.status.query import ask, ask_map, ask_status, failure_reason
 from madkv.tls import TLSFiles
 from madkv.wire import codec
 from madkv.wire.boxes import ASK, COMMAND, Box, blob, field, parse_boxes
@@ -98,4 +98,4 @@ def test_what_is_wrong_with_a_silent_node() -> None:
         (OSError(errno.EMFILE, "Too many open files"), "Too many open files"),
         (ProtocolError("not an AMP box"), "not an AMP box"),
     ):
-        assert fault_of(error) == fault
+        assert failure_reason(error) == fault

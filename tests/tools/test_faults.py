@@ -13,7 +13,7 @@ from madkv.limits import FILES_RESERVED
 from madkv.local.cluster import ClusterError
 from madkv.node_id import parse_node
 from madkv.partitions import PartitionMap
-from madkv.topology import Node, Shape
+from madkv.topology import NodeId, Topology
 from tests.bench.standin import Store
 from tools.common.transcript import Transcript
 from tools.course.calls import Plan
@@ -86,10 +86,10 @@ def test_the_size_of_a_cluster_comes_from_the_options_or_the_case() -> None:
 
 
 def test_which_servers_are_killed() -> None:
-    two = Shape.project_2("h:1", "h:2,h:3")
-    three = Shape.local(range(100, 100 + Shape.ports_needed(2, 5, 1)), 2, 5)
+    two = Topology.project_2("h:1", "h:2,h:3")
+    three = Topology.local(range(100, 100 + Topology.ports_needed(2, 5, 1)), 2, 5)
     assert victims("2", two) == 2
-    assert victims("s1,s0", two) == [Node(1, None), Node(0, None)]
+    assert victims("s1,s0", two) == [NodeId(1, None), NodeId(0, None)]
     for text, shape in (("3", two), ("0", two), ("3", three), ("s9", two)):
         with pytest.raises(InvalidArgument):
             victims(text, shape)
@@ -207,7 +207,7 @@ class Clients:
 
 
 def mischief(act: Callable[[Mischief], Iterator[None]], said: list[str]) -> Mischief:
-    return Mischief(Cluster(Shape.local(range(100, 103), 2, None), Path("/nonexistent")), TWO, act, said.append)
+    return Mischief(Cluster(Topology.local(range(100, 103), 2, None), Path("/nonexistent")), TWO, act, said.append)
 
 
 def test_it_ends_the_run_of_the_clients() -> None:

@@ -25,7 +25,7 @@ import attrs
 from madkv.errors import MadKVError
 from madkv.local.cluster import twistd
 from madkv.local.interrupts import interrupt_on_terminate
-from madkv.topology import Node
+from madkv.topology import NodeId
 from tools.bench.disk import add_data
 from tools.bench.run import Bench, BenchError
 from tools.bench.workload import CoreWorkload, read_properties, workload_text
@@ -140,14 +140,14 @@ class SampledCluster(Cluster):
 
     clock = "cpu"
 
-    def program(self, node: Node) -> list[str]:
+    def program(self, node: NodeId) -> list[str]:
         """twistd under the sampler; managers have no part in calls."""
         python, *rest = twistd()
         if node.group != GROUP:
             return [python, *rest]
         return [python, "-m", "tools.bench.sampler", str(self.samples(node).absolute()), self.clock, *rest]
 
-    def samples(self, node: Node) -> Path:
+    def samples(self, node: NodeId) -> Path:
         """Where a server's sampler writes."""
         return self.root / f"{node}.samples"
 

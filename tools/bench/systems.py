@@ -8,7 +8,7 @@ from pathlib import Path
 import attrs
 
 import madkv
-from madkv.topology import Node
+from madkv.topology import NodeId
 from tools.bench.disk import sync_us
 from tools.bench.peers import launch
 from tools.bench.peers.launch import Deployment
@@ -71,10 +71,10 @@ def _three_machines(root: Path) -> Iterator[Deployment]:
 class _SlowDiskCluster(Cluster):
     """The syncs of one of its servers take SLOWER times as long as they do on this disk."""
 
-    slow_node: Node
+    slow_node: NodeId
     slow_us: int
 
-    def program(self, node: Node) -> list[str]:
+    def program(self, node: NodeId) -> list[str]:
         python, *twistd = super().program(node)
         if node != self.slow_node:
             return [python, *twistd]

@@ -11,7 +11,7 @@ from typing import Any, NoReturn
 
 from madkv.errors import InvalidArgument
 from madkv.local.options import whole
-from madkv.topology import Shape
+from madkv.topology import Topology
 from tools.common.logs import log_path
 
 CLIENTS_MAX = 100
@@ -119,6 +119,6 @@ def check_cluster(
     if not 1 <= clients <= CLIENTS_MAX:
         parser.error(f"clients must be 1 to {CLIENTS_MAX}, not {clients}")
     try:
-        Shape.ports_needed(partitions, rf, managers)
+        Topology.ports_needed(partitions, rf, managers)
     except InvalidArgument as error:
         parser.error(str(error))

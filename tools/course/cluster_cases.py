@@ -12,7 +12,7 @@ import attrs
 
 from madkv.local.cluster import listed
 from madkv.partitions import PartitionMap
-from madkv.topology import Node
+from madkv.topology import NodeId
 from tools.course.calls import ALPHANUMERIC
 from tools.course.cases import delete, get, put, scan, swap
 from tools.course.scene import Scene
@@ -71,12 +71,12 @@ class Stage:
         for partition in range(self.cluster.shape.partitions):
             self.scene.ask(name, *self.scan(partition))
 
-    def fail(self, *nodes: Node) -> None:
+    def fail(self, *nodes: NodeId) -> None:
         """Kill nodes, all at once."""
         self.cluster.kill(*nodes)
         self._say(f"  * killed (SIGKILL): {listed(nodes)}")
 
-    def bring_back(self, *nodes: Node, wait: bool = True) -> None:
+    def bring_back(self, *nodes: NodeId, wait: bool = True) -> None:
         """Start nodes with the data on their disks. With `wait`, wait until they have caught up."""
         for node in nodes:
             self.cluster.start(node)
@@ -84,9 +84,9 @@ class Stage:
             self.cluster.wait_until_caught_up(*nodes)
         self._say(f"  * started again{' and caught up' if wait else ''}: {listed(nodes)}")
 
-    def leader(self, group: str) -> Node:
+    def leader(self, group: str) -> NodeId:
         """Return the leader of a group. Wait until there is one."""
-        found: list[Node] = []
+        found: list[NodeId] = []
 
         def look() -> bool:
             found[:] = filter(None, [self.cluster.leader(group)])
@@ -96,7 +96,7 @@ class Stage:
         self._say(f"  * {found[0]} leads group {group}")
         return found[0]
 
-    def followers(self, group: str) -> list[Node]:
+    def followers(self, group: str) -> list[NodeId]:
         """Return the other nodes of a group."""
         leader = self.leader(group)
         return [node for node in self.cluster.shape.nodes(group) if node != leader]
@@ -124,7 +124,7 @@ def keys_of(partition_map: PartitionMap, partition: int) -> list[bytes]:
 def a_server_fails(stage: Stage) -> None:
     """A server fails: the others are not affected, calls for its keys wait, and after its restart no data is lost"""
     scene, dead, alive = stage.scene, 1, 0
-    victim = Node(dead, None)
+    victim = NodeId(dead, None)
     key, other = stage.keys(dead)[0], stage.keys(alive)[0]
     scene.tell("A puts pairs into every partition, and swaps one in each.")
     stage.fill("A")

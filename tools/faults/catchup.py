@@ -7,7 +7,7 @@ from typing import Any
 
 from madkv.limits import LOG_BYTES_KEPT, LOG_ENTRIES_KEPT, MIB
 from madkv.local.cluster import ClusterError
-from madkv.topology import Node
+from madkv.topology import NodeId
 from tools.common.options import whole
 from tools.common.transcript import Transcript
 from tools.faults.case import Case, run_case
@@ -83,7 +83,7 @@ class CatchUp(Case):
         return during.longest <= allowed
 
 
-def _status(mischief: Mischief, node: Node) -> dict[str, Any]:
+def _status(mischief: Mischief, node: NodeId) -> dict[str, Any]:
     status = mischief.cluster.statuses([node])[node]
     if status is None:
         raise ClusterError(f"{node} does not answer\n{mischief.cluster.last_words(node)}")

@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 
 from madkv.local.cluster import ClusterError
-from madkv.topology import Node
+from madkv.topology import NodeId
 from tools.faults.case import Case, run_case
 from tools.faults.mischief import Mischief
 from tools.harness import network
@@ -22,7 +22,7 @@ OUT_SECONDS = (0.2, 4.0)
 CALM_SECONDS = (0.5, 2.0)
 """Between the end of one fault and the next one."""
 
-Change = Callable[[Node], object]
+Change = Callable[[NodeId], object]
 
 
 class Chaos(Case):
@@ -80,26 +80,26 @@ class Chaos(Case):
         cluster, shape = mischief.cluster, mischief.cluster.shape
         replicated = [group for group in shape.groups if len(shape.nodes(group)) > 1]
 
-        def one() -> list[Node]:
+        def one() -> list[NodeId]:
             return [chance.choice(shape.nodes())]
 
-        def leader() -> list[Node]:
+        def leader() -> list[NodeId]:
             return [mischief.leader(chance.choice(shape.groups))]
 
-        def group() -> list[Node]:
+        def group() -> list[NodeId]:
             return shape.nodes(chance.choice(shape.groups))
 
-        def minorities() -> list[Node]:
+        def minorities() -> list[NodeId]:
             return [
                 node
                 for each in shape.groups
                 for node in chance.sample(shape.nodes(each), (len(shape.nodes(each)) - 1) // 2)
             ]
 
-        def replica() -> list[Node]:
+        def replica() -> list[NodeId]:
             return [chance.choice(shape.nodes(chance.choice(replicated)))]
 
-        def fault(what: str, choose: Callable[[], list[Node]], strike: Callable[..., object], heal: Change) -> None:
+        def fault(what: str, choose: Callable[[], list[NodeId]], strike: Callable[..., object], heal: Change) -> None:
             nodes = choose()
 
             def heal_later() -> None:
@@ -109,20 +109,20 @@ class Chaos(Case):
 
             mischief.fault(what, nodes, lambda: strike(*nodes), heal_later)
 
-        def end(node: Node) -> None:
+        def end(node: NodeId) -> None:
             if not cluster.terminate(node):
                 raise ClusterError(f"{node} did not end when it was asked to")
 
-        def lose_disk(node: Node) -> None:
+        def lose_disk(node: NodeId) -> None:
             cluster.kill(node)
             cluster.wipe(node)
 
-        def replace_disk(node: Node) -> None:
+        def replace_disk(node: NodeId) -> None:
             # Refused for as long as another disk of the group is being replaced.
             mischief.wait_until(lambda: cluster.replace_disk(node) is None, f"the replacement of {node}'s disk")
             cluster.start(node)
 
-        kinds: list[tuple[str, Callable[[], list[Node]], Callable[..., object], Change]] = [
+        kinds: list[tuple[str, Callable[[], list[NodeId]], Callable[..., object], Change]] = [
             ("killed", one, cluster.kill, cluster.start),
             ("killed, a leader", leader, cluster.kill, cluster.start),
             ("killed, a leader", leader, cluster.kill, cluster.start),

@@ -4,7 +4,7 @@ import argparse
 from collections.abc import Iterator
 
 from madkv.errors import InvalidArgument
-from madkv.topology import Node, Shape
+from madkv.topology import NodeId, Topology
 from tools.common.options import check_cluster, whole
 from tools.course import fuzz
 from tools.faults.case import Case, run_case
@@ -14,7 +14,7 @@ DOWN_SECONDS = 4.0
 """From the kill to the start."""
 
 
-def victims(text: str, shape: Shape) -> list[Node] | int:
+def victims(text: str, shape: Topology) -> list[NodeId] | int:
     """Read which nodes to kill: some by their ids, or a number of them. Raises InvalidArgument."""
     if not text.isdigit():
         return [shape.node(name) for name in text.split(",")]
@@ -52,7 +52,7 @@ class CrashFuzz(Case):
         size = options.partitions, options.rf or None, options.managers if options.rf else 1
         check_cluster(parser, size[1], size[0], size[2])
         try:
-            shape = Shape.local(range(1, 1 + Shape.ports_needed(*size)), *size)
+            shape = Topology.local(range(1, 1 + Topology.ports_needed(*size)), *size)
             options.victims = victims(options.crash or str(max(1, (options.rf - 1) // 2)), shape)
         except InvalidArgument as error:
             parser.error(str(error))
@@ -65,7 +65,7 @@ class CrashFuzz(Case):
         mischief.tell(f"some servers are killed after a quarter of {calls:,} calls")
         mischief.wait_for_calls(calls // 4)
         if isinstance(nodes, int) and cluster.shape.rf is None:
-            nodes = [Node(partition, None) for partition in range(nodes)]
+            nodes = [NodeId(partition, None) for partition in range(nodes)]
         elif isinstance(nodes, int):
             leader = mischief.leader("s0")
             nodes = [leader, *(node for node in cluster.shape.nodes("s0") if node != leader)][:nodes]

@@ -8,7 +8,7 @@ from itertools import pairwise
 import attrs
 
 from madkv.partitions import PartitionMap
-from madkv.topology import Node
+from madkv.topology import NodeId
 from tools.linearizability.history import Operation
 
 WRITES = ("PUT", "SWAP", "DELETE")
@@ -19,7 +19,7 @@ class Fault:
     """A fault: what it was, which nodes had it, and when (of the monotonic clock)."""
 
     what: str
-    nodes: tuple[Node, ...]
+    nodes: tuple[NodeId, ...]
     began_ns: int
     healed_ns: int
     """When the cause was gone: the nodes were started again, for example."""

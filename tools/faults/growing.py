@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
 
-from madkv.topology import Node
+from madkv.topology import NodeId
 from tools.common.transcript import Transcript
 from tools.faults.case import Case, run_case
 from tools.faults.figures import Calls, Fault
@@ -53,7 +53,7 @@ class Growing(Case):
         store, chance, self.longest = self.store, random.Random(self.options.seed), 0.0
         ends = time.monotonic() + self.options.seconds
 
-        def change(what: str, machines: Sequence[Node], do: Callable[[Node], object], survives: int) -> None:
+        def change(what: str, machines: Sequence[NodeId], do: Callable[[NodeId], object], survives: int) -> None:
             """Do something to machines, and wait until the store survives the loss of so many."""
             mischief.tell(f"{what}: {', '.join(map(str, machines))}")
             began_ns = time.monotonic_ns()

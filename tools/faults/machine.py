@@ -6,7 +6,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from madkv.local.cluster import ClusterError
-from madkv.topology import Node
+from madkv.topology import NodeId
 from tools.common.options import whole
 from tools.common.preload import NoCompiler
 from tools.common.transcript import Transcript
@@ -60,7 +60,7 @@ class Machine(Case):
         self._left_out: dict[str, str] = {}
         """Cases that this machine cannot run, and why."""
         self._undecided: list[str] = []
-        self._disks: dict[Node, SmallDisk] = {}
+        self._disks: dict[NodeId, SmallDisk] = {}
         if any(name in NEED_DISKS for name in options.cases):
             why = disk.why_impossible()
             if why is None:

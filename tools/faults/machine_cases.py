@@ -14,7 +14,7 @@ from datetime import UTC, datetime
 
 from madkv.addresses import parse_address
 from madkv.local.cluster import ClusterError, listed
-from madkv.topology import Node
+from madkv.topology import NodeId
 from tools.faults.frozen import FrozenReads
 from tools.faults.machine_disks import GROUP, MANAGERS, Stage, full, readonly, sync
 from tools.faults.mischief import LOOK_SECONDS
@@ -173,7 +173,7 @@ def _clocks(cluster: RiggedCluster, names: list[str]) -> Iterator[None]:
         cluster.set_clocks(names, 0)
 
 
-def _see_the_clock(stage: Stage, node: Node) -> None:
+def _see_the_clock(stage: Stage, node: NodeId) -> None:
     """Check that a node has the wrong time: by the line that it logs about a connection that sends garbage."""
     log = stage.cluster.log(node)
     before = log.stat().st_size

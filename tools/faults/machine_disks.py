@@ -13,7 +13,7 @@ from madkv.client.blocking import BlockingClient
 from madkv.errors import TimedOut
 from madkv.local.cluster import ClusterError, listed
 from madkv.status.query import ask_map
-from madkv.topology import Node
+from madkv.topology import NodeId
 from tools.common.checkout import ROOT
 from tools.faults.disk import SmallDisk
 from tools.faults.mischief import Mischief
@@ -33,7 +33,7 @@ class Stage:
     """What a case works with."""
 
     cluster: RiggedCluster
-    disks: dict[Node, SmallDisk]
+    disks: dict[NodeId, SmallDisk]
     mischief: Mischief
     seconds: float
     """How long leaders are stopped."""
@@ -44,8 +44,8 @@ class DiskFault:
     """A fault of a node's disk."""
 
     what: str
-    strike: Callable[[Node], None]
-    mend: Callable[[Node], None]
+    strike: Callable[[NodeId], None]
+    mend: Callable[[NodeId], None]
     said: str
     """A pattern of the node's last line."""
     said_at_start: str
@@ -237,10 +237,10 @@ def befall_group(stage: Stage, fault: DiskFault, use: Use) -> None:
     mischief, cluster, group = stage.mischief, stage.cluster, use.group
     nodes = cluster.shape.nodes(group)
 
-    def strike_one(node: Node) -> None:
+    def strike_one(node: NodeId) -> None:
         _ends(stage, fault, use, node, lambda: fault.strike(node), fault.said)
 
-    def mend_one(node: Node) -> None:
+    def mend_one(node: NodeId) -> None:
         use.goes_on()  # without this one
         _ends(stage, fault, use, node, lambda: cluster.start(node), fault.said_at_start)
         fault.mend(node)
@@ -281,7 +281,7 @@ def befall_group(stage: Stage, fault: DiskFault, use: Use) -> None:
     mischief.fault(f"{fault.what}, {use.one} that is needed", nodes, strike_the_needed, mend_without_the_leader)
 
 
-def _ends(stage: Stage, fault: DiskFault, use: Use, node: Node, cause: Callable[[], None], said: str) -> None:
+def _ends(stage: Stage, fault: DiskFault, use: Use, node: NodeId, cause: Callable[[], None], said: str) -> None:
     """Check that a node ends because of its disk: with one line, status 1 and sound files."""
     use.begin()
     log = stage.cluster.log(node)

@@ -13,7 +13,7 @@ import psutil
 
 from madkv.local.cluster import ClusterError, listed
 from madkv.partitions import PartitionMap
-from madkv.topology import Node
+from madkv.topology import NodeId
 from tools.common.checkout import ROOT
 from tools.course.fuzz import FuzzFailed, Run
 from tools.faults.figures import Fault
@@ -50,7 +50,7 @@ class Mischief(AbstractContextManager["Mischief"]):
     ) -> None:
         self.cluster = cluster
         self.faults: list[Fault] = []
-        self.most_bytes: dict[Node, int] = {}
+        self.most_bytes: dict[NodeId, int] = {}
         """The most memory that each node was seen to use, without the pages of files."""
         self.is_done = False
         """Whether `act` has come to its end."""
@@ -153,7 +153,7 @@ class Mischief(AbstractContextManager["Mischief"]):
 
         self.wait_until(have_called, "a call of each client")
 
-    def wait_for_end(self, node: Node, press: Callable[[], None]) -> int:
+    def wait_for_end(self, node: NodeId, press: Callable[[], None]) -> int:
         """Return the exit status of a node that should end by itself. Raises ClusterError if it goes on.
 
         `press` is called again and again meanwhile.
@@ -170,9 +170,9 @@ class Mischief(AbstractContextManager["Mischief"]):
         self.cluster.kill(node)  # so that it counts as ended by the case
         return int(status)
 
-    def leader(self, group: str) -> Node:
+    def leader(self, group: str) -> NodeId:
         """Return the leader of a group; wait until it has one."""
-        found: list[Node] = []
+        found: list[NodeId] = []
 
         def look() -> bool:
             found.extend(filter(None, [self.cluster.leader(group)]))
@@ -181,11 +181,11 @@ class Mischief(AbstractContextManager["Mischief"]):
         self.wait_until(look, f"a leader of {group}")
         return found[0]
 
-    def terms(self) -> dict[Node, int | None]:
+    def terms(self) -> dict[NodeId, int | None]:
         """Return the term of each node; None if it does not answer."""
         return {node: (status or {}).get("term") for node, status in self.cluster.statuses().items()}
 
-    def elections(self, before: dict[Node, int | None]) -> list[str]:
+    def elections(self, before: dict[NodeId, int | None]) -> list[str]:
         """Return the nodes whose term has changed since, and how."""
         return [
             f"{node} {before[node]} to {term}"
@@ -225,7 +225,7 @@ class Mischief(AbstractContextManager["Mischief"]):
     def fault(
         self,
         what: str,
-        nodes: Sequence[Node],
+        nodes: Sequence[NodeId],
         strike: Callable[[], object],
         heal: Callable[[], object],
         seconds: float = RECOVER_SECONDS_MAX,

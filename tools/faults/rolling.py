@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from madkv.local.restart import restart_all
-from madkv.topology import Node
+from madkv.topology import NodeId
 from tools.common.transcript import Transcript
 from tools.faults.case import Case, run_case
 from tools.faults.figures import Calls, Fault
@@ -24,7 +24,7 @@ class Rolling(Case):
 
         yield
 
-        def restarted(node: Node, began_ns: int, ended_ns: int) -> None:
+        def restarted(node: NodeId, began_ns: int, ended_ns: int) -> None:
             mischief.faults.append(Fault("restarted", (node,), began_ns, ended_ns, ended_ns))
             mischief.let_them_call()
 

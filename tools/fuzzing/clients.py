@@ -22,14 +22,14 @@ from madkv.client.io.aio_connection import AsyncConnection
 from madkv.client.io.aio_connection import CallLost as AsyncCallLost
 from madkv.errors import InvalidArgument, MadKVError, ProtocolError
 from madkv.manager import tap as manager_tap
-from madkv.node_id import Node
+from madkv.node_id import NodeId
 from madkv.operate.status import facts
 from madkv.rpc.client import CallLost as DeferredCallLost
 from madkv.rpc.client import RPCClientProtocol
 from madkv.server import tap as server_tap
 from madkv.status import health
 from madkv.status.query import read_status
-from madkv.status.survey import Look
+from madkv.status.survey import ClusterStatus
 from madkv.wire import codec
 from madkv.wire.boxes import Box, field
 from tools.fixtures.dialogue import Dialogue
@@ -171,8 +171,8 @@ def statuses(data: bytes) -> None:
     """What the nodes of a cluster say of themselves, and what operators are shown of it."""
     draw = Draw(data)
     read_status(draw.take(draw.byte()) if draw.byte() % 2 else b"[" * 100_000)
-    found: dict[Node, Any] = {}
-    for node in (Node(None, None), Node(0, 0), Node(0, 1)):
+    found: dict[NodeId, Any] = {}
+    for node in (NodeId(None, None), NodeId(0, 0), NodeId(0, 1)):
         said: dict[str, Any] = {}
         for _ in range(draw.byte() % 16):
             said[draw.choice(_SAID)] = draw.choice(_PARTS)
@@ -184,7 +184,7 @@ def statuses(data: bytes) -> None:
     ailing = health.ailments(found, None)
     lines = [*health.table(found), *ailing]
     assert all(line.isprintable() for line in lines)
-    json.dumps(facts(Look(0.0, found, None, ailing, health.warnings(found))))
+    json.dumps(facts(ClusterStatus(0.0, found, None, ailing, health.warnings(found))))
     for node in found:
         health.slot_state(found, node)
 

@@ -42,7 +42,7 @@ def configurations(data: bytes) -> None:
         assert ownership.encode() == data
         for each in ownership.ranges:
             assert ownership.range_of(each.start) == each
-            assert ownership.stretch_of(each.start) is not None
+            assert ownership.contiguous_range_of(each.start) is not None
 
 
 def sessions(data: bytes) -> None:

@@ -15,7 +15,7 @@ from madkv.partitions import PartitionMap
 from madkv.pki import authority
 from madkv.status.health import listed
 from madkv.status.query import ask_map
-from madkv.topology import Node
+from madkv.topology import NodeId
 from tools.common.entry_point import complain
 
 
@@ -64,17 +64,17 @@ class Cluster(cluster.Cluster):
             if not self.is_running(node):
                 self.start(node)
 
-    def process(self, node: Node) -> subprocess.Popen[bytes]:
+    def process(self, node: NodeId) -> subprocess.Popen[bytes]:
         """Return the process of a node that this object has started, also after it has ended by itself."""
         process = self._processes[node]
         assert isinstance(process, subprocess.Popen)
         return process
 
-    def pause(self, node: Node) -> None:
+    def pause(self, node: NodeId) -> None:
         """Stop a node's process (SIGSTOP), which keeps its connections."""
         self._processes[node].send_signal(signal.SIGSTOP)
 
-    def resume(self, node: Node) -> None:
+    def resume(self, node: NodeId) -> None:
         """Continue a paused process."""
         self._processes[node].send_signal(signal.SIGCONT)
 

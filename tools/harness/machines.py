@@ -9,9 +9,9 @@ from madkv.pki import authority as certificates
 from madkv.ports import free_ports
 from madkv.status.health import group_of, leader_of, slots_of, spare_machines
 from madkv.status.query import Status, ask_map
-from madkv.status.survey import look_by_managers
+from madkv.status.survey import survey_cluster
 from madkv.tls import OPERATOR, SCHEME, name_of
-from madkv.topology import Node, Shape
+from madkv.topology import NodeId, Topology
 from tools.harness.cluster import Cluster
 
 CERTIFICATE = "machines"
@@ -24,7 +24,7 @@ class Machines(Cluster):
     def __init__(self, root: Path, count: int, tls: bool = False) -> None:
         """Describe a store that can grow to this number of machines."""
         addresses = tuple(f"{LOOPBACK}:{port}" for port in free_ports(count))
-        super().__init__(Shape(addresses, (), count, addresses, ()), root, tls=tls)
+        super().__init__(Topology(addresses, (), count, addresses, ()), root, tls=tls)
         self.machines = self.shape.nodes("m")
         self._host = self.machines[0]
         """The machine that others join."""
@@ -37,11 +37,11 @@ class Machines(Cluster):
         """Return the addresses that clients need: those of the machines that run."""
         return ",".join(self.shape.address(each) for each in self.machines if self.is_running(each))
 
-    def directory(self, node: Node) -> Path:
+    def directory(self, node: NodeId) -> Path:
         """Return the directory of a machine."""
         return self.root / f"kv{node.replica}"
 
-    def log(self, node: Node) -> Path:
+    def log(self, node: NodeId) -> Path:
         """Return the path of a machine's log."""
         return self.root / f"kv{node.replica}.log"
 
@@ -54,13 +54,13 @@ class Machines(Cluster):
             authority = certificates.Authority(self.certificates)
             authority.issue(self.certificates, CERTIFICATE, operator, [LOOPBACK], also=nodes)
 
-    def told(self, machine: Node) -> str:
+    def told(self, machine: NodeId) -> str:
         """Return the command that starts a machine, as users type it. A new machine joins those that run."""
         directory = self.directory(machine)
         join = "" if directory.exists() or machine == self._host else f" --join {self.shape.address(self._host)}"
         return f"madkv start {self.shape.address(machine)} --dir {directory}{join}"
 
-    def command(self, node: Node) -> list[str]:
+    def command(self, node: NodeId) -> list[str]:
         """Return the same for this installation."""
         files = certificates.options_of(self.certificates, CERTIFICATE) if self.tls else ()
         return [sys.executable, "-m", "madkv.cli", *self.told(node).split()[1:], *files]
@@ -80,7 +80,7 @@ class Machines(Cluster):
                 self.start(machine)
         self.wait_until(lambda: self.survives((size - 1) // 2), f"a store on {size} machines")
 
-    def remove(self, machine: Node) -> None:
+    def remove(self, machine: NodeId) -> None:
         """Remove a machine that was killed from the store, and its directory. Raises ClusterError."""
         words = "remove", self.shape.address(machine), "--managers", self.address
         files = () if self.operator is None else certificates.words(self.operator)
@@ -91,7 +91,7 @@ class Machines(Cluster):
         self.wipe(machine)
         self._host = next(each for each in self.machines if self.is_running(each))
 
-    def leading(self) -> Node | None:
+    def leading(self) -> NodeId | None:
         """Return the machine on which the data has its leader. Its number in the store may be another one."""
         statuses = self._look()
         leader = leader_of(group_of(statuses, "s0"))
@@ -103,5 +103,5 @@ class Machines(Cluster):
         """Return whether this number of machines may fail."""
         return spare_machines(self._look()) == count
 
-    def _look(self) -> dict[Node, Status | None]:
-        return look_by_managers(self.address, self.operator, at_all=False).statuses
+    def _look(self) -> dict[NodeId, Status | None]:
+        return survey_cluster(self.address, self.operator, require_all=False).statuses

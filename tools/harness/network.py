@@ -13,7 +13,7 @@ from pathlib import Path
 import attrs
 
 from madkv.addresses import parse_address
-from madkv.topology import Node, Shape
+from madkv.topology import NodeId, Topology
 from tools.common import namespace
 from tools.harness.cluster import Cluster
 from tools.harness.service import ServiceError
@@ -47,7 +47,7 @@ def enter() -> None:
 class Network:
     """The bridge with a cable to each node, in the namespace that `enter` created."""
 
-    def __init__(self, nodes: Iterable[Node]) -> None:
+    def __init__(self, nodes: Iterable[NodeId]) -> None:
         assert is_entered(), "enter() first"
         self._numbers = {node: number for number, node in enumerate(nodes)}
         _ip("link", "add", BRIDGE, "type", "bridge")
@@ -61,40 +61,40 @@ class Network:
             _ip("-n", str(node), "link", "set", "eth0", "up")
             _ip("-n", str(node), "link", "set", "lo", "up")
 
-    def host(self, node: Node) -> str:
+    def host(self, node: NodeId) -> str:
         """Return the address of a node."""
         return f"10.77.0.{self._numbers[node] + 10}"
 
-    def command(self, node: Node) -> list[str]:
+    def command(self, node: NodeId) -> list[str]:
         """Return a command prefix that runs a command in the namespace of a node."""
         return ["ip", "netns", "exec", str(node)]
 
-    def pull(self, node: Node) -> None:
+    def pull(self, node: NodeId) -> None:
         """Cut a node off from all others, including clients."""
         _ip("link", "set", f"n{self._numbers[node]}", "nomaster")
 
-    def plug(self, node: Node) -> None:
+    def plug(self, node: NodeId) -> None:
         """Connect a node again after `pull`."""
         _ip("link", "set", f"n{self._numbers[node]}", "master", BRIDGE)
 
-    def silence(self, node: Node) -> None:
+    def silence(self, node: NodeId) -> None:
         """Lose all packets that a node sends. It still receives those of the others."""
         for other in self._others(node):
             _ip("-n", str(node), "route", "add", "blackhole", f"{other}/32")
 
-    def unsilence(self, node: Node) -> None:
+    def unsilence(self, node: NodeId) -> None:
         """Undo `silence`."""
         for other in self._others(node):
             _ip("-n", str(node), "route", "del", "blackhole", f"{other}/32")
 
-    def _others(self, node: Node) -> list[str]:
+    def _others(self, node: NodeId) -> list[str]:
         return [HUB, *(self.host(other) for other in self._numbers if other != node)]
 
 
-def on_hosts(shape: Shape, host: Callable[[Node], str]) -> Shape:
+def on_hosts(shape: Topology, host: Callable[[NodeId], str]) -> Topology:
     """Return the same cluster with each node on the host that `host` returns."""
 
-    def moved(nodes: Sequence[Node], old: Sequence[str]) -> tuple[str, ...]:
+    def moved(nodes: Sequence[NodeId], old: Sequence[str]) -> tuple[str, ...]:
         return tuple(f"{host(node)}:{parse_address(each)[1]}" for node, each in zip(nodes, old, strict=False))
 
     managers = shape.nodes("m")
@@ -111,11 +111,11 @@ def on_hosts(shape: Shape, host: Callable[[Node], str]) -> Shape:
 class NetworkedCluster(Cluster):
     """A cluster whose nodes run in the namespaces of a Network."""
 
-    def __init__(self, shape: Shape, root: Path, network: Network, tls: bool = False) -> None:
+    def __init__(self, shape: Topology, root: Path, network: Network, tls: bool = False) -> None:
         super().__init__(on_hosts(shape, network.host), root, tls)
         self._network = network
 
-    def program(self, node: Node) -> list[str]:
+    def program(self, node: NodeId) -> list[str]:
         """Return the command that runs twistd in the node's namespace."""
         return [*self._network.command(node), *super().program(node)]
 

@@ -5,7 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from madkv.topology import Node
+from madkv.topology import NodeId
 from tools.common.checkout import ROOT
 from tools.harness.cluster import Cluster
 
@@ -61,13 +61,13 @@ class MixedCluster(Cluster):
 
     installed: Path
     """The directory of the released version."""
-    upgraded: frozenset[Node] = frozenset()
+    upgraded: frozenset[NodeId] = frozenset()
     """The nodes that run this version from their next start on."""
 
-    def program(self, node: Node) -> list[str]:
+    def program(self, node: NodeId) -> list[str]:
         """Return the command that runs twistd for a node."""
         return super().program(node) if node in self.upgraded else twistd(self.installed)
 
-    def bound(self, node: Node) -> list[str]:
+    def bound(self, node: NodeId) -> list[str]:
         """Return the option for the address to listen on, which the released version does not know."""
         return super().bound(node) if node in self.upgraded else []

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from madkv.topology import Node
+from madkv.topology import NodeId
 from tools.common import preload
 from tools.harness.cluster import Cluster
 
@@ -30,7 +30,7 @@ class RiggedCluster(Cluster):
         self._library = preload.build(SOURCE, self._faults)
         self.set_clocks([*map(str, self.shape.nodes()), CLIENTS], 0)
 
-    def program(self, node: Node) -> list[str]:
+    def program(self, node: NodeId) -> list[str]:
         """Return the command that runs twistd with the preloaded library."""
         if self._library is None:
             return super().program(node)
@@ -60,11 +60,11 @@ class RiggedCluster(Cluster):
             finally:
                 os.close(file)
 
-    def fail_syncs(self, node: Node) -> None:
+    def fail_syncs(self, node: NodeId) -> None:
         """Make all disk syncs of a node fail."""
         self._trigger(str(node)).touch()
 
-    def let_sync(self, node: Node) -> None:
+    def let_sync(self, node: NodeId) -> None:
         """Undo `fail_syncs`."""
         self._trigger(str(node)).unlink()
 

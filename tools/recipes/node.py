@@ -20,7 +20,7 @@ from pathlib import Path
 from madkv.errors import InvalidArgument
 from madkv.local.cluster import twistd
 from madkv.pki.authority import DIRECTORY, VARIABLE, CertificatesError, options_of
-from madkv.topology import Shape
+from madkv.topology import Topology
 from tools.common.checkout import ROOT
 from tools.common.entry_point import complain, run_tool
 from tools.recipes.certificates import there
@@ -47,7 +47,7 @@ def command(project: str, words: Sequence[str]) -> list[str]:
     if lists[0].startswith("http="):
         options.append(lists[0])
         lists[0] = MANAGERS[project]
-    shape = Shape.project_2(*lists) if project == "p2" else Shape.project_3(*lists)
+    shape = Topology.project_2(*lists) if project == "p2" else Topology.project_3(*lists)
     node = shape.node(name)
     return [*shape.command(node, f"{prefix}.{node}"), *with_certificates(str(node), _for_twistd(options))]
 

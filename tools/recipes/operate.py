@@ -7,7 +7,7 @@ from madkv.console import fail
 from madkv.errors import MadKVError
 from madkv.local.commands import report, run
 from madkv.local.options import add_cluster
-from madkv.status.survey import look_by_managers
+from madkv.status.survey import survey_cluster
 from madkv.tls import tls_files
 from tools.common.checkout import ROOT
 from tools.common.entry_point import run_tool
@@ -34,7 +34,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         try:
             certificates.take(options)
             files = tls_files(None, None, None, os.environ)
-            return report(look_by_managers(options.managers), None, options.managers, files)
+            return report(survey_cluster(options.managers), None, options.managers, files)
         except MadKVError as error:
             return fail("cluster", error, 1)
     return run(options)

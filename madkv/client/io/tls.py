@@ -18,11 +18,11 @@ from madkv.tls import (
     NO_TLS,
     NODES,
     TLSFiles,
-    certificate_fault,
+    certificate_error,
     explain,
-    names_among,
+    identities_among,
     read_pem,
-    role_fault,
+    role_mismatch,
 )
 
 
@@ -69,7 +69,7 @@ def fresh_context(files: TLSFiles) -> ssl.SSLContext:
 def why_failed(error: OSError) -> str:
     """Return one line that says why the handshake failed."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        return certificate_fault(error.verify_code)
+        return certificate_error(error.verify_code)
     if isinstance(error, ssl.SSLEOFError) or not isinstance(error, ssl.SSLError):
         return NO_TLS
     return explain(error.reason or str(error))
@@ -87,10 +87,10 @@ def names_of(connection: ssl.SSLObject) -> frozenset[str]:
     Raises TLSError if it is not the certificate of a node.
     """
     try:
-        names = names_among(texts(alternative_names(connection.getpeercert(binary_form=True) or b""), URI))
+        names = identities_among(texts(alternative_names(connection.getpeercert(binary_form=True) or b""), URI))
     except ValueError:
         raise TLSError("its certificate cannot be read") from None
-    if fault := role_fault(names, NODES):
+    if fault := role_mismatch(names, NODES):
         raise TLSError(fault)
     return names
 

@@ -1,0 +1,87 @@
+"""The `madkv` command: argument parsing and dispatch.
+
+Subcommands are declared in `store_commands`, `client_commands` and `operator_commands`. Each names the function that
+implements it, whose module is imported only when it runs.
+"""
+
+import argparse
+import gc
+import os
+from collections.abc import Sequence
+from importlib import import_module
+
+from madkv import __version__
+from madkv.cli import client_commands, operator_commands, store_commands
+from madkv.cli.options import DEFAULT_SERVER, add_tls
+from madkv.client.certificates import usual_files
+from madkv.errors import MadKVError
+from madkv.tls import OPTIONS, VARIABLES, tls_files
+
+WITHOUT_TLS = ("check", "cluster", "certificates", "invite")
+"""Commands that contact no node, or only nodes whose certificates they manage themselves."""
+CLIENTS = ("shell", "client", "lock", "watch")
+"""Commands that accept either a single server or the managers of a cluster."""
+FOR_OPERATORS = ("replace-disk", "remove", "move", "backup", "transfer-leader", "finish-upgrade")
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Run one subcommand, and return the exit status."""
+    options, unknown = _parser().parse_known_args(argv)
+    parser: argparse.ArgumentParser = options.parser
+    if unknown:
+        advice = "; write -- before COMMAND" if options.command == "lock" else ""
+        parser.error(f"unrecognized arguments: {' '.join(unknown)}{advice}")
+    for option, variable in zip(OPTIONS, VARIABLES, strict=True):
+        if path := getattr(options, option.replace("-", "_"), None):
+            os.environ[variable] = path
+    if options.command not in WITHOUT_TLS:
+        try:
+            tls_files(None, None, None, os.environ)
+        except MadKVError as error:
+            parser.error(str(error))
+    if options.command in CLIENTS:
+        if options.server is not None and options.managers is not None:
+            parser.error("give either a server or the managers")
+        if options.server is None and options.managers is None:
+            options.server = DEFAULT_SERVER
+    if getattr(options, "secret", None) and not options.join:
+        parser.error("--secret goes with --join: copy the whole line of `madkv invite`")
+    if options.command not in (*WITHOUT_TLS, "start"):
+        files = usual_files(getattr(options, "server", None), options.managers)
+        if files is not None:  # inherited by every client and child process of this command
+            os.environ |= dict(zip(VARIABLES, (files.ca, files.certificate, files.key), strict=True))
+    try:
+        return _run(options)
+    except KeyboardInterrupt:  # also during the imports, or while the client closes its session
+        return 130
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(
+        prog="madkv", description="MadKV, a linearizable key-value store, with its clients and tools."
+    )
+    parser.add_argument("--version", action="version", version=f"MadKV {__version__}")
+    commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
+    for module in (store_commands, client_commands, operator_commands):
+        module.add_commands(commands)
+    for name, command in commands.choices.items():
+        if name not in WITHOUT_TLS:
+            add_tls(command, is_operator=name in FOR_OPERATORS)
+    return parser
+
+
+def _run(options: argparse.Namespace) -> int:
+    if options.command == "client":
+        from madkv.client.__main__ import main as run_line_client
+
+        words = ["--exit-on-error"] if options.exit_on_error else []
+        where = ["--server", options.server] if options.managers is None else ["--managers", options.managers]
+        return run_line_client([*words, *where])
+    is_enrolment = options.command == "certificates" and options.join
+    path, *names = ("machine.enrol:run" if is_enrolment else options.handler).split()
+    module, function = path.split(":")
+    arguments = [getattr(options, name) for name in names] or [options]
+    gc.disable()  # imports create little garbage, and collecting it takes a tenth of their time
+    handler = getattr(import_module(f"madkv.{module}"), function)
+    gc.enable()
+    return int(handler(*arguments))

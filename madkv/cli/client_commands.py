@@ -1,0 +1,69 @@
+"""The subcommands that use a store as a client: `shell`, `client`, `lock` and `watch`."""
+
+import argparse
+
+from madkv.cli.options import DEFAULT_SERVER, Commands, add_command
+
+
+def add_commands(commands: Commands) -> None:
+    """Declare the subcommands of this module."""
+    for add in (_shell, _client, _lock, _watch):
+        add(commands)
+
+
+def _shell(commands: Commands) -> None:
+    summary = "an interactive prompt with history, help and completion"
+    _add_store(add_command(commands, "shell", "shell.prompt:run_shell server managers", summary), positional=True)
+
+
+def _client(commands: Commands) -> None:
+    summary = "the line interface: PUT, SWAP, GET, DELETE, SCAN and STOP on stdin, results on stdout"
+    command = add_command(commands, "client", "", summary)
+    _add_store(command, positional=True)
+    command.add_argument("-e", "--exit-on-error", action="store_true", help="exit with 4 at the first rejected line")
+
+
+def _lock(commands: Commands) -> None:
+    command = add_command(
+        commands,
+        "lock",
+        "shell.lock:run_with_lock name words server managers seconds wait",
+        "run a command while holding a lock",
+        "The lock is released when the command exits. If the lock is about to be lost, or a process of `madkv lock` is "
+        "killed, the command and all its descendants receive SIGTERM, and SIGKILL before another client can acquire "
+        "the lock. Processes of other users survive, as do some daemons on systems other than Linux. "
+        "$MADKV_LOCK_TOKEN contains the fencing token, which increases with each new holder.",
+        "that of the command; 124 another client held the lock for --wait seconds; 125 the store did not respond for "
+        "--wait seconds, the lock was lost, or an error occurred; 126 or 127 the command cannot be run",
+    )
+    command.add_argument("name", metavar="NAME", help="the lock, which is a key of the store")
+    command.add_argument("words", nargs="+", metavar="COMMAND", help="the command with its arguments")
+    command.usage = "%(prog)s NAME [--seconds N] [--wait N] [--server HOST:PORT | --managers A,B,C] -- COMMAND ..."
+    command.add_argument("--seconds", type=float, default=10.0, metavar="N", help="TTL of the lock; default: 10")
+    command.add_argument(
+        "--wait", type=float, metavar="N", help="how long to wait for the lock and the store; default: forever"
+    )
+    _add_store(command)
+
+
+def _watch(commands: Commands) -> None:
+    command = add_command(
+        commands,
+        "watch",
+        "shell.prompt:watch prefix server managers",
+        "print all pairs, and then each change as it happens",
+        "Each line is PUT KEY VALUE or DELETE KEY, with quotes and escapes as in `madkv shell`. A START line "
+        "invalidates all earlier lines and is followed by all pairs. It appears first, and after missed changes.",
+        "1 stdout was closed; 2 an error occurred; 130 interrupted by Ctrl-C",
+    )
+    command.add_argument("prefix", nargs="?", default="", metavar="PREFIX", help="only keys with this prefix")
+    _add_store(command)
+
+
+def _add_store(command: argparse.ArgumentParser, *, positional: bool = False) -> None:
+    command.add_argument("--server", metavar="HOST:PORT", help=f"a single server; default: {DEFAULT_SERVER}")
+    command.add_argument("--managers", metavar="A,B,C", help="a cluster, given by the HOST:PORT of each manager")
+    if positional:
+        command.add_argument(
+            "server", nargs="?", default=argparse.SUPPRESS, metavar="HOST:PORT", help="the same as --server HOST:PORT"
+        )

@@ -1,0 +1,145 @@
+"""The subcommands for operators: status, backups, membership and upgrades. `madkv.operate` implements them."""
+
+from pathlib import Path
+
+from madkv.cli.options import Commands, add_command, add_managers
+
+UNCHANGED = "nothing was changed, with the reason on stderr"
+FAILED = "1 failed, with the reason on stderr"
+
+
+def add_commands(commands: Commands) -> None:
+    """Declare the subcommands of this module."""
+    for add in (_status, _backup, _restore, _check, _remove, _replace_disk, _move, _transfer_leader, _finish_upgrade):
+        add(commands)
+
+
+def _status(commands: Commands) -> None:
+    command = add_command(
+        commands,
+        "status",
+        "operate.status:status managers json",
+        "show the state of every node of a cluster, the keys of each partition, and any problems",
+        "It queries the managers and the servers registered with them.",
+        "0 the cluster is healthy; 1 there are problems, each on a line that starts with `unwell:`; 2 no manager "
+        "responds, or the addresses are not all the managers of one cluster",
+    )
+    add_managers(command, ", all of them")
+    command.add_argument("--json", action="store_true", help="print one JSON object")
+
+
+def _backup(commands: Commands) -> None:
+    command = add_command(
+        commands,
+        "backup",
+        "operate.backup:backup file managers force",
+        "write a consistent snapshot of a running cluster to a file",
+        "The file contains every write that was acknowledged before the backup started. `madkv check FILE` verifies "
+        "it, and `madkv restore FILE` loads it into an empty cluster.",
+        f"0 written; {FAILED}; 2 no manager responds, or the managers belong to several clusters",
+    )
+    command.add_argument("file", type=Path, metavar="FILE", help="the file to write; it appears when it is complete")
+    add_managers(command)
+    command.add_argument("--force", action="store_true", help="replace an existing file")
+
+
+def _restore(commands: Commands) -> None:
+    command = add_command(
+        commands,
+        "restore",
+        "operate.restore:restore file managers resume",
+        "load a backup into a running, empty cluster, which may be partitioned differently",
+        "The whole file is verified first.",
+        f"0 restored; 1 incomplete; 2 {UNCHANGED}",
+    )
+    command.add_argument("file", type=Path, metavar="FILE", help="a file written by `madkv backup`")
+    add_managers(command)
+    command.add_argument("--resume", action="store_true", help="continue an interrupted restore of the same file")
+
+
+def _check(commands: Commands) -> None:
+    command = add_command(
+        commands,
+        "check",
+        "operate.check:check path json",
+        "verify a backup, or the directory of a stopped server or manager, without changing it",
+        "It reads every live record.",
+        "0 intact; 1 damaged, with a line for each kind of damage; 2 not checked, because it is neither a backup nor a "
+        "node's directory, or is in use by a running process",
+    )
+    command.add_argument("path", type=Path, metavar="PATH", help="a backup, a store's --dir, or a node's --backer")
+    command.add_argument("--json", action="store_true", help="print one JSON object")
+
+
+def _remove(commands: Commands) -> None:
+    command = add_command(
+        commands,
+        "remove",
+        "operate.remove:remove address managers",
+        "remove a machine that is lost or no longer needed",
+        "The other machines keep serving, and must have all the data. A running machine exits with status 3.",
+        f"0 removed; 1 {UNCHANGED}; 2 no manager responds, or an argument is invalid",
+    )
+    command.add_argument("address", metavar="HOST:PORT", help="the machine's address, as `madkv status` shows it")
+    add_managers(command, "; any machine of the store will do")
+
+
+def _replace_disk(commands: Commands) -> None:
+    command = add_command(
+        commands,
+        "replace-disk",
+        "operate.admin:replace_disk node managers",
+        "give up a node's lost disk, so that the node can rejoin with an empty one",
+        "A majority of the managers must respond, and all that respond must belong to one cluster.",
+        f"0 the disk was given up; 1 {UNCHANGED}; 2 the outcome is unknown",
+    )
+    command.add_argument("node", metavar="NODE", help="s0.1 for replica 1 of partition 0, m.1 for manager 1")
+    add_managers(command)
+
+
+def _move(commands: Commands) -> None:
+    command = add_command(
+        commands,
+        "move",
+        "operate.admin:move nodes managers",
+        "publish the new address of a server or a manager to clients",
+        "The node must already be reachable at the new address. Clients follow it without a restart. If nodes have "
+        "swapped addresses, name all of them in one command.",
+        f"0 clients find the nodes at their new addresses; 1 {UNCHANGED}; 2 no manager responds, the managers belong "
+        "to several clusters, or an argument is invalid",
+    )
+    command.add_argument(
+        "nodes",
+        nargs="+",
+        metavar="NODE=HOST:PORT",
+        help="s0.1=192.0.2.5:3777 for replica 1 of partition 0, m.1=… for manager 1",
+    )
+    add_managers(command, ", at their current addresses")
+
+
+def _transfer_leader(commands: Commands) -> None:
+    command = add_command(
+        commands,
+        "transfer-leader",
+        "operate.admin:transfer_leader node group managers",
+        "transfer the leadership of a group to another replica, and wait until it takes over",
+        "No call fails; writes pause for a few milliseconds.",
+        f"0 the replica is the leader; {FAILED}; 2 no manager responds, the managers belong to several clusters, or "
+        "NODE is not a node",
+    )
+    command.add_argument("node", metavar="NODE", help="s0.1 or m.1; with --group, just the replica number")
+    command.add_argument("--group", metavar="G", help="m, s0, s1 and so on; default: the group of NODE")
+    add_managers(command)
+
+
+def _finish_upgrade(commands: Commands) -> None:
+    command = add_command(
+        commands,
+        "finish-upgrade",
+        "operate.admin:finish_upgrade managers",
+        "raise a cluster's format level once all its nodes are upgraded, which enables the new features",
+        "Afterwards no node can be rolled back to an older version. The command is idempotent.",
+        f"0 all groups are at the newest level; {FAILED}; 2 no manager responds, or the addresses are not all the "
+        "managers of one cluster",
+    )
+    add_managers(command, ", all of them")

@@ -1,0 +1,58 @@
+"""Declares a subcommand, and the options that several subcommands share."""
+
+import argparse
+from typing import TypeAlias
+
+from madkv.addresses import parse_addresses, show_address
+from madkv.errors import MadKVError
+from madkv.tls import OPTIONS, VARIABLES
+
+DEFAULT_SERVER = "127.0.0.1:3777"
+
+Commands: TypeAlias = "argparse._SubParsersAction[argparse.ArgumentParser]"
+
+
+def add_command(
+    commands: Commands, name: str, handler: str, summary: str, details: str = "", statuses: str = ""
+) -> argparse.ArgumentParser:
+    """Declare a subcommand.
+
+    `handler` is `module:function` within `madkv`, followed by the options that the function takes as arguments. If it
+    names none, the function receives the whole namespace. `statuses` explains the exit statuses.
+    """
+    command = commands.add_parser(
+        name,
+        help=summary,
+        description=f"{summary[0].upper()}{summary[1:]}. {details}".rstrip(),
+        epilog=f"Exit status: {statuses}." if statuses else None,
+    )
+    command.set_defaults(handler=handler, parser=command)  # a usage error shows this command's usage, not `madkv`'s
+    return command
+
+
+def add_managers(command: argparse.ArgumentParser, note: str = "") -> None:
+    """Add `--managers`; `note` extends its help text."""
+    command.add_argument(
+        "--managers",
+        default=DEFAULT_SERVER,
+        type=_normalise,
+        metavar="A,B,C",
+        help=f"HOST:PORT of each manager{note}; default: %(default)s",
+    )
+
+
+def add_tls(command: argparse.ArgumentParser, *, is_operator: bool) -> None:
+    """Add `--tls-ca`, `--tls-cert` and `--tls-key`."""
+    certificate = "your operator certificate" if is_operator else "your certificate"
+    for option, variable, what in zip(OPTIONS, VARIABLES, ("the trusted CA", certificate, "its key"), strict=True):
+        command.add_argument(
+            f"--{option}", metavar="FILE", help=f"PEM file with {what}; default: ${variable}, or no TLS"
+        )
+
+
+def _normalise(addresses: str) -> str:
+    """Strip spaces and a trailing comma. An invalid list is passed on, so that the command reports it."""
+    try:
+        return ",".join(map(show_address, parse_addresses(addresses)))
+    except MadKVError:
+        return addresses

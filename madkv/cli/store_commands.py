@@ -1,0 +1,104 @@
+"""The subcommands that run a store and issue its certificates: `start`, `invite`, `certificates` and `cluster`."""
+
+import argparse
+from pathlib import Path
+
+from madkv.addresses import Address, parse_address
+from madkv.cli.options import DEFAULT_SERVER, Commands, add_command
+from madkv.errors import MadKVError
+from madkv.local.options import add_certificates, add_cluster, add_nodes
+
+STORE_DIRECTORY, CLUSTER_DIRECTORY, CERTIFICATES_DIRECTORY = Path("madkv-data"), Path("madkv-cluster"), Path("tls")
+
+
+def add_commands(commands: Commands) -> None:
+    """Declare the subcommands of this module."""
+    for add in (_start, _invite, _certificates, _cluster):
+        add(commands)
+
+
+def _start(commands: Commands) -> None:
+    command = add_command(
+        commands,
+        "start",
+        "machine.start:run",
+        "run a durable store on this machine, until Ctrl-C",
+        "The first start creates a store in an empty directory. Later starts recover its data.",
+        "0 stopped by a signal; 1 failed to start or to keep running, with the reason on stderr; 3 the machine was "
+        "removed from its store",
+    )
+    command.add_argument(
+        "address",
+        nargs="?",
+        type=_own_address,
+        metavar="[HOST:]PORT",
+        help=f"the address that clients connect to; default: the previous address, initially {DEFAULT_SERVER}",
+    )
+    command.add_argument(
+        "--dir", type=Path, default=STORE_DIRECTORY, metavar="DIR", help="the data directory; default: %(default)s"
+    )
+    command.add_argument("--new", action="store_true", help="confirm a new, empty store at a non-loopback address")
+    command.add_argument("--join", metavar="HOST:PORT", help="join that machine's store, with an empty data directory")
+    _add_secret(command)
+    either = command.add_mutually_exclusive_group()
+    either.add_argument(
+        "--insecure", action="store_true", help="no TLS: anyone who can reach the address can read and change all data"
+    )
+    either.add_argument("--secure", action="store_true", help="use TLS even at a loopback address")
+    command.add_argument("--prepare", action="store_true", help="exit once the store is ready to run as a service")
+    command.add_argument(
+        "--alone", action="store_true", help="all other machines are lost: force a new cluster from this machine's data"
+    )
+    command.add_argument("--http", metavar="[HOST:]PORT", help="where to serve metrics, probes and a status page")
+
+
+def _invite(commands: Commands) -> None:
+    command = add_command(
+        commands,
+        "invite",
+        "pki.invitations:run",
+        "invite one machine or one program to this machine's store",
+        "The printed command can be used once, within an hour.",
+        "0 the invitation was printed; 1 failed, with the reason on stderr",
+    )
+    command.add_argument("program", nargs="?", default="", metavar="PROGRAM", help="its name; omit it for a machine")
+    command.add_argument("--dir", type=Path, metavar="DIR", help="the data directory, as for `madkv start`")
+
+
+def _certificates(commands: Commands) -> None:
+    command = add_command(
+        commands,
+        "certificates",
+        "pki.authority:run",
+        "create a CA, and issue certificates for the nodes and clients of a cluster",
+        "The defaults suit a single server on this machine.",
+    )
+    add_nodes(command, DEFAULT_SERVER)
+    add_certificates(command, CERTIFICATES_DIRECTORY)
+    command.add_argument("--join", metavar="HOST:PORT", help="request a program's certificate from that machine")
+    _add_secret(command)
+
+
+def _cluster(commands: Commands) -> None:
+    command = add_command(
+        commands,
+        "cluster",
+        "local.commands:run",
+        "run a cluster on this machine, in the background",
+        "Each node is a process, and keeps its files in the cluster's directory.",
+        "0 done; 1 failed, with the reason on stderr, or `status` found problems",
+    )
+    for each in add_cluster(command, CLUSTER_DIRECTORY).values():
+        each.set_defaults(parser=each)
+
+
+def _add_secret(command: argparse.ArgumentParser) -> None:
+    command.add_argument("--secret", metavar="SECRET", help="from `madkv invite` on the machine named by --join")
+
+
+def _own_address(text: str) -> Address:
+    """Parse this machine's address. A bare port means that port on loopback."""
+    try:
+        return parse_address(f"127.0.0.1:{text}" if text.isdigit() else text)
+    except MadKVError as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
