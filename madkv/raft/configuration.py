@@ -69,7 +69,7 @@ class Configuration:
     def decode(cls, data: bytes) -> "Configuration":
         """Decode the output of `encode`. Raises ValueError for any other input."""
         if len(data) < _HEAD.size:
-            raise ValueError("a configuration is cut short")
+            raise ValueError("a configuration is truncated")
         version, voters, learners = _HEAD.unpack_from(data)
         member_bytes = _REPLICA.size + DISK_ID_BYTES
         if version != _VERSION or len(data) != _HEAD.size + (voters + learners) * member_bytes:

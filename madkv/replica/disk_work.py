@@ -94,7 +94,9 @@ class DiskWork:
             now = self._clock.seconds()
             if now - self._logged_hanging >= LOG_EVERY_SECONDS:
                 self._logged_hanging = now
-                self.log.error("the disk hangs: it has done nothing for {seconds:.0f} s", seconds=now - self._started)
+                self.log.error(
+                    "the disk is hung: it has made no progress for {seconds:.0f} s", seconds=now - self._started
+                )
 
     def begin(self, persist: Persist | None) -> bool:
         """Start the next job, unless the disk is busy. Return whether it is a long one."""

@@ -185,7 +185,7 @@ class GroupLevel:
                     # `then` retry in a busy loop until the transfer finishes.
                     if self._clock.seconds() >= deadline:
                         self._is_initialised = True
-                        line = "the new group {group} begins with format level {number}: {why}. Later run {command}"
+                        line = "the new group {group} starts at format level {number}: {why}. Run {command} later"
                         self.log.warn(line, group=self._group, number=self.level, why=error, command=COMMAND)
                         return
                 await deferLater(self._clock, INITIALISE_RETRY_SECONDS)

@@ -185,7 +185,7 @@ class Replica:
             return
         bytes_max = self._tuning.uncommitted_bytes_max
         if self._proposals.waiting_bytes >= bytes_max or self._disk_work.unwritten_bytes >= bytes_max:
-            callback(Busy("too many writes wait to be committed, or for this replica's disk"))
+            callback(Busy("too many writes are waiting to be committed or written to this replica's disk"))
             return
         if self.core.led_term is None:
             callback(self.not_leader())

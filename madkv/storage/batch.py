@@ -1,4 +1,4 @@
-"""What one commit writes, completely or not at all."""
+"""The write batch: everything that one atomic commit contains."""
 
 from collections.abc import Mapping
 from types import MappingProxyType
@@ -8,7 +8,7 @@ import attrs
 from madkv.raft.messages import Entry, HardState
 
 Table = Mapping[bytes, bytes | None]
-"""Changes to a table by key. The value None removes a key."""
+"""Changes to a table, by key. A value of None deletes the key."""
 NO_CHANGES: Table = MappingProxyType({})
 
 
@@ -16,8 +16,8 @@ NO_CHANGES: Table = MappingProxyType({})
 class Batch:
     """The content of one commit.
 
-    `entries` replace everything in the log from the first one's index on. `pairs` and `sessions` update the tables from
-    the previous `applied_index` to this one. The log is cut up to `compact_to`, which is never greater than
+    `entries` replace the log's suffix, starting at the first entry's index. `pairs` and `sessions` advance the tables
+    from the previous `applied_index` to this one. The log is compacted up to `compact_to`, which never exceeds
     `applied_index`.
     """
 

@@ -1,12 +1,13 @@
-"""Check everything in a stopped node's directory, without changing it.
+"""Offline integrity check of a stopped node's directory.
 
-A start reads only what it needs: term and vote, the log after the snapshot, and sessions. This reads every record of
-the active tables, in order and by its key, and reports contradictions. It also reports what the next start deletes,
-which is not damage. LMDB is opened read-only and without its lock file, so no file is made or changed.
+Start-up reads only what it needs: the hard state, the log after the snapshot, and the sessions. This check reads every
+record of the active tables, both sequentially and by key, and reports inconsistencies. It also notes what the next
+start will delete, which is not damage. LMDB is opened read-only and without its lock file, so no file is created or
+modified.
 
-LMDB trusts its own pages, which have no checksums: a flipped bit in one can end the reading process by a signal.
-py-lmdb's `verify` checks them first, without LMDB. It does not read all of a long value, and the disk may fail between
-the two. So call `check_data` in a process that may end, and keep the report that `progress` got last.
+LMDB trusts its pages, which have no checksums, so a flipped bit can kill the reader with a signal. py-lmdb's `verify`
+checks the pages first, without LMDB, but it does not read long values in full, and the disk may fail between the two
+passes. Run `check_data` in a disposable process, and keep the report as of the last `progress` call.
 """
 
 import os
@@ -39,7 +40,7 @@ from madkv.storage.pages import commits
 from madkv.storage.records import Damaged, Meta, decode_entry, decode_hard_state, decode_meta, index_of, unseal
 
 PROGRESS_RECORDS = 2048
-"""How many records are read between two reports of progress."""
+"""Records read between two progress reports."""
 RECORD_MEMORY_BYTES = 16 << 20
 """Enough memory for any record that MadKV writes."""
 PAGES_DAMAGED = "LMDB's pages are damaged"
@@ -48,12 +49,12 @@ OWN_FILES = frozenset((IDENTITY_FILE, ADDRESSES_FILE, CREATING_FILE, DATA_FILE, 
 
 @attrs.define
 class Damage:
-    """One kind of damage, and how often it was found."""
+    """One kind of damage, and its number of occurrences."""
 
     what: str
     count: int
     first: str
-    """The first place; empty if `what` names it."""
+    """Location of the first occurrence; empty if `what` includes it."""
 
     def __str__(self) -> str:
         if not self.first:
@@ -63,13 +64,13 @@ class Damage:
 
 @attrs.define
 class Report:
-    """What a directory contains. None stands for an unknown value."""
+    """The findings for one directory. None means unknown."""
 
     identity: Identity | None = None
     hard_state: HardState | None = None
     meta: Meta | None = None
     log_first: int | None = None
-    """Indexes of the first and last log entry; None for an empty log. It may begin before the snapshot's last entry."""
+    """First and last log index; None if the log is empty. The log may start before the snapshot's last entry."""
     log_last: int | None = None
     pairs: int | None = None
     sessions: int | None = None
@@ -77,12 +78,12 @@ class Report:
     """Bytes of the data file that are in use or free for reuse."""
     file_bytes: int | None = None
     notes: list[str] = attrs.Factory(list)
-    """What is unusual but not damaged, and what the next start does about it."""
+    """Findings that are unusual but harmless, and how the next start handles them."""
     damage: dict[str, Damage] = attrs.Factory(dict)
-    """By `what`, in the order in which the kinds were found."""
+    """Keyed by `what`, in order of discovery."""
 
     def damaged(self, what: str, first: str = "") -> None:
-        """Count damage of the kind `what`. `first` is kept if it is the first of its kind."""
+        """Count one occurrence of `what`. Only the first occurrence's location is kept."""
         if what in self.damage:
             self.damage[what].count += 1
         else:
@@ -90,27 +91,28 @@ class Report:
 
 
 OnProgress = Callable[[str, int, int], None]
-"""Called with the table that is being read, how many of its records were read, and how many it has; also after each new
-kind of damage."""
+"""Receives the current table, the number of its records read so far, and its total. Also called after each new kind of
+damage.
+"""
 
 
 class RowChecker(Protocol):
-    """Checks the rows of a node's table of sessions. Its methods raise ValueError for rows that no node writes."""
+    """Validates the rows of a node's sessions table. Its methods raise ValueError for rows that no node would write."""
 
     sessions: int
-    """The number of sessions so far."""
+    """Number of sessions seen so far."""
 
     def add(self, key: bytes, row: bytes) -> None:
         """Check the next row."""
 
     def finish(self, applied_index: int) -> None:
-        """Check all rows together, as of this log index."""
+        """Check the rows for mutual consistency as of this log index."""
 
 
 def identify(path: Path) -> Report:
-    """Report which node the directory belongs to, and what files it has. Raises WrongDirectory if it is not MadKV's.
+    """Report the directory's owner and files. Raises WrongDirectory if it is not a MadKV directory.
 
-    If `report.identity` is None and there is no damage, the directory was never completed, and has no data to check.
+    If `report.identity` is None and there is no damage, the directory was never fully created and has no data to check.
     """
     try:
         names = set(os.listdir(path))
@@ -122,7 +124,7 @@ def identify(path: Path) -> Report:
         raise WrongDirectory(f"cannot read the directory {path}: {reason(error, path)}") from None
     for name in names & OWN_FILES:
         if not os.access(path / name, os.R_OK, effective_ids=os.access in os.supports_effective_ids):
-            raise WrongDirectory(f"{path / name} may not be read by this user: run this as the user of its node")
+            raise WrongDirectory(f"{path / name} is not readable by this user: run this as the node's user")
     report = Report()
     others = sorted(names - OWN_FILES)
     if IDENTITY_FILE not in names and CREATING_FILE in names:
@@ -149,10 +151,10 @@ def identify(path: Path) -> Report:
 
 
 def check_data(path: Path, report: Report, rows: Callable[[str], RowChecker | None], progress: OnProgress) -> None:
-    """Check the data file in the directory `path`, and add the results to `report`.
+    """Check the data file in the directory `path`, and add the findings to `report`.
 
-    `rows` returns the RowChecker for the node of a given name. Damaged LMDB pages, or a disk that cannot be read, may
-    end the process by a signal. Raises Unavailable if the system refuses something, such as memory: that is not damage.
+    `rows` returns the RowChecker for a node name. Corrupt LMDB pages or an unreadable disk may kill the process with a
+    signal. Raises Unavailable if the system denies a resource such as memory, which is not damage.
     """
     data_file = path / DATA_FILE
     file_bytes = length(data_file)
@@ -161,8 +163,8 @@ def check_data(path: Path, report: Report, rows: Callable[[str], RowChecker | No
         return
     report.file_bytes = file_bytes
     try:
-        # The map should be longer than the file. A read beyond the end of the file then ends the process, instead of
-        # reading other memory. If there is no room even for the shortest map, use 1: LMDB extends it to the data.
+        # Make the map longer than the file, so that a read past the end kills the process instead of reading unrelated
+        # memory. If not even the smallest map fits, pass 1: LMDB extends the map to cover the data.
         env = open_environment(path, largest_map() or 1, readonly=True, lock=False, create=False, readahead=True)
     except Damaged as error:
         report.damaged(str(error))
@@ -170,14 +172,14 @@ def check_data(path: Path, report: Report, rows: Callable[[str], RowChecker | No
     with closing(env):
         report.used_bytes = int((env.info()["last_pgno"] + 1) * env.stat()["psize"])
         if report.file_bytes < report.used_bytes:
-            # Reading a page beyond the end would end the process.
+            # Reading a page past the end of the file would kill the process.
             report.damaged(
-                f"{DATA_FILE} was cut short: it has {report.file_bytes:,} bytes, and should have at least "
+                f"{DATA_FILE} is truncated: it has {report.file_bytes:,} bytes, and should have at least "
                 f"{report.used_bytes:,}; its content was not checked"
             )
             return
         check_pages(data_file, report, progress)
-        _Look(env, report, rows, progress).through()
+        _TableChecker(env, report, rows, progress).run()
 
 
 def check_pages(data_file: Path, report: Report, progress: OnProgress) -> None:
@@ -185,22 +187,22 @@ def check_pages(data_file: Path, report: Report, progress: OnProgress) -> None:
     progress("LMDB's pages", 0, 0)
     try:
         found = verify(str(data_file))  # type: ignore[no-untyped-call]
-    except (VerifyError, RecursionError) as error:  # the latter for a forged file, with trees within trees
+    except (VerifyError, RecursionError) as error:  # a crafted file can nest trees without limit
         report.damaged(PAGES_DAMAGED, str(error))
         return
     for each in found:
         report.damaged(PAGES_DAMAGED, each)
-    # If the number of a commit has changed, LMDB may silently go back to the commit before the last.
+    # With a corrupt transaction id, LMDB may silently fall back to the previous commit.
     before, last = sorted(commits(data_file))
     if last - before != 1:
         report.damaged(
-            f"LMDB's pages: the last two commits have the numbers {before} and {last}, which is not in order"
+            f"LMDB's pages: the last two commits have the numbers {before} and {last}, which are not consecutive"
         )
 
 
 @attrs.define
-class _Look:
-    """Checks all tables, each in its own transaction, since LMDB does not continue one in which it found damage."""
+class _TableChecker:
+    """Checks each table in a separate transaction, since LMDB invalidates a transaction that encounters corruption."""
 
     _env: Any
     _report: Report
@@ -208,7 +210,7 @@ class _Look:
     _progress: OnProgress
     _tables: dict[str, Any] = attrs.Factory(dict)
 
-    def through(self) -> None:
+    def run(self) -> None:
         """Check all tables."""
         self._open_tables()
         records = dict(self._records("meta"))
@@ -217,9 +219,9 @@ class _Look:
         report.hard_state = self._decoded(HARD_STATE_KEY, records.pop(HARD_STATE_KEY, None), decode_hard_state)
         report.meta = meta = self._decoded(META_KEY, records.pop(META_KEY, None), decode_meta)
         for key in records:
-            report.damaged("meta: a record that is not MadKV's", key_text(key))
+            report.damaged("meta: unknown record", key_text(key))
         if meta is None:
-            report.notes.append("it is not known which tables are active: each was checked by itself")
+            report.notes.append("the active tables are unknown: each table was checked separately")
             for name in [name for name in self._tables if name != "meta"]:
                 for _ in self._records(name):
                     pass
@@ -229,10 +231,10 @@ class _Look:
         self._check_sessions(names[1], meta)
         report.pairs = sum(1 for _ in self._records(names[2]))
         for name in [name for name in self._tables if name not in ("meta", *names)]:
-            self._check_left_over(name)
+            self._check_inactive(name)
 
-    def _check_left_over(self, name: str) -> None:
-        """Read an inactive table. Its records no longer count, but the next start reads its pages to empty it."""
+    def _check_inactive(self, name: str) -> None:
+        """Read an inactive table. Its records are obsolete, but the next start reads its pages in order to empty it."""
         count = self._count(name)
         if not count:
             return
@@ -253,7 +255,7 @@ class _Look:
             self._report.damaged(f"the list of tables cannot be read: {error}")
             return
         for key in found - set(TABLES):
-            self._report.damaged("a table that is not MadKV's", key_text(key))
+            self._report.damaged("unknown table", key_text(key))
         for name in names:
             try:
                 self._tables[name] = self._env.open_db(name.encode(), create=False)
@@ -264,7 +266,7 @@ class _Look:
                 self._report.damaged(f"{name} cannot be opened: {error}")
 
     def _count(self, name: str) -> int:
-        """Return how many records a table has, by LMDB's own count."""
+        """Return a table's record count according to LMDB."""
         try:
             with self._env.begin() as txn:
                 return int(txn.stat(self._tables[name])["entries"])
@@ -274,7 +276,7 @@ class _Look:
             return 0
 
     def _records(self, name: str) -> Iterator[tuple[bytes, bytes | None]]:
-        """Return the keys of a table with their records as they are stored; None for a record with a wrong checksum."""
+        """Yield a table's keys and raw records; None for a record with a bad checksum."""
         if name not in self._tables:
             return
         damaged = self._report.damaged
@@ -290,8 +292,7 @@ class _Look:
             yield key, record
 
     def _stored(self, name: str, expected: int) -> Iterator[tuple[bytes, bytes, bytes | None]]:
-        """Return the keys of a table as far as LMDB can read it, each with its record, and with the record that LMDB
-        finds by that key."""
+        """Yield (key, record from the cursor, record from a point look-up) for as much of a table as LMDB can read."""
         table, count, kinds = self._tables[name], 0, len(self._report.damage)
         self._progress(name, 0, expected)
         try:
@@ -339,7 +340,9 @@ class _Look:
             return None
 
     def _check_log(self, name: str, meta: Meta) -> None:
-        """Check that indexes have no gap, terms never decrease, and the log covers the entries that `meta` names."""
+        """Check that indexes are contiguous, terms never decrease, and the log covers the entries that `meta` refers
+        to.
+        """
         report, damaged = self._report, self._report.damaged
         first: int | None = None
         last, term = meta.snapshot_index, 0
@@ -372,7 +375,7 @@ class _Look:
                 damaged(f"{name}: terms decrease", f"entry {index} has term {entry.term}, after term {term}")
             if index == meta.snapshot_index and entry.term != meta.snapshot_term:
                 damaged(
-                    f"{name}: entry {index} has term {entry.term}, and the snapshot that it ends {meta.snapshot_term}"
+                    f"{name}: entry {index} has term {entry.term}, but the snapshot's last term is {meta.snapshot_term}"
                 )
             term = max(term, entry.term)
             if configuration is not None and counts_for_members and members is not None:
@@ -382,9 +385,9 @@ class _Look:
             damaged(f"{name}: begins with entry {first}, not with {meta.snapshot_index + 1}")
         if last < meta.snapshot_index:
             damaged(f"{name}: ends with entry {last}, before the snapshot's {meta.snapshot_index}")
-        self._check_log_against_the_rest(name, meta, last, term, members)
+        self._check_log_against_meta(name, meta, last, term, members)
 
-    def _check_log_against_the_rest(
+    def _check_log_against_meta(
         self, name: str, meta: Meta, last: int, term: int, members: Configuration | None
     ) -> None:
         damaged, hard_state = self._report.damaged, self._report.hard_state
@@ -401,20 +404,20 @@ class _Look:
     def _check_sessions(self, name: str, meta: Meta) -> None:
         report = self._report
         rows = None if report.identity is None else self._rows(report.identity.node)
-        has_all = True
+        is_complete = True
         for key, record in self._records(name):
             if record is None:
-                has_all = False
+                is_complete = False
             elif rows is not None:
                 try:
                     rows.add(key, unseal(key, record))
                 except ValueError as error:
                     report.damaged(f"{name}: a row cannot be read", f"{key_text(key)}: {error}")
-                    has_all = False
+                    is_complete = False
         if rows is None:
             return
         report.sessions = rows.sessions
-        if has_all:
+        if is_complete:
             try:
                 rows.finish(meta.applied_index)
             except ValueError as error:
@@ -422,7 +425,7 @@ class _Look:
 
 
 def _raise_if_system_error(error: Exception) -> None:
-    """Raise Unavailable if the system refused something. A damaged length can ask for more memory than there is."""
+    """Raise Unavailable if the system denied a resource. A corrupt length field can also cause a MemoryError."""
     if isinstance(error, lmdb.Error):
         if is_system_error(error):
             raise Unavailable(f"{DATA_FILE} cannot be read: {error}") from None
@@ -434,7 +437,7 @@ def _raise_if_system_error(error: Exception) -> None:
 
 
 def key_text(key: bytes) -> str:
-    """Return a key as text for a message."""
+    """Format a key for a message."""
     return f"key {key[:40]!r}{'…' if len(key) > 40 else ''}"
 
 
@@ -448,7 +451,7 @@ def _where(name: str, key: bytes) -> str:
 
 
 def _text(path: Path) -> str | None:
-    """Return None for what is not text. Raises WrongDirectory if the system refuses to read the file."""
+    """Read a text file; return None if it is not valid text. Raises WrongDirectory if it cannot be read."""
     try:
         return path.read_text()
     except ValueError:

@@ -1,14 +1,13 @@
-"""A replica's directory: which node it belongs to, and the lock that keeps other processes out.
+"""A node's data directory: its identity, and the lock that excludes other processes.
 
-    IDENTITY    cluster, node and disk id, as JSON, and the layout: the highest format level of what was written here.
-                It is raised before anything of that level is written, so that a version which does not know the level
-                refuses the directory
-    ADDRESSES   where other nodes were found last, as `madkv.node.address_cache` describes it
-    CREATING    exists while a new directory is being filled, with its disk id; if it is left over, that is repeated
-    data.mdb    the LMDB environment (lock.mdb next to it is LMDB's own)
+    IDENTITY    JSON: cluster, node, disk id and layout, the highest format level ever written here. The layout is
+                raised before any data of that level is written, so that older versions reject the directory
+    ADDRESSES   the last known addresses of other nodes; see `madkv.node.address_cache`
+    CREATING    holds the disk id while the directory is being created; if it is left over, creation is repeated
+    data.mdb    the LMDB environment (lock.mdb next to it belongs to LMDB)
 
-A process locks the directory itself while it uses it, since an operator could delete a lock file that looks stale.
-A directory that does not fit is refused with one line, before anything is opened or changed.
+The lock is taken on the directory itself, since an operator might delete a lock file that looks stale. An unsuitable
+directory is rejected with a one-line error before anything is opened or modified.
 """
 
 import fcntl
@@ -33,19 +32,19 @@ CREATING_FILE = "CREATING"
 DATA_FILE = "data.mdb"
 READERS_FILE = "lock.mdb"
 LOST_AND_FOUND = "lost+found"
-"""Made by the file system if the directory is its root, and not a reason to refuse it."""
+"""Present if the directory is the root of a file system, which is no reason to reject it."""
 
 
 _log = logging.getLogger(__name__)
 
 
 class WrongDirectory(MadKVError):
-    """This directory cannot be used as asked."""
+    """The directory cannot be used for the requested purpose."""
 
 
 @attrs.frozen
 class Identity:
-    """Which node a directory belongs to. `disk` is random and new for each directory that is made."""
+    """The owner of a directory. `disk` is a random id that is generated when the directory is created."""
 
     cluster: str
     node: str
@@ -53,22 +52,22 @@ class Identity:
     layout: int = 1
 
     def to_json(self) -> str:
-        """Return the content of the file."""
+        """Return the content of the IDENTITY file."""
         facts = {"layout": self.layout, "cluster": self.cluster, "node": self.node, "disk": self.disk.hex()}
         return json.dumps(facts, indent=2) + "\n"
 
     @classmethod
     def from_json(cls, text: str) -> "Identity":
-        """Return the identity that a file's content describes.
+        """Parse the content of an IDENTITY file.
 
-        Raises ValueError if it is malformed, and WrongDirectory if it has an unknown layout.
+        Raises ValueError if it is malformed, and WrongDirectory if its layout is unknown.
         """
         try:
             facts = json.loads(text)
             layout = int(facts["layout"])
             if 1 <= layout <= LATEST:
                 cluster, node, disk = facts["cluster"], facts["node"], bytes.fromhex(facts["disk"])
-                (cluster + node).encode()  # raises UnicodeEncodeError for half a surrogate pair, which cannot be sent
+                (cluster + node).encode()  # raises UnicodeEncodeError for a lone surrogate, which cannot be sent
                 if len(disk) != DISK_ID_BYTES:
                     raise ValueError("not an identity")
                 return cls(cluster, node, disk, layout)
@@ -78,14 +77,14 @@ class Identity:
 
 
 class Directory:
-    """A directory that this process has locked, until `close`."""
+    """A directory that this process holds locked until `close`."""
 
     def __init__(self, path: Path, cluster: str | None, node: str, new_disk: bytes) -> None:
-        """Lock `path`, after making it if it does not exist. Raises WrongDirectory.
+        """Lock `path`, creating it if necessary. Raises WrongDirectory.
 
-        If `cluster` is None, the directory may belong to any; a new one gets its cluster later, by `join`. `new_disk`
-        is the disk id for a new directory. It is on disk when this returns, so the node can tell others of it before
-        there is anything else in the directory.
+        A `cluster` of None accepts any cluster; a new directory is then assigned one later by `join`. `new_disk` is the
+        disk id for a new directory. It is durable when this returns, so the node can announce it before the directory
+        holds anything else.
         """
         self.path = path
         self.is_new = False
@@ -102,7 +101,7 @@ class Directory:
             self._identify(cluster, node, new_disk)
             if (kind := file_system(path)) in NETWORK_FILE_SYSTEMS:
                 _log.warning(
-                    "%s is on a network file system (%s): keep a node's data on a disk of its own machine, "
+                    "%s is on a network file system (%s): keep a node's data on a local disk, "
                     "since MadKV cannot fully protect it here",
                     path,
                     kind,
@@ -111,7 +110,7 @@ class Directory:
             holder = holder_of_lock(self._lock)
             self.close()
             raise WrongDirectory(
-                f"the directory {path} is in use by {holder}: this node runs already, or another one "
+                f"the directory {path} is in use by {holder}: this node is already running, or the other one "
                 "needs a directory of its own"
             ) from None
         except OSError as error:
@@ -126,13 +125,13 @@ class Directory:
         os.close(self._lock)
 
     def join(self, cluster: str) -> None:
-        """Give a new directory its cluster. Raises WrongDirectory for one that belongs to another."""
+        """Assign a new directory to a cluster. Raises WrongDirectory if it belongs to a different one."""
         if self.is_new and not self.identity.cluster:
             self.identity = Identity(cluster, self.identity.node, self.identity.disk)
         self._check(cluster, self.identity.node)
 
     def made(self) -> None:
-        """Note that a new directory is complete and on disk: from now on, a missing file is damage."""
+        """Mark a new directory as complete and durable. From now on, a missing file counts as damage."""
         assert self.identity.cluster
         try:
             write_durably(self.path / IDENTITY_FILE, self.identity.to_json())
@@ -144,9 +143,9 @@ class Directory:
         self.is_new = False
 
     def raise_layout(self, layout: int) -> None:
-        """Note on disk that something of this format level is going to be written, unless that is noted already.
+        """Durably record that data of this format level is about to be written, unless that is already recorded.
 
-        Raises OSError. After a crash, the file has the old text or the new one.
+        Raises OSError. The update is atomic across a crash.
         """
         if layout > self.identity.layout:
             identity = attrs.evolve(self.identity, layout=layout)
@@ -170,9 +169,10 @@ class Directory:
             return
         if names and CREATING_FILE not in names:
             raise WrongDirectory(
-                f"{self.path} holds {min(names)} but no {IDENTITY_FILE}: it is not MadKV's, or a part of it is missing"
+                f"{self.path} holds {min(names)} but no {IDENTITY_FILE}: it is not a MadKV directory, "
+                "or files are missing"
             )
-        # New, or never finished: other nodes know at most its disk id.
+        # New or never completed: other nodes know at most its disk id.
         creating = self.path / CREATING_FILE
         creating.touch()
         _sync_directory(self.path)
@@ -199,9 +199,9 @@ class Directory:
 
 @contextmanager
 def locked_for_reading(path: Path) -> Iterator[None]:
-    """Keep nodes from using `path` meanwhile, without making or changing a file. Several processes may do so at once.
+    """Hold a shared lock that keeps nodes out of `path`, without creating or modifying any file.
 
-    Raises WrongDirectory if a node uses the directory, or if it cannot be read.
+    Raises WrongDirectory if a node is using the directory, or if it is unreadable.
     """
     try:
         lock = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
@@ -225,7 +225,7 @@ def locked_for_reading(path: Path) -> Iterator[None]:
 def _refuse_if_open_elsewhere(path: Path) -> None:
     """Raise WrongDirectory if a node on another machine has this directory open.
 
-    A lock on a directory holds on one machine only. A network file system passes on locks on files, such as LMDB's.
+    A directory lock is local to one machine, but network file systems propagate file locks such as LMDB's.
     """
     if (kind := file_system(path)) is not None and kind not in NETWORK_FILE_SYSTEMS:
         return
@@ -239,7 +239,7 @@ def new_disk_id() -> bytes:
 
 
 def parse_disk_id(text: str) -> bytes | None:
-    """Return the disk id from the text of CREATING, or None if it was not written completely."""
+    """Parse the disk id in a CREATING file. Return None if it was only partly written."""
     try:
         disk = bytes.fromhex(text)
     except ValueError:
@@ -248,7 +248,7 @@ def parse_disk_id(text: str) -> bytes | None:
 
 
 def write_durably(path: Path, text: str) -> None:
-    """Write a file that exists completely or not at all, also after a crash."""
+    """Write a file atomically and durably."""
     temporary = path.with_suffix(".new")
     _write(temporary, text)
     os.replace(temporary, path)
@@ -263,7 +263,7 @@ def _write(path: Path, text: str) -> None:
 
 
 def _make_directory(path: Path) -> None:
-    """Make a directory and its parents, and sync each: a crash must not remove a directory with synced files."""
+    """Create a directory and its parents, syncing each, so that a crash cannot lose a directory with synced files."""
     if not path.is_dir():
         _make_directory(path.parent)
         path.mkdir(exist_ok=True)

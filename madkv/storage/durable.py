@@ -1,17 +1,17 @@
-"""The LMDB store: log, term and vote, pairs and sessions. Each commit is one synced transaction.
+"""The LMDB store: log, hard state, pairs and sessions. Each commit is one synced transaction.
 
-Threads. `write`, `stage` and `install` block on the disk. Any thread may call them, one call at a time, and each
-transaction begins and ends within its call. Everything else belongs to the reactor's thread and never waits for the
-disk. It sees what was written after `written` has been called for it.
+Threading: `write`, `stage` and `install` block on the disk. They may run on any thread, one at a time, and no
+transaction outlives its call. All other methods belong to the reactor thread and never wait for a commit. They reflect
+a commit once `written` has been called for it.
 
-An LMDB reader sees a state from before or after a commit, never half of one. Both are right, since the overlay above
-the store has everything newer. For this to work, a commit removes nothing that the reactor's thread may look for before
-`written`. So later commits remove the entries that were cut off, and the tables that a snapshot replaces are emptied
-when the next snapshot is staged, or at the next start.
+An LMDB reader sees the state either before or after a commit. Both are correct, since the overlay holds everything
+newer, provided that a commit deletes nothing that the reactor thread may read before `written`. Compacted entries are
+therefore deleted by later commits, and tables replaced by a snapshot are emptied when the next snapshot is staged or at
+the next start.
 
-Tables. `meta`: hard state, `Meta` and the directory's identity. `log.N`: entries by index. `pairs.N` and `sessions.N`:
-the replicated state in generation N. A snapshot is staged in the inactive generation, and becomes active when `Meta`
-gets the other number. The log has its own generation, since it may stay valid after a snapshot is installed.
+Tables: `meta` holds the hard state, `Meta` and the directory's identity; `log.N` the entries by index; `pairs.N` and
+`sessions.N` generation N of the replicated state. A snapshot is staged in the inactive generation and activated by
+flipping the number in `Meta`. The log has a separate generation, since it may outlive a snapshot installation.
 """
 
 from collections.abc import Callable, Iterator
@@ -53,37 +53,39 @@ from madkv.storage.snapshot import PAIRS, SESSIONS, SnapshotHead, SnapshotReader
 from madkv.storage.state import StoredState
 
 COMMIT_PAGES, RECORD_PAGES = 32, 8
-"""Upper limits of the pages that a commit adds. COMMIT_PAGES are for the roots of all tables and the list of free
-pages. RECORD_PAGES are for each record, since no LMDB tree of this size is that deep. A page has 4 KiB on most systems,
-and 16 KiB on Apple's."""
+"""Upper bounds on the pages that a commit adds: COMMIT_PAGES for the table roots and the free list, and RECORD_PAGES
+per record, which exceeds the depth of any tree of this size. A page is 4 KiB on most systems and 16 KiB on Apple's.
+"""
 REMOVED_ENTRIES_MAX = 512
-"""How many cut-off entries one commit removes from the table, or twice the number of new entries if that is more. So
-the removal of a long log takes several commits, none of them takes long, and the table does not grow."""
+"""Compacted entries that one commit deletes, or twice the number of its new entries if that is more. Deleting a long
+log is thus spread over several short commits, and the table still does not grow.
+"""
 TABLES = (b"meta", b"log.0", b"log.1", b"pairs.0", b"sessions.0", b"pairs.1", b"sessions.1")
 HARD_STATE_KEY, META_KEY, IDENTITY_KEY = b"hard_state", b"meta", b"identity"
-"""The keys in the table `meta`."""
+"""The keys of the `meta` table."""
 
 T = TypeVar("T")
 
 
 class DurableStorage(StoredState):
-    """The store of one replica, in a directory that it has locked. It is the LogReader for the Raft log."""
+    """One replica's store, in a locked directory. It also serves as the Raft log's LogReader."""
 
     def __init__(self, directory: Directory, configuration: Configuration, *, sync: bool = True) -> None:
-        """Open the store, or make it with `configuration` as the group's first one.
+        """Open the store, or create it with `configuration` as the group's initial configuration.
 
-        Raises Damaged if files are missing, cut short or changed, StoreFailed if the disk is full, and Unavailable if
-        the system refuses something. `sync=False` is for tests that measure the cost of syncing.
+        Raises Damaged if files are missing, truncated or corrupt, StoreFailed if the disk is full, and Unavailable if
+        the system denies a resource. `sync=False` is for tests that measure the cost of syncing.
         """
         self._directory = directory
         self._path = directory.path / DATA_FILE
         if not directory.is_new and not length(self._path):
             raise Damaged(f"{self._path} is missing or empty: this replica's data is gone")
         self.batch_entries = Histogram(ENTRIES)
-        """The number of log entries in a commit, if there are any."""
+        """Log entries per commit, for commits that have any."""
         self.has_long_values = False
-        """Whether some pairs have pages of their own, since they are longer than about 2 KB. Even to look up the key of
-        such a pair takes a read of the disk if nothing is cached."""
+        """Whether any pairs (those above about 2 KB) are on overflow pages. With a cold cache, even looking up the key
+        of such a pair costs a disk read.
+        """
         self._meta = Meta()
         self._reader: Any = None
         self.file = DataFile(directory.path, sync=sync)
@@ -100,7 +102,9 @@ class DurableStorage(StoredState):
                 directory.made()
             with self._env.begin() as txn:
                 if self._sealed(txn, IDENTITY_KEY) != self._identity():
-                    raise Damaged(f"{self._path} does not belong to this directory: it was made with another IDENTITY")
+                    raise Damaged(
+                        f"{self._path} does not belong to this directory: it was created with a different IDENTITY"
+                    )
                 self._meta = decode_meta(self._sealed(txn, META_KEY))
                 self._choose_tables()
                 hard_state = decode_hard_state(self._sealed(txn, HARD_STATE_KEY))
@@ -110,7 +114,7 @@ class DurableStorage(StoredState):
         except lmdb.Error as error:
             self._env.close()
             if directory.is_new:
-                raise StoreFailed(f"{self._path} cannot be made: {error} ({room(self._path)})") from None
+                raise StoreFailed(f"{self._path} cannot be created: {error} ({room(self._path)})") from None
             if is_system_error(error):
                 raise Unavailable(f"{self._path} cannot be read: {error}") from None
             raise Damaged(f"{self._path} is damaged: {error}") from None
@@ -126,20 +130,20 @@ class DurableStorage(StoredState):
 
     @property
     def identity(self) -> Identity:
-        """Return the identity of the directory."""
+        """The directory's identity."""
         return self._directory.identity
 
     def change_identity(self, identity: Identity) -> None:
-        """Make this the store of another member: first in the data, and then in the file IDENTITY."""
+        """Reassign the store to another member: first in the data file, then in the IDENTITY file."""
         self._directory.identity = identity
         with self.file.commit() as txn:
             txn.put(IDENTITY_KEY, seal(IDENTITY_KEY, self._identity()), db=self._meta_table)
         write_durably(self._directory.path / IDENTITY_FILE, identity.to_json())
 
-    # --- The log, as Raft reads it ------------------------------------------------------------------------------------
+    # --- LogReader ----------------------------------------------------------------------------------------------------
 
     def entries(self, first: int, last: int, bytes_max: int) -> list[Entry]:
-        """Return entries `first` to `last`, or up to the one that reaches `bytes_max`, at least one. Raises Damaged."""
+        """Return entries `first` to `last`, stopping after the one that reaches `bytes_max`. Raises Damaged."""
         found: list[Entry] = []
         size = 0
         with self._reading(), self._read().cursor(db=self._log_table) as cursor:
@@ -151,7 +155,7 @@ class DurableStorage(StoredState):
                 size += entry.size_bytes
                 if size >= bytes_max or entry.index == last:
                     return found
-        raise Damaged(f"the log has no entry {first + len(found)}, although it goes up to {self.last_index}")
+        raise Damaged(f"the log lacks entry {first + len(found)}, although its last index is {self.last_index}")
 
     # --- Pairs and sessions, as of applied_index or later -------------------------------------------------------------
 
@@ -160,7 +164,7 @@ class DurableStorage(StoredState):
         try:
             record = self._read().get(key, db=self._pairs_table)
             return None if record is None else unseal(key, record)
-        except lmdb.Error as error:  # not `_reading`: this is called for every write
+        except lmdb.Error as error:  # `_reading`, inlined because this runs for every write
             raise Damaged(f"{self._path} cannot be read: {error}") from None
         except Damaged as error:
             raise Damaged(f"{self._path}: {error}") from None
@@ -176,10 +180,10 @@ class DurableStorage(StoredState):
     def walk(
         self, start: bytes = b"", before: bytes | None = None, reverse: bool = False, changed: Changed = ((), ())
     ) -> Walk:
-        """Return the keys with start <= key < before and their values, in order or in reverse order.
+        """Yield the keys with start <= key < before and their values, in ascending or descending order.
 
-        None as `before` stands for no end. The values of `changed` keys are not read: they are None. The generator can
-        be used until the reactor's turn ends. Raises Damaged.
+        A `before` of None means unbounded. The values of `changed` keys are not read, and are yielded as None. The
+        generator is valid until `release_reader`. Raises Damaged.
         """
         if before is not None and before <= start:
             return
@@ -198,22 +202,23 @@ class DurableStorage(StoredState):
 
     @property
     def data_bytes(self) -> int:
-        """The size of the pages with pairs and sessions, which is about the size of a snapshot."""
+        """Size of the pages that hold pairs and sessions, roughly the size of a snapshot."""
         stats = [self._read().stat(table) for table in (self._pairs_table, self._sessions_table)]
         pages = sum(stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"] for stat in stats)
         return int(pages * self.file.page_bytes)
 
     def open_pairs(self) -> tuple[Iterator[tuple[bytes, bytes]], Callable[[], None]]:
-        """Return all pairs, as of applied_index or later, and what releases the LMDB state. Do that soon.
+        """Return all pairs as of `applied_index` or later, and a function that closes the read transaction. Call it
+        soon.
 
-        They come from the tables that the reactor's thread uses, since the overlay belongs to these. (A snapshot may
-        just have replaced them before `installed` was called. This LMDB state still has them.)
+        The pairs come from the tables that the reactor thread uses, since the overlay is relative to those. (A snapshot
+        may just have replaced them, with `installed` still pending; this transaction still contains them.)
         """
         txn = self._env.begin()
         return self._records(txn, self._pairs_table), txn.abort
 
     def sessions(self) -> list[tuple[bytes, bytes]]:
-        """Return the whole table of sessions, for the start of a replica. Raises Damaged."""
+        """Return the whole sessions table, for start-up. Raises Damaged."""
         return self._sessions_in(self._sessions_table)
 
     def _sessions_in(self, table: Any) -> list[tuple[bytes, bytes]]:
@@ -221,10 +226,9 @@ class DurableStorage(StoredState):
             return list(self._records(txn, table))
 
     def _records(self, txn: Any, table: Any) -> Iterator[tuple[bytes, bytes]]:
-        """Return all records of a table.
+        """Yield all records of a table.
 
-        Raises Damaged, also if there are fewer records than LMDB has counted: a page that leads to others has no
-        checksum.
+        Raises Damaged, also if there are fewer records than LMDB's count: branch pages have no checksums.
         """
         count = 0
         with self._reading(), txn.cursor(db=table) as cursor:
@@ -236,7 +240,7 @@ class DurableStorage(StoredState):
 
     @contextmanager
     def _reading(self) -> Iterator[None]:
-        """Raise Damaged for errors that LMDB finds in its pages, and add the path to each Damaged error."""
+        """Convert LMDB errors to Damaged, and add the path to every Damaged error."""
         try:
             yield
         except lmdb.Error as error:
@@ -245,22 +249,22 @@ class DurableStorage(StoredState):
             raise Damaged(f"{self._path}: {error}") from None
 
     def release_reader(self) -> None:
-        """Release the state that was read from. The next read sees what was committed meanwhile."""
+        """Close the current read transaction, so that the next read sees later commits."""
         if self._reader is not None:
             self._reader.abort()
             self._reader = None
 
     def _read(self) -> Any:
         if self._reader is None:
-            self._reader = self._env.begin()  # py-lmdb renews the released one
+            self._reader = self._env.begin()  # py-lmdb recycles the previous transaction
         return self._reader
 
     # --- Writing ------------------------------------------------------------------------------------------------------
 
     def write(self, batch: Batch) -> None:
-        """Commit a batch, and wait until it is on disk.
+        """Commit a batch, and block until it is durable.
 
-        Raises StoreFull or StoreFailed. Then this replica must not send anything that depends on this batch.
+        Raises StoreFull or StoreFailed, after which the replica must not send anything that depends on the batch.
         """
         meta = self._prepare(batch)
         removed_max = max(REMOVED_ENTRIES_MAX, 2 * len(batch.entries))
@@ -284,16 +288,13 @@ class DurableStorage(StoredState):
             self.batch_entries.add(len(batch.entries))
 
     def written(self, batch: Batch) -> None:
-        """Adopt the changes of a batch. Call this on the reactor's thread after `write`."""
+        """Update the in-memory state for a batch. Call this on the reactor thread after `write`."""
         super().written(batch)
         if batch.applied_index is not None:
             self._detect_long_values()
 
     def _raise_layout(self, level: int) -> None:
-        """Raise the directory's layout. Call this before a commit that contains something of this format level.
-
-        Raises StoreFailed.
-        """
+        """Raise the directory's layout before a commit that contains data of this format level. Raises StoreFailed."""
         try:
             self._directory.raise_layout(level)
         except OSError as error:
@@ -307,10 +308,10 @@ class DurableStorage(StoredState):
                     pass
             for entry in entries:
                 appended = cursor.put(index_key(entry.index), encode_entry(entry), append=True)
-                assert appended, "entries are written in the order of their indexes"
+                assert appended, "entries are written in index order"
 
     def _remove_compacted(self, txn: Any, first_kept: int) -> None:
-        """Remove the entries before `first_kept`, which earlier commits have cut off."""
+        """Delete the entries before `first_kept`, which earlier commits have compacted."""
         with txn.cursor(db=self._log_table) as cursor:
             removed = cursor.set_key(index_key(self._first_stored))
             for _ in range(first_kept - self._first_stored):
@@ -328,12 +329,11 @@ class DurableStorage(StoredState):
     # --- Snapshots ----------------------------------------------------------------------------------------------------
 
     def open_snapshot(self, chunk_bytes: int | None = None) -> SnapshotReader:
-        """Return the state at the durable applied index. Close it soon, since LMDB cannot reuse free pages until then.
+        """Open a snapshot at the durable applied index. Close it soon: until then LMDB cannot reuse free pages.
 
-        Everything in the snapshot comes from one LMDB state. An index from memory could include operations that are
-        applied, but not in the tables yet: the receiver would never get them. And if a commit has ended but `written`
-        was not called yet, memory would have the previous configuration, or the tables that an installed snapshot has
-        replaced.
+        Head and data come from one read transaction. An in-memory index could cover operations that are applied but not
+        yet flushed, which the receiver would then never see. And between a commit and `written`, memory still holds the
+        previous configuration, or refers to tables that a snapshot has replaced.
         """
         txn = self._env.begin()
         meta = decode_meta(self._sealed(txn, META_KEY))
@@ -352,11 +352,10 @@ class DurableStorage(StoredState):
         return SnapshotReader(head, [self._records(txn, table) for table in tables], chunk_bytes, txn.abort)
 
     def stage(self, head: SnapshotHead, offset: int, chunk: bytes) -> int:
-        """Write one piece into the inactive generation. Return how many bytes of this snapshot are staged.
+        """Write one chunk into the inactive generation. Return the number of bytes of this snapshot staged so far.
 
-        A piece that does not follow the last one changes nothing, except that the first piece of a new snapshot removes
-        what was staged of another one. Raises ProtocolError for an invalid piece, and StoreFull or StoreFailed like
-        `write`.
+        An out-of-order chunk is ignored, but the first chunk of a new snapshot discards whatever was staged before.
+        Raises ProtocolError for an invalid chunk, and StoreFull or StoreFailed like `write`.
         """
         if head != self._staged_head:
             if offset != 0:
@@ -373,11 +372,11 @@ class DurableStorage(StoredState):
         return self._staged_bytes
 
     def install(self, head: SnapshotHead) -> list[tuple[bytes, bytes]]:
-        """Activate the staged snapshot: tables, log and meta change in one transaction. Then call `installed`.
+        """Activate the staged snapshot, switching tables, log and metadata atomically. Call `installed` next.
 
-        Return the whole table of sessions. It may be long, so it is read here, where this delays no other work. Entries
-        after the snapshot stay if the log contains the snapshot's last entry, since they may have been acknowledged
-        (section 7).
+        Return the whole sessions table; it may be large, so it is read here, off the reactor thread. If the log
+        contains the snapshot's last entry, later entries are retained, since they may have been acknowledged (section
+        7).
         """
         assert head == self._staged_head and head.last_index > self.applied_index
         self._raise_layout(head.level)
@@ -386,7 +385,7 @@ class DurableStorage(StoredState):
         return self._sessions_in(self._state_tables[1 - self._meta.generation][SESSIONS])
 
     def installed(self, head: SnapshotHead) -> None:
-        """Adopt the changes of `install`. Call this on the reactor's thread. The old generation is removed later."""
+        """Update the in-memory state after `install`, on the reactor thread. The old generation is deleted later."""
         self.release_reader()
         if not self._keeps_log(head):
             self._first_stored = head.last_index + 1
@@ -396,21 +395,23 @@ class DurableStorage(StoredState):
     # --- Opening ------------------------------------------------------------------------------------------------------
 
     def _identity(self) -> bytes:
-        """Return the record that ties the data to its IDENTITY. It keeps layout 1 when that file gets a higher one."""
+        """Return the record that ties the data to its IDENTITY file. It always says layout 1, whatever the file
+        says.
+        """
         return attrs.evolve(self._directory.identity, layout=1).to_json().encode()
 
     def _open_tables(self) -> None:
-        """Open all tables now. Each opening is a transaction, for which the reactor must not wait later."""
+        """Open all tables up front. Opening one takes a transaction, which the reactor must not wait for later."""
         try:
             tables = [self._env.open_db(name, create=self._directory.is_new) for name in TABLES]
         except lmdb.NotFoundError:
-            raise Damaged(f"{self._path} does not have MadKV's tables, so MadKV did not make it") from None
+            raise Damaged(f"{self._path} lacks MadKV's tables, so MadKV did not create it") from None
         self._meta_table, *logs, pairs_0, sessions_0, pairs_1, sessions_1 = tables
         self._log_tables = logs
         self._state_tables = (pairs_0, sessions_0), (pairs_1, sessions_1)
 
     def _choose_tables(self) -> None:
-        """Use the tables that `_meta` names."""
+        """Select the active tables according to `_meta`."""
         self._log_table = self._log_tables[self._meta.log_generation]
         tables = self._state_tables[self._meta.generation]
         self._pairs_table, self._sessions_table = tables[PAIRS], tables[SESSIONS]
@@ -421,7 +422,7 @@ class DurableStorage(StoredState):
         self.release_reader()
 
     def _decoded(self, decode: Callable[[bytes, bytes], T], key: bytes, record: bytes) -> T:
-        """Decode a record, and add the path to a Damaged error."""
+        """Decode a record, adding the path to any Damaged error."""
         try:
             return decode(key, record)
         except Damaged as error:
@@ -437,7 +438,7 @@ class DurableStorage(StoredState):
         txn.put(META_KEY, seal(META_KEY, encode_meta(meta)), db=self._meta_table)
 
     def _drop_other_generation(self) -> None:
-        """Empty the inactive tables. They were replaced, or contain a snapshot that was never completed."""
+        """Empty the inactive tables, which hold either replaced data or an incomplete snapshot."""
         tables = (*self._state_tables[1 - self._meta.generation], self._log_tables[1 - self._meta.log_generation])
         with self._env.begin() as txn:
             filled = [table for table in tables if txn.stat(table)["entries"]]
@@ -447,36 +448,36 @@ class DurableStorage(StoredState):
                     txn.drop(table, delete=False)
 
     def _read_log(self, txn: Any) -> int:
-        """Read the log once, and check that every entry is intact and in its place.
+        """Scan the log once, verifying each entry's checksum and position.
 
-        Return the index of the first entry in the table, which may have been cut off already.
+        Return the index of the first stored entry, which may already have been compacted.
         """
         meta = self._meta
         first_stored = meta.snapshot_index + 1
         with txn.cursor(db=self._log_table) as cursor:
             if cursor.first():
                 first_stored = min(first_stored, index_of(cursor.key()))
-            # Nearly all entries are operations of the same term as the one before. They are checked inline, since a
-            # start spends most of its time on them: there may be a hundred thousand.
-            last, waiting, waiting_bytes, alike = meta.snapshot_index, 0, 0, b""
+            # Fast path: nearly every entry is an operation with the same term as its predecessor. These are checked
+            # inline, since there may be a hundred thousand of them and they dominate start-up time.
+            last, run_entries, run_bytes, prefix = meta.snapshot_index, 0, 0, b""
             for key, record in cursor.iternext() if cursor.set_range(index_key(meta.snapshot_index + 1)) else ():
                 data = record[CHECKSUM_BYTES:]
                 if (
-                    data.startswith(alike)
-                    and alike
+                    data.startswith(prefix)
+                    and prefix
                     and key == index_key(last + 1)
                     and record[:CHECKSUM_BYTES] == crc32(data, crc32(key)).to_bytes(CHECKSUM_BYTES)
                 ):
                     last += 1
-                    waiting += 1
-                    waiting_bytes += len(data) - len(alike)
-                    if waiting == self.RUN_ENTRIES:
-                        self.append_run(waiting, waiting_bytes)
-                        waiting = waiting_bytes = 0
+                    run_entries += 1
+                    run_bytes += len(data) - len(prefix)
+                    if run_entries == self.RUN_ENTRIES:
+                        self.append_run(run_entries, run_bytes)
+                        run_entries = run_bytes = 0
                     continue
-                if waiting:
-                    self.append_run(waiting, waiting_bytes)
-                    waiting = waiting_bytes = 0
+                if run_entries:
+                    self.append_run(run_entries, run_bytes)
+                    run_entries = run_bytes = 0
                 entry = self._decoded(decode_entry, key, record)
                 if entry.index != self.last_index + 1:
                     raise Damaged(f"{self._path}: the log jumps from entry {self.last_index} to {entry.index}")
@@ -484,9 +485,9 @@ class DurableStorage(StoredState):
                     raise Damaged(f"{self._path}: the log's terms decrease at entry {entry.index}")
                 self.append(entry)
                 last = entry.index
-                alike = operation_prefix(entry.term)
-            if waiting:
-                self.append_run(waiting, waiting_bytes)
+                prefix = operation_prefix(entry.term)
+            if run_entries:
+                self.append_run(run_entries, run_bytes)
         if self.last_index - first_stored + 1 != txn.stat(self._log_table)["entries"]:
             raise Damaged(f"{self._path}: the log has lost entries: it ends at entry {self.last_index}")
         if not meta.snapshot_index <= meta.applied_index <= self.last_index:
@@ -498,9 +499,9 @@ class DurableStorage(StoredState):
 
 
 def _growth_max(batch: Batch, removed: int, page_bytes: int) -> int:
-    """Return an upper limit of the bytes that a commit adds to the file. For applied data this is not calculated.
+    """Return an upper bound on the bytes that a commit adds to the file. A flush always forces a size check instead.
 
-    A commit adds new copies of all pages on the path to each added or removed record, and the pages of long values.
+    A commit copies every page on the path to each added or deleted record, and adds overflow pages for long values.
     """
     if batch.applied_index is not None:
         return SIZE_CHECK_BYTES

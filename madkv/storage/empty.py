@@ -1,4 +1,4 @@
-"""Ranges of keys without pairs, which walks have found and need not pass again."""
+"""A cache of key ranges that are known to be empty, so that scans need not revisit their tombstones."""
 
 from bisect import bisect_left, bisect_right
 
@@ -7,7 +7,7 @@ Range = tuple[bytes, bytes]
 
 
 class EmptyRanges:
-    """Ranges without pairs. They are disjoint, and in order."""
+    """Disjoint, sorted key ranges that contain no pairs."""
 
     __slots__ = ("_highs", "lows")
 
@@ -16,14 +16,14 @@ class EmptyRanges:
         self._highs: list[bytes] = []
 
     def around(self, edge: bytes) -> Range:
-        """Return the range that includes this place between two keys or ends there. Otherwise it is empty."""
+        """Return the range that contains or touches the boundary `edge`, or a zero-width range if there is none."""
         at = bisect_left(self._highs, edge)
         if at < len(self.lows) and self.lows[at] <= edge:
             return self.lows[at], self._highs[at]
         return edge, edge
 
     def add(self, low: bytes, high: bytes) -> Range:
-        """Add a range, and join it with those that it touches. Return the whole range."""
+        """Add a range, merging it with any that it touches. Return the merged range."""
         first, last = bisect_left(self._highs, low), bisect_right(self.lows, high)
         if first < last:
             low, high = min(low, self.lows[first]), max(high, self._highs[last - 1])
@@ -31,7 +31,7 @@ class EmptyRanges:
         return low, high
 
     def take_out(self, key: bytes) -> None:
-        """Note that this key has a pair now."""
+        """Exclude a key that now has a value, splitting its range."""
         at = bisect_right(self._highs, key)
         if at < len(self.lows) and self.lows[at] <= key:
             low, high = self.lows[at], self._highs[at]

@@ -1,8 +1,8 @@
-"""Open LMDB with a map that fits into this process, and tell a damaged file from a system that refuses something.
+"""Opens LMDB with a map that fits in this process, and distinguishes file corruption from system errors.
 
-LMDB reads its file through a map: a part of the process's address space, as long as the file may become. Normally that
-is MAP_BYTES. Some systems have less address space: ARM kernels with 39-bit addresses, and processes with a limit on
-virtual memory (`ulimit -v`). A file that was written under one size opens under every other that it fits into.
+LMDB reads its file through a memory map that reserves address space for the file's maximum size, normally MAP_BYTES.
+Some systems have less: ARM kernels with 39-bit addresses, and processes with a virtual memory limit (`ulimit -v`). A
+file written with one map size opens with any other that is large enough for it.
 """
 
 import errno
@@ -20,24 +20,24 @@ from madkv.storage.pages import used_bytes
 from madkv.storage.records import Damaged
 
 MAP_BYTES = 1 << 40
-"""Address space, not disk space: the file grows with what is in it."""
+"""Address space, not disk space: the file grows with its content."""
 MAP_BYTES_MIN = 1 << 30
-"""A store does not start with less."""
+"""The smallest map with which a store starts."""
 MAP_STEP_BYTES = 1 << 26
 KEPT_BYTES = 1 << 30
-"""Address space that the map leaves free, for everything else in the process."""
+"""Address space that is left free for the rest of the process."""
 TABLES_MAX = 8
 LIBRARY = 0
-"""The major version of LMDB that wrote all data files. LMDB 1 has another format, and takes them for damaged."""
+"""The LMDB major version of all data files. LMDB 1 has a different format, and would report them as corrupt."""
 _ERRORS_OF_DAMAGE = frozenset((errno.EIO, errno.EINVAL, getattr(errno, "EUCLEAN", errno.EIO), errno.EBADMSG))
 
 
 class Unavailable(MadKVError):
-    """The system refuses something that is needed to read the store, such as memory. The data may be undamaged."""
+    """The system denies a resource, such as memory, that is needed to read the store. The data may be intact."""
 
 
 def largest_map() -> int:
-    """Return the length of the longest map that fits into this process, up to MAP_BYTES."""
+    """Return the size of the largest map that fits in this process, up to MAP_BYTES."""
     if _fits(MAP_BYTES + KEPT_BYTES):
         return MAP_BYTES
     size, step = 0, MAP_BYTES // 2
@@ -51,17 +51,17 @@ def largest_map() -> int:
 def _fits(size: int) -> bool:
     try:
         mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS, prot=mmap.PROT_READ).close()
-    except (OSError, OverflowError):  # the latter on a 32-bit system
+    except (OSError, OverflowError):  # OverflowError on a 32-bit system
         return False
     return True
 
 
 def open_environment(directory: Path, map_bytes: int, **options: Any) -> Any:
-    """Open the LMDB environment in `directory`, with a longer map if the file needs it.
+    """Open the LMDB environment in `directory`, with a larger map if the file requires one.
 
-    Raises Damaged if the file is not as LMDB left it, and Unavailable if the system refuses something.
+    Raises Damaged if the file is corrupt, and Unavailable if the system denies a resource.
     """
-    if sys.maxsize < MAP_BYTES:  # its data files have another format, too
+    if sys.maxsize < MAP_BYTES:  # A 32-bit LMDB also has a different file format.
         raise Unavailable(f"{directory / DATA_FILE} cannot be opened: this is a 32-bit Python, use a 64-bit one")
     try:
         lmdb.version(lib_version=LIBRARY)
@@ -79,7 +79,7 @@ def open_environment(directory: Path, map_bytes: int, **options: Any) -> Any:
             raise Damaged(f"{path} cannot be opened: {error.reason}") from None
         if isinstance(error, lmdb.MemoryError) and (used := used_bytes(path)) > map_bytes:
             if used > path.stat().st_size:
-                raise Damaged(f"{path} was cut short: it should have at least {used:,} bytes") from None
+                raise Damaged(f"{path} is truncated: it should have at least {used:,} bytes") from None
             raise Unavailable(
                 f"{path} holds {used:,} bytes, more than the address space of this process: see ulimit -v"
             ) from None
@@ -87,5 +87,5 @@ def open_environment(directory: Path, map_bytes: int, **options: Any) -> Any:
 
 
 def is_system_error(error: lmdb.Error) -> bool:
-    """Return whether LMDB passes on an error of the system that a damaged file does not cause."""
+    """Return whether LMDB is passing on an operating system error that corruption cannot have caused."""
     return error.code > 0 and error.code not in _ERRORS_OF_DAMAGE

@@ -1,4 +1,4 @@
-"""Terms, configurations and sizes of the log on disk, kept in memory to save reads of the disk."""
+"""An in-memory index of the on-disk log's terms, configurations and sizes, which saves disk reads."""
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
@@ -9,9 +9,9 @@ from madkv.raft.messages import ENTRY_OVERHEAD_BYTES, Entry, EntryKind
 
 
 class LogIndex:
-    """What is known about the entries from `snapshot_index` to `last_index`, both included.
+    """Metadata of the entries from `snapshot_index` to `last_index` inclusive.
 
-    Terms are stored as runs of entries, since they seldom change.
+    Terms are run-length encoded, since they rarely change.
     """
 
     RUN_ENTRIES = 64
@@ -23,7 +23,7 @@ class LogIndex:
         self._terms = [snapshot_term]
         self._sizes = _Sizes(snapshot_index)
         self.configurations: list[tuple[int, Configuration]] = [(snapshot_index, configuration)]
-        """Indexes and configurations: first the one in force at `snapshot_index`, then those in the log."""
+        """(index, configuration): first the one in effect at `snapshot_index`, then those in the log."""
 
     @property
     def snapshot_term(self) -> int:
@@ -36,11 +36,11 @@ class LogIndex:
         return self._sizes.size_bytes
 
     def term_of(self, index: int) -> int | None:
-        """Return the term of the entry at `index`, or None if it is outside of the log."""
+        """Return the term of the entry at `index`, or None if it is outside the log."""
         if not self.snapshot_index <= index <= self.last_index:
             return None
         if index >= self._starts[-1]:
-            return self._terms[-1]  # the usual case
+            return self._terms[-1]  # the common case
         return self._terms[bisect_right(self._starts, index) - 1]
 
     def configuration_at(self, index: int) -> Configuration:
@@ -48,11 +48,11 @@ class LogIndex:
         return next(configuration for at, configuration in reversed(self.configurations) if at <= index)
 
     def append(self, entry: Entry) -> None:
-        """Add an entry, after removing all entries from its index on."""
+        """Append an entry, first truncating the log at its index."""
         self.extend((entry,))
 
     def extend(self, entries: Sequence[Entry]) -> None:
-        """Do the same for one or more consecutive entries."""
+        """Append one or more consecutive entries, first truncating the log at the first one's index."""
         if entries[0].index <= self.last_index:
             self._truncate(entries[0].index)
         last_index, last_term, size = self.last_index, self._terms[-1], 0
@@ -70,16 +70,16 @@ class LogIndex:
         self._sizes.append(last_index, size + len(entries) * ENTRY_OVERHEAD_BYTES)
 
     def append_run(self, count: int, payload_bytes: int) -> None:
-        """Add up to RUN_ENTRIES operations of the last entry's term, whose payloads have `payload_bytes` together."""
+        """Append up to RUN_ENTRIES operations of the last entry's term, whose payloads total `payload_bytes`."""
         self.last_index += count
         self._sizes.append(self.last_index, payload_bytes + count * ENTRY_OVERHEAD_BYTES)
 
     def compaction_point(self, entries_kept: int, bytes_kept: int) -> int:
-        """Return the index up to which to cut the log, so that at most about this many entries and bytes stay."""
+        """Return the index up to which to compact so that at most about this many entries and bytes remain."""
         return max(self.snapshot_index, self.last_index - entries_kept, self._sizes.compaction_point(bytes_kept))
 
     def compact(self, index: int) -> None:
-        """Drop what is before `index`, which becomes the snapshot's last entry."""
+        """Discard the entries up to `index`, which becomes the snapshot's last entry."""
         term, configuration = self.term_of(index), self.configuration_at(index)
         assert term is not None
         runs = [(at, other) for at, other in zip(self._starts, self._terms, strict=True) if at > index]
@@ -101,14 +101,14 @@ class LogIndex:
 
 
 class _Sizes:
-    """The total size of the entries up to some indexes, the *marks*. Sizes between marks are interpolated."""
+    """Cumulative entry sizes, sampled at certain indexes (*marks*) and interpolated in between."""
 
     MARK_ENTRIES = 64
     MARK_BYTES = 64 * KIB
-    """A new mark follows the last one after so many entries or bytes, whichever comes first."""
+    """A new mark is set after this many entries or bytes, whichever comes first."""
 
     def __init__(self, index: int) -> None:
-        # The totals count from an arbitrary beginning. The first mark is where the log begins, or before that.
+        # Totals have an arbitrary origin. The first mark is at or before the start of the log.
         self._indexes = [index]
         self._totals = [0]
         self._last_index = index
@@ -116,11 +116,11 @@ class _Sizes:
 
     @property
     def size_bytes(self) -> int:
-        """The size from the first mark on."""
+        """Total size since the first mark."""
         return self._total - self._totals[0]
 
     def append(self, index: int, size_bytes: int) -> None:
-        """Add the next entries, up to `index`."""
+        """Account for new entries up to `index`."""
         self._last_index = index
         self._total += size_bytes
         if index - self._indexes[-1] >= self.MARK_ENTRIES or self._total - self._totals[-1] >= self.MARK_BYTES:
@@ -128,20 +128,20 @@ class _Sizes:
             self._totals.append(self._total)
 
     def truncate(self, last_index: int) -> None:
-        """Drop what is after `last_index`."""
+        """Discard everything after `last_index`."""
         self._total = self._total_at(last_index)
         self._last_index = last_index
         kept = max(1, bisect_right(self._indexes, last_index))
         del self._indexes[kept:], self._totals[kept:]
 
     def compact(self, index: int) -> None:
-        """Drop what is before `index`."""
+        """Discard everything before `index`."""
         total = self._total_at(index)
         gone = bisect_right(self._indexes, index)
         self._indexes[:gone], self._totals[:gone] = [index], [total]
 
     def compaction_point(self, bytes_kept: int) -> int:
-        """Return the first mark after which at most this many bytes follow, or the last mark."""
+        """Return the first mark that is followed by at most `bytes_kept` bytes, or else the last mark."""
         return self._indexes[min(bisect_left(self._totals, self._total - bytes_kept), len(self._indexes) - 1)]
 
     def _total_at(self, index: int) -> int:

@@ -1,10 +1,10 @@
-"""Sorted pairs in memory, with cuts: readers that keep seeing the pairs as they were when the cut was taken.
+"""An in-memory sorted key-value store with point-in-time read views, implemented with an undo log.
 
-The pairs are in a dict, and their keys also in a sorted list. Taking a cut copies nothing: it remembers the current
-version. While any cut is open, each write gets the next version, and notes the value that it replaces under its key. A
-cut of version v reads for each key the oldest value noted with a version above v, or the live value if there is no such
-note. So a key that has a note above every open cut needs no further note. Notes that no open cut needs are dropped. If
-the notes exceed their limit, the store closes the oldest cut.
+The pairs are in a dict, and their keys also in a sorted list. Opening a view copies nothing; it records the current
+version. While any view is open, each write takes the next version and saves the value that it replaces as an undo
+record. For each key, a view at version v reads the oldest undo record with a version above v, or the live value if
+there is none. A key that already has a record newer than every open view therefore needs no further one. Records that
+no open view needs are dropped. If the undo log exceeds its limit, the store closes the oldest view.
 """
 
 from collections import deque
@@ -19,16 +19,16 @@ Pair = tuple[bytes, bytes]
 
 UNDO_DROPPED_PER_WRITE = 16
 UNDO_OVERHEAD_BYTES = 300
-"""The approximate memory for one note, in addition to its key and value."""
+"""Approximate memory overhead per undo record, on top of its key and value."""
 
 
 def next_page(
     walk: Iterable[tuple[bytes, bytes | None]], bytes_max: int = SCAN_PAGE_BYTES, pairs_max: int = SCAN_PAGE_PAIRS
 ) -> tuple[list[Pair], bytes | None]:
-    """Return the next pairs of a walk, up to and including the one that reaches a limit, and the last key examined.
+    """Return a walk's next pairs, up to and including the one that reaches a limit, and the last key examined.
 
-    The latter is None at the end of the walk. A page may be short or empty although more follow: the limit of examined
-    keys includes those without a value, which were removed, or added after a cut.
+    That key is None once the walk is exhausted. A page may be short or empty even though more pairs follow: the limit
+    on examined keys also counts keys that are deleted, or newer than the read view.
     """
     pairs: list[Pair] = []
     size = 0
@@ -42,7 +42,7 @@ def next_page(
 
 
 class ReadView:
-    """The pairs with start <= key <= end at the moment when it was taken, read page by page. Close it when done."""
+    """A point-in-time view of the pairs with start <= key <= end, read page by page. Close it when done."""
 
     def __init__(self, store: "MemoryStore", start: bytes, end: bytes, version: int) -> None:
         self._store = store
@@ -55,9 +55,9 @@ class ReadView:
         """Whether the last page has been read."""
 
     def page(self, bytes_max: int = SCAN_PAGE_BYTES, pairs_max: int = SCAN_PAGE_PAIRS) -> list[Pair]:
-        """Return the `next_page`. Raises ScanExpired if the store closed this cut to free memory."""
+        """Return the next page. Raises ScanExpired if the store has closed this view to free memory."""
         if not self.open:
-            raise ScanExpired("this scan was ended to free memory; scan again")
+            raise ScanExpired("this scan was cancelled to free memory; scan again")
         if self.done:
             return []
         walk = self._store._walk(self._next, self._end, self._inclusive, self.version)
@@ -69,25 +69,25 @@ class ReadView:
         return pairs
 
     def close(self) -> None:
-        """Let the store drop what it keeps for this cut. Closing it twice is allowed."""
+        """Release this view's undo records. Idempotent."""
         if self.open:
             self.open = False
             self._store._closed(self)
 
 
 class MemoryStore:
-    """The pairs of a replica that keeps them only in memory."""
+    """The pairs of an in-memory replica."""
 
     waiting_bytes = waiting_pairs = 0
-    """Changes that are not on disk yet: always 0, since there is no disk."""
+    """Unflushed changes: always 0, since there is no disk."""
 
     def __init__(self, undo_bytes_max: int = SCAN_UNDO_BYTES_MAX) -> None:
         self._live: dict[bytes, bytes] = {}
         self._keys: SortedList = SortedList()
         self._version = 0
-        self._views: deque[ReadView] = deque()  # oldest first, so by version
-        self._replaced: SortedDict = SortedDict()  # key -> [(version, old value or None), ...], versions rising
-        self._undo_log: deque[tuple[int, bytes, int]] = deque()  # (version, key, bytes), versions rising
+        self._views: deque[ReadView] = deque()  # oldest first, hence ordered by version
+        self._replaced: SortedDict = SortedDict()  # key -> [(version, old value or None), ...], by version
+        self._undo_log: deque[tuple[int, bytes, int]] = deque()  # (version, key, bytes), by version
         self._undo_bytes = 0
         self._undo_bytes_max = undo_bytes_max
 
@@ -95,18 +95,18 @@ class MemoryStore:
         return len(self._live)
 
     def count(self, start: bytes, end: bytes) -> int:
-        """Return the number of keys from `start` to `end`, both included."""
+        """Return the number of keys from `start` to `end` inclusive."""
         return int(self._keys.bisect_right(end) - self._keys.bisect_left(start))
 
     def freeze(self) -> dict[bytes, bytes | None]:
-        """Return the changes for the next commit, as `OverlaidPairs` does: none, since there is no store on disk."""
+        """Return the changes for the next flush, like `OverlaidPairs.freeze`: none, since there is no disk."""
         return {}
 
     def thaw(self) -> None:
-        """Do nothing at the end of a commit."""
+        """Do nothing: nothing was frozen."""
 
     def forget(self) -> None:
-        """Fail: a replica in memory has no peer that could send it a snapshot."""
+        """Fail: an in-memory replica has no peer that could send it a snapshot."""
         raise AssertionError("a replica in memory cannot install a snapshot")
 
     def get(self, key: bytes) -> bytes | None:
@@ -127,7 +127,7 @@ class MemoryStore:
         self._live[key] = value
 
     def delete(self, key: bytes) -> bool:
-        """Remove `key` if it exists. Return whether it existed."""
+        """Delete `key`. Return whether it existed."""
         old = self._live.pop(key, None)
         if old is None:
             return False
@@ -139,18 +139,19 @@ class MemoryStore:
     def walk(
         self, start: bytes = b"", before: bytes | None = None, reverse: bool = False
     ) -> Generator[Pair, None, None]:
-        """Return the pairs with start <= key < before, in order or in reverse order. None as `before` is no limit.
+        """Yield the pairs with start <= key < before, in ascending or descending order. A `before` of None is
+        unbounded.
 
-        Nothing may be applied until the reader has closed this generator.
+        Nothing may be applied until the generator is closed.
         """
         live = self._live
         return ((key, live[key]) for key in self._keys.irange(start, before, (True, False), reverse))
 
     pairs = walk
-    """The same here. `OverlaidPairs.walk` differs: it also returns removed keys."""
+    """Identical to `walk` here, whereas `OverlaidPairs.walk` also yields deleted keys."""
 
     def read_view(self, start: bytes, end: bytes) -> ReadView:
-        """Return all pairs with start <= key <= end, as they are now."""
+        """Open a view of the current pairs with start <= key <= end."""
         view = ReadView(self, start, end, self._version)
         self._views.append(view)
         return view
@@ -158,7 +159,7 @@ class MemoryStore:
     def _record_undo(self, key: bytes, old: bytes | None) -> None:
         records = self._replaced.setdefault(key, [])
         if records and records[-1][0] > self._views[-1].version:
-            return  # every open cut reads that note or an older one
+            return  # Every open view reads that record or an older one.
         self._version += 1
         size = UNDO_OVERHEAD_BYTES + len(key) + len(old or b"")
         records.append((self._version, old))
@@ -175,16 +176,16 @@ class MemoryStore:
             self._replaced, self._undo_log, self._undo_bytes = SortedDict(), deque(), 0
 
     def _drop_undo(self, count: int) -> bool:
-        """Drop up to `count` notes that no open cut needs. Return whether there were any.
+        """Drop up to `count` undo records that no open view needs. Return whether any were dropped.
 
-        Each write drops a few. Closing a cut does not drop them all at once, since there may be hundreds of thousands.
+        The work is amortised over writes rather than done when a view closes, since there may be hundreds of thousands.
         """
         oldest = self._views[0].version if self._views else self._version
         dropped = False
         while count and self._undo_log and self._undo_log[0][0] <= oldest:
             version, key, size = self._undo_log.popleft()
             records = self._replaced[key]
-            assert records[0][0] == version, "notes of a key are dropped in the order in which they were made"
+            assert records[0][0] == version, "a key's undo records are dropped oldest first"
             del records[0]
             if not records:
                 del self._replaced[key]
@@ -194,7 +195,7 @@ class MemoryStore:
         return dropped
 
     def _walk(self, start: bytes, end: bytes, inclusive: bool, version: int) -> Iterator[tuple[bytes, bytes | None]]:
-        """Return the keys from `start` (`start` itself only if `inclusive`) to `end`, with their values at `version`.
+        """Yield the keys from `start` (only if `inclusive`) to `end`, with their values at `version`.
 
         The value is None for a key that did not exist then. The store must not change during the iteration.
         """
@@ -214,7 +215,7 @@ class MemoryStore:
 
 
 def _merged(left: Iterator[bytes], right: Iterator[bytes]) -> Iterator[bytes]:
-    """Merge two ascending sequences into one that contains each key once."""
+    """Merge two ascending sequences, without duplicates."""
     a, b = next(left, None), next(right, None)
     while a is not None and b is not None:
         if a < b:

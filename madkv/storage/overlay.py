@@ -1,10 +1,10 @@
-"""Applied writes that are not yet flushed to LMDB, and reads that see them together with the stored pairs.
+"""The overlay: a memtable of applied writes that are not yet flushed to LMDB, merged with the store on reads.
 
-An operation is applied to an overlay in memory as soon as it is committed; after a crash, the log on disk still has it.
-From time to time one LMDB commit writes the whole overlay. `freeze` sets the overlay aside for that commit and begins a
-new one; `thaw` drops the old one when the commit has ended. So a read looks at three layers, newest first: the writes
-applied since `freeze`, those that are being committed, and the store. It must not skip the second one: those writes are
-in the store only after the commit, and a reader cannot know whether the store already shows them.
+An operation is applied to the in-memory overlay as soon as it is committed; after a crash it is replayed from the log.
+Periodically, one LMDB commit flushes the whole overlay. `freeze` sets the overlay aside for that commit and starts a
+new one, and `thaw` drops it once the commit has finished. A read therefore consults three layers, newest first: the
+active overlay, the frozen overlay and the store. It must not skip the frozen one, since a reader cannot tell whether
+its LMDB transaction already includes the flush.
 """
 
 from bisect import bisect_left, insort
@@ -16,21 +16,21 @@ from madkv.storage.batch import Table
 from madkv.storage.empty import EmptyRanges
 
 PAIR_OVERHEAD_BYTES = 200
-"""The approximate memory for one pair in an overlay, in addition to its key and value."""
+"""Approximate memory overhead per pair in an overlay, on top of its key and value."""
 FEW_KEYS = 64
-"""Up to this many new keys are inserted into the sorted list one by one, which is faster than to sort it again."""
+"""Up to this many new keys are inserted into the sorted list individually, which is faster than re-sorting it."""
 TOMBSTONE_RUN = 32
-"""After so many removed keys in a row, a walk notes that it has passed them. Fewer are passed as fast as noted."""
+"""A walk records a run of tombstones once it is this long. Shorter runs are as cheap to rescan as to record."""
 
 
 Walk = Generator[tuple[bytes, bytes | None], None, None]
-"""Keys in order with their values. The value is None if the key was removed, or if an overlay has the value."""
+"""Keys in order, with their values. A value is None if the key is deleted, or if an overlay supersedes it."""
 Changed = tuple[Container[bytes], Container[bytes]]
-"""The keys in both overlays."""
+"""The keys of each of the two overlays."""
 
 
 class PairStore(Protocol):
-    """The store under the overlays."""
+    """The store beneath the overlays."""
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of a key, or None."""
@@ -39,15 +39,15 @@ class PairStore(Protocol):
         """Return whether a key exists, without reading its value."""
 
     def walk(self, start: bytes, before: bytes | None, reverse: bool, changed: Changed) -> Walk:
-        """Return the keys with start <= key < before, and their values. None as `before` stands for no end.
+        """Yield the keys with start <= key < before, and their values. A `before` of None means unbounded.
 
-        The values of `changed` keys are not read: they are None.
+        The values of `changed` keys are not read, and are yielded as None.
         """
 
     def open_pairs(self) -> tuple[Iterator[tuple[bytes, bytes]], Callable[[], None]]:
-        """Return all pairs as they are now, in key order, and what releases the store's state.
+        """Return all current pairs in key order, and a function that closes the read transaction.
 
-        Later commits do not change them. Any thread may read them, until the state is released.
+        Later commits do not affect the pairs. Any thread may read them until the transaction is closed.
         """
 
 
@@ -58,22 +58,22 @@ class _Overlay:
 
     def __init__(self) -> None:
         self.values: dict[bytes, bytes | None] = {}
-        """None for a key that was removed."""
+        """None is a tombstone."""
         self.has_removed = False
-        """Whether any key was ever removed here."""
-        self._keys: list[bytes] = []  # sorted; without the keys that were added after the last scan
+        """Whether this overlay has ever held a tombstone."""
+        self._keys: list[bytes] = []  # sorted; lacks the keys added since the last scan
 
     def drop(self, key: bytes) -> None:
-        """Drop the change of a key."""
+        """Discard the change to a key."""
         del self.values[key]
         at = bisect_left(self._keys, key)
         if at < len(self._keys) and self._keys[at] == key:
             del self._keys[at]
 
     def keys(self, start: bytes, before: bytes | None, reverse: bool) -> Iterator[bytes]:
-        """Return the keys with start <= key < before, in order or in reverse order.
+        """Return the keys with start <= key < before, in ascending or descending order.
 
-        They are sorted here and not when they are added, since most overlays are never scanned.
+        Keys are sorted lazily, since most overlays are never scanned.
         """
         keys = self._keys
         added = islice(reversed(self.values), len(self.values) - len(keys))
@@ -88,21 +88,21 @@ class _Overlay:
 
 
 class OverlaidPairs:
-    """The pairs as of the last applied operation: those of a store, under the changes that it does not have yet."""
+    """The pairs as of the last applied operation: the store's pairs, overlaid with the unflushed changes."""
 
     def __init__(self, store: PairStore) -> None:
         self._store = store
         self._filling = _Overlay()
         self._frozen = _Overlay()
         self.waiting_bytes = 0
-        """The approximate size of the changes that no commit has taken yet."""
-        # Removed keys stay in the overlays, and in the store, until they are committed. A thousand transactions in one
-        # entry may read the same range, so each row of removed keys must be passed only once.
+        """Approximate size of the changes that await the next flush."""
+        # Deleted keys remain in the overlays and in the store until they are flushed. A thousand transactions in one
+        # entry may read the same range, so each run of tombstones must be traversed only once.
         self._empty = EmptyRanges()
 
     @property
     def waiting_pairs(self) -> int:
-        """Return the number of changes that no commit has taken yet."""
+        """Number of changes that await the next flush."""
         return len(self._filling.values)
 
     def get(self, key: bytes) -> bytes | None:
@@ -113,7 +113,7 @@ class OverlaidPairs:
         return self._store.get(key)
 
     def exists(self, key: bytes) -> bool:
-        """Return whether `key` exists. This reads no value from the store, since a value may be long."""
+        """Return whether `key` exists, without reading its possibly long value from the store."""
         if key in (changes := self._filling.values) or key in (changes := self._frozen.values):
             return changes[key] is not None
         return self._store.exists(key)
@@ -130,12 +130,12 @@ class OverlaidPairs:
             self._empty.take_out(key)
 
     def delete(self, key: bytes) -> bool:
-        """Remove `key` if it exists. Return whether it existed."""
+        """Delete `key`. Return whether it existed."""
         if not self.exists(key):
             return False
         filling = self._filling
         if key in filling.values and key not in self._frozen.values and not self._store.exists(key):
-            # It has come and gone since the last commit, as in a queue. Scans would have to pass all such keys.
+            # Created and deleted since the last flush, as in a queue. A tombstone would only slow down scans.
             self.waiting_bytes -= PAIR_OVERHEAD_BYTES + len(key) + len(filling.values[key] or b"")
             filling.drop(key)
         else:
@@ -145,22 +145,22 @@ class OverlaidPairs:
         return True
 
     def walk(self, start: bytes = b"", before: bytes | None = None, reverse: bool = False) -> Walk:
-        """Return the keys with start <= key < before, and their values, in order or in reverse order.
+        """Yield the keys with start <= key < before and their values, in ascending or descending order.
 
-        None as `before` stands for no end. A removed key may still appear, with None as its value. So a reader can
-        limit the number of keys that it looks at, and not only the number of pairs. Nothing may be applied until the
-        reader has closed this generator.
+        A `before` of None means unbounded. A deleted key may be yielded with the value None, so that the reader can
+        bound the number of keys examined as well as the number of pairs. Nothing may be applied until the generator is
+        closed.
         """
         if self._filling.has_removed or self._frozen.has_removed:
             return self._walk_past_removed(start, before, reverse)
         return self._walk_all(start, before, reverse)
 
     def _walk_past_removed(self, start: bytes, before: bytes | None, reverse: bool) -> Walk:
-        """Do what `walk` says, but skip the removed keys that an earlier walk has passed."""
+        """Implement `walk`, skipping the tombstones that earlier walks have traversed."""
         empty = self._empty
-        near = before if reverse else start  # where the row of removed keys begins that is being passed
+        near = before if reverse else start  # the start of the current run of tombstones
         while True:
-            passed = TOMBSTONE_RUN - 1  # Note the first one at once: in a queue, it follows those of earlier walks.
+            passed = TOMBSTONE_RUN - 1  # Record the first one immediately: in a queue it extends an earlier run.
             if near is not None:
                 low, high = empty.around(near)
                 start, before = (start, low) if reverse else (high, before)
@@ -176,12 +176,12 @@ class OverlaidPairs:
                 if passed % TOMBSTONE_RUN == 0:
                     far = key if reverse else key + b"\0"
                     if far not in (empty.add(far, near) if reverse else empty.add(near, far)):
-                        break  # An earlier walk has passed the next ones.
+                        break  # An earlier walk has traversed the next ones.
             else:
                 return
 
     def _walk_all(self, start: bytes, before: bytes | None, reverse: bool) -> Walk:
-        """Return all keys of the three layers."""
+        """Merge the keys of all three layers."""
         overlays = self._frozen, self._filling
         walk = self._store.walk(start, before, reverse, (self._filling.values, self._frozen.values))
         for overlay in overlays:
@@ -196,32 +196,29 @@ class OverlaidPairs:
         return ((key, value) for key, value in self.walk(start, before) if value is not None)
 
     def read_view(self) -> "OverlayReadView":
-        """Return all pairs as they are now. Later operations do not change them.
-
-        Close the cut soon: LMDB cannot reuse free pages while it is open.
-        """
+        """Open a point-in-time view of all pairs. Close it soon: until then LMDB cannot reuse free pages."""
         return OverlayReadView(*self._store.open_pairs(), {**self._frozen.values, **self._filling.values})
 
     def freeze(self) -> Table:
-        """Return all changes since the last call, for a commit that begins now. `thaw` must follow before the next."""
-        assert not self._frozen.values, "the last commit has not ended"
+        """Return all changes since the last call, for a flush that starts now. Call `thaw` before freezing again."""
+        assert not self._frozen.values, "the previous flush has not finished"
         self._frozen, self._filling = self._filling, _Overlay()
         self.waiting_bytes = 0
         return self._frozen.values
 
     def thaw(self) -> None:
-        """Drop the changes of the last `freeze`: their commit has ended, and the store has them."""
+        """Drop the frozen changes, now that their flush has finished."""
         self._frozen, self._empty = _Overlay(), EmptyRanges()
 
     def forget(self) -> None:
-        """Drop all changes: a snapshot was installed and has replaced the store's pairs."""
+        """Drop all changes, because a snapshot has replaced the store's pairs."""
         self._filling, self._frozen = _Overlay(), _Overlay()
         self.waiting_bytes = 0
         self._empty = EmptyRanges()
 
 
 class OverlayReadView:
-    """The pairs as of one applied operation. They can be read once, on any thread, which must end before `close`."""
+    """The pairs as of one applied operation. Iterate once, on any thread, and finish before calling `close`."""
 
     def __init__(self, stored: Iterator[tuple[bytes, bytes]], close: Callable[[], None], changes: Table) -> None:
         self._stored = stored
@@ -242,7 +239,7 @@ def _overlaid(
     changes: Table,
     reverse: bool,
 ) -> Walk:
-    """Return the keys and values `under` an overlay, with the changes of the overlay applied.
+    """Merge an overlay's changes into the keys and values `under` it.
 
     The changed keys are `following` and then `keys`, in the same order as `under`.
     """

@@ -1,6 +1,6 @@
-"""The formats of records on disk. Each record begins with a checksum, which reveals damage.
+"""On-disk record formats. Every record starts with a checksum.
 
-The checksum covers the record's key, too, so a record under another key also counts as damaged.
+The checksum also covers the record's key, so a record under the wrong key counts as damaged.
 """
 
 import struct
@@ -18,8 +18,8 @@ _INDEX = struct.Struct(">Q")
 _ENTRY = struct.Struct(">QB")  # term, kind
 _VOTED_AT = 8
 _NO_MEMBERS = Configuration(frozenset())
-_HARD_STATE = struct.Struct(">QBH")  # term, 1 if a vote was given, the replica that got it
-# Snapshot index and term, applied index, generation, generation of the log, length of the first configuration.
+_HARD_STATE = struct.Struct(">QBH")  # term, 1 if a vote was cast, the replica voted for
+# Snapshot index and term, applied index, generation, log generation, length of the first configuration.
 _META = struct.Struct(">QQQBBH")
 
 
@@ -29,11 +29,11 @@ class Damaged(MadKVError):
 
 @attrs.frozen
 class Meta:
-    """Which tables are active, and which log entries they cover. Each commit writes it together with its changes.
+    """Identifies the active tables and the log entries that they cover. Written atomically with the changes to them.
 
-    `generation` selects the active tables of pairs and sessions, `log_generation` that of the log; both are 0 or 1.
-    Pairs and sessions contain the entries up to `applied_index`; `applied_configuration` has the members as of that
-    entry. The log begins after `snapshot_index`; `configuration` has the members as of that entry.
+    `generation` selects the active pairs and sessions tables, and `log_generation` the log table; each is 0 or 1. Pairs
+    and sessions reflect the entries up to `applied_index`, and `applied_configuration` is the configuration at that
+    index. The log starts after `snapshot_index`, and `configuration` is the configuration at that index.
     """
 
     snapshot_index: int = 0
@@ -46,12 +46,12 @@ class Meta:
 
 
 def seal(key: bytes, data: bytes) -> bytes:
-    """Return the record that stores `data` under `key`."""
+    """Return the checksummed record that stores `data` under `key`."""
     return _CHECKSUM.pack(zlib.crc32(data, zlib.crc32(key))) + data
 
 
 def unseal(key: bytes, record: bytes) -> bytes:
-    """Return the data of a record. Raises Damaged if its checksum is wrong."""
+    """Return a record's data. Raises Damaged on a checksum mismatch."""
     data = record[_CHECKSUM.size :]
     if len(record) < _CHECKSUM.size or _CHECKSUM.unpack_from(record)[0] != zlib.crc32(data, zlib.crc32(key)):
         raise Damaged(f"a record is damaged (key {key[:40]!r}): its checksum is wrong")
@@ -59,12 +59,12 @@ def unseal(key: bytes, record: bytes) -> bytes:
 
 
 def index_key(index: int) -> bytes:
-    """Return the key of a log entry. The keys have the same order as the indexes."""
+    """Return the key of a log entry. Keys sort in index order."""
     return _INDEX.pack(index)
 
 
 def index_of(key: bytes) -> int:
-    """Return the log index that a key stands for. Raises Damaged."""
+    """Decode a log key into its index. Raises Damaged."""
     if len(key) != _INDEX.size:
         raise Damaged(f"a key in the log is not a log index: {key[:40]!r}")
     return int(_INDEX.unpack(key)[0])
@@ -76,7 +76,7 @@ def encode_entry(entry: Entry) -> bytes:
 
 
 def decode_entry(key: bytes, record: bytes) -> Entry:
-    """Return the log entry that a record contains. Raises Damaged."""
+    """Decode a log record. Raises Damaged."""
     data = unseal(key, record)
     try:
         term, kind = _ENTRY.unpack_from(data)
@@ -86,7 +86,7 @@ def decode_entry(key: bytes, record: bytes) -> Entry:
 
 
 def operation_prefix(term: int) -> bytes:
-    """Return the bytes that stand before the payload in the data of each operation of a term."""
+    """Return the header that precedes the payload in the data of every operation entry of this term."""
     return _ENTRY.pack(term, EntryKind.OPERATION)
 
 
@@ -102,7 +102,7 @@ def decode_hard_state(data: bytes) -> HardState:
     """Decode term and vote. Raises Damaged."""
     disk = data[_HARD_STATE.size :]
     if len(data) < _HARD_STATE.size or len(disk) != (DISK_ID_BYTES if data[_VOTED_AT] else 0):
-        raise Damaged("the record of term and vote has a wrong length")
+        raise Damaged("the record of term and vote has the wrong length")
     term, voted, replica = _HARD_STATE.unpack_from(data)
     state = HardState(term, Member(replica, disk) if voted else None)
     if encode_hard_state(state) != data:
@@ -111,14 +111,14 @@ def decode_hard_state(data: bytes) -> HardState:
 
 
 def encode_meta(meta: Meta) -> bytes:
-    """Encode the numbers, then the two configurations."""
+    """Encode the numeric fields, followed by the two configurations."""
     configuration = meta.configuration.encode()
     numbers = (meta.snapshot_index, meta.snapshot_term, meta.applied_index, meta.generation, meta.log_generation)
     return _META.pack(*numbers, len(configuration)) + configuration + meta.applied_configuration.encode()
 
 
 def decode_meta(data: bytes) -> Meta:
-    """Decode what `encode_meta` returned. Raises Damaged."""
+    """Decode the output of `encode_meta`. Raises Damaged."""
     try:
         snapshot_index, snapshot_term, applied_index, generation, log_generation, length = _META.unpack_from(data)
         at = _META.size + length

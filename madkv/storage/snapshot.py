@@ -1,8 +1,7 @@
-"""The format in which a leader sends a snapshot: pairs and sessions of one applied index, in pieces of limited size.
+"""The snapshot wire format: the pairs and sessions at one applied index, in chunks of bounded size.
 
-A piece is a sequence of records: table (1 byte), key length (2), value length (4), key, value. Offsets count bytes from
-the beginning of the snapshot. Each piece is made when it is needed, so neither side ever has the whole snapshot in
-memory.
+A chunk is a sequence of records: table (1 byte), key length (2), value length (4), key, value. Offsets are in bytes
+from the start of the snapshot. Chunks are built on demand, so neither side ever holds the whole snapshot in memory.
 """
 
 import struct
@@ -16,8 +15,9 @@ from madkv.raft.configuration import Configuration
 
 CHUNK_BYTES = 1 * MIB
 CHUNK_RECORDS = 4096
-"""Limits the time to make a piece: one of CHUNK_BYTES could have tens of thousands of small records, and the leader
-answers no calls meanwhile."""
+"""Bounds the time to build a chunk, during which the leader serves no requests. CHUNK_BYTES alone would allow tens of
+thousands of small records.
+"""
 PAIRS = 0
 SESSIONS = 1
 _RECORD = struct.Struct(">BHI")
@@ -28,19 +28,19 @@ Record = tuple[int, bytes, bytes]
 
 @attrs.frozen
 class SnapshotHead:
-    """Describes a snapshot: it covers the log up to entry `last_index`, which has the term `last_term`."""
+    """A snapshot's metadata. It covers the log up to the entry with `last_index` and `last_term`."""
 
     last_index: int
     last_term: int
     configuration: Configuration
     stream: tuple[int, int] = (0, 0)
-    """The leader's term, and the number of this stream. Pieces of different streams do not fit together."""
+    """The leader's term and the stream number. Chunks of different streams cannot be combined."""
     level: int = 1
     """The format level of the state."""
 
 
 class SnapshotReader:
-    """Divides a snapshot into pieces. `chunk` is the current one, until `next` is called."""
+    """Splits a snapshot into chunks. `chunk` holds the current one until `next` is called."""
 
     def __init__(
         self,
@@ -49,9 +49,9 @@ class SnapshotReader:
         chunk_bytes: int | None = None,
         close: Callable[[], None] = lambda: None,
     ) -> None:
-        """Prepare the first piece of the `tables` (pairs, then sessions), which must not change until `close`.
+        """Build the first chunk of `tables` (pairs, then sessions), which must not change until `close`.
 
-        A piece ends with the record that reaches `chunk_bytes` (CHUNK_BYTES by default) or CHUNK_RECORDS.
+        A chunk is complete with the record that reaches `chunk_bytes` (default CHUNK_BYTES) or CHUNK_RECORDS.
         """
         self.head = head
         self.close = close
@@ -59,14 +59,14 @@ class SnapshotReader:
         self._records = ((number, *record) for number, records in enumerate(tables) for record in records)
         self._lookahead = next(self._records, None)
         self.offset = 0
-        """Where the current piece begins."""
+        """Offset of the current chunk."""
         self.chunk = b""
         self.done = False
-        """Whether the current piece is the last."""
+        """Whether the current chunk is the last."""
         self._fill()
 
     def next(self) -> None:
-        """Prepare the next piece."""
+        """Build the next chunk."""
         assert not self.done
         self.offset += len(self.chunk)
         self._fill()
@@ -84,15 +84,15 @@ class SnapshotReader:
 
 
 def records_of(chunk: bytes) -> Iterator[Record]:
-    """Return the records in a piece. Raises ProtocolError if it is malformed."""
+    """Yield the records in a chunk. Raises ProtocolError if it is malformed."""
     position = 0
     while position < len(chunk):
         if position + _RECORD.size > len(chunk):
-            raise ProtocolError("a piece of a snapshot ends in the middle of a record")
+            raise ProtocolError("a snapshot chunk ends in the middle of a record")
         table, key_length, value_length = _RECORD.unpack_from(chunk, position)
         key_at = position + _RECORD.size
         value_at = key_at + key_length
         position = value_at + value_length
         if table not in (PAIRS, SESSIONS) or not 0 < key_length <= KEY_BYTES_MAX or position > len(chunk):
-            raise ProtocolError("a piece of a snapshot contains an invalid record")
+            raise ProtocolError("a snapshot chunk contains an invalid record")
         yield table, chunk[key_at:value_at], chunk[value_at:position]

@@ -1,4 +1,4 @@
-"""What is kept in memory about a store, and how commits change it: indexes, terms and configurations."""
+"""A store's in-memory metadata (indexes, terms and configurations), and how commits update it."""
 
 import attrs
 
@@ -15,7 +15,7 @@ class StoredState(LogIndex):
     """The state as of the last commit for which `written` or `installed` was called."""
 
     def __init__(self, hard_state: HardState, meta: Meta) -> None:
-        """Begin with an empty log. `append` the entries on disk."""
+        """Start with an empty log. The subclass then appends the entries on disk."""
         super().__init__(meta.snapshot_index, meta.snapshot_term, meta.configuration)
         self.hard_state = hard_state
         self._meta = self._prepared = meta
@@ -24,11 +24,11 @@ class StoredState(LogIndex):
 
     @property
     def applied_index(self) -> int:
-        """The last entry that the tables of pairs and sessions include."""
+        """The last entry that the pairs and sessions tables reflect."""
         return self._meta.applied_index
 
     def written(self, batch: Batch) -> None:
-        """Adopt the changes of a batch. Call this on the reactor's thread after `write`."""
+        """Update the in-memory state for a batch. Call this on the reactor thread after `write`."""
         self.release_reader()
         if batch.hard_state is not None:
             self.hard_state = batch.hard_state
@@ -39,17 +39,17 @@ class StoredState(LogIndex):
             self.compact(batch.compact_to)
 
     def release_reader(self) -> None:
-        """Release the state that was read from. The next read sees what was committed meanwhile."""
-        raise AssertionError("subclasses know what they read from")
+        """Close the current read transaction, so that the next read sees later commits."""
+        raise AssertionError("implemented by subclasses")
 
     def compaction_target(self, wanted: int) -> int | None:
-        """Return how far the log can be cut if `wanted` is the goal, or None if there is nothing to cut."""
+        """Return the highest safe compaction point up to `wanted`, or None if there is nothing to compact."""
         target = min(wanted, self.applied_index)
         return target if target > self.snapshot_index else None
 
     @staticmethod
     def _layout_for(batch: Batch) -> int:
-        """Return the highest format level in a batch. The directory must name it before any of the batch is on disk."""
+        """Return the highest format level in a batch. The directory must record it before the batch is written."""
         level = 1
         for entry in batch.entries:
             if entry.kind is EntryKind.LEVEL:
@@ -57,9 +57,9 @@ class StoredState(LogIndex):
         return level
 
     def _prepare(self, batch: Batch) -> Meta:
-        """Return the Meta that is valid after a batch, and keep it for `written`. `write` begins with this.
+        """Compute the Meta that results from a batch, and keep it for `written`. This is the first step of `write`.
 
-        The assertions find contradictions before they are on disk.
+        The assertions catch inconsistencies before they reach the disk.
         """
         meta, entries = self._meta, batch.entries
         last_index = self.last_index
@@ -69,28 +69,28 @@ class StoredState(LogIndex):
             last_index = entries[-1].index
             index, term = first, self.term_of(first - 1) or 0
             for entry in entries:
-                assert entry.index == index, "entries are written in the order of their indexes"
-                assert entry.term >= term, "terms never go back in a log"
+                assert entry.index == index, "entries are written in index order"
+                assert entry.term >= term, "terms never decrease in a log"
                 index, term = index + 1, entry.term
         if batch.applied_index is not None:
             assert meta.applied_index <= batch.applied_index <= last_index, "the log covers what was applied"
             meta = attrs.evolve(meta, applied_index=batch.applied_index)
             meta = attrs.evolve(meta, applied_configuration=self._configuration_after(batch, batch.applied_index))
         else:
-            assert not batch.pairs and not batch.sessions, "tables come with the index that they go up to"
+            assert not batch.pairs and not batch.sessions, "table changes require an applied index"
         if batch.compact_to is not None:
-            assert self.snapshot_index <= batch.compact_to <= self.applied_index, "the log is cut where data covers it"
-            cut_term = self.term_of(batch.compact_to)
-            assert cut_term is not None
+            assert self.snapshot_index <= batch.compact_to <= self.applied_index, "only flushed entries are compacted"
+            snapshot_term = self.term_of(batch.compact_to)
+            assert snapshot_term is not None
             configuration = self.configuration_at(batch.compact_to)
             meta = attrs.evolve(
-                meta, snapshot_index=batch.compact_to, snapshot_term=cut_term, configuration=configuration
+                meta, snapshot_index=batch.compact_to, snapshot_term=snapshot_term, configuration=configuration
             )
         self._prepared = meta
         return meta
 
     def _configuration_after(self, batch: Batch, index: int) -> Configuration:
-        """Return the configuration at `index` when the batch is in the log."""
+        """Return the configuration at `index` once the batch is in the log."""
         for entry in reversed(batch.entries):
             if entry.index <= index and entry.kind is EntryKind.CONFIGURATION:
                 return Configuration.decode(entry.payload)
@@ -98,7 +98,7 @@ class StoredState(LogIndex):
         return self.configuration_at(min(index, before))
 
     def installed(self, head: SnapshotHead) -> None:
-        """Adopt the changes of `install`. Call this on the reactor's thread. The old generation is removed later."""
+        """Update the in-memory state after `install`, on the reactor thread. The old generation is deleted later."""
         keeps_log = self._keeps_log(head)
         self._meta = self._meta_with(head)
         if keeps_log:
@@ -120,8 +120,8 @@ class StoredState(LogIndex):
         )
 
     def _keeps_log(self, head: SnapshotHead) -> bool:
-        """Return whether entries after the snapshot stay, because the log contains its last entry.
+        """Return whether the log contains the snapshot's last entry.
 
-        They may have been acknowledged (section 7).
+        If so, later entries are retained, since they may have been acknowledged (section 7).
         """
         return self.term_of(head.last_index) == head.last_term

@@ -1,8 +1,8 @@
-"""The storage of a single server in memory: it remembers indexes, term and vote, and stores no data.
+"""Storage for a single in-memory server: tracks indexes and the hard state, but stores no data.
 
-The data is elsewhere. Raft keeps entries that are not applied yet in its own memory; only peers would ask for older
-ones, and a group of one has no peers. The pairs are in a MemoryStore, and the sessions in the state machine. A restart
-begins with an empty server, so there is nothing to read back.
+Raft keeps unapplied entries in its own memory, and only peers would need older ones, which a single-member group does
+not have. The pairs are in a MemoryStore and the sessions in the state machine. A restarted server is empty, so nothing
+is ever read back.
 """
 
 from typing import Any
@@ -14,7 +14,7 @@ from madkv.storage.batch import Batch
 
 
 class VolatileStorage:
-    """Takes the place of DurableStorage for the only member of a group. Its memory does not grow."""
+    """Replaces DurableStorage in a single-member group. Uses constant memory."""
 
     snapshot_index = 0
     snapshot_term = 0
@@ -22,17 +22,17 @@ class VolatileStorage:
     has_long_values = False
 
     def __init__(self, member: Member) -> None:
-        """Begin a new group with an empty log."""
+        """Start a new group with an empty log."""
         self.hard_state = HardState()
         self.configurations = [(0, Configuration(frozenset((member,))))]
         self.last_index = 0
         self.applied_index = 0
 
     def write(self, batch: Batch) -> None:
-        """Do nothing: the data is in memory already."""
+        """Do nothing: the data is already in memory."""
 
     def written(self, batch: Batch) -> None:
-        """Note the batch's indexes, term and vote."""
+        """Record the batch's indexes and hard state."""
         if batch.entries:
             assert batch.entries[0].index == self.last_index + 1, "the log of a group of one only grows"
             self.last_index = batch.entries[-1].index
@@ -43,15 +43,15 @@ class VolatileStorage:
             self.applied_index = batch.applied_index
 
     def sessions(self) -> list[tuple[bytes, bytes]]:
-        """Return the state of a new group. It has the latest format level, since it has no other members."""
+        """Return a new group's state, at the latest format level since there are no other members to wait for."""
         return [(LEVEL_KEY, encode_level(LATEST))]
 
     def compaction_point(self, entries_kept: int, bytes_kept: int) -> int:
-        """Return 0: there is no stored log to shorten."""
+        """Return 0: there is no stored log to compact."""
         return 0
 
     def compaction_target(self, wanted: int) -> int | None:
-        """Return None: there is no log to shorten."""
+        """Return None: there is no stored log to compact."""
         return None
 
     def release_reader(self) -> None:
@@ -61,7 +61,7 @@ class VolatileStorage:
         """Do nothing: there are no files."""
 
     def entries(self, *_: Any, **__: Any) -> Any:
-        """Fail: only a peer could need this, or send it."""
+        """Fail: these operations require a peer."""
         raise AssertionError("a group of one has no peers")
 
     term_of = open_snapshot = stage = install = installed = entries

@@ -128,7 +128,7 @@ def test_a_directory_that_is_in_use(cluster: Cluster, node: str) -> None:
     path = cluster.directory(cluster.shape.node(node))
     line = refusal(command(cluster, node, path, **elsewhere() if node == "s0.1" else {}))
     process = rf"process {cluster.process(cluster.shape.node(node)).pid} \(.+\)"
-    assert re.match(f"the directory {re.escape(str(path))} is in use by {process}: this node runs already", line)
+    assert re.match(f"the directory {re.escape(str(path))} is in use by {process}: this node is already running", line)
 
 
 def test_a_partition_and_a_replica_that_there_are_not(cluster: Cluster, blank: Path) -> None:

@@ -99,7 +99,7 @@ def test_a_file_that_was_cut_short(store: Path) -> None:
         os.truncate(store / DATA_FILE, size)
         done = madkv("check", store)
         assert (done.returncode, done.stderr) == (1, "")
-        assert "was cut short" in done.stdout or "cannot be opened" in done.stdout
+        assert "is truncated" in done.stdout or "cannot be opened" in done.stdout
 
 
 def test_a_page_whose_reading_ends_the_process(store: Path) -> None:

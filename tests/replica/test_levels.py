@@ -14,7 +14,7 @@ from madkv.operate import admin, groups
 from madkv.operate.groups import Groups
 from madkv.partitions import MANAGERS, PartitionMap
 from madkv.raft.configuration import Configuration
-from madkv.replica.group_level import BEGIN_SECONDS_MAX, GroupLevel
+from madkv.replica.group_level import INITIALISE_SECONDS_MAX, GroupLevel
 from madkv.replica.interfaces import Tuning
 from madkv.state.operations import RaiseLevel
 from madkv.status import health
@@ -160,7 +160,7 @@ def test_a_new_group_with_an_old_member_begins_a_little_later() -> None:
     members, then = Members(2, 1), []
     assert not members.is_initialised(lambda: then.append(members.gate.level))
     assert not members.is_initialised(then.clear), "it waits for the first look"
-    members.clock.pump([0.1] * int(10 * BEGIN_SECONDS_MAX + 10))
+    members.clock.pump([0.1] * int(10 * INITIALISE_SECONDS_MAX + 10))
     assert then == [1]
     assert members.is_initialised(then.clear)
     assert members.clock.getDelayedCalls() == []

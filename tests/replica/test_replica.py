@@ -11,7 +11,7 @@ from madkv.raft.core import Role
 from madkv.raft.messages import Append, Heartbeat
 from madkv.ranges import KeyRange, Ownership
 from madkv.replica.group_level import GroupLevel
-from madkv.replica.interfaces import PATIENCE_SECONDS
+from madkv.replica.interfaces import BROADCAST_AFTER_SECONDS
 from madkv.state.operations import OpenSession, Own
 from madkv.wire.transactions import encode_number
 from madkv.wire.writes import RAISE_TOKEN, SWAP, single
@@ -112,7 +112,7 @@ class ProposeTest(ReplicaTestCase):
             answers = leader.propose(put(b"k", b"v"))
             group.settle()
             self.assertEqual(answers, [], f"only {gone} was asked")
-            group.clock.advance(PATIENCE_SECONDS)
+            group.clock.advance(BROADCAST_AFTER_SECONDS)
             group.settle()
             self.assertEqual(answers, [True])
             group.cut = set()
@@ -126,7 +126,7 @@ class ProposeTest(ReplicaTestCase):
         leader.disk.is_quick = False
         first = leader.propose(put(b"first", b"v"))
         group.settle()
-        group.clock.advance(PATIENCE_SECONDS)
+        group.clock.advance(BROADCAST_AFTER_SECONDS)
         group.settle()
         self.assertEqual(first, [False])
         for number in range(5):

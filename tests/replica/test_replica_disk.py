@@ -44,7 +44,9 @@ class DiskTest(ReplicaTestCase):
             self.assertEqual(told, ["the disk is slow: a commit took 6.1 s, and writes wait for it"])
             machine.propose(put(b"k", b"v"))
             group.tick(SLOW_TICKS_MAX + 100)
-        self.assertEqual([formatEvent(each) for each in lines][1:], ["the disk hangs: it has done nothing for 25 s"])
+        self.assertEqual(
+            [formatEvent(each) for each in lines][1:], ["the disk is hung: it has made no progress for 25 s"]
+        )
 
     def test_tables_follow_when_many_bytes_wait(self) -> None:
         group = self.make(1, flush_bytes=1000)

@@ -254,7 +254,7 @@ def test_a_log_that_does_not_fit_its_snapshot(tmp_path: Path) -> None:
     change_table(path, b"log.0", {index_key(4): encode_entry(entry(4, term=1))})
     assert damage(path) == [
         "log.0: terms decrease (once: entry 4 has term 1, after term 2)",
-        "log.0: entry 4 has term 1, and the snapshot that it ends 2",
+        "log.0: entry 4 has term 1, but the snapshot's last term is 2",
     ]
     change_table(path, b"log.0", {index_key(4): good[index_key(4)], **{index_key(at): None for at in range(4, 10)}})
     assert "log.0: ends with entry 3, before the snapshot's 4" in damage(path)
@@ -265,8 +265,8 @@ def test_a_log_that_does_not_fit_its_snapshot(tmp_path: Path) -> None:
     [
         ({HARD_STATE_KEY: None}, ["meta: has no hard_state"]),
         ({IDENTITY_KEY: None}, ["meta: has no identity"]),
-        (sealed(HARD_STATE_KEY, b"x"), ["meta: the record of term and vote has a wrong length"]),
-        (sealed(b"more", b"x"), ["meta: a record that is not MadKV's (once: key b'more')"]),
+        (sealed(HARD_STATE_KEY, b"x"), ["meta: the record of term and vote has the wrong length"]),
+        (sealed(b"more", b"x"), ["meta: unknown record (once: key b'more')"]),
         (sealed(IDENTITY_KEY, b"{}"), ["meta: the identity cannot be read"]),
         ({META_KEY: None}, ["meta: has no meta"]),
         ({META_KEY: b"x"}, ["meta: a record is damaged: its checksum is wrong (once: key b'meta')"]),
@@ -281,7 +281,7 @@ def test_without_meta_all_records_are_looked_at(path: Path) -> None:
     change_table(path, b"meta", {META_KEY: None})
     change_table(path, b"sessions.0", {b"s1": b"damaged"})
     report = look(path)
-    assert "not known" in report.notes[0]
+    assert "are unknown" in report.notes[0]
     assert [each.what for each in report.damage.values()][1:] == [
         "sessions.0: a record is damaged: its checksum is wrong"
     ]
@@ -309,7 +309,7 @@ def test_tables_that_are_missing_or_nobodys(path: Path) -> None:
             txn.drop(database)
         env.open_db(b"mine")
     assert damage(path) == [
-        "a table that is not MadKV's (once: key b'mine')",
+        "unknown table (once: key b'mine')",
         "a table is missing (once: sessions.1)",
     ]
 
@@ -328,7 +328,7 @@ def test_a_data_file_that_is_missing_empty_or_none(path: Path) -> None:
     os.truncate(path / DATA_FILE, used)
     assert damage(path) == []
     os.truncate(path / DATA_FILE, used - 1)
-    assert "was cut short" in damage(path)[0] and f"{used:,}" in damage(path)[0]
+    assert "is truncated" in damage(path)[0] and f"{used:,}" in damage(path)[0]
     (path / DATA_FILE).write_bytes(b"x" * size)
     assert "cannot be opened" in damage(path)[0]
     for gone in ("empty", "missing"):
@@ -346,7 +346,7 @@ def test_a_page_that_makes_an_older_commit_look_the_last(path: Path, page: int) 
     for bit in range(2, 8):
         number.pack_into(data, at, number.unpack_from(data, at)[0] ^ 1 << bit)
         (path / DATA_FILE).write_bytes(data)
-        assert "which is not in order" in "".join(damage(path)), bit
+        assert "which are not consecutive" in "".join(damage(path)), bit
         number.pack_into(data, at, number.unpack_from(data, at)[0] ^ 1 << bit)
 
 
@@ -454,7 +454,7 @@ def test_files_that_this_user_may_not_read_are_not_called_damaged() -> None:
         before = os.geteuid()
         os.seteuid(before or NOBODY)
         try:
-            with pytest.raises(WrongDirectory, match="may not be read by this user: run this as the user of its node"):
+            with pytest.raises(WrongDirectory, match="is not readable by this user: run this as the node's user"):
                 identify(path)
         finally:
             os.seteuid(before)

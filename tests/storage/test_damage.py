@@ -47,10 +47,10 @@ def test_a_full_disk(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
     written, _, without, new, *too_small, after = done.stdout.splitlines()
     assert re.search(r"status 1, [0-9]+ acknowledged, said 'madkv: .* a commit failed: .*disk is full\)'$", written)
-    assert without.endswith("lock.mdb cannot be made: No space left on device (its disk is full)")
+    assert without.endswith("lock.mdb cannot be created: No space left on device (its disk is full)")
     assert re.search(r"cannot use the directory \S+/new: No space left on device$", new)
     for line in too_small:
-        assert re.search(r" cannot be made: .* \(its disk (has [0-9,]+ bytes free|is full)\)$", line), line
+        assert re.search(r" cannot be created: .* \(its disk (has [0-9,]+ bytes free|is full)\)$", line), line
     assert len(too_small) == 3
     assert after.endswith("and goes on")
 

@@ -74,7 +74,7 @@ class IdentityTest(DirectoryCase):
         self.make()
         file = self.path / IDENTITY_FILE
         file.write_text(file.read_text().replace("000102", "000103"))
-        self.assertRefused(Damaged, "does not belong to this directory: it was made with another IDENTITY")
+        self.assertRefused(Damaged, "does not belong to this directory: it was created with a different IDENTITY")
 
     def test_a_directory_that_is_no_directory_or_not_ours(self) -> None:
         self.path.write_text("a file")
@@ -82,7 +82,7 @@ class IdentityTest(DirectoryCase):
         self.path.unlink()
         self.path.mkdir()
         (self.path / "thesis.tex").write_text("years of work")
-        self.assertRefused(WrongDirectory, "holds thesis.tex but no IDENTITY: it is not MadKV's")
+        self.assertRefused(WrongDirectory, "holds thesis.tex but no IDENTITY: it is not a MadKV directory")
         self.assertEqual((self.path / "thesis.tex").read_text(), "years of work")
 
 
@@ -126,9 +126,9 @@ class DamageTest(DirectoryCase):
             (0, "data.mdb is missing or empty: this replica's data is gone"),
             (100, "data.mdb cannot be opened"),
             (4096, "data.mdb cannot be opened"),
-            (5000, "data.mdb was cut short: it should have at least"),
-            (2 * 4096, "data.mdb was cut short: it should have at least"),
-            (5 * 4096, "data.mdb was cut short: it should have at least"),
+            (5000, "data.mdb is truncated: it should have at least"),
+            (2 * 4096, "data.mdb is truncated: it should have at least"),
+            (5 * 4096, "data.mdb is truncated: it should have at least"),
         ):
             data.write_bytes(whole[:cut])
             self.assertRefused(Damaged, line)
@@ -143,7 +143,7 @@ class DamageTest(DirectoryCase):
         self.assertGood()
         (self.path / IDENTITY_FILE).unlink()
         self.assertRefused(
-            WrongDirectory, "holds data.mdb but no IDENTITY: it is not MadKV's, or a part of it is missing"
+            WrongDirectory, "holds data.mdb but no IDENTITY: it is not a MadKV directory, or files are missing"
         )
 
     def test_another_replicas_data(self) -> None:
@@ -151,7 +151,7 @@ class DamageTest(DirectoryCase):
         other = Path(fresh_path(self))
         opened(other, disk=b"o" * 16).close()
         (self.path / DATA_FILE).write_bytes((other / DATA_FILE).read_bytes()[: 40 * 4096])
-        self.assertRefused(Damaged, "it was made with another IDENTITY")
+        self.assertRefused(Damaged, "it was created with a different IDENTITY")
 
     def test_another_programs_data(self) -> None:
         import lmdb
@@ -161,7 +161,7 @@ class DamageTest(DirectoryCase):
         with lmdb.open(foreign, lib_version=0) as env, env.begin(write=True) as txn:
             txn.put(b"their", b"data")
         (self.path / DATA_FILE).write_bytes(Path(foreign, DATA_FILE).read_bytes())
-        self.assertRefused(Damaged, "does not have MadKV's tables, so MadKV did not make it")
+        self.assertRefused(Damaged, "lacks MadKV's tables, so MadKV did not create it")
 
     def test_a_full_disk(self) -> None:
         with mock.patch.object(directory_module.os, "fsync", side_effect=OSError(28, "No space left on device")):

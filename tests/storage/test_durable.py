@@ -258,11 +258,11 @@ class FailureTest(StoreCase):
         """What the test before would see if the file were not kept longer: it can fail."""
         self.close()
         self.path = fresh_path(self)
-        with mock.patch.object(data_file.DataFile, "_lengthen"):
+        with mock.patch.object(data_file.DataFile, "_extend"):
             self.store = opened(self.path)
             self.assertGreater(self.removing_everything(), 0)
             self.close()
-        self.assertRaisesRegex(Damaged, "was cut short", opened, self.path)
+        self.assertRaisesRegex(Damaged, "is truncated", opened, self.path)
 
     def test_records_that_changed_are_not_taken_for_data(self) -> None:
         self.commit(entries=entries(1, 3), pairs={b"key": b"value" * 9}, sessions={b"s": b"sess" * 9}, applied_index=3)

@@ -63,7 +63,7 @@ def readonly(stage: Stage) -> None:
     """A disk that the system makes read-only because of a fault, until it is repaired."""
     # The sync under way when the system finds the fault fails with the fault itself.
     said = r": a commit failed: .*(Read-only file system|Input/output error)"
-    said_at_start = r"lock\.mdb cannot be made: Read-only file system"
+    said_at_start = r"lock\.mdb cannot be created: Read-only file system"
     disks = stage.disks
     fault = DiskFault(
         "disk read-only",

@@ -38,7 +38,7 @@ MUTATIONS: list[tuple[str, str, list[tuple[str, str]]]] = [
         "madkv/storage/state.py",
         [
             ("target = min(wanted, self.applied_index)", "target = min(wanted, self.last_index)"),
-            ('"the log is cut where data covers it"', '"x"'),
+            ('"only flushed entries are compacted"', '"x"'),
             ("<= batch.compact_to <= self.applied_index", "<= batch.compact_to <= self.last_index"),
         ],
     ),
