@@ -54,6 +54,7 @@ LAYERS = {
     "tools.harness": "attrs psutil",
     "tools.sim": "attrs sortedcontainers twisted zope",
     "tools.trace": "attrs twisted zope",
+    "tools.sim.__main__": "",
     "tools.lab": "attrs twisted",
     "tools.fixtures": "attrs twisted",
     "tools.storage": "attrs lmdb psutil",

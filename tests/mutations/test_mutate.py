@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
-from tools.mutations.__main__ import LISTS, REQUIRED, entries
+from tools.mutations.catalogue import LISTS, REQUIRED, entries
 from tools.mutations.mutation import ROOT, CheckBroken, Mistake, MistakeList, Step, Verdict, mutated, search, tests
 
 pytestmark = pytest.mark.full

@@ -19,8 +19,8 @@ from madkv.server.txn.recovery import OtherPartitions
 from madkv.server.txn.resolve import Resolver
 from madkv.state.prepared import PreparedTransactions
 from madkv.wire.two_phase import QUERY_STATUS
-from tools.sim.__main__ import be_silent
 from tools.sim.coordination import ACCOUNTS, CoordinationStorm, Worker
+from tools.sim.seeds import be_silent
 
 _answer, _settle = ServerProtocol._values_answer, OtherPartitions.settle
 

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.full
 
 PLAY = """
 import sys
-from tools.sim.__main__ import be_silent
+from tools.sim.seeds import be_silent
 from tools.sim.cluster_simulation import ClusterStorm
 
 be_silent()

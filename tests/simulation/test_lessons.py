@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from tests.needs import need
-from tools.mutations.__main__ import REQUIRED
+from tools.mutations.catalogue import REQUIRED
 from tools.mutations.lessons import LESSONS, TESTED
 from tools.mutations.mutation import ROOT
 from tools.mutations.replay import SCENES, attempt, choose, main, name_of

@@ -15,7 +15,7 @@ from tools.common.entry_point import complain, run_tool
 from tools.common.options import Parser
 from tools.lab.server import LabSite
 from tools.lab.session import BadSession, read_session
-from tools.sim.__main__ import be_silent
+from tools.sim.seeds import be_silent
 
 
 def has_display() -> bool:

@@ -22,18 +22,17 @@ from madkv.local.interrupts import interrupt_on_terminate
 from tools.common.entry_point import complain, run_tool
 from tools.common.options import Parser, whole
 from tools.common.preload import NoCompiler
-from tools.mutations.__main__ import entries
+from tools.mutations.catalogue import entries
 from tools.mutations.lessons import LESSONS, TESTED, Lesson
 from tools.mutations.mutation import copy_project, mutated
 from tools.scenes import rules
 from tools.scenes.scene import Play, Scene
 from tools.scenes.stage import LEGEND as TESTED_LEGEND
 from tools.scenes.stage import TestedPlay, record_tested
-from tools.sim.__main__ import be_silent
-from tools.sim.__main__ import main as simulate
+from tools.sim.seeds import be_silent
 from tools.trace.events import Story
 from tools.trace.promises import judge_rule
-from tools.trace.telling import add_options, record, tell
+from tools.trace.telling import add_options, record, replay_seed, tell
 from tools.trace.text import LEGEND
 
 SEEDS_TRIED = 12
@@ -147,7 +146,7 @@ def main(argv: Sequence[str]) -> int:
     if options.mistake is options.scene is options.seed is None:
         parser.error("name a seed, a mistake or a scene")
     if options.mistake is options.scene is None:
-        return simulate(["replay", *argv])
+        return replay_seed(options.seed, options)
     try:
         if options.mistake is None:
             return tell_scene(options.scene, options)

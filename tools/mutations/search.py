@@ -7,8 +7,8 @@ import signal
 import sys
 from types import FrameType
 
-from tools.sim.__main__ import attempt, be_silent
 from tools.sim.group_simulation import Outcome
+from tools.sim.seeds import attempt, be_silent
 
 SEED_SECONDS_MAX = 60
 """A simulation takes less than a second; a wrong one may never end."""

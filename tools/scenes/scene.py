@@ -17,7 +17,7 @@ from madkv.wire.writes import PUT, SWAP, Writes, single
 from tools.linearizability.checker import Verdict, check
 from tools.linearizability.history import Operation as Recorded
 from tools.sim.group import Group, Machine
-from tools.sim.versions import Upgrades
+from tools.sim.upgrades import Upgrades
 from tools.sim.world import Network, World
 
 KEY = b"k"

@@ -2,32 +2,23 @@
 
 import gc
 import multiprocessing
-import os
 import random
 import signal
 import statistics
-import sys
 import time
-import traceback
 from collections import Counter
 from collections.abc import Sequence
 from concurrent.futures import ProcessPoolExecutor, as_completed
-from typing import Any
-
-from twisted.logger import globalLogBeginner
 
 from madkv.local.interrupts import interrupt_on_terminate
 from tools.common.entry_point import run_tool
 from tools.common.options import Parser, whole
 from tools.common.transcript import Progress
-from tools.sim.cluster_simulation import ClusterStorm
-from tools.sim.coordination import CoordinationStorm
-from tools.sim.group_simulation import Outcome, Storm
-from tools.sim.growth import GrowingStorm
-from tools.trace.telling import add_options, record, tell
+from tools.sim.group_simulation import Outcome
+from tools.sim.seeds import CLUSTER_EVERY, attempt, be_silent
+from tools.trace.telling import add_options, replay_seed
 
 SEEDS_PER_TASK = 5
-CLUSTER_EVERY = 3
 FAILURES_SHOWN_MAX = 5
 MUST_HAPPEN = (
     *("leader", "candidate", "crash", "all crash", "restart", "cut off", "split", "one-way cut", "bad weather"),
@@ -77,39 +68,6 @@ MUST_HAPPEN = (
 """What must happen at least once in a long run. Otherwise the run has tested less than it claims."""
 RARE = ("answer lost",)
 """The same for a very long run."""
-
-
-def storm_of(seed: int) -> Storm | ClusterStorm:
-    """Return the simulation for a seed.
-
-    One in three has a whole cluster. In a third of these, clients also coordinate, and in another third machines join.
-    """
-    if seed % CLUSTER_EVERY:
-        return Storm(seed)
-    return (ClusterStorm, CoordinationStorm, GrowingStorm)[seed // CLUSTER_EVERY % 3](seed)
-
-
-def attempt(seed: int) -> Outcome | tuple[int, str]:
-    """Run one seed. Return its outcome, or the seed and a description of the failure."""
-    try:
-        return storm_of(seed).run(seed)
-    except Exception as error:
-        where = traceback.extract_tb(error.__traceback__)[-1]
-        return seed, f"{type(error).__name__}: {error} ({os.path.basename(where.filename)}:{where.lineno})"
-
-
-def be_silent() -> None:
-    """Suppress log lines and warnings about generators of simulated processes that were killed.
-
-    The simulation itself observes the log for failures.
-    """
-    globalLogBeginner.beginLoggingTo([], redirectStandardIO=False, discardBuffer=True)
-
-    def unraisable(what: Any) -> None:
-        if "GeneratorExit" not in str(what.exc_value):
-            sys.__unraisablehook__(what)
-
-    sys.unraisablehook = unraisable
 
 
 def begin_work() -> None:
@@ -175,20 +133,6 @@ def report(outcomes: Sequence[Outcome], seconds: float) -> None:
     print("exercised: " + ", ".join(f"{number:,} {kind}" for kind, number in sorted(total.items())))
 
 
-def replay(seed: int, options: Any) -> int:
-    """Run one seed again and print its story. Return the exit status: 0 if it has not failed."""
-    be_silent()
-    storm = storm_of(seed)
-    story, failure = record(storm, seed)
-    tell(story, f"Seed {seed}", str(seed), options)
-    if failure is None:
-        print(f"seed {seed}: no violation")
-        return 0
-    traceback.print_exception(failure)
-    print(f"seed {seed} FAILED at {storm.world.now:.4f} s: {failure}")
-    return 1
-
-
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command. Return its exit status."""
     parser = Parser(prog="sim", description=__doc__)
@@ -204,7 +148,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     options = parser.parse_args(argv)
     interrupt_on_terminate()
     if options.command == "replay":
-        return replay(options.seed, options)
+        return replay_seed(options.seed, options)
     if options.count < 1:
         running.error(f"at least one seed, not {options.count}")
     first = random.SystemRandom().randrange(10**9) if options.first is None else options.first

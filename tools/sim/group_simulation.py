@@ -18,7 +18,7 @@ from tools.linearizability.checker import Verdict, check
 from tools.linearizability.history import Operation
 from tools.sim.clients import Client
 from tools.sim.group import Group, Machine
-from tools.sim.versions import OLD_LEVELS, Upgrades
+from tools.sim.upgrades import OLD_LEVELS, Upgrades
 from tools.sim.world import Network, Weather, World
 
 SIZES = (1, 2, 3, 3, 3, 3, 4, 5, 5, 7, 9)

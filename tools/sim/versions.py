@@ -6,31 +6,16 @@ the real version would end.
 """
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
 
-from twisted.internet.defer import Deferred
-from twisted.python.failure import Failure
-
-from madkv.errors import MadKVError
 from madkv.levels import LATEST, LEVEL_KEY, decode_raise
 from madkv.raft.messages import Append, EntryKind, Message, SnapshotChunk
-from madkv.replica.group_level import GroupLevel
 from madkv.state.leases import is_row
 from madkv.state.operations import WriteBatch, decode
 from madkv.state.prepared import PreparedTransactions
-from madkv.state.state_machine import StateMachine
 from madkv.storage.snapshot import SESSIONS, records_of
-from madkv.wire.transactions import encode_number
-from madkv.wire.writes import RAISE_TOKEN, level_of, single
+from madkv.wire.writes import level_of
 from tools.sim.fake_storage import TwinDisk
 
-if TYPE_CHECKING:
-    from tools.sim.group import Group, Machine
-
-ANSWER_SECONDS_MAX = 2.0
-UPGRADE_CHANCE = 0.7
-OLD_LEVELS = 1, 2, 3
-"""The highest levels that older versions know."""
 KINDS_KNOWN = {1: {1, 2, 3, *range(16, 23)}, 2: {1, 2, 3, *range(16, 23), 24, 25}}
 KINDS_KNOWN[3] = KINDS_KNOWN[2] | {26}
 """The operations of each level, by the second byte of an entry."""
@@ -68,102 +53,3 @@ def _check_rows(keys: Iterable[bytes], known_level: int) -> None:
         if since.get(key, 3 if is_row(key) else 4 if PreparedTransactions.is_row(key) else 1) > known_level
     ]
     assert not newer, f"an older version finds the newer rows {newer}"
-
-
-class Upgrades:
-    """Changes the versions of machines, one by one, and raises the level as `madkv finish-upgrade` does."""
-
-    def __init__(self, group: "Group") -> None:
-        self._group = group
-        self._world = group.world
-        self.has_tried = False
-        """Whether the operator has ever tried to raise the level. Then a machine of an older version may be stuck."""
-        self._is_trying = False
-
-    def change_version(self) -> None:
-        """Restart a machine with another version, mostly with the new one."""
-        chance, machines = self._world.chance, self._group.machines
-        old = [machine for machine in machines if machine.known_level < LATEST]
-        machine = chance.choice(old if old and chance.random() < UPGRADE_CHANCE else machines)
-        if machine.is_up:
-            machine.crash()
-        is_old = machine.known_level < LATEST
-        machine.known_level = LATEST if is_old else chance.choice(OLD_LEVELS)
-        self._world.note("upgraded" if is_old else "rolled back", lambda: str(machine))
-        machine.start()
-
-    def finish(self) -> None:
-        """Upgrade all machines, and raise the level until it is raised."""
-        self.upgrade_all()
-        for machine in self._group.machines:
-            if not machine.is_up:
-                machine.start()
-        self._finish()
-
-    def _finish(self) -> None:
-        leader = self._group.leader
-        if leader is None or leader.replica is None or leader.replica.state_machine.level < LATEST:
-            self.raise_level()
-            self._world.later(0.3, self._finish)
-
-    def upgrade_all(self) -> None:
-        """Stop all machines with an older version. They have the new version at their next start."""
-        for machine in self._group.machines:
-            if machine.known_level < LATEST:
-                if machine.is_up:
-                    machine.crash()
-                machine.known_level = LATEST
-
-    def raise_level(self) -> None:
-        """Ask the leader to raise the level to the highest that it knows, as an operator does."""
-        leader = self._group.leader
-        if self._is_trying or leader is None or leader.replica is None or leader.known_level == 1:
-            return
-        latest = leader.known_level
-        members = leader.replica.core.configuration.members  # A machine with a new disk joins later, and is stuck then.
-        machines = [machine for machine in self._group.machines if machine.member in members]
-        is_raised = leader.replica.state_machine.level >= latest  # Then an old one may have joined after that.
-        old = [(machine, machine.replica) for machine in machines if machine.known_level < latest and not is_raised]
-        gate = GroupLevel(leader.replica, "s0", lambda number: self._ask(leader, number), leader.clock)  # type: ignore[arg-type]
-        if isinstance(leader.replica.state_machine, StateMachine):  # and not that of managers
-            gate.following = lambda level: single(RAISE_TOKEN, b"k", encode_number(level)) if level > 2 else None
-        self.has_tried = self._is_trying = True
-
-        def raised(level: int) -> None:
-            self._is_trying = False
-            self._world.note("level raised", lambda: f"to {level}")
-            stayed = [str(machine) for machine, replica in old if replica and machine.replica is replica]
-            assert not stayed, f"the level was raised while {stayed} ran an older version"
-
-        def refused(why: Failure) -> None:
-            self._is_trying = False
-            if why.check(MadKVError):
-                self._world.counts["level not raised"] += 1
-            else:
-                self._world.later(0, why.raiseException)
-
-        Deferred.fromCoroutine(gate.raise_to(latest)).addCallback(raised).addErrback(refused)
-        # If the leader crashes, neither function is called.
-        self._world.later(2 * ANSWER_SECONDS_MAX, lambda: setattr(self, "_is_trying", False))
-
-    def _ask(self, leader: "Machine", number: int) -> Deferred[int]:
-        """Ask a replica over the network for the highest level that it knows."""
-        answered: Deferred[int] = Deferred()
-        network, machine = self._group.network, self._group.machines[number]
-
-        def answer(level: int) -> None:
-            if not answered.called:
-                answered.callback(level)
-
-        def arrive() -> None:
-            if machine.is_up:
-                level = machine.known_level
-                network.send(number, leader.number, lambda: answer(level))
-
-        def give_up() -> None:
-            if not answered.called:
-                answered.errback(MadKVError("no answer"))
-
-        network.send(leader.number, number, arrive)
-        self._world.later(ANSWER_SECONDS_MAX, give_up)
-        return answered

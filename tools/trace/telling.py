@@ -1,9 +1,11 @@
 """Runs a simulation with a recorder, and prints its story as text or writes it as a page."""
 
+import traceback
 from argparse import ArgumentParser
 from pathlib import Path
 from typing import Any
 
+from tools.sim.seeds import be_silent, storm_of
 from tools.trace.events import Story
 from tools.trace.page import page_of
 from tools.trace.promises import judge
@@ -45,3 +47,17 @@ def tell(story: Story, title: str, name: str, options: Any, legend: str = LEGEND
             print(line)
     for line in ending_of(story):
         print(line)
+
+
+def replay_seed(seed: int, options: Any) -> int:
+    """Run one seed again and print its story. Return the exit status: 0 if it has not failed."""
+    be_silent()
+    storm = storm_of(seed)
+    story, failure = record(storm, seed)
+    tell(story, f"Seed {seed}", str(seed), options)
+    if failure is None:
+        print(f"seed {seed}: no violation")
+        return 0
+    traceback.print_exception(failure)
+    print(f"seed {seed} FAILED at {storm.world.now:.4f} s: {failure}")
+    return 1

@@ -1,0 +1,289 @@
+"""All mutations, grouped by the class of bug, and the checks that must catch them."""
+
+from tools.mutations.lists.coordination import MUTATIONS as COORDINATION
+from tools.mutations.lists.invitations import MUTATIONS as INVITATIONS
+from tools.mutations.lists.nodes import MUTATIONS as NODES
+from tools.mutations.lists.raft import MUTATIONS as RAFT
+from tools.mutations.lists.simulation import MUTATIONS as SIMULATION
+from tools.mutations.lists.storage import MUTATIONS as STORAGE
+from tools.mutations.lists.transactions import MUTATIONS as TRANSACTIONS
+from tools.mutations.mutation import Mistake, MistakeList, search, tests
+
+CRASHES = ("tests/storage/test_crash.py", "tests/storage/test_damage.py")
+TWINS = "tests/storage/test_twin.py"
+"""Long when it fails: it looks for the shortest way to that."""
+START = "tests/machine/test_start.py"
+SCHEDULES = "tests/raft/test_random_schedules.py"
+SCENES = "tests/simulation/test_scenes.py"
+AROUND_THE_CORE = (
+    "tests/replica",
+    "tests/state",
+    "tests/client/test_client_session.py",
+    "tests/raft/test_replacement.py",
+    "tests/manager/test_joining.py",
+    "tests/manager/test_removal.py",
+    "tests/machine/test_join.py",
+    "tests/machine/test_force_new_cluster.py",
+    "tests/server/test_backups.py",
+    "tests/server/test_watches.py",
+)
+LISTS = (
+    MistakeList(
+        "raft",
+        "madkv/raft",
+        RAFT,
+        (tests("tests/raft", f"--ignore={SCHEDULES}"),),
+        search("tests.raft.test_random_schedules", "random schedule"),
+    ),
+    MistakeList(
+        "simulation",
+        ".",
+        SIMULATION,
+        (tests(*AROUND_THE_CORE, SCENES),),
+        search("tools.mutations.search", "simulated seed"),
+    ),
+    MistakeList(
+        "storage",
+        "madkv/storage",
+        STORAGE,
+        (
+            tests(*CRASHES),
+            tests("tests/storage", *(f"--ignore={file}" for file in (*CRASHES, TWINS))),
+            tests(TWINS),
+        ),
+    ),
+    MistakeList(
+        "nodes",
+        "madkv",
+        NODES,
+        (
+            tests("tests/rpc/test_mux.py", "tests/node/test_peers_outgoing.py", "tests/node/test_node.py"),
+            tests(START),
+        ),
+    ),
+    MistakeList(
+        "transactions",
+        "madkv",
+        TRANSACTIONS,
+        (
+            tests("tests/state/test_prepared.py", "tests/server/test_lock_waits.py", "tests/server/test_recovery.py"),
+            tests("tests/tools/test_model.py"),
+        ),
+    ),
+    MistakeList(
+        "coordination",
+        "madkv",
+        COORDINATION,
+        (
+            tests(
+                "tests/state/test_executor.py",
+                "tests/client/test_client_locks.py",
+                "tests/client/test_semaphores.py",
+            ),
+        ),
+    ),
+    MistakeList("invitations", "madkv", INVITATIONS, (tests("tests/machine/test_invitations.py"),)),
+)
+
+REQUIRED: dict[str, tuple[str, ...]] = {
+    "an entry of an old term committed by counting": ("raft: old-term entry committed by counting",),
+    "the scan for what to commit stopped at an entry of an old term": (
+        "raft: scan for commit stopped at an old-term entry",
+    ),
+    "the vote not persisted": (
+        "raft: vote not persisted",
+        "raft: vote not persisted (unless the term changed)",
+    ),
+    "the term not persisted": ("raft: term not persisted",),
+    "the answer to a Vote sent before it is persisted": ("raft: vote reply before persist",),
+    "a follower that acknowledges before its fsync": (
+        "raft: follower acks before its fsync",
+        "raft: follower acks with the write under way",
+    ),
+    "a leader that counts itself before its fsync": (
+        "raft: leader counts itself before its fsync",
+        "raft: leader of one counts itself before its fsync",
+    ),
+    "commit or match index going back on a reordered reply": (
+        "raft: commit index goes back",
+        "raft: match index goes back",
+    ),
+    "a follower that commits beyond the entries just confirmed": (
+        "raft: follower commits beyond what was confirmed",
+        "raft: heartbeat commits beyond the match index",
+    ),
+    "truncation without a conflict": (
+        "raft: truncation without conflict",
+        "raft: truncation of what follows an Append",
+    ),
+    "no no-op before ReadIndex": (
+        "raft: no no-op before ReadIndex (not waited for)",
+        "raft: no no-op at election",
+    ),
+    "the number of a ReadIndex round used again": ("raft: ReadIndex round id reused",),
+    "waiting reads kept over a change of the term": ("raft: pending reads kept over a term change",),
+    "a read released before it is applied": ("simulation: read released before apply",),
+    "a snapshot that drops a suffix of the log that it should keep": (
+        "raft: snapshot drops a log suffix it should keep",
+        "storage: installing empties the log although it holds the snapshot's last entry",
+    ),
+    "a snapshot not atomic with log and meta": (
+        "storage: snapshot switched on before log and meta",
+        "storage: log switched before the snapshot's pairs",
+    ),
+    "an applied index without the data": (
+        "simulation: applied index without data",
+        "storage: applied index written without its pairs",
+        "storage: applied index written a commit before its pairs",
+    ),
+    "sessions missing from a snapshot": (
+        "simulation: sessions missing from a snapshot",
+        "storage: sessions missing from a snapshot",
+    ),
+    "sessions checked when proposed instead of when applied": (
+        "simulation: session check at propose instead of apply",
+    ),
+    "a retry that is given a new sequence number": ("simulation: retry given a new sequence number",),
+    "a write of an unknown session executed": ("simulation: unknown session executed",),
+    "a number below the floor executed": ("simulation: number below the floor executed",),
+    "ownership checked only when proposed": ("simulation: ownership checked only at propose",),
+    "the format level raised while one member is old": ("simulation: the level raised while a member is old",),
+    "a node of the old version on a newer directory": (
+        "simulation: a directory keeps its layout when the level is raised",
+        "simulation: a directory keeps its layout when a newer snapshot is installed",
+        "storage: layout raised after the commit",
+        "storage: layout not raised for a newer snapshot",
+    ),
+    "the oldest position of a watch off by one": ("simulation: the oldest position of a watch off by one",),
+    "a watch that starts afresh at another position than its changes continue from": (
+        "simulation: a watch starts afresh behind the next change",
+        "simulation: a watch tells again what a page has shown",
+    ),
+    "a replica that is behind the position of a watch, and answers": (
+        "simulation: a replica that is behind the position answers a watch",
+        "simulation: a replica that does not lead answers a watch",
+    ),
+    "an answer to a watch that ends inside an entry": ("simulation: an answer to a watch ends inside an entry",),
+    "a limit of the new version applied at level 1": ("simulation: limits of the newest level applied at level 1",),
+    "a transaction checked when proposed instead of when applied": (
+        "simulation: a transaction checked when proposed instead of when applied",
+    ),
+    "a later write that leaves the old binding to a lease": (
+        "simulation: a later write leaves the old binding",
+        "simulation: a later transaction leaves the old binding",
+    ),
+    "a stopped or deposed leader that ends live leases": (
+        "simulation: a leader that was stopped ends live leases",
+        "simulation: a deposed leader ends live leases",
+    ),
+    "an election that shortens leases, or begins their life again": (
+        "simulation: an election shortens leases",
+        "simulation: an election begins the life of leases again",
+    ),
+    "a counter of fencing tokens that goes back": (
+        "simulation: the counter of tokens goes back after a restart",
+        "simulation: a backup without the highest token",
+    ),
+    "a new machine that votes too early": ("simulation: a machine that joins votes before it has caught up",),
+    "from one vote to three in one entry": ("simulation: from one vote to three in one entry",),
+    "one number for two machines": ("simulation: one number for two machines",),
+    "a machine that votes on an empty disk": ("simulation: a machine that joins again keeps the id of its lost disk",),
+    "the last vote removed": ("simulation: the last vote is removed",),
+    "a removed disk that votes": ("simulation: a removed disk votes",),
+    "a group that needs the vote of a dead machine that leaves": (
+        "simulation: a vote is given back before a dead machine has left",
+    ),
+    "a copy that goes on alone and keeps the cluster's id": (
+        "simulation: a copy that goes on alone keeps the id of its cluster",
+    ),
+    "a waiter answered by index without term": ("simulation: waiter answered by index without term",),
+    "the end of a persist taken by index without term": (
+        "raft: persist completion by index without term",
+        "raft: persist completion by index without term or taken index",
+    ),
+    "a read that joins a round already sent": ("raft: read joined to a round already sent",),
+    "the log cut past the applied index on disk": (
+        "simulation: log cut as far as it is applied, not as far as the tables go",
+        "storage: log cut beyond the durable applied index",
+    ),
+    "a snapshot's index taken from memory": (
+        "simulation: snapshot index taken from memory",
+        "storage: snapshot's index taken from memory",
+    ),
+    "the overlay that is being committed skipped in reads": (
+        "simulation: overlay being committed skipped in reads",
+        "simulation: overlay being committed skipped in scans",
+        "storage: the overlay being committed skipped by Get",
+        "storage: the overlay being committed skipped by Scan",
+    ),
+    "an amnesiac member that votes": (
+        "raft: amnesiac member votes",
+        "raft: amnesiac member counts",
+        "simulation: amnesiac member votes",
+    ),
+    "a PreVote of a lower term ignored silently": ("raft: PreVote ignores lower terms silently",),
+    "a leader that is cut off and never steps down": ("raft: leader cut off never steps down",),
+    "a group that stops because all its disks are slow": (
+        "raft: votes that took long to save come to nothing",
+        "raft: another election while the own vote is being saved",
+        "raft: another election while the others save their votes",
+        "raft: leader gives way to disks that are as slow",
+        "raft: leader takes followers that write for dead ones",
+    ),
+    "one replica of a process that fails while the others run on": (
+        "nodes: a replica that fails only closes its port",
+    ),
+    "two nodes that use one directory": ("nodes: two nodes in one directory",),
+    "a message that does not reach the node for which it is": ("nodes: the first node gets all connections",),
+    "the bytes after the first message lost": ("nodes: a first message handed on without what follows it",),
+    "clients that keep peers out": ("nodes: no connection beyond the limit of clients",),
+    "an address that is trusted without asking who answers": ("nodes: an address noted before its node has answered",),
+    "a vote before the address is stored": ("nodes: a store begun before the addresses of its peers are on disk",),
+    "half a transaction across partitions": (
+        "transactions: a part that ends by a time-out",
+        "transactions: a question that leaves no trace",
+        "transactions: a decision forgotten before all parts have ended",
+        "transactions: a decision dropped with its session",
+        "transactions: parts that a restart loses",
+        "transactions: parts found by their client",
+    ),
+    "a lock of a transaction across partitions that does not hold": (
+        "transactions: reads that ignore locks",
+        "transactions: writes that ignore locks",
+        "transactions: checks that are not locked",
+        "transactions: ranges that are not locked",
+        "transactions: a lock that expires while a transaction has read it",
+    ),
+    "a machine that poses as another one": (
+        "invitations: a replica accepted with the certificate of another one",
+        "invitations: a server registered with the certificate of another one",
+    ),
+    "a client's certificate that joins as a machine": ("invitations: any certificate may join",),
+    "a secret that works twice": ("invitations: an invitation that stays new",),
+    "an invitation that has expired": ("invitations: an invitation without an end",),
+    "the secret sent before the fingerprint is checked": ("invitations: the fingerprint checked after the answer",),
+    "a certificate that no CA has issued": ("invitations: newcomers reach the nodes",),
+    "a counter that gives wrong numbers": ("coordination: a counter that begins again after an overflow",),
+    "a key that expires at a wrong time": (
+        "coordination: a key that a put has replaced expires all the same",
+        "coordination: each addition begins the time of a counter again",
+        "coordination: a client can renew the lease of keys that expire",
+    ),
+    "a cache that keeps clients from their locks": ("coordination: keys that expire take up the leases of locks",),
+    "a lock without an owner": ("coordination: a lock that the program has dropped is renewed for ever",),
+    "a loss that is told twice": ("coordination: the loss of a lock told again after it was confirmed",),
+    "a semaphore that is not fair": (
+        "coordination: a place in a semaphore while earlier clients wait",
+        "coordination: a client that waits for a semaphore does not renew its lease",
+    ),
+    "LMDB opened with sync=False": ("storage: LMDB with sync off",),
+    "LMDB opened with metasync=False": ("storage: LMDB with metasync off",),
+}
+"""The mistakes that must be caught, as people call them, and the entries of the lists that put them in."""
+
+Entry = tuple[MistakeList, Mistake]
+
+
+def entries() -> dict[str, Entry]:
+    """Every mistake of the lists, by the list's name and its own."""
+    return {f"{each.name}: {mistake[0]}": (each, mistake) for each in LISTS for mistake in each.mistakes}
