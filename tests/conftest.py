@@ -1,4 +1,4 @@
-"""What holds for every test under pytest."""
+"""pytest hooks and fixtures for the whole suite."""
 
 import gc
 import re
@@ -15,10 +15,12 @@ from twisted.internet import reactor
 from twisted.logger import LogEvent, globalLogPublisher
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.needs import REQUIREMENTS, missing, need
+
 if TYPE_CHECKING:
     from tests.processes import ServerProcess, StoreProcess
 
-UNMEASURED = (
+WITHOUT_SUBPROCESS_COVERAGE = (
     "tests.bench.",
     "tests.e2e.",
     "tests.fuzzing.",
@@ -26,73 +28,83 @@ UNMEASURED = (
     "tests.tools.test_fuzz",
     "tests.tools.test_testcases",
 )
-"""Modules whose tests start hundreds of processes. Others start the same programs, and coverage is measured there: it
-makes a process start in 0.6 s of processor time rather than in 0.4.
+"""Modules whose tests start hundreds of processes. Coverage raises the start-up cost from 0.4 to 0.6 s of CPU time,
+and other tests cover the same programs.
 """
 
 
 @pytest.fixture(scope="module", autouse=True)
-def _processes_are_measured_where_few_are_started(request: pytest.FixtureRequest) -> Iterator[None]:
+def _limit_subprocess_coverage(request: pytest.FixtureRequest) -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
-        if request.module.__name__.startswith(UNMEASURED):
+        if request.module.__name__.startswith(WITHOUT_SUBPROCESS_COVERAGE):
             patch.delenv("COVERAGE_PROCESS_CONFIG", raising=False)
         yield
 
 
 MEMORY_BYTES_MAX = 10 << 30
-"""The address space for data of a test process, and of each process that it starts. A test that takes more fails.
+"""RLIMIT_DATA of a test process and of each of its children. A test that exceeds it fails.
 
-The stacks of threads count whole, and some tests have hundreds of threads."""
+Thread stacks count at their full size, and some tests run hundreds of threads."""
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Limit memory (files that are mapped, such as those of LMDB, do not count), and let children hear signals.
+    """Limit memory (memory-mapped files, such as LMDB's, do not count), and restore signal delivery for children.
 
-    Processes that a shell starts in the background ignore some signals, and so would those that the tests start."""
+    A shell's background jobs ignore some signals, and the tests' child processes would inherit that."""
     for each in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT):
         if signal.getsignal(each) is signal.SIG_IGN:
             signal.signal(each, lambda *_: None)
-    _, most = resource.getrlimit(resource.RLIMIT_DATA)
-    soft = MEMORY_BYTES_MAX if most == resource.RLIM_INFINITY else min(MEMORY_BYTES_MAX, most)
-    resource.setrlimit(resource.RLIMIT_DATA, (soft, most))
+    _, hard = resource.getrlimit(resource.RLIMIT_DATA)
+    soft = MEMORY_BYTES_MAX if hard == resource.RLIM_INFINITY else min(MEMORY_BYTES_MAX, hard)
+    resource.setrlimit(resource.RLIMIT_DATA, (soft, hard))
     if hasattr(config, "workerinput"):
         _import_tests(config, int(config.workerinput["workerid"].removeprefix("gw")), config.workerinput["workercount"])
 
 
-def _import_tests(config: pytest.Config, worker: int, workers: int) -> None:
-    """Import all test modules, each worker from another one on.
+def pytest_report_header() -> list[str]:
+    return [f"This machine has {lack}." for lack in map(missing, REQUIREMENTS) if lack]
 
-    In a new clone, Python must compile them. If all workers began with the same one, each would compile everything.
+
+def _import_tests(config: pytest.Config, worker: int, workers: int) -> None:
+    """Import all test modules, each worker starting at a different offset.
+
+    A fresh clone has no bytecode. If the workers imported in the same order, each would compile every module.
     """
     here = Path(__file__).parent
     paths = [path for path in sorted(here.rglob("test_*.py")) if not pytest_ignore_collect(path, config)]
     first = len(paths) * worker // workers
     for path in paths[first:] + paths[:first]:
-        with suppress(Exception, pytest.skip.Exception):  # the collection imports it again, and reports this
+        with suppress(Exception, pytest.skip.Exception):  # collection imports it again and reports the error
             import_module(".".join(path.relative_to(here.parent).with_suffix("").parts))
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Do not import modules of which all tests are `full` if those do not run: it takes seconds in each worker."""
-    if "not full" not in config.option.markexpr or collection_path.suffix != ".py":
+    """Do not import modules without selected tests. That saves seconds per worker, and some need the `peers` set."""
+    if not collection_path.match("test_*.py"):
         return None
-    return re.search(r"^pytestmark = .*\bpytest\.mark\.full\b", collection_path.read_text(), re.M) is not None or None
+    expression, source = config.option.markexpr, collection_path.read_text()
+    if re.fullmatch(r"ci( and not \w+)*", expression):
+        return "pytest.mark.ci" not in source or None
+    for marker in re.findall(r"\bnot (ci|full)\b", expression):
+        if re.search(rf"^pytestmark = .*\bpytest\.mark\.{marker}\b", source, re.M):
+            return True
+    return None
 
 
 @pytest.fixture(scope="module", autouse=True)
-def _collection_is_quick() -> None:
-    """Set aside what the imports and earlier modules left, so that the collection after each test takes no time."""
+def _freeze_gc() -> None:
+    """Freeze the objects of imports and earlier modules, to keep the garbage collection after each test cheap."""
     gc.collect()
     gc.freeze()
 
 
 @pytest.fixture(autouse=True)
 def logged_failures(request: pytest.FixtureRequest) -> Iterator[list[LogEvent]]:
-    """Fail a test that leaves a delayed call, or a failure that nobody looked at.
+    """Fail a test that leaves a delayed call, or an unhandled failure.
 
-    pytest-twisted lets both pass. A Deferred reports a failure nobody handled when it is collected, hence the
-    collection. A test that expects failures in the log looks at this list and clears it; trial's own test cases have
-    `flushLoggedErrors` for that, and fail by themselves.
+    pytest-twisted ignores both. A Deferred logs its unhandled failure only when it is garbage collected, hence
+    `gc.collect()`. A test that expects logged failures inspects this list and clears it. trial's test cases use
+    `flushLoggedErrors` instead, and do this check themselves.
     """
     failures: list[LogEvent] = []
 
@@ -116,12 +128,18 @@ def logged_failures(request: pytest.FixtureRequest) -> Iterator[list[LogEvent]]:
     assert not left, f"left scheduled: {described}"
     if failures and not is_trial_case:
         tracebacks = [event["log_failure"].getTraceback() for event in failures]
-        pytest.fail("failures that nobody looked at:\n" + "\n".join(tracebacks), pytrace=False)
+        pytest.fail("unhandled failures:\n" + "\n".join(tracebacks), pytrace=False)
+
+
+@pytest.fixture(scope="session")
+def git_history() -> None:
+    """For tests that install a released version from the git history."""
+    need("history")
 
 
 @pytest.fixture(scope="session")
 def server() -> Iterator["ServerProcess"]:
-    """One real server for all tests that do not mind the pairs of others."""
+    """A real server, shared by all tests that tolerate other tests' keys."""
     from tests.processes import ServerProcess
 
     with ServerProcess() as process:
@@ -130,7 +148,7 @@ def server() -> Iterator["ServerProcess"]:
 
 @pytest.fixture(scope="session")
 def durable_store(tmp_path_factory: pytest.TempPathFactory) -> Iterator["StoreProcess"]:
-    """What `madkv start` runs, for the programs that users read and copy."""
+    """A `madkv start` process, for the documented examples."""
     from tests.processes import StoreProcess
 
     with StoreProcess(tmp_path_factory.mktemp("store")) as process:
@@ -139,7 +157,7 @@ def durable_store(tmp_path_factory: pytest.TempPathFactory) -> Iterator["StorePr
 
 @pytest.fixture
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Retry sooner, for tests that break many connections, or wait for many refusals."""
+    """Shorten the retry backoff, for tests that cause many retries."""
     from madkv.client.core import retry
 
     monkeypatch.setattr(retry, "RETRY_SECONDS_MIN", 0.001)
@@ -148,7 +166,7 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def signals_as_before() -> Iterator[None]:
-    """For tests of tools in this very process, which hear interrupts in their own way."""
+    """Restore the signal handlers after a test that runs a tool in-process."""
     before = {each: signal.getsignal(each) for each in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)}
     yield
     for each, handler in before.items():

@@ -68,6 +68,12 @@ def test_the_examples_do_what_their_comments_say(name: str, durable_store: Store
     assert done.stdout.splitlines() == printed
 
 
+@pytest.mark.usefixtures("git_history")
+def test_the_released_examples_are_included() -> None:
+    """Without the history they are not collected. This makes that visible: a skip, or a failure on CI."""
+    assert released_programs()
+
+
 def words_of(text: str) -> set[str]:
     """Return the words of a message that are no names, numbers or options."""
     text = re.sub(r"\b(client|server) [a-z]\S+", "", text)

@@ -18,7 +18,7 @@ SECONDS_MAX = 200
 PACKAGED = ("README.md", "madkv", "pyproject.toml", "setup.py", "twisted")
 
 Run = Callable[..., subprocess.CompletedProcess[str]]
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.ci
 
 
 @pytest.fixture(scope="module")

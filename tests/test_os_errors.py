@@ -17,6 +17,7 @@ from madkv.os_errors import explain
 from madkv.server.tap import Options
 from madkv.storage.directory import CREATING_FILE, DATA_FILE, IDENTITY_FILE, READERS_FILE
 from madkv.tls import read_pem
+from tests.needs import need
 from tools.fixtures.stores import opened
 
 USER = 54_321
@@ -36,8 +37,7 @@ def as_another_user() -> Iterator[None]:
 @pytest.fixture
 def node(tmp_path: Path) -> Path:
     """The directory of a node that has run as root."""
-    if os.geteuid():
-        pytest.skip("only root can leave files for another user")
+    need("root")
     for each in (tmp_path, *tmp_path.parents):
         if each == Path(tempfile.gettempdir()):
             break

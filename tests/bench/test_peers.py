@@ -13,6 +13,7 @@ import psutil
 import pytest
 
 from madkv.ports import free_ports
+from tests.needs import unmet
 from tools.bench import compare, load
 from tools.bench.cells import CELLS_BY_NAME, CellFailed, Settings, measure, run_pipelined
 from tools.bench.peers import framed, http2
@@ -69,7 +70,7 @@ STORES = [
 def needed(system: System) -> None:
     """Skip what cannot run here."""
     if why := system.missing():
-        pytest.skip(why)
+        unmet(why)
 
 
 def settings_in(directory: Path) -> Settings:

@@ -7,13 +7,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.needs import need
 from tests.processes import ServerProcess
 
 PROGRAM = Path(__file__).with_name("copying.py")
-
-
-def can_make_namespaces() -> bool:
-    return hasattr(os, "unshare") and not subprocess.run(["unshare", "--pid", "true"], capture_output=True).returncode
 
 
 WAYS = [(face, way) for face in ("asyncio", "deferred") for way in ("forks", "namespaces", "images", "copies")]
@@ -21,8 +18,10 @@ WAYS = [(face, way) for face in ("asyncio", "deferred") for way in ("forks", "na
 
 @pytest.mark.parametrize(("face", "way"), [*WAYS, ("asyncio", "calls in flight")])
 def test_one_copy_wins_the_election(face: str, way: str, server: ServerProcess) -> None:
-    if way == "namespaces" and not can_make_namespaces():
-        pytest.skip("this takes Python 3.12, and the right to make PID namespaces")
+    if way == "namespaces":
+        if not hasattr(os, "unshare"):
+            pytest.skip("os.unshare needs Python 3.12 and Linux")
+        need("namespaces")
     program = [sys.executable, PROGRAM, face, way, server.address, f"copies.{face}.{way}"]
     done = subprocess.run(program, capture_output=True, text=True, check=False)
     assert (done.stdout, done.stderr, done.returncode) == ("1\n", "", 0)

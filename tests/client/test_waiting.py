@@ -15,6 +15,7 @@ import pytest
 from madkv.client.blocking import BlockingClient
 from madkv.client.io.system import GONE, READABLE, UNKNOWN, WRITABLE, SelectPoll, reports_reader_loss
 from tests.client.line_client import LineClient
+from tests.needs import need
 from tests.processes import ROOT, ServerProcess
 
 
@@ -96,8 +97,9 @@ def test_a_line_client_without_poll(server: ServerProcess) -> None:
 
 
 def test_file_descriptors_above_1023(server: ServerProcess) -> None:
-    if resource.getrlimit(resource.RLIMIT_NOFILE)[0] < 1200:
-        pytest.skip("this system allows too few open files")
+    need("open files")
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, 2000), hard))
     with ExitStack() as stack:
         while (fd := os.open(os.devnull, os.O_RDONLY)) < 1024:
             stack.callback(os.close, fd)

@@ -1,6 +1,6 @@
 """Plays the commands of docs/deploy.md word for word, on machines that are namespaces of Linux:
 
-    python -m tests.e2e.played DIRECTORY
+    python -m tests.e2e.played DIRECTORY INSTALLATION
 
 The page says on which machine each line runs, as `kv0$ madkv invite`. A `…` in a command stands for the secret of the
 last invitation. Lines without a machine are the output. All machines and processes are gone when this ends.
@@ -32,12 +32,12 @@ mount --bind "$1" $HOME && mount --bind "$2" /opt/madkv && cd $HOME && exec bash
 class Machine:
     """A shell on a machine."""
 
-    def __init__(self, name: str, root: Path, net: network.Network) -> None:
+    def __init__(self, name: str, root: Path, installation: str, net: network.Network) -> None:
         home = root / name
         home.mkdir()
         apart = ["unshare", "--mount", "--uts", "--pid", "--fork", "--kill-child", "--mount-proc"]
         self._shell = subprocess.Popen(
-            [*net.command(name), *apart, "sh", "-c", BEGIN, name, str(home), str(Path(sys.prefix))],
+            [*net.command(name), *apart, "sh", "-c", BEGIN, name, str(home), installation],
             env={"PATH": f"{root}:/opt/madkv/bin:/usr/sbin:/usr/bin:/sbin:/bin", "HOME": HOME},
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
@@ -92,7 +92,7 @@ def main() -> None:
     systemctl.chmod(0o755)
     page = (ROOT / "docs/deploy.md").read_text()
     sections = dict(re.findall(r"^## (.*?)\n(.*?)(?=^## |\Z)", page, re.M | re.S))
-    machines = {name: Machine(name, root, net) for name in MACHINES}
+    machines = {name: Machine(name, root, sys.argv[2], net) for name in MACHINES}
     try:
         first, rest = sections["Start the machines"].split("Each other machine needs")
         joining, status = rest.split("Do the same for `kv2`.")

@@ -6,16 +6,18 @@ from pathlib import Path
 
 import pytest
 
+from tests.commands.installation import pip_install
+from tests.needs import need
 from tests.processes import ROOT
-from tools.harness.network import is_possible
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.ci
 
 SECONDS_MAX = 200
 
 
-@pytest.mark.skipif(not is_possible(), reason="this machine allows no network namespaces")
 def test_the_commands_of_the_page_work(tmp_path: Path) -> None:
-    command = [sys.executable, "-m", "tests.e2e.played", str(tmp_path)]
+    need("git", "namespaces")
+    pip_install(tmp_path / "venv")
+    command = [sys.executable, "-m", "tests.e2e.played", str(tmp_path), str(tmp_path / "venv")]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=SECONDS_MAX)
     assert done.returncode == 0, done.stdout + done.stderr

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from madkv.limits import KEY_BYTES_MAX
+from tests.needs import need, unmet
 from tests.processes import ROOT, ServerProcess
 from tests.tools.test_cluster_runs import environment, nothing_is_left
 from tests.wrong_clients import just_script
@@ -48,7 +49,7 @@ def case(done: subprocess.CompletedProcess[str], name: str) -> str:
     """What was said in one case; skips the test where the machine lacks what it needs."""
     left_out = re.search(rf"^(Left out|Not decided): {name}: (.*)$", done.stdout, re.M)
     if left_out:
-        pytest.skip(left_out[2])
+        unmet(left_out[2])
     found = re.search(rf"\] case {name}: .*?(?=\] case |\d calls in )", done.stdout, re.S)
     assert found, done.stdout + done.stderr
     return found[0]
@@ -182,8 +183,7 @@ def test_a_disk_is_made_only_where_nobody_else_sees_it(tmp_path: Path) -> None:
 
 
 def test_a_library_that_cannot_be_built_is_one_line(tmp_path: Path) -> None:
-    if preload.compiler() is None:
-        pytest.skip("no C compiler (cc, gcc or clang) found")
+    need("compiler")
     source = tmp_path / "wrong.c"
     source.write_text("int wrong(void) { return }\n")
     with pytest.raises(NoCompiler, match=r"cannot build wrong\.c: "):

@@ -6,17 +6,17 @@ from pathlib import Path
 
 import pytest
 
+from tests.needs import need
 from tests.processes import ROOT
-from tools.harness.network import is_possible
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.ci
 
 SECONDS_MAX = 300
 
 
-@pytest.mark.skipif(not is_possible(), reason="this machine allows no network namespaces")
 @pytest.mark.parametrize("words", [("ipv6",), ("names", "tls")], ids=["IPv6 alone", "names with _ and --, and TLS"])
 def test_clients_of_every_kind_find_the_next_leader(words: tuple[str, ...], tmp_path: Path) -> None:
+    need("namespaces")
     kind, *options = words
     command = ["unshare", "--net", "--mount", sys.executable, "-m", "tests.e2e.reached", kind, str(tmp_path), *options]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=SECONDS_MAX)

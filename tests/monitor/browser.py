@@ -7,7 +7,6 @@ took to load and how smoothly it scrolls.
 import base64
 import json
 import os
-import shutil
 import subprocess
 import sys
 import tempfile
@@ -15,8 +14,8 @@ import time
 from pathlib import Path
 from typing import Any, Self
 
-CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")
-HOW_TO_GET = "there is no chromium to look at the page with: `apt-get install chromium`"
+from tests.needs import CHROMIUM, find_program, need
+
 FLAGS = (
     *("--headless", "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run", "--hide-scrollbars"),
     *("--disable-background-networking", "--disable-component-update", "--disable-sync", "--disable-dev-shm-usage"),
@@ -38,7 +37,7 @@ class Browser:
     """One browser with one page. Use it in a `with` statement."""
 
     def __init__(self) -> None:
-        assert CHROMIUM is not None, HOW_TO_GET
+        need("chromium")
         self._home = tempfile.TemporaryDirectory(prefix="madkv-browser-", ignore_cleanup_errors=True)
         to_read, self._to = os.pipe()
         self._from, to_write = os.pipe()
@@ -47,7 +46,8 @@ class Browser:
         self._session: str | None = None
         # It reads from descriptor 3 and writes to descriptor 4.
         shell = f'exec "$0" "$@" 3<&{to_read} 4>&{to_write}'
-        command = [CHROMIUM, *FLAGS, "--remote-debugging-pipe", f"--user-data-dir={self._home.name}", "about:blank"]
+        program = find_program(*CHROMIUM)
+        command = [program, *FLAGS, "--remote-debugging-pipe", f"--user-data-dir={self._home.name}", "about:blank"]
         self._process = subprocess.Popen(
             ["/bin/bash", "-c", shell, *command],
             pass_fds=(to_read, to_write),

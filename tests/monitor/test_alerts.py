@@ -8,20 +8,20 @@ from pathlib import Path
 
 import pytest
 
+from tests.needs import need
 from tests.processes import ROOT
 
 RULES = ROOT / "contrib" / "prometheus" / "madkv.rules.yml"
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("played", ["alerts.yml", "trends.yml"])
 def test_alerts_fire_for_the_right_cluster(played: str, tmp_path: Path) -> None:
-    promtool = shutil.which("promtool")
-    if promtool is None:
-        pytest.skip("promtool is not installed; Debian has it in the package prometheus")
+    need("promtool")
     interval = "5s" if played == "alerts.yml" else "1m"
     (tmp_path / RULES.name).write_text(RULES.read_text().replace("interval: 5s", f"interval: {interval}"))
     shutil.copy(Path(__file__).with_name(played), tmp_path)
-    done = subprocess.run([promtool, "test", "rules", tmp_path / played], capture_output=True, text=True, check=False)
+    done = subprocess.run(["promtool", "test", "rules", tmp_path / played], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
 
 

@@ -12,12 +12,12 @@ from pathlib import Path
 import pytest
 
 from madkv.monitor.view import HISTORY_POINTS
-from tests.monitor.browser import CHROMIUM, HOW_TO_GET, START_SECONDS_MAX, Browser
+from tests.monitor.browser import START_SECONDS_MAX, Browser
 from tests.monitor.crafted import EVENTS, EVIL
 from tests.processes import Process
 from tools.harness.cluster import Cluster
 
-pytestmark = pytest.mark.skipif(CHROMIUM is None, reason=HOW_TO_GET)
+pytestmark = pytest.mark.ci
 SHOWN_SECONDS_MAX = 2.0
 ELECTED_SECONDS_MAX = 10.0
 SIZES = {"wide": (1280, 900), "narrow": (390, 844)}

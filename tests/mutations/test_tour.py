@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.monitor.browser import CHROMIUM, HOW_TO_GET, START_SECONDS_MAX, Browser
+from tests.monitor.browser import START_SECONDS_MAX, Browser
 from tools.mutations.lessons import LESSONS
 from tools.mutations.replay import name_of
 from tools.mutations.tour import main, stops, write_tour
@@ -59,7 +59,7 @@ def test_all_pages_are_written(tmp_path):
     assert len(list(tmp_path.iterdir())) == 21
 
 
-@pytest.mark.skipif(CHROMIUM is None, reason=HOW_TO_GET)
+@pytest.mark.ci
 def test_the_page_of_figure_8_says_why_entry_2_is_not_committed(tour):
     """`MADKV_PICTURES=DIR` keeps pictures of it."""
     url = f"file://{tour}/index.html"

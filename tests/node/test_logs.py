@@ -24,6 +24,7 @@ from madkv.manager.tap import Options as ManagerOptions
 from madkv.node.logs import LogFile, json_observer, line_of
 from madkv.server.tap import Options as ServerOptions
 from madkv.server.tap import makeService
+from tests.needs import find_program, need
 from tests.processes import LOOK_SECONDS, ROOT, Process, free_address, server_command
 from tools.harness.cluster import Cluster
 
@@ -142,22 +143,22 @@ def move(log: Path) -> None:
 
 def logrotate(log: Path) -> None:
     """As contrib/logrotate has it."""
-    if (program := shutil.which("logrotate", path=f"{os.environ['PATH']}:/usr/sbin")) is None:
-        pytest.skip("logrotate is not installed")
+    need("logrotate")
     text = (ROOT / "contrib" / "logrotate" / "madkv").read_text()
     group = grp.getgrgid(os.getgid()).gr_name
     text = text.replace("/var/log/madkv/*.log", str(log)).replace("su madkv madkv", f"su {getpass.getuser()} {group}")
     rules = log.with_suffix(".rules")
     rules.write_text(text)
     rules.chmod(0o600)
-    command = [program, "--force", "--state", str(log.with_suffix(".state")), str(rules)]
+    command = [find_program("logrotate"), "--force", "--state", str(log.with_suffix(".state")), str(rules)]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (0, "")
     log.with_name(f"{log.name}.1").rename(log.with_suffix(".1"))
 
 
 @pytest.mark.parametrize(
-    ("rotate", "words"), [(copy_and_truncate, ()), (move, ("--log-format", "json")), (logrotate, ())]
+    ("rotate", "words"),
+    [(copy_and_truncate, ()), (move, ("--log-format", "json")), pytest.param(logrotate, (), marks=pytest.mark.ci)],
 )
 def test_another_program_rotates_the_log(tmp_path: Path, rotate: Any, words: tuple[str, ...]) -> None:
     log = tmp_path / "kv.log"

@@ -2,7 +2,6 @@
 
 import re
 import shlex
-import shutil
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -13,6 +12,7 @@ from madkv.client.certificates import PLACES
 from madkv.manager.tap import Options as ManagerOptions
 from madkv.node.process import EXIT_REMOVED, STOP_SECONDS_MAX
 from madkv.server.tap import Options as ServerOptions
+from tests.needs import need
 from tests.processes import ROOT, TWISTD
 
 UNITS = ROOT / "contrib" / "systemd"
@@ -35,9 +35,9 @@ def environment(node: str) -> dict[str, str]:
     return dict(re.findall(r"^(\w+)=(.*)$", (UNITS / f"{node}.env").read_text(), re.M))
 
 
-@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="there is no systemd-analyze")
 @pytest.mark.parametrize("name", ["madkv.service", "madkv-server@.service", "madkv-manager@.service"])
 def test_systemd_understands_them(name: str, tmp_path: Path) -> None:
+    need("systemd-analyze")
     path = tmp_path / name
     path.write_text((UNITS / name).read_text().replace("/opt/madkv/bin", str(TWISTD.parent)))
     done = subprocess.run(["systemd-analyze", "verify", str(path)], capture_output=True, text=True, check=False)

@@ -17,7 +17,7 @@ from tools.fixtures.peers import hello_fields, member, raft_box, snapshot_piece
 from tools.fixtures.stores import commit, entries, opened
 from tools.harness import released
 
-pytestmark = pytest.mark.skipif(not released.is_available(), reason=f"this clone has no commit {released.RELEASED}")
+pytestmark = pytest.mark.usefixtures("git_history")
 
 LISTENING = """
 import json

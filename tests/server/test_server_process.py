@@ -26,6 +26,7 @@ from madkv.limits import MIB
 from madkv.server.tap import Options, makeService
 from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field, parse_boxes
+from tests.needs import need
 from tests.processes import TWISTD, Process, ServerProcess, server_command
 
 SECONDS_MAX = 60.0
@@ -196,9 +197,8 @@ def test_a_client_that_reads_nothing_leaves_memory_flat() -> None:
 
 
 def test_1000_idle_connections(server: ServerProcess) -> None:
+    need("open files")
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if hard != resource.RLIM_INFINITY and hard < 2000:
-        pytest.skip("this machine allows too few file descriptors")
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, 2000), hard))
     try:
         with ExitStack() as stack, witness(server):

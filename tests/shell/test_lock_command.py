@@ -2,7 +2,6 @@
 
 import os
 import shlex
-import shutil
 import signal
 import subprocess
 import sys
@@ -15,6 +14,7 @@ import pytest
 from madkv.client.blocking import BlockingClient
 from madkv.errors import LockTaken
 from madkv.shell.descendants import _listed_by_linux, _listed_by_ps
+from tests.needs import need
 from tests.processes import ROOT, Process, ServerProcess, free_address, madkv_command
 from tests.shell.test_shell import Terminal
 
@@ -325,8 +325,8 @@ def test_the_wait_for_a_lock_ends(server: ServerProcess, store: BlockingClient, 
         assert not ran.exists()
 
 
-@pytest.mark.skipif(shutil.which("ps") is None, reason="this machine has no `ps`")
 def test_processes_as_other_systems_list_them() -> None:
+    need("ps")
     me = {os.getpid(): (os.getppid(), os.getpgrp())}
     assert me.items() <= _listed_by_ps().items()
     assert me.items() <= _listed_by_linux().items()

@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.monitor.browser import CHROMIUM, HOW_TO_GET, START_SECONDS_MAX, Browser
+from tests.monitor.browser import START_SECONDS_MAX, Browser
 from tests.processes import Process
 from tools.lab.scenarios import SCENARIOS
 
-pytestmark = pytest.mark.skipif(CHROMIUM is None, reason=HOW_TO_GET)
+pytestmark = pytest.mark.ci
 
 LAPTOP = 1366, 650
 """The viewport of a browser on a 1366 x 768 screen."""

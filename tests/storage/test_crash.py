@@ -11,7 +11,7 @@ import pytest
 
 from madkv.storage.batch import Batch
 from madkv.storage.directory import DATA_FILE
-from tools.common.preload import NoCompiler
+from tests.needs import need
 from tools.sim.fake_storage import TwinDisk, TwinStorage
 from tools.storage import crash, kill
 from tools.storage.crash import Expected, Lost, check_images, record
@@ -27,11 +27,9 @@ TWIN_CRASHES = 100
 @pytest.fixture(scope="module")
 def recorder() -> Iterator[Path]:
     """The recorder, built."""
+    need("compiler")
     with tempfile.TemporaryDirectory(prefix="madkv-recorder-") as name:
-        try:
-            yield build(Path(name))
-        except NoCompiler as error:
-            pytest.skip(str(error))
+        yield build(Path(name))
 
 
 def test_every_crash_leaves_what_was_acknowledged(recorder: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -13,6 +13,7 @@ from madkv.storage import data_file
 from madkv.storage.batch import Batch
 from madkv.storage.directory import DATA_FILE
 from madkv.storage.records import Damaged, encode_entry, index_key
+from tests.needs import unmet
 from tests.processes import ROOT
 from tools.fixtures.stores import commit, entries, entry, opened, pieces_of
 from tools.storage.crash import Expected, check_directory, check_that_it_goes_on, writer_command
@@ -41,7 +42,7 @@ def test_a_full_disk(tmp_path: Path) -> None:
     """A real one, with a filesystem of its own; also opened and made anew on it."""
     unshare = in_a_namespace()
     if unshare is None:
-        pytest.skip("this machine lets nobody mount a filesystem of their own; see test_a_file_that_may_not_grow")
+        unmet("this machine allows no mount namespaces; see test_a_file_that_may_not_grow")
     command = [*unshare, sys.executable, "-m", "tests.storage.full_disk", str(tmp_path)]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == 0, done.stdout + done.stderr

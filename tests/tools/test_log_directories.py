@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.needs import need
 from tools.common.logs import log_path, logs_of
 
 OTHER_USER = 12345
@@ -20,8 +21,7 @@ def own(usual: Path) -> Path:
 
 
 def give_away(path: Path) -> None:
-    if os.getuid():
-        pytest.skip("only root can give a file to another user")
+    need("root")
     os.lchown(path, OTHER_USER, OTHER_USER)
 
 

@@ -5,8 +5,8 @@ import sys
 
 import pytest
 
+from tests.needs import need
 from tests.processes import ROOT
-from tools.harness.network import is_possible
 
 pytestmark = pytest.mark.full
 
@@ -53,8 +53,8 @@ server.wait()
 """
 
 
-@pytest.mark.skipif(not is_possible(), reason="this machine allows no network namespaces")
 def test_a_node_is_cut_off_and_connected_again() -> None:
+    need("namespaces")
     command = [sys.executable, "-c", SCRIPT]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=SECONDS_MAX)
     assert done.returncode == 0, done.stderr

@@ -3,7 +3,6 @@
 import io
 import os
 import pwd
-import re
 import shutil
 import subprocess
 import sys
@@ -12,18 +11,16 @@ import threading
 import warnings
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from importlib import metadata
 from pathlib import Path
 from typing import Any
 
 import pytest
-from packaging.requirements import Requirement
-from packaging.utils import canonicalize_name
 
+from tests.needs import need
 from tools.course import ycsb
 from tools.recipes import clean
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.ci
 
 ROOT = Path(__file__).resolve().parents[2]
 # An interpreter that runs comes first, so that no test waits for those that do not.
@@ -163,9 +160,9 @@ def test_an_environment_that_does_not_fit_is_made_again(checkout: Path, change: 
     assert not call(checkout, f"{checkout}/justw")[1]
 
 
-@pytest.mark.skipif(shutil.which("git") is None, reason="git is needed")
 def test_a_checkout_by_git_for_windows_starts(checkout: Path) -> None:
     """It converts line ends, and is also what many use for a checkout that WSL runs."""
+    need("git")
     shutil.copy2(ROOT / ".gitattributes", checkout)
     clone = checkout.parent / "clone"
     git = ("git", "-c", "user.name=test", "-c", "user.email=test@example.org", "-C", str(checkout))
@@ -380,61 +377,6 @@ def test_a_failed_installation_says_why(
         bootstrap.run(["/bin/sh", "-c", 'echo "$0"; exit 1', line], lock.fileno())
     *shown, last = capsys.readouterr().err.splitlines()
     assert shown == [f"  {line}"] and last.startswith("madkv: the installation failed: ") and said in last
-
-
-WITHOUT = """
-import sys
-
-class Without:
-    def find_spec(self, name, path=None, target=None):
-        if name in {blocked}:
-            raise ModuleNotFoundError(name)
-
-sys.meta_path.insert(0, Without())
-import {modules}
-"""
-
-
-def modules_of_recipes() -> dict[str, set[str]]:
-    """Return the modules that recipes run, by the set of packages that they ask for."""
-    found: dict[str, set[str]] = {}
-    for path in [ROOT / "Justfile", *(ROOT / "justmod").glob("*.just")]:
-        for name, module in re.findall(r"\{\{ python \}\}(?: --with=(\w+))? (?:-B )?-m ([\w.]+)", path.read_text()):
-            found.setdefault(name or "recipes", set()).add(module)
-    return found
-
-
-def names_without(extras: list[str]) -> list[str]:
-    """Return the importable names of all installed packages that MadKV with these extras does not require."""
-    required, left = set(), [("madkv", "")] + [("madkv", extra) for extra in extras]
-    while left:
-        name, extra = left.pop()
-        if (name, extra) in required:
-            continue
-        required.add((name, extra))
-        for requirement in map(Requirement, metadata.requires(name) or []):
-            if requirement.marker is None or requirement.marker.evaluate({"extra": extra}):
-                wanted = canonicalize_name(requirement.name)
-                left += [(wanted, each) for each in ("", *requirement.extras)]
-    there = {name for name, _ in required}
-    return [
-        name
-        for name, owners in metadata.packages_distributions().items()
-        if not there & {canonicalize_name(owner) for owner in owners}
-    ]
-
-
-@pytest.mark.parametrize("name", ["recipes", "bench", "report"])
-def test_the_set_of_a_recipe_is_enough(choose: Path, name: str) -> None:
-    import bootstrap
-
-    sets = list(bootstrap.SETS)
-    blocked = names_without(sets[: sets.index(name) + 1])
-    assert "pytest" in blocked and "twisted" not in blocked
-    modules = sorted(modules_of_recipes()[name])
-    program = WITHOUT.format(blocked=blocked, modules=", ".join(modules))
-    done = subprocess.run([sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True)
-    assert done.returncode == 0, done.stderr
 
 
 # --- tree and clean --------------------------------------------------------------------------------------------------

@@ -12,10 +12,7 @@ import psutil
 import pytest
 
 from madkv.local.cluster import ClusterError
-from tests.needs import need
 from tests.processes import ROOT
-from tools.check import __main__ as check
-from tools.check import needs
 from tools.common.options import words
 from tools.common.transcript import Progress, Transcript
 from tools.common.verdict import end_in_verdict
@@ -172,30 +169,3 @@ run_tool("madkv test", lambda: check.main(["full=yes"]))
     for name in ("ruff", "trial"):
         assert not psutil.pid_exists(int((tmp_path / f"{name}-pid").read_text()))
     assert list(tmp_path.glob(".coverage*")) == []
-
-
-def test_a_small_machine_says_what_it_lacks(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], signals_as_before: None
-) -> None:
-    """At the start of `./justw test`, also where CI is set. The tests that need it give the same reason."""
-
-    def openpty() -> None:
-        raise OSError("out of pty devices")
-
-    monkeypatch.setattr(needs, "compiler", lambda: None)
-    monkeypatch.setattr(needs, "find_spec", lambda name: None)
-    monkeypatch.setattr(needs.pty, "openpty", openpty)
-    monkeypatch.setattr(check, "check", lambda *_: None)
-    needs.missing.cache_clear()
-    try:
-        assert check.main(["fast=yes"]) == 0
-        with pytest.raises(pytest.skip.Exception, match="this machine has no pseudo-terminals"):
-            need("terminals")
-    finally:
-        needs.missing.cache_clear()
-    said = [line for line in capsys.readouterr().out.splitlines() if line.startswith("This machine has no ")]
-    assert [line.split(" (")[0].removeprefix("This machine has no ") for line in said] == [
-        "C compiler",
-        "lzma in Python, which reads .xz files. Tests that need it are skipped.",
-        "pseudo-terminals",
-    ]

@@ -1,10 +1,10 @@
-"""Check a change: lint, types and tests. `full=yes` adds what takes long.
+"""Run lint, type checks and tests. `full=yes` adds the slow tests and coverage. Other options are passed to pytest.
 
-Two lanes run side by side, so that two cores are busy: types and a sample of trial in one, pytest in the other. All
-steps run, also after one that failed; the last lines name those.
+To keep two cores busy, mypy and a sample of the tests under trial run in the background while pytest runs. A failed
+step does not stop the others; the summary lists the failures.
 
-Simulations, random schedules and examples are new in each run. They follow from one seed, which is printed: `seed=N`
-repeats them.
+Simulations, random schedules and Hypothesis examples differ in each run. All derive from one seed, which is printed;
+`seed=N` reproduces them.
 """
 
 import glob
@@ -20,7 +20,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 from madkv.local.interrupts import interrupt_on_terminate
-from tools.check.needs import missing
 from tools.common.checkout import checkout
 from tools.common.entry_point import run_tool
 from tools.common.options import Parser, add_seed
@@ -28,18 +27,19 @@ from tools.common.options import Parser, add_seed
 NOT_PRODUCTION = "tools/*"
 COVERAGE_PERCENT_MIN = 90
 TRIAL_SAMPLE = ("tests.raft.test_elections", "tests.server.test_service", "tests.server.test_registration")
-"""These tests show that trial can run the suite. pytest runs all tests."""
+"""A smoke test that trial can run the suite; pytest runs every test."""
 ON_TWO_CORES = ("-n", "3", "--dist", "loadfile", "--no-loadscope-reorder")
-"""Three workers keep two cores busy, because tests wait for processes half of the time. The tests of a file may share a
-server, so they stay together. In the order of file names, tests of clusters come first, and short ones fill the end."""
-SHORT = ("-m", "not full and not alone", *ON_TWO_CORES)
+"""Three workers keep two cores busy, because tests spend half their time waiting for processes. A file's tests may
+share a server, so they run in one worker. File name order starts the slow cluster tests first and the short ones last.
+"""
+SHORT = ("-m", "not ci and not full and not alone", *ON_TWO_CORES)
 FULL = ("-m", "not alone", *ON_TWO_CORES)
 ALONE = ("-m", "alone")
-"""Tests that measure times. No other tests may run at the same time."""
+"""Timing tests, which must not run in parallel with others."""
 NOTHING_SELECTED = 5
-"""The exit status of pytest if its options select no test."""
-END_SECONDS_MAX = 5.0
-"""How long an interrupted step may take to end its processes."""
+"""pytest's exit status when no test is selected."""
+GRACE_SECONDS = 5.0
+"""How long an interrupted step may take to stop its child processes before it is killed."""
 
 
 class Outcome(NamedTuple):
@@ -49,29 +49,29 @@ class Outcome(NamedTuple):
 
 
 class Steps:
-    """Runs the steps. Each has its own process group, so that it gets an interrupt only once, from here."""
+    """Runs the steps. Each has its own process group, so Ctrl-C reaches it only once, forwarded from here."""
 
     def __init__(self, seed: int) -> None:
         self.outcomes: list[Outcome] = []
         self._seed = str(seed)
         self._processes: list[tuple[subprocess.Popen[str], signal.Signals]] = []
-        """The processes, each with the signal that ends it."""
+        """The processes, each with the signal that stops it."""
 
-    def run(self, step: str, *command: str, measured: bool = False) -> None:
-        """Run a step with this interpreter's modules. It has the same stdout and stderr as this process."""
+    def run(self, step: str, *command: str, coverage: bool = False) -> None:
+        """Run a step as `python -m COMMAND`, with inherited stdout and stderr. `coverage` sets it up for coverage."""
         print(f"\n== {step}", flush=True)
-        self._run(step, command, signal.SIGINT, measured=measured)
+        self._run(step, command, signal.SIGINT, coverage=coverage)
 
-    def run_pytest(self, step: str, *options: str, measured: bool = False) -> None:
-        """Run tests. If `options` select none, there is no outcome."""
+    def run_pytest(self, step: str, *options: str, coverage: bool = False) -> None:
+        """Run tests. If `options` select none, the step is left out of the summary."""
         command = ["pytest", "tests", f"--hypothesis-seed={self._seed}", *options]
-        self.run(step, *(["coverage", "run", "-m"] if measured else []), *command, measured=measured)
+        self.run(step, *(["coverage", "run", "-m"] if coverage else []), *command, coverage=coverage)
         if self.outcomes[-1].status == NOTHING_SELECTED and len(self.outcomes) > 1:
             self.outcomes.pop()
 
-    def run_beside(self, step: str, *command: str) -> None:
-        """Run a step in parallel to others, and print its output when it has ended. It must not start processes."""
-        # After an interrupt, trial would only report the current test as failed, and continue.
+    def run_in_background(self, step: str, *command: str) -> None:
+        """Run a step concurrently with others, and print its output when it exits. It must not spawn processes."""
+        # On SIGINT, trial would only fail the current test and continue.
         output = self._run(step, command, signal.SIGTERM, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
         print(f"\n== {step}\n{output}", end="", flush=True)
 
@@ -79,10 +79,10 @@ class Steps:
         self,
         step: str,
         command: Sequence[str],
-        end_signal: signal.Signals,
+        stop_signal: signal.Signals,
         stdout: int | None = None,
         stderr: int | None = None,
-        measured: bool = False,
+        coverage: bool = False,
     ) -> str:
         began = time.monotonic()
         process = subprocess.Popen(
@@ -91,25 +91,25 @@ class Steps:
             stdin=subprocess.DEVNULL,
             stdout=stdout,
             stderr=stderr,
-            env=_environment() | {"MADKV_SEED": self._seed} | (_coverage_environment() if measured else {}),
+            env=_environment() | {"MADKV_SEED": self._seed} | (_coverage_environment() if coverage else {}),
             text=True,
             start_new_session=True,
         )
-        self._processes.append((process, end_signal))
+        self._processes.append((process, stop_signal))
         output, _ = process.communicate()
         self.outcomes.append(Outcome(step, process.returncode, time.monotonic() - began))
         return output
 
-    def end(self) -> None:
-        """Interrupt all running steps, give them time to end their processes, and kill those that are left."""
+    def stop(self) -> None:
+        """Signal all running steps, wait for the grace period, then kill their process groups."""
         alive = [each for each in self._processes if each[0].poll() is None]
-        for process, end_signal in alive:
-            process.send_signal(end_signal)
-        deadline = time.monotonic() + END_SECONDS_MAX
+        for process, stop_signal in alive:
+            process.send_signal(stop_signal)
+        deadline = time.monotonic() + GRACE_SECONDS
         for process, _ in alive:
             try:
                 process.wait(max(0.0, deadline - time.monotonic()))
-            except (subprocess.TimeoutExpired, KeyboardInterrupt):  # interrupted again: do not wait any longer
+            except (subprocess.TimeoutExpired, KeyboardInterrupt):  # a second Ctrl-C ends the grace period
                 pass
             try:
                 os.killpg(process.pid, signal.SIGKILL)
@@ -118,86 +118,84 @@ class Steps:
 
 
 def _environment() -> dict[str, str]:
-    """Return an environment in which Python stores compiled modules.
+    """Return the environment with bytecode caching enabled.
 
-    Otherwise each pytest process would need 5 seconds to compile the same modules again.
+    Otherwise each pytest worker would spend 5 seconds recompiling the same modules.
     """
     return {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
 
 
 def _coverage_environment() -> dict[str, str]:
-    """Return the variables for coverage. From Python 3.12 on, it uses sys.monitoring, which is fast and sees all
-    greenlets."""
+    """Return the environment variables for coverage. Since Python 3.12 it can use sys.monitoring, which is faster and
+    traces all greenlets."""
     if sys.version_info >= (3, 12):
         return {"COVERAGE_CORE": "sysmon"}
     return {"MADKV_COVERAGE_CONCURRENCY": "greenlet"}
 
 
-def _forget_measurements() -> None:
+def _delete_coverage_data() -> None:
     for path in glob.glob(f"{glob.escape(str(checkout()))}/.coverage*"):
         Path(path).unlink()
 
 
-def check(steps: Steps, form: str, pytest_options: Sequence[str]) -> None:
-    """Run the steps of a form: `fast`, `short` or `full`. An interrupt ends them and leaves no measurements behind."""
-    if form == "fast":
+def check(steps: Steps, mode: str, pytest_options: Sequence[str]) -> None:
+    """Run the steps of a mode: `fast`, `short` or `full`. An interrupt stops them and deletes the coverage data."""
+    if mode == "fast":
         try:
             steps.run_pytest("pytest", *SHORT, *pytest_options)
         except BaseException:
-            steps.end()
+            steps.stop()
             raise
         return
-    is_full = form == "full"
-    # At its end, the pool waits for the second lane. So after an interrupt, the lane must be ended before that.
+    is_full = mode == "full"
+    # Leaving the pool joins the background thread, so after an interrupt its steps must be stopped first.
     with tempfile.TemporaryDirectory(prefix="madkv-trial-") as scratch, ThreadPoolExecutor(1) as pool:
 
-        def lane_beside() -> None:
-            steps.run_beside("types", "mypy")
+        def background_steps() -> None:
+            steps.run_in_background("types", "mypy")
             tests = ("tests",) if is_full else TRIAL_SAMPLE
-            steps.run_beside("trial", "twisted.trial", "--temp-directory", f"{scratch}/trial", *tests)
+            steps.run_in_background("trial", "twisted.trial", "--temp-directory", f"{scratch}/trial", *tests)
 
         try:
-            beside = pool.submit(lane_beside)
+            background = pool.submit(background_steps)
             steps.run("ruff", "ruff", "check", ".")
             steps.run("format", "ruff", "format", "--check", ".")
             if not is_full:
                 steps.run_pytest("pytest", *SHORT, *pytest_options)
-                beside.result()
+                background.result()
                 return
-            _forget_measurements()
-            steps.run_pytest("pytest", *FULL, *pytest_options, measured=True)
-            beside.result()
-            steps.run_pytest("pytest alone", *ALONE, *pytest_options, measured=True)
-            steps.run("coverage data", "coverage", "combine", "--quiet", measured=True)
+            _delete_coverage_data()
+            steps.run_pytest("pytest", *FULL, *pytest_options, coverage=True)
+            background.result()
+            steps.run_pytest("pytest alone", *ALONE, *pytest_options, coverage=True)
+            steps.run("coverage data", "coverage", "combine", "--quiet", coverage=True)
             steps.run(
                 f"coverage of production code >= {COVERAGE_PERCENT_MIN} %",
                 *("coverage", "report", f"--omit={NOT_PRODUCTION}", f"--fail-under={COVERAGE_PERCENT_MIN}"),
-                measured=True,
+                coverage=True,
             )
             just = str(Path(sys.executable).with_name("just"))
             steps.run("simulations", "tools.sim", "run", "300")
             steps.run("chaos", "tools.faults.chaos", "--just", just, "--seconds", "60")
         except BaseException:
-            steps.end()
+            steps.stop()
             if is_full:
-                _forget_measurements()
+                _delete_coverage_data()
             raise
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     parser = Parser(prog="./justw test", description=__doc__)
-    parser.add_argument("--full", choices=("yes", "no"), default="no", help="everything, with coverage; half an hour")
-    parser.add_argument("--fast", choices=("yes", "no"), default="no", help="run pytest alone (default: %(default)s)")
-    add_seed(parser, "repeat the simulations and examples of an earlier run (default: new ones)")
+    parser.add_argument("--full", choices=("yes", "no"), default="no", help="all tests, with coverage (30 minutes)")
+    parser.add_argument("--fast", choices=("yes", "no"), default="no", help="run only pytest (default: %(default)s)")
+    add_seed(parser, "reproduce the simulations and examples of an earlier run (default: random)")
     options, pytest_options = parser.parse_known_args(argv)
-    form = "full" if options.full == "yes" else "fast" if options.fast == "yes" else "short"
-    checkout()  # ends the process outside of one
+    mode = "full" if options.full == "yes" else "fast" if options.fast == "yes" else "short"
+    checkout()  # exits outside a checkout
     interrupt_on_terminate()
     steps = Steps(options.seed)
-    print(f"seed={options.seed} repeats this run's simulations and examples")
-    for reason in missing().values():
-        print(f"This machine has {reason}. Tests that need it are skipped.")
-    check(steps, form, pytest_options)
+    print(f"seed={options.seed} reproduces this run's simulations and examples")
+    check(steps, mode, pytest_options)
     print(f"\n== summary, Python {sys.version.split()[0]}, seed={options.seed}")
     for outcome in steps.outcomes:
         verdict = "failed" if outcome.status else "ok"

@@ -1,0 +1,41 @@
+"""Real installations of the working tree. They need the package index."""
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+from tests.processes import ROOT
+
+
+def user_environment() -> dict[str, str]:
+    """Return the environment without what the test run has added."""
+    added = ("MADKV_", "PYTHON", "PYTEST", "COVERAGE", "VIRTUAL_ENV", "JUST")
+    environment = {name: value for name, value in os.environ.items() if not name.startswith(added)}
+    path = [directory for directory in os.get_exec_path() if not directory.startswith(sys.prefix)]
+    return environment | {"PATH": os.pathsep.join([*path, "/usr/sbin", "/sbin"])}
+
+
+def run(*command: str | Path, cwd: Path) -> None:
+    done = subprocess.run(command, cwd=cwd, env=user_environment(), capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def copy_checkout(clone: Path) -> None:
+    """Copy what a clone would have if the working tree were committed."""
+    listing = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
+    for name in subprocess.check_output(listing, cwd=ROOT, text=True).split("\0"):
+        if (ROOT / name).is_file():
+            (clone / name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy2(ROOT / name, clone / name)
+
+
+def pip_install(prefix: Path, requirement: str = ".") -> None:
+    """Run `pip install` in a copy of the checkout, for the virtual environment `prefix`, created if missing."""
+    source = prefix.with_name(f"{prefix.name}-source")
+    if not prefix.exists():
+        copy_checkout(source)
+        run(sys.executable, "-m", "venv", "--without-pip", prefix, cwd=source)
+    pip = [sys.executable, "-m", "pip", "--python", prefix / "bin/python"]
+    run(*pip, "install", "--disable-pip-version-check", requirement, cwd=source)

@@ -1,0 +1,264 @@
+"""How to run each recipe and documented command briefly, and why some are not run.
+
+By default a recipe runs without arguments and a documented command runs as written. Both must exit with status 0.
+"""
+
+import re
+from shlex import quote
+from typing import NamedTuple
+
+from tests.commands.catalog import (
+    ASSIGNMENTS,
+    PACKAGE_SETS,
+    PAGES,
+    PROGRAM,
+    documented_commands,
+    name_of,
+    package_set_of,
+    python_examples,
+    recipes,
+)
+from tests.processes import ROOT
+
+NOT_RUN = {
+    r"^\w+[$#] ": "needs several hosts: tests/e2e/test_deployment.py runs it, with the plain installation",
+    r"--join|^export MADKV_CERTIFICATES|^madkv remove": "needs several hosts, like its twin in test_deployment.py",
+    r"^(python3 -m venv /opt/|ln -s |useradd |cp contrib/|systemctl )": "changes the system's configuration",
+    r"^pip install (\.|'\.\[http\]')$": "this is how the `plain` and `http` sets are installed for these tests",
+    r"^git checkout ": "not a command of MadKV",
+    r"\./justw test\b": "runs the test suite; `.ci/run` begins with it, in a fresh clone",
+    r"^\./justw utils::ycsb": "downloads from the internet; tests/tools/test_setup.py runs it against a local server",
+    r"^twistd (-n|--logfile=\S+)$": "a fragment of a command line",
+    r"^(\.venv/bin/)?(mypy|ruff|pytest) ?": "a development tool that `./justw test` runs with the same packages",
+    r"^MADKV_PICTURES=": "runs a browser test that CI runs anyway",
+}
+"""Patterns of commands, each with the reason."""
+
+SUBSTITUTIONS = {
+    # Placeholders.
+    r"\bSEED\b": "1",
+    r"mistake=NAME": "mistake='raft: old-term entry committed by counting'",
+    r"FIRST \[LAST\]": "1 2",
+    r"target=…": "target=lines",
+    r" \[(HOST:PORT|MANAGERS)\]| FILE$(?<=sim::lab FILE)": "",
+    r"HOST:PORT": "127.0.0.1:3777",
+    r"\bMANAGERS\b|127\.0\.0\.1:\d{5}(,127\.0\.0\.1:\d{5})+": "$managers",
+    r"\bFILE\b": "pairs.backup",
+    r"\bDIR\b": "madkv-data",
+    r"madkv-server …": "madkv-server --listen 127.0.0.1:3777",
+    r"madkv-manager …": "madkv-manager --man-port 3666 --servers 127.0.0.1:3777 --backer backer.m",
+    # Other hosts and system directories.
+    r"192\.0\.2\.\d+": "127.0.0.1",
+    r"--dir /\S+": "--dir madkv-data",
+    # Sizes that are positional arguments.
+    r"(sim::run|storage::crash|storage::kill|storage\.flips) \d+": r"\1 2",
+}
+
+SERVICES = {
+    "madkv start": "serve 'serving on' madkv start",
+    "madkv cluster": "cluster madkv cluster up --partitions 1 --managers 1",
+    "cluster::up": "cluster ./justw cluster::up",
+    "p1": "serve 'serving clients' ./justw p1::server",
+    "p2": "for node in m s0 s1 s2; do spawn ./justw p2::service $node; done",
+    "p3": "for node in m.{0,1,2} s{0,1}.{0,1,2}; do spawn ./justw p3::service $node; done",
+}
+"""Commands that need the same service share one instance, so each must leave it healthy. See sandbox.sh."""
+
+
+class Invocation(NamedTuple):
+    options: str = ""
+    """Appended to every use of the command, to keep it short. They replace documented options of the same name."""
+    arguments: str = ""
+    """For a use that has no arguments."""
+    script: str = "{command}"
+    """Shell code around the command. `{last}` is the command's last word."""
+    service: str = ""
+
+
+def until(pattern: str, before: str = "", **fields: str) -> Invocation:
+    """For a server, or a job of many minutes: it succeeds when it prints a line that matches."""
+    return Invocation(script=f"{before}\nserve '{pattern}' {{command}}", **fields)
+
+
+def completes(pattern: str, options: str = "", arguments: str = "") -> Invocation:
+    """For a tool with time bounds, which a short run on a busy machine may miss: it has to print its result."""
+    return Invocation(options, arguments, script=f"completes '{pattern}' {{command}}")
+
+
+HISTORY_CHECKED = "[0-9] calls in "
+SMALL_CLUSTER = "partitions=1 managers=1 clients=2"
+LINE_CLIENT = "printf 'PUT k v\\nSTOP\\n' | {command} | grep 'PUT k '"
+ONE_RUN = "2 of [0-9]*]"
+STOPPED_STORE = "madkv start kv0:3777 --new --prepare"
+COUNT_PY = python_examples(ROOT / "docs/tutorial.md")[0]
+NODE = "serves on port"
+
+INVOCATIONS = {
+    "demo": completes(HISTORY_CHECKED),
+    "start": until("serving on"),
+    "bench::across": completes("bound", "calls=5 seconds=0.2"),
+    "bench::compare": Invocation("systems=madkv-rf3,pysyncobj cells=put-1 repeats=1 seconds=0.5 records=10"),
+    "bench::counting": completes("bound", "clients=2 rf=1 seconds=0.5"),
+    "bench::cpu": completes("bound", "calls=1000 runs=1 starts=1"),
+    "bench::growth": Invocation("records=20 against=10 repeats=1 seconds=0.2 clients=1"),
+    "bench::idle": Invocation("seconds=0.5 settle=0.1"),
+    "bench::load": Invocation("system=madkv-rf1 kind=write size=100 in-flight=4 rate=100 seconds=0.5"),
+    "bench::profile": Invocation("rf=1 clients=1 seconds=0.5"),
+    "bench::threads": completes("bound", "threads=2 calls=100 runs=1 rf=1"),
+    "bench::watchers": completes("bound", "count=2 rf=1 runs=1 seconds=0.2"),
+    "chaos::catchup": completes(HISTORY_CHECKED, "writes=300 value-bytes=250000 clients=2"),
+    "chaos::coordinate": Invocation(f"seconds=3 {SMALL_CLUSTER}"),
+    "chaos::flood": completes(HISTORY_CHECKED, "seconds=1 idle=10 half=2 rf=1"),
+    "chaos::grow": until("meanwhile: ", options="seconds=1 clients=1"),
+    "chaos::killall": completes(HISTORY_CHECKED, f"rounds=1 {SMALL_CLUSTER}"),
+    "chaos::machine": completes(HISTORY_CHECKED, "cases=frozen seconds=3 clients=2"),
+    "chaos::rolling": completes(HISTORY_CHECKED, SMALL_CLUSTER),
+    "chaos::run": completes(HISTORY_CHECKED, f"seconds=3 {SMALL_CLUSTER}"),
+    "chaos::watch": Invocation("changes=1000"),
+    "cluster::down": Invocation(script="./justw cluster::up partitions=1 rf=1 managers=1\n{command}"),
+    "cluster::kill-node": Invocation(script="{command}\n./justw cluster::start-node {last}", service="cluster::up"),
+    "cluster::leaderkills": completes(HISTORY_CHECKED, "count=1"),
+    "cluster::replace-disk": Invocation(arguments="s0.1", service="cluster::up"),
+    "cluster::rolling-restart": Invocation(service="cluster::up"),
+    "cluster::start-node": Invocation(script="./justw cluster::kill-node {last}\n{command}", service="cluster::up"),
+    "cluster::status": Invocation(service="cluster::up"),
+    "fuzz::all": until("runs", options="seconds=1"),
+    "fuzz::run": Invocation("seconds=1"),
+    "fuzz::minimise": Invocation(arguments="target=lines"),
+    "fuzz::processes": completes(HISTORY_CHECKED, "seconds=1"),
+    **{f"p{n}::all": until(ONE_RUN, options="quick=yes") for n in (1, 2, 3)},
+    **{f"p{n}::bench": Invocation("ops=20 records=20", "1 a", service=f"p{n}") for n in (1, 2, 3)},
+    **{f"p{n}::client": Invocation(script=LINE_CLIENT, service=f"p{n}") for n in (1, 2, 3)},
+    **{f"p{n}::fuzz": Invocation("ops=50", "3 no", service=f"p{n}") for n in (1, 2, 3)},
+    **{f"p{n}::report": Invocation("partial=yes") for n in (1, 2, 3)},
+    **{f"p1::test{n}": Invocation(service="p1") for n in (1, 2, 3, 4, 5)},
+    "p1::testcase": Invocation(arguments="1", service="p1"),
+    "p1::server": until("serving clients"),
+    "p1::service": until("serving clients"),
+    **{f"p{n}::{node}": until(NODE) for n in (2, 3) for node in ("manager", "server", "service")},
+    "p3::service": until(NODE, before="./justw tls::make p3"),
+    "p2::crashfuzz": Invocation("ops=200", "3 1"),
+    "p3::crashfuzz": Invocation("'' ops=200", "3"),
+    "sim::lab": until("http://", options="open=no"),
+    "sim::mutations": Invocation(arguments="'old-term entry committed by counting'"),
+    "sim::replay": Invocation(arguments="1"),
+    "sim::run": Invocation(arguments="2"),
+    "storage::crash": Invocation(arguments="2"),
+    "storage::kill": Invocation(arguments="2"),
+    "storage::measure": completes("at most", "keys=1000"),
+    "madkv backup": Invocation("--force", "pairs.backup", service="madkv start"),
+    "madkv check": Invocation(
+        arguments="madkv-data",
+        script="serve 'serving on' madkv start\nmadkv backup pairs.backup\nkill $!\nwait $!\n{command}",
+    ),
+    "madkv client": Invocation(script="{command} <<<STOP", service="madkv start"),
+    "madkv cluster": Invocation(arguments="--help"),
+    "madkv finish-upgrade": Invocation(arguments="--managers $managers", service="madkv cluster"),
+    "madkv invite": Invocation(script="serve 'serving on' madkv start kv0:3777 --new\n{command}"),
+    "madkv lock": Invocation(
+        arguments="name -- true", script="ln -sf /bin/true report.sh\n{command}", service="madkv start"
+    ),
+    "madkv move": Invocation(arguments="s0.1=127.0.0.1:4777 --managers $managers", service="madkv cluster"),
+    "madkv replace-disk": Invocation(
+        arguments="s0.1 --managers $managers",
+        script=f"{SERVICES['madkv cluster']}\nmadkv cluster kill-node s0.1\n{{command}}",
+    ),
+    "madkv restore": Invocation(
+        arguments="pairs.backup", script="serve 'serving on' madkv start\nmadkv backup pairs.backup\n{command}"
+    ),
+    "madkv shell": Invocation(script="{command} <<<'get k'", service="madkv start"),
+    "madkv start": until("serving on"),
+    "madkv status": Invocation(service="madkv start"),
+    "madkv transfer-leader": Invocation(arguments="s0.0 --managers $managers", service="madkv cluster"),
+    "madkv watch": until("settings/a", before="madkv shell <<<'put settings/a 1'", service="madkv start"),
+    "python -m madkv.client": Invocation(script=LINE_CLIENT, service="madkv start"),
+    "python count.py": Invocation(script=f"echo {quote(COUNT_PY)} >count.py\n{{command}}", service="cluster::up"),
+    "python -m tools.model": until("sound|From outside"),
+    "python examples/fencing.py": Invocation(arguments="report.db Ada", service="madkv start"),
+    "python examples/job_queue.py": Invocation(arguments="add true", service="madkv start"),
+    "python examples/rate_limiter.py": Invocation(arguments="ada", service="madkv start"),
+    "python examples/counter.py": Invocation(service="madkv start"),
+    "python examples/scheduler.py": until("^[a-z]+ [0-9]+$", service="madkv start"),
+    "python examples/web_service.py": until("leads", arguments="8001", service="madkv start"),
+    "twistd": until(f"serving clients|{NODE}|Usage"),
+}
+"""By the name of the command."""
+
+TLS_STORE = "serve 'serving on' madkv start --tls-ca tls/ca.pem --tls-cert tls/s0.pem --tls-key tls/s0.key"
+TWO_STOPPED_MACHINES = """serve 'serving on' madkv start kv0:3777 --new
+madkv start kv0:3778 --join kv0:3777 $(madkv invite | grep -o -- '--secret [^ ]*') --dir other --prepare
+kill $!
+wait $!"""
+VARIANTS = {
+    r" --help$": Invocation(),
+    r"^madkv start --tls-ca": until("serving on", before="madkv certificates"),
+    r"^madkv shell --tls-ca": Invocation(script=f"madkv certificates\n{TLS_STORE}\n{{command}} <<<'get k'"),
+    r"^madkv start --secure": until("serving on", before=f"{STOPPED_STORE}\nrm -r madkv-data/tls"),
+    r"^madkv start --alone": until("serving on", before=TWO_STOPPED_MACHINES),
+    r"^madkv cluster down": Invocation(script="madkv cluster up --partitions 1 --rf 1 --managers 1\n{command}"),
+    r"^madkv cluster up": Invocation("--partitions 1 --rf 1 --managers 1"),
+    r"scene=x$": Invocation(script="({command} || true) 2>&1 | grep figure-8"),
+    r"sim::exercise \d": Invocation(
+        script="./justw sim::exercise 1\necho '    return True' >>exercises/01-one-vote.py\ncompletes . {command}"
+    ),
+}
+"""Uses of a command that need another invocation than its other uses, by a pattern."""
+
+
+class Case(NamedTuple):
+    """A shell script that runs in a sandbox of its own."""
+
+    name: str
+    package_set: str
+    script: str
+
+
+def all_commands() -> list[str]:
+    """Return the documented commands, and one for each recipe and example program that they do not cover."""
+    commands = documented_commands()
+    covered = set(map(name_of, commands))
+    # Recipes such as `_test` run as dependencies of others.
+    others = [f"./justw {name}" for name in recipes() if "::_" not in name]
+    others += [f"python examples/{path.name}" for path in sorted(ROOT.glob("examples/*.py"))]
+    return commands + [command for command in others if name_of(command) not in covered]
+
+
+def is_run(command: str) -> bool:
+    return not any(re.search(pattern, command) for pattern in NOT_RUN)
+
+
+def is_ours(command: str) -> bool:
+    """Return whether the program belongs to the project. The sandbox is not safe for others, such as `rm`."""
+    return re.match(ASSIGNMENTS + PROGRAM, command) is not None
+
+
+def _shorten(command: str) -> tuple[str, Invocation]:
+    for pattern, replacement in SUBSTITUTIONS.items():
+        command = re.sub(pattern, replacement, command)
+    name = name_of(command)
+    variants = (invocation for pattern, invocation in VARIANTS.items() if re.search(pattern, command))
+    invocation = next(variants, INVOCATIONS.get(name, Invocation()))
+    for option in re.findall(r"[\w-]+=", invocation.options):
+        command = re.sub(rf" {option}\S+", "", command)
+    words = [command, invocation.arguments if command.endswith(name) else "", invocation.options]
+    return " ".join(filter(None, words)), invocation
+
+
+def cases() -> list[Case]:
+    """Return the scripts that together run all commands and Python examples, in the order of the package sets."""
+    found = []
+    shared: dict[tuple[str, str], list[str]] = {}
+    for command, invocation in dict(
+        _shorten(each) for each in all_commands() if is_run(each) and is_ours(each)
+    ).items():
+        script = invocation.script.replace("{command}", command).replace("{last}", command.split()[-1])
+        if invocation.service:
+            shared.setdefault((invocation.service, package_set_of(command)), []).append(script)
+        else:
+            found.append(Case(command, package_set_of(command), script))
+    for (service, package_set), scripts in shared.items():
+        found.append(Case(f"clients of {service}", package_set, "\n".join([SERVICES[service], *scripts])))
+    for page in PAGES:
+        if runs := [f"python -c {quote(code)} $managers" for code in python_examples(page)]:
+            found.append(Case(f"examples of {page.name}", "plain", "\n".join([SERVICES["madkv start"], *runs])))
+    return sorted(found, key=lambda case: PACKAGE_SETS.index(case.package_set))

@@ -1,0 +1,53 @@
+# Usage: unshare --net --mount --pid --fork --mount-proc bash sandbox.sh CLONE SANDBOX SCRIPT
+# Runs SCRIPT in a private copy of CLONE, at CLONE's own path, to which its .venv is tied. The network has only loopback,
+# so commands keep their default ports and can neither install packages nor reach other hosts. This shell is PID 1:
+# when it exits, the kernel kills all that is left.
+set -euo pipefail
+clone=$1 sandbox=$2
+
+mkdir "$sandbox/clone" "$sandbox/tmp" "$sandbox/output"
+tar -C "$clone" --exclude=./.venv --format=posix -c . | tar -C "$sandbox/clone" -x
+if [ -d "$clone/.venv" ]; then
+    mkdir "$sandbox/clone/.venv"
+    mount --bind "$clone/.venv" "$sandbox/clone/.venv"
+fi
+mount --rbind "$sandbox/clone" "$clone"
+cd "$clone"
+for logs in /tmp/madkv-p{1,2,3}; do
+    mkdir -p "$logs" && mount -t tmpfs none "$logs"
+done
+ip link set lo up
+echo "127.0.0.1 localhost kv0 $HOSTNAME" >"$sandbox/hosts"
+mount --bind "$sandbox/hosts" /etc/hosts
+export TMPDIR=$sandbox/tmp
+managers=127.0.0.1:3777
+trap '{ set +x; } 2>/dev/null; find "$sandbox/output" -type f -exec cat {} +' EXIT
+
+# spawn COMMAND...: start it in the background.
+spawn() {
+    output=$(mktemp -p "$sandbox/output")
+    "$@" >"$output" 2>&1 &
+}
+
+# serve PATTERN COMMAND...: start it in the background and wait for a line that matches. Fails if it exits before.
+serve() {
+    local - && set +x
+    spawn "${@:2}"
+    while kill -0 $! 2>/dev/null && ! grep -qE "$1" "$output"; do sleep 0.1; done
+    grep -qE "$1" "$output"
+}
+
+# cluster COMMAND...: start a local cluster and set $managers.
+cluster() {
+    managers=$("$@" | sed -n 's/^clients: .*--managers \([^ ]*\).*/\1/p')
+}
+
+# completes PATTERN COMMAND...: run it; it must print a line that matches, but may exit with status 1.
+completes() {
+    spawn "${@:2}"
+    wait $! || [ $? = 1 ]
+    grep -qE "$1" "$output"
+}
+
+set -x
+eval "$3"

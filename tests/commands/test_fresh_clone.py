@@ -1,0 +1,95 @@
+"""Runs every recipe and documented command in a fresh clone that has only the declared package set installed."""
+
+import shutil
+import subprocess
+import tempfile
+from collections.abc import Iterator
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from pathlib import Path
+
+import pytest
+
+from justmod.bootstrap import SETS
+from tests.commands.installation import copy_checkout, pip_install, run, user_environment
+from tests.commands.invocations import Case, cases
+from tests.needs import need
+
+pytestmark = pytest.mark.ci
+
+CONCURRENCY = 3
+SECONDS_MAX = 240
+UNSHARE = ("unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc")
+
+
+class Runner:
+    """Grows one clone through the package sets. The cases of a set run concurrently, before the next is installed."""
+
+    def __init__(self, root: Path, selected: list[Case], pool: ThreadPoolExecutor) -> None:
+        self._root = root
+        self._clone = root / "clone"
+        self._selected = selected
+        self._pool = pool
+        self._results: dict[Case, Future[subprocess.CompletedProcess[str]]] = {}
+        self._attempted: set[str] = set()
+        copy_checkout(self._clone)
+
+    def result(self, case: Case) -> subprocess.CompletedProcess[str]:
+        if case.package_set not in self._attempted:
+            self._attempted.add(case.package_set)
+            wait(self._results.values())
+            prefix = self._install(case.package_set)
+            for each in self._selected:
+                if each.package_set == case.package_set:
+                    self._results[each] = self._pool.submit(self._run, each, prefix)
+        assert case in self._results, f"the installation of {case.package_set} has failed"
+        return self._results[case].result()
+
+    def _install(self, package_set: str) -> Path:
+        if package_set not in SETS:
+            pip_install(self._root / "venv", "." if package_set == "plain" else f".[{package_set}]")
+            return self._root / "venv"
+        run("justmod/python", f"--with={package_set}", "-c", "", cwd=self._clone)
+        installed = (self._clone / ".venv/ready").read_text().split()[-1]
+        assert installed == package_set, "the cases must run in the order of their package sets"
+        return self._clone / ".venv"
+
+    def _run(self, case: Case, prefix: Path) -> subprocess.CompletedProcess[str]:
+        environment = user_environment()
+        environment["PATH"] = f"{prefix}/bin:{environment['PATH']}"
+        # Without a shared bytecode cache, each sandbox would compile the project again.
+        environment["PYTHONPYCACHEPREFIX"] = str(self._root / "bytecode")
+        if case.package_set not in SETS:
+            environment["PYTHONSAFEPATH"] = "1"  # import the installed MadKV, not the working directory's
+        with tempfile.TemporaryDirectory(prefix="madkv-") as sandbox:
+            return subprocess.run(
+                [*UNSHARE, "bash", Path(__file__).with_name("sandbox.sh"), self._clone, sandbox, case.script],
+                env=environment,
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                text=True,
+                errors="backslashreplace",
+                timeout=SECONDS_MAX,
+                check=False,
+            )
+
+
+@pytest.fixture(scope="module")
+def runner(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Runner]:
+    need("git", "namespaces", "compiler")
+    root = tmp_path_factory.mktemp("commands")
+    selected = [item.callspec.params["case"] for item in request.session.items if item.path == Path(__file__)]
+    pool = ThreadPoolExecutor(CONCURRENCY)
+    try:
+        yield Runner(root, selected, pool)
+    finally:
+        pool.shutdown(cancel_futures=True)
+        shutil.rmtree(root)
+
+
+@pytest.mark.parametrize("case", cases(), ids=lambda case: f"{case.package_set}: {case.name}")
+def test_the_command_works_with_its_declared_packages(case: Case, runner: Runner) -> None:
+    done = runner.result(case)
+    assert done.returncode == 0, done.stdout
+    # A child process may crash without changing the exit status.
+    assert "Traceback (most recent call last)" not in done.stdout and "No module named" not in done.stdout, done.stdout
