@@ -1,13 +1,13 @@
-"""Format levels: what the log, tables and messages of a group may contain, and the limits that decide outcomes.
+"""Format levels: what a group's log, tables and messages may contain, and the limits that affect replicated outcomes.
 
-Each group has a level in its replicated state. Level 1 is what commit e9d9a0f writes and reads. In a group of level 1,
-a newer version does exactly the same. So a group can mix versions, and each node can go back to the older one. When all
-members know the next level, one log entry raises the group to it (`operations.RaiseLevel`). A level never decreases.
+Each group has a level in its replicated state. Level 1 is the format of commit e9d9a0f, and a newer version behaves
+identically in a group at that level. A group can therefore mix versions, and each node can be rolled back. Once all
+members support the next level, one log entry raises the group to it (`operations.RaiseLevel`). A level never decreases.
 
 To add a level, increase LATEST, add its session limits, and list its new operations in `operations.SINCE`.
 
-This module also decodes the entry that raises a level, and the table row that stores it: storage and peers read them,
-too.
+This module also decodes the entry that raises a level and the table row that stores it, because the storage and peer
+layers read them too.
 """
 
 import struct
@@ -27,42 +27,48 @@ from madkv.limits import (
 )
 
 LATEST = 4
-"""The highest level that this version of MadKV knows."""
+"""The highest level that this version of MadKV supports."""
 
 
 @attrs.frozen
 class SessionLimits:
-    """Limits of a group's sessions. They decide outcomes, so all replicas must apply the same ones at each entry.
+    """Limits on a group's sessions. They affect outcomes, so all replicas must apply the same ones to each entry.
 
-    The defaults are those of level 1 and never change. A newer level only sets what differs.
+    The defaults belong to level 1 and never change. A newer level overrides only what differs.
     """
 
     sessions_max: int = 100_000
-    """The number of sessions. At the limit, a new session replaces one that never made a write and is older than
-    `first_write_ms`, or else one that has been idle for `unused_ms`. If there is neither, the answer is Busy."""
+    """The number of sessions. At the limit, a new session evicts one that never had a write and is older than
+    `first_write_ms`, or else one that has been idle for `unused_ms`. If there is neither, the request fails with Busy.
+    """
     calls_max: int = 1024
-    """The range of a session's sequence numbers, from its floor on."""
+    """The window of a session's sequence numbers, starting at its floor."""
     record_bytes_max: int = 256 * MIB
-    """Recorded answers of all sessions together. Beyond this, sessions that have been idle for `unused_ms` are closed,
-    the largest first. If there are none, only sessions with few recorded bytes can continue. Beyond twice this size,
-    the largest sessions are closed, idle or not."""
+    """The total size of all session records. Beyond this, sessions that have been idle for `unused_ms` are closed,
+    largest first. If there are none, only sessions with few recorded bytes can continue. Beyond twice this size, the
+    largest sessions are closed, idle or not.
+    """
     own_record_bytes_max: int = 8 * MIB
     own_record_bytes_min: int = 64 * KIB
-    """Recorded answers of one session: usually at most `own_record_bytes_max`, but only `own_record_bytes_min` while
-    all sessions together exceed `record_bytes_max`. Beyond this, only the session's oldest call is executed. Others are
-    answered Busy."""
+    """The size of one session's records: normally at most `own_record_bytes_max`, but only `own_record_bytes_min` while
+    the total exceeds `record_bytes_max`. Beyond this, only the session's oldest request executes, and the others fail
+    with Busy.
+    """
     rows_expired_max: int = 1000
-    """Sessions and records that expire with one entry, plus those whose last write was in the same millisecond as the
-    last of these. When a machine wakes up, all sessions may have expired. Calls must not wait until all are removed."""
+    """Sessions and records expired by one entry, plus any whose last write was in the same millisecond as the last of
+    them. When a machine resumes from sleep, all sessions may have expired, and requests must not wait for their
+    removal.
+    """
     life_ms: int = 3_600_000
-    """How long a session lives after its last write, by the times in log entries."""
+    """A session's TTL after its last write, in group time."""
     unused_ms: int = 60_000
-    """How long a session lives that never made a write. While there are too many sessions or recorded answers, this
-    applies to all sessions. A client that is disconnected for that long at such a time may not learn the outcome of its
-    last call."""
+    """The TTL of a session that never had a write. While there are too many sessions or records, it applies to all
+    sessions. A client that is disconnected for this long at such a time may not learn the outcome of its last request.
+    """
     first_write_ms: int = 1000
-    """How long a session without a write lives while there are too many. Its client is about to make one. If waiting
-    clients could close each other's new sessions at once, possibly none of them could ever write."""
+    """The TTL of a session without a write while there are too many sessions. Its client is about to write. If waiting
+    clients could evict each other's new sessions immediately, they could livelock.
+    """
 
     def __attrs_post_init__(self) -> None:
         assert self.own_record_bytes_min <= self.own_record_bytes_max
@@ -70,26 +76,29 @@ class SessionLimits:
 
 
 SESSION_LIMITS = dict.fromkeys(range(1, LATEST + 1), SessionLimits())
-"""By level."""
+"""Session limits by format level."""
 
 
 @attrs.frozen
 class LeaseLimits:
-    """Limits of a group's leases and range deletes, which exist since level 3. They decide outcomes, too."""
+    """Limits on a group's leases and range deletes, introduced in level 3. They also affect outcomes."""
 
     leases_max: int = 100_000
     bound_keys_max: int = 100_000
-    """Leases, and keys that are bound to them. Beyond either limit, the answer is Busy. Since level 4, this does not
-    concern a transaction that only changes keys which are bound already."""
+    """Leases, and keys attached to them. Beyond either limit, requests fail with Busy. Since level 4, a transaction
+    that modifies only keys that are already attached is exempt.
+    """
     expiring_keys_max: int = 200_000
-    """Keys that expire by themselves, since level 4. Beyond this, the answer is Busy."""
+    """Keys with a TTL, introduced in level 4. Beyond this, requests fail with Busy."""
     pairs_deleted_max: int = 1000
     bytes_deleted_max: int = 16 * MIB
-    """What one entry deletes for range deletes and ended leases: the number of pairs and leases, and the bytes of the
-    values. The last pair may exceed the bytes. Later entries delete the rest."""
+    """One entry's budget for range deletes and lease expiry: the number of pairs and leases, and the size of the
+    values. The last pair may exceed the size. Later entries delete the rest.
+    """
     bytes_read_max: int = 16 * MIB
-    """What the transactions of one entry read again for their checks. The last one may exceed this. Further ones are
-    answered Busy."""
+    """One entry's budget for validating read sets. The last transaction may exceed it, and further ones fail with
+    Busy.
+    """
 
 
 LEASE_LIMITS = LeaseLimits()
@@ -97,14 +106,13 @@ LEASE_LIMITS = LeaseLimits()
 
 @attrs.frozen
 class PrepareLimits:
-    """Limits of a group's parts of transactions across groups, which exist since level 4. Beyond them, the answer to a
-    PREPARE is Busy."""
+    """Limits on a group's prepared transactions, introduced in level 4. Beyond them, a PREPARE fails with Busy."""
 
     transactions_max: int = 1000
     ranges_max: int = 1000
-    """Ranges that all parts have read."""
+    """Ranges in the read sets of all prepared transactions."""
     bytes_max: int = 64 * MIB
-    """All parts together. The last one may exceed this."""
+    """The total size of all prepared transactions. The last one may exceed it."""
 
 
 PREPARE_LIMITS = PrepareLimits()
@@ -121,15 +129,15 @@ for _limits in SESSION_LIMITS.values():
 # --- Formats ----------------------------------------------------------------------------------------------------------
 
 ENTRY_VERSION, RAISE_KIND = 1, 23
-"""The first bytes of the payload that raises the level. `state/operations.py` describes them for all operations."""
+"""The first bytes of the payload that raises the level. `state/operations.py` defines them for all operations."""
 LEVEL_KEY = b"l"
-"""The key of the row that stores the level, in the table of sessions. Level 1 has no row."""
+"""The key of the session table row that stores the level. Level 1 has no row."""
 _ENTRY = struct.Struct(">BBQH")  # version, kind, time, level
 _ROW = struct.Struct(">H")
 
 
 def decode_raise(payload: bytes) -> int:
-    """Return the level to which an entry raises its group. Raises ValueError if this version does not know it."""
+    """Return the level to which an entry raises its group. Raises ValueError if this version does not support it."""
     if len(payload) != _ENTRY.size or payload[:2] != bytes((ENTRY_VERSION, RAISE_KIND)):
         raise ValueError("a malformed entry instead of one that raises the format level")
     level = int(_ENTRY.unpack(payload)[3])
@@ -144,7 +152,7 @@ def encode_level(level: int) -> bytes:
 
 
 def decode_level(row: bytes | None) -> int:
-    """Return the level that a row stores; None stands for a missing row. Raises ValueError if the level is unknown."""
+    """Return the level stored in a row, or 1 if `row` is None. Raises ValueError if the level is unsupported."""
     if row is None:
         return 1
     if len(row) != _ROW.size or not 1 < (level := int(_ROW.unpack(row)[0])) <= LATEST:

@@ -1,310 +1,335 @@
-"""All limits that are not options, with their units. Assertions at the end check how they depend on each other."""
+"""All non-configurable limits, with their units. The assertions at the end check how they depend on each other."""
 
 KIB = 1024
 MIB = 1024 * KIB
 
-# --- Keys and values -------------------------------------------------------------------------------------------------
+# --- Keys and values --------------------------------------------------------------------------------------------------
 KEY_BYTES_MIN = 1
 KEY_BYTES_MAX = 511
-"""LMDB's limit for keys. It also holds where keys are only in memory, so that all servers accept the same keys."""
+"""LMDB's key size limit. It also applies to in-memory servers, so that all servers accept the same keys."""
 VALUE_BYTES_MAX = 1 * MIB
 CLIENT_ID_BYTES = 16
 
-# --- Boxes -----------------------------------------------------------------------------------------------------------
+# --- Boxes ------------------------------------------------------------------------------------------------------------
 AMP_NAME_BYTES_MAX = 255
 AMP_VALUE_BYTES_MAX = 65_535
 """AMP's limit for one value. Longer byte strings are split over several fields (`madkv.wire.boxes`)."""
 BOX_BYTES_MAX = 2 * MIB
-"""The size of one box, including names and lengths. If a box is longer, its connection is closed."""
+"""The size of one box, including names and lengths. A larger box closes its connection."""
 BOX_FIELDS_MAX = 128
 """Without this limit, a box of tiny fields would take much longer to parse than one of large fields."""
 BOX_SECONDS_MAX = 30.0
-"""If a box is still incomplete after this time, its connection is closed."""
+"""How long a box may remain incomplete before its connection is closed."""
 
-# --- Connections -----------------------------------------------------------------------------------------------------
+# --- Connections ------------------------------------------------------------------------------------------------------
 CONNECTIONS_MAX = 12_000
-"""Connections to a node's port for clients. Further ones are closed at once. The limit is lower if the system does not
-allow the process that many open files."""
+"""Connections to a node's client port. Further ones are closed immediately. The limit is lower if the process cannot
+open that many files.
+"""
 TLS_CONNECTIONS_MAX = 6_000
-"""The same with TLS. An idle connection then takes ten times the memory."""
+"""The same with TLS, where an idle connection takes ten times the memory."""
 TLS_CONNECTION_BYTES = 44 * KIB
-"""The measured memory of an idle connection with TLS: OpenSSL's buffers, and the other side's certificate."""
+"""The measured memory of an idle TLS connection: OpenSSL's buffers and the peer's certificate."""
 NODE_MEMORY_BYTES = 512 * MIB
-"""The memory that a node needs at most, whatever its connections do. This does not include the pages of its files, nor
-the data of sessions and scans, which have their own limits."""
+"""The most memory that a node needs, whatever its connections do. This excludes mapped file pages, and session and scan
+data, which have their own limits.
+"""
 FILES_RESERVED = 576
-"""Open files that are reserved for everything except clients' connections: the store, the log, libraries, ports,
-connections between replicas, connections without an accepted certificate, and HTTP connections."""
+"""File descriptors reserved for everything but client connections: the store, the log, libraries, listening ports, peer
+connections, unverified TLS connections and HTTP connections.
+"""
 CONNECTIONS_MIN = 64
-"""If the open files do not suffice for this many connections, the node does not start."""
+"""A node refuses to start if its open file limit allows fewer connections than this."""
 BUFFERED_BYTES_MAX = 128 * MIB
-"""Data of all connections to a port that is not dealt with yet: partial boxes, boxes that wait, and unread answers.
-Beyond this, connections are closed. Those that have made no progress for longest come first."""
+"""Buffered bytes across all connections to a port: partial boxes, queued boxes and unread responses. Beyond this,
+connections are closed, starting with the one that has been stalled longest.
+"""
 UNSENT_BYTES_MAX = 16 * MIB
-"""Answers that one client has not read yet. Beyond this, its connection is closed."""
+"""Buffered responses that one client has not read yet. Beyond this, its connection is closed."""
 UNTHROTTLED_CONNECTIONS_MAX = 8
 LONG_BOX_BYTES_PER_SECOND = 32 * MIB
 LONG_BOX_BURST_SECONDS = 0.01
-"""If more than UNTHROTTLED_CONNECTIONS_MAX connections hold data, a port limits how fast it reads boxes that take
-several reads: all of them together at LONG_BOX_BYTES_PER_SECOND, and at most LONG_BOX_BURST_SECONDS ahead of that pace.
-So long boxes take turns, and short ones do not wait long.
+"""If more than UNTHROTTLED_CONNECTIONS_MAX connections have buffered data, a port rate-limits boxes that span several
+reads to LONG_BOX_BYTES_PER_SECOND in total, with a burst of LONG_BOX_BURST_SECONDS. Long boxes are then read
+round-robin, and do not hold up short ones.
 """
 LONG_BOX_BYTES = 32 * KIB
-"""A partial box is long if this much of it has arrived."""
+"""A partial box counts as long once this much of it has arrived."""
 HANDSHAKE_SECONDS_MAX = 30.0
-"""How long a new connection may send nothing."""
+"""How long a new connection may stay silent."""
 IDLE_SECONDS_MAX = 3600.0
-"""How long a connection may send nothing after its first data."""
+"""How long a connection may stay idle after its first data."""
 UNREAD_SECONDS_MAX = 60.0
-"""How long a client may read nothing while answers wait for it."""
+"""How long a client may leave pending responses unread."""
 EVICT_IDLE_SECONDS = 10.0
-"""When all connections are in use, an idle one may be closed for a new one. It must have been idle for this long, and
-belong to the host with the most connections. If the new one is from another host, that host must have fewer than half
-as many."""
+"""At the connection limit, an idle connection may be evicted for a new one. It must have been idle for this long, and
+belong to the host with the most connections. If the new one comes from another host, that host must have fewer than
+half as many.
+"""
 EVICT_BATCH_MAX = 16
 EVICT_SCAN_SECONDS = 1.0
-"""A search for such connections returns at most EVICT_BATCH_MAX, and the next one starts EVICT_SCAN_SECONDS later at
-the earliest. It looks at all connections, which takes about 10 ms for 12,000."""
+"""A scan for evictable connections returns at most EVICT_BATCH_MAX, and scans are at least EVICT_SCAN_SECONDS apart. A
+scan visits every connection, which takes about 10 ms for 12,000.
+"""
 SWEEP_SECONDS = 10.0
-"""The interval at which all connections are checked. The time limits above are only as precise as this."""
+"""The interval at which all connections are checked, and thus the precision of the timeouts above."""
 TRANSIENT_SECONDS_MAX = 10.0
-"""Trouble that usually passes by itself, such as a peer that restarts, is a warning if it lasts for this time."""
+"""A normally transient failure, such as a restarting peer, is logged as a warning once it has lasted this long."""
 LEADERLESS_LOG_SECONDS = 5.0
-"""A replica logs a line after this time without a leader, and then whenever the time has doubled."""
+"""A replica logs a message after this long without a leader, and again each time the duration doubles."""
 LOG_THROTTLE_SECONDS = 1.0
-"""The shortest time between two log lines about connections that were refused or closed because of a limit."""
+"""The minimum interval between log messages about connections refused or closed because of a limit."""
 
-# --- Peers -----------------------------------------------------------------------------------------------------------
+# --- Peers ------------------------------------------------------------------------------------------------------------
 PEER_BOX_BYTES_MAX = 4 * MIB
-"""One box between replicas. It carries 1 MiB of entries or of a snapshot, plus the last entry or pair, which may exceed
-that."""
+"""The size of one box between replicas. It carries 1 MiB of entries or snapshot data, plus a last entry or pair that
+may exceed that.
+"""
 PEER_BUFFER_BYTES_MAX = 16 * MIB
-"""Data that waits to be sent to one peer. Beyond this, messages are dropped."""
+"""The send buffer for one peer. Beyond this, messages are dropped."""
 PEER_CONNECT_SECONDS_MAX = 1.0
 PEER_HELLO_SECONDS_MAX = 2.0
-"""How long an attempt to connect to a peer may take, and then the answer to PeerHello."""
+"""Timeouts for connecting to a peer, and then for the response to PeerHello."""
 PEER_UNACKNOWLEDGED_SECONDS_MAX = 2.0
-"""If the peer's machine does not acknowledge data within this time, the connection is closed and a new one is tried."""
+"""If the peer's host does not acknowledge data within this time, the connection is closed and re-established."""
 PEER_REFUSALS_KEPT = 16
-"""How many log lines about refused peers are remembered, so that each is logged once."""
+"""The number of messages about rejected peers that are remembered, so that each is logged only once."""
 UNIDENTIFIED_SECONDS_MAX = 10.0
 """How long a connection to a replica may take to identify itself."""
 UNIDENTIFIED_MAX = 64
-"""Connections to a replica that have not identified themselves yet. For a further one, the oldest is closed."""
+"""Connections to a replica that have not identified themselves yet. A further one evicts the oldest."""
 UNIDENTIFIED_BOX_BYTES_MAX = 256 * KIB
-"""One box on such a connection. An Introduce with the most servers and split keys fits."""
+"""The size of one box on such a connection. It fits an Introduce with the maximum number of servers and split keys."""
 MEMBER_CONNECTIONS_MAX = 4
-"""Connections in the name of one replica, each from another disk. For a further one, the oldest is closed."""
+"""Connections that claim to be the same replica, each with a different disk id. A further one evicts the oldest."""
 
 # --- TLS --------------------------------------------------------------------------------------------------------------
 TLS_HANDSHAKE_SECONDS_MAX = 5.0
-"""How long it may take until the other side's certificate is accepted."""
+"""The timeout for verifying the peer's certificate."""
 TLS_UNVERIFIED_MAX = 128
-"""Connections to one port without an accepted certificate. For a further one, the oldest is closed."""
+"""Connections to one port whose certificate is not verified yet. A further one evicts the oldest."""
 TLS_REFUSALS_KEPT = 64
-"""How many refusals a port remembers, so that each is logged once for each host."""
+"""The number of rejections that a port remembers, so that each is logged only once per host."""
 CERTIFICATE_DAYS_MIN = 30
 CERTIFICATE_FRACTION_MIN = 0.1
-"""A node warns when its certificate is valid for fewer days than this, and for less than this part of its lifetime."""
+"""A node warns when its certificate has fewer than this many days, and less than this fraction of its lifetime,
+left.
+"""
 
-# --- Scans -----------------------------------------------------------------------------------------------------------
+# --- Scans ------------------------------------------------------------------------------------------------------------
 SCAN_PAGE_BYTES = 256 * KIB
-"""A page ends with the pair that reaches this size. So it exceeds the size by less than one pair."""
+"""A page ends with the pair that reaches this size, so it overshoots by less than one pair."""
 SCAN_PAGE_PAIRS = 4096
 """A page also ends after this many pairs. Otherwise a page of tiny pairs would block the server for too long."""
 SCAN_PAGE_KEYS_WALKED = 16_384
-"""Keys that are examined for a page, including those that did not exist when the cut was made. A page that reaches this
-limit may be empty."""
+"""Keys examined for one page, including keys created after the read view was opened. A page that reaches this limit may
+be empty.
+"""
 SCAN_CURSORS_PER_CONNECTION_MAX = 64
 SCAN_CURSORS_MAX = 1024
 SCAN_CURSOR_SECONDS_MAX = 60.0
-"""How long a cut is kept for a client that does not ask for the next page."""
+"""How long a read view is kept for a client that does not request the next page."""
 SCAN_CURSOR_SECONDS_MIN = 10.0
-"""How long a cut is kept at least, even if another scan needs its place. A busy client may take this long."""
+"""The minimum time that a read view is kept, even if another scan needs its slot. A busy client may take this long."""
 SCAN_UNDO_BYTES_MAX = 64 * MIB
-"""Old values that are kept for all open cuts together. Beyond this, the oldest cut is closed and its scan starts
-again."""
+"""Old values retained for all open read views. Beyond this, the oldest view is closed and its scan restarts."""
 
-# --- Backups ---------------------------------------------------------------------------------------------------------
+# --- Backups ----------------------------------------------------------------------------------------------------------
 BACKUPS_MAX = 2
-"""Backups of one server at a time. Each keeps a state of the store open, with all pages that were in use then."""
+"""Concurrent backups on one server. Each holds a read view of the store, which pins all pages in use at that time."""
 BACKUP_SECONDS_MAX = 1800.0
 BACKUP_IDLE_SECONDS_MAX = 30.0
-"""How long it may take to read a partition, and how long the client may wait before it calls again."""
+"""How long reading a partition may take, and how long the client may pause between requests."""
 BACKUP_GROWTH_BYTES = 1024 * MIB
-"""During a backup, every write makes the data file grow. The backup ends when the file has grown by more than this, and
-to more than twice its size."""
+"""During a backup, every write grows the data file. The backup is aborted once the file has both grown by more than
+this and more than doubled.
+"""
 
-# --- Work in flight --------------------------------------------------------------------------------------------------
+# --- Backpressure -----------------------------------------------------------------------------------------------------
 CALLS_MAX = 16_384
 CALL_BYTES_MAX = 48 * MIB
-"""Calls in flight on all connections, and the bytes of their requests. Beyond either, a call is answered Busy."""
+"""In-flight requests across all connections, and their total size. Beyond either limit, a request fails with Busy."""
 CALLS_PER_CONNECTION_MAX = 1024
 CALL_BYTES_PER_CONNECTION_MAX = 8 * MIB
-"""The same for one connection. At the limit, the node stops reading from it. If many connections have calls in flight,
-the limit is lower: each may use only a share of what is left. So a connection without calls can always make one."""
+"""The same for one connection. At the limit, the node stops reading from it. The limit shrinks when many connections
+have requests in flight: each may use only a share of the remaining capacity, so an idle connection can always send one.
+"""
 CALLS_SHARE = CALLS_MAX // CALLS_PER_CONNECTION_MAX - 1
 CALL_BYTES_SHARE = CALL_BYTES_MAX // CALL_BYTES_PER_CONNECTION_MAX - 1
-"""A connection may use 1/CALLS_SHARE of the calls that are left, and 1/CALL_BYTES_SHARE of the bytes. If it is the only
-one with calls, that is exactly its limit above."""
+"""A connection may use 1/CALLS_SHARE of the remaining requests and 1/CALL_BYTES_SHARE of the remaining bytes. For the
+only active connection, that equals the limits above.
+"""
 
 READ_KEYS_MAX = 64
 """Keys in one Read. A server reads them in less than a millisecond if they are in memory."""
 LARGE_CALL_BYTES = 64 * KIB
 LARGE_PAUSE_FACTOR_MAX = 4
 LARGE_PAUSE_SECONDS_MAX = 0.5
-"""A call of at least LARGE_CALL_BYTES is large. While other connections have small calls in flight, large calls run one
-at a time, with a pause after each. `madkv.rpc.backpressure` describes how these limits determine the pause."""
+"""A request of at least LARGE_CALL_BYTES is large. While other connections have small requests in flight, large ones
+run one at a time, each followed by a pause. `madkv.rpc.backpressure` describes how these limits determine the pause.
+"""
 
 # --- HTTP: status page, probes and metrics of a daemon ----------------------------------------------------------------
 HTTP_CONNECTIONS_MAX = 64
 HTTP_HEADERS_MAX = 64
 HTTP_REQUEST_SECONDS_MAX = 20.0
-"""How long a client may take to send a request, from the start of the connection or the end of the last answer, and how
-long it may leave an answer unread. Twisted limits the request line and headers to 16 KiB. Bodies are refused."""
+"""How long a client may take to send a request, counted from the connection's start or the last response, and how long
+it may leave a response unread. Twisted limits the request line and headers to 16 KiB. Bodies are rejected.
+"""
 METRICS_SECONDS = 0.25
-"""How long the same metrics are used for all requests. It takes milliseconds to make them."""
+"""How long rendered metrics are cached. Rendering them takes milliseconds."""
 
-# --- A cluster -------------------------------------------------------------------------------------------------------
+# --- Cluster ----------------------------------------------------------------------------------------------------------
 REPLICAS_MAX = 9
 """Replicas of one group, whether managers or servers."""
 PARTITIONS_MAX = 50
 HOST_CHARACTERS_MAX = 253
-"""The host in an address. This is the limit of DNS."""
+"""The length of the host in an address, as limited by DNS."""
 
 READY_LAG_ENTRIES_MAX = 10_000
-"""If a replica is further behind, it is not ready. Load alone never causes such a lag."""
+"""A replica that lags further is not ready. Load alone never causes such a lag."""
 TRANSFER_LAG_ENTRIES_MAX = 1000
-"""If a replica is further behind, its cluster is unwell, and leadership is not transferred to it: it would refuse calls
-until it has caught up."""
+"""A replica that lags further makes its cluster unhealthy, and is not eligible for a leadership transfer: it would
+reject requests until it caught up.
+"""
 
 # --- The replica ------------------------------------------------------------------------------------------------------
 ENTRY_BYTES_MAX = 1 * MIB
 ENTRY_WRITES_MAX = 256
 ENTRY_LONG_WRITES_MAX = 64
 ENTRY_READS_MAX = 32
-"""Writes that share a log entry. While a replica applies them, it does nothing else. ENTRY_LONG_WRITES_MAX applies if
-the store has values of more than about 2 KB: to look up the key of each may take a read of the disk. ENTRY_READS_MAX
-applies to transactions and range deletes, and to swaps in such a store. They may read an old value of 1 MiB each."""
+"""Writes batched into one log entry. Applying them blocks the replica. ENTRY_LONG_WRITES_MAX applies if the store has
+values over about 2 KB, where each key lookup may need a disk read. ENTRY_READS_MAX applies to transactions and range
+deletes, and to swaps in such a store: each may read an old value of 1 MiB.
+"""
 UNCOMMITTED_BYTES_MAX = 64 * MIB
-"""Proposals of a leader that are not committed yet. Beyond this, a call is answered Busy."""
+"""A leader's uncommitted proposals. Beyond this, requests fail with Busy."""
 FLUSH_BYTES = 16 * MIB
 FLUSH_ROWS = 16_384
-"""Applied writes are flushed to the tables on disk when they reach this many bytes of pairs or recorded answers, or
-this many rows of pairs or sessions. A key that was written a hundred times is one row."""
+"""Applied writes are flushed to the on-disk tables when they reach this many bytes of pairs or session records, or this
+many rows of pairs or sessions. A key written a hundred times counts as one row.
+"""
 REPLAY_BYTES = 64 * MIB
 FLUSH_WRITES = 65_536
-"""They are also flushed when they reach this many bytes or writes in the log, even if all were to the same keys. A
-restart applies them again."""
+"""They are also flushed when they reach this many bytes or writes in the log, even if all go to the same keys, because
+a restart has to replay them.
+"""
 LOG_BYTES_KEPT = 64 * MIB
 LOG_ENTRIES_KEPT = 100_000
-"""When the log is cut, about this much is kept for followers that are behind."""
+"""Log compaction retains about this much for lagging followers."""
 LOG_BYTES_HELD_MAX = 1024 * MIB
-"""The most that is kept for followers that need older entries, or a quarter of the data if that is more. If a snapshot
-needs more than this, sending it is given up. It would keep old pages of the store in use for as long, and its receiver
-is probably slower than writes arrive."""
+"""The most log retained for followers that need older entries, or a quarter of the data size if that is more. A
+snapshot transfer that needs more is aborted: it would pin old pages of the store for as long, and its receiver probably
+cannot keep up with the write rate.
+"""
 
-# --- Watches ---------------------------------------------------------------------------------------------------------
+# --- Watches ----------------------------------------------------------------------------------------------------------
 CHANGES_BYTES_MAX = 32 * MIB
 CHANGE_OVERHEAD_BYTES = 200
-"""The memory for the latest changes, which a replica keeps for watchers: keys, values, and this overhead for each."""
+"""The memory for a replica's watch history: keys, values, and this overhead per change."""
 CHANGES_SCANNED_MAX = 4096
-"""Changes that are examined for one answer. This takes a few hundred microseconds."""
+"""Changes scanned for one response. This takes a few hundred microseconds."""
 WATCH_SECONDS_MAX = 10
-"""How long a server waits for a change before it answers that there was none."""
+"""How long a server waits for a change before it responds that there was none."""
 WATCHES_MAX = 16_384
-"""Watches of one server that wait for a change. For one connection, CALLS_PER_CONNECTION_MAX is the limit."""
+"""Waiting watches on one server. For one connection, the limit is CALLS_PER_CONNECTION_MAX."""
 
-# --- Sessions --------------------------------------------------------------------------------------------------------
+# --- Sessions ---------------------------------------------------------------------------------------------------------
 SESSION_CALLS_MAX = 1024
-"""Calls in flight in one client's session. Limits that decide outcomes are in `levels.py`."""
+"""In-flight requests in one session. Limits that affect replicated outcomes are in `levels.py`."""
 SESSIONS_PER_CONNECTION_MAX = 64
 """Clients for which one connection may open a session. Each client has one session at a time."""
 
-# --- Transactions, leases and range deletes. Limits that decide outcomes are in `levels.py`. -------------------------
+# --- Transactions, leases and range deletes. Limits that affect replicated outcomes are in `levels.py`. ---------------
 TRANSACTION_BYTES_MAX = VALUE_BYTES_MAX
-"""An encoded transaction: all that it writes, and for each read the key and 29 bytes."""
+"""The size of an encoded transaction: its write set, plus the key and 29 bytes for each read."""
 TRANSACTION_READ_BYTES_MAX = 8 * MIB
-"""Data that a transaction has read. Each replica reads it again to check it."""
+"""The size of a transaction's read set. Every replica rereads it during validation."""
 TURN_SECONDS_MAX = 0.25
-"""How long a transaction in its turn keeps other writes to its keys waiting."""
+"""How long a transaction's turn may defer other writes to its keys."""
 TURN_WAIT_SECONDS = 1.0
-"""How long a server waits before it answers that a turn has not begun. The client asks again, and keeps its place."""
+"""How long a server waits before responding that a turn has not started. The client retries, and keeps its place."""
 TURN_STREAK_SECONDS = 0.1
-"""If turns have followed each other for this long, their keys then stay open for a quarter of that time."""
+"""After back-to-back turns for this long, their keys are left open for a quarter of the streak's duration."""
 TURNS_MAX = 1024
 TURN_RANGE_KEYS = 16
-"""Keys of all turns of one server, including those that wait. A range counts as TURN_RANGE_KEYS, since each write is
-compared with it. Further transactions are tried without a turn."""
+"""Keys across all turns on one server, including queued ones. A range counts as TURN_RANGE_KEYS, because every write is
+compared with it. Further transactions run without a turn.
+"""
 TURN_RANGES_MAX = 16
-"""Keys and ranges that one turn is for."""
+"""Keys and ranges covered by one turn."""
 RANGE_DELETE_PAIRS_MAX = 1000
-"""Pairs that one log entry deletes of a range. The client sends further range deletes for the rest."""
+"""Pairs that one log entry deletes from a range. The client sends further range deletes for the rest."""
 SETTLE_STEPS_MAX = 1000
-"""Steps in one Settle, which ends parts of transactions across groups."""
+"""Steps in one Settle, the request that resolves cross-partition transactions."""
 LEASE_SECONDS_MIN = 1
 LEASE_SECONDS_MAX = 86_400
 EXPIRY_SECONDS_MAX = 31 * 86_400
-"""The life of a key that expires by itself. It lives for at least LEASE_SECONDS_MIN."""
+"""The longest TTL of a key. The shortest is LEASE_SECONDS_MIN."""
 TOKEN_MAX = 2**62
-"""The highest value to which a client may raise the token counter. From there, the counter never reaches its end."""
+"""The highest value to which a client may raise the fencing token counter. From there, it can never overflow."""
 
-# --- Client ----------------------------------------------------------------------------------------------------------
+# --- Client -----------------------------------------------------------------------------------------------------------
 CONNECT_SECONDS_MAX = 2.0
 NEXT_ADDRESS_SECONDS = 0.25
 """How long to wait for one address of a host before trying the next one (RFC 8305)."""
 ATTEMPT_SECONDS_MAX = 5.0
-"""How long a call waits for the next byte from the server. Then its connection is closed, and the same call is tried
-again. A large call may take longer, see SLOWEST_BYTES_PER_SECOND."""
+"""How long a request waits for the server's next byte before its connection is closed and it is retried. A large
+request may take longer; see SLOWEST_BYTES_PER_SECOND.
+"""
 FIRST_ATTEMPT_SECONDS = 1.5
-"""The same for the first try in a cluster, where another replica may answer. After each time-out it doubles, up to
-ATTEMPT_SECONDS_MAX. Otherwise a server that is only slow could never answer in time."""
+"""The same for the first attempt in a cluster, where another replica may respond. It doubles after each timeout, up to
+ATTEMPT_SECONDS_MAX, so that a server that is merely slow can eventually respond in time.
+"""
 SLOWEST_BYTES_PER_SECOND = 64 * KIB
-"""The slowest link for which large calls get enough time. On a slower one, they may start again and again."""
+"""The slowest link that the timeouts of large requests allow for. On a slower one, they may be retried indefinitely."""
 MAP_REFRESH_SECONDS_MIN = 3.0
 MAP_REFRESH_SECONDS_MAX = 10.0
-"""How long a call waits for a group before its client asks for the partition map again: the first time, and at most.
-This is longer than an election. The failed machine may also have been a manager's, and it takes time to ask that
-one."""
+"""The initial and the maximum time that a request waits for a group before its client refreshes the partition map. This
+is longer than an election: the failed machine may also have hosted a manager, and querying that one takes time.
+"""
 RETRY_SECONDS_MIN = 0.05
 RETRY_SECONDS_MAX = 1.0
 ELECTION_RETRY_SECONDS_MAX = 0.2
-"""The longest wait while a replica answers that it is not the leader. An election takes about a second, so longer waits
-could double the time until the client finds the new leader."""
+"""The maximum backoff while replicas respond that they are not the leader. An election takes about a second, so a
+longer backoff could double the time that the client needs to find the new leader.
+"""
 CONFLICT_SECONDS_MIN = 0.002
 CONFLICT_SECONDS_MAX = 0.1
-"""The longest wait of a transaction after its first conflict, and after many. Other clients continue meanwhile, so a
-transaction that waits longer may starve."""
+"""A transaction's maximum backoff after its first conflict, and after many. Other clients continue meanwhile, so a
+transaction that backs off for longer may starve.
+"""
 NOTICE_THROTTLE_SECONDS = 60.0
-"""The shortest time between two equal notices about a busy group."""
+"""The minimum interval between identical notices about a busy group."""
 LOCK_ATTEMPT_SECONDS = 5.0
-"""How long one attempt to get a lock may take, even if the client does not want to wait. A replica whose machine has
-failed costs CONNECT_SECONDS_MAX."""
+"""The time allowed for one attempt to acquire a lock, even a non-blocking one. A replica on a failed machine costs
+CONNECT_SECONDS_MAX.
+"""
 CONTENDED_SECONDS = 1.0
-"""How long after a conflict the client's next transactions take a turn for the same keys at once."""
+"""How long after a conflict the client's transactions on the same keys take a turn up front."""
 CONTENDED_MAX = 64
-"""Keys and ranges for which a client remembers that."""
+"""The number of contended keys and ranges that a client remembers."""
 LOCK_POLL_SECONDS = 0.5
-"""The interval at which the holder of a lock looks whether a server without managers is still there."""
+"""The interval at which a lock holder checks that a server without managers is still alive."""
 RELEASE_SECONDS_MAX = 3.0
 """How long a client tries to release a lock or a lease. After that, it lets the lease expire."""
 BUSY_ATTEMPTS_MAX = 4
-"""After this many Busy answers, a call tries another replica, which names the leader if the busy one does not lead."""
+"""After this many Busy responses, a request tries another replica, which names the leader if the busy one is not it."""
 OUT_OF_FILES_SECONDS = 5.0
-"""How long a call waits until its process can open a file for a connection. Then it fails."""
+"""How long a request waits for a free file descriptor for its connection before it fails."""
 CLOSE_SECONDS_MAX = 1.0
-"""How long a client that stops tries to close its sessions."""
+"""How long a closing client tries to close its sessions."""
 LINE_BYTES_MAX = 2 * MIB
-"""One line of the line interface."""
+"""The length of one line of the line interface."""
 
 PAIR_OVERHEAD_BYTES = 6
 PAGE_BYTES_MAX = SCAN_PAGE_BYTES + SCAN_PAGE_PAIRS * PAIR_OVERHEAD_BYTES + KEY_BYTES_MAX + VALUE_BYTES_MAX
-"""An encoded page: SCAN_PAGE_BYTES, and the pair that reaches this size."""
+"""The size of an encoded page: SCAN_PAGE_BYTES, plus the pair that reaches this size."""
 BOX_OVERHEAD_BYTES = 4 * KIB
 CHANGES_RESPONSE_BYTES_MAX = BOX_BYTES_MAX - BOX_OVERHEAD_BYTES
-"""Changes in one answer to a watcher. If a single log entry changes more, watchers have to read all pairs again."""
+"""The size of the changes in one watch response. If a single log entry exceeds it, watchers must reread all pairs."""
 CALL_OVERHEAD_BYTES = KIB
-"""A generous estimate of what a call adds to the log in addition to its key and value."""
+"""A generous estimate of a request's size in the log, excluding its key and value."""
 assert PAGE_BYTES_MAX + BOX_OVERHEAD_BYTES <= BOX_BYTES_MAX
 assert PAGE_BYTES_MAX // AMP_VALUE_BYTES_MAX + 8 <= BOX_FIELDS_MAX
 assert 2 * KEY_BYTES_MAX + VALUE_BYTES_MAX + BOX_OVERHEAD_BYTES <= LINE_BYTES_MAX
@@ -318,8 +343,8 @@ assert (
     + MEMBER_CONNECTIONS_MAX * (REPLICAS_MAX - 1)
     + REPLICAS_MAX
     + 2 * TLS_UNVERIFIED_MAX  # one port for clients and one for peers
-    + 2 * HTTP_CONNECTIONS_MAX  # and as many connections to other nodes, to ask for their status
-    + EVICT_BATCH_MAX  # they stay open until the reactor's next turn
+    + 2 * HTTP_CONNECTIONS_MAX  # and as many outgoing connections, to query the status of other nodes
+    + EVICT_BATCH_MAX  # evicted connections stay open until the next reactor iteration
 ) <= FILES_RESERVED - 64, "connections that reach all these limits still leave files for the node itself"
 assert VALUE_BYTES_MAX + BOX_OVERHEAD_BYTES <= CALL_BYTES_PER_CONNECTION_MAX
 assert LONG_BOX_BYTES < LARGE_CALL_BYTES < VALUE_BYTES_MAX

@@ -1,1 +1,6 @@
-"""The server: a replica that orders and applies operations, and the AMP service in front of it."""
+"""The data service of a partition: client reads, writes, watches and backups on top of a replica.
+
+Start with `service` (reads) and `writing` (writes), which share `context`. `tap` starts either `clustered` or
+`in_memory`. `txn` has the leader's side of transactions, including their recovery. Leases and TTL expiry are in
+`madkv.state.leases`.
+"""

@@ -1,11 +1,10 @@
-"""Backups in progress: a client reads all pairs of a group page by page, as they were at one moment.
+"""The server side of backups: a client pages through a point-in-time read view of all of a group's pairs.
 
-The pairs come from a *cut*, which is linearizable: it is taken after a read of its own, so it contains every write that
-was acknowledged before the call. Later writes do not change it. Each cut holds an LMDB read transaction, and LMDB
-cannot reuse the pages that this needs. So the number of backups and their time are limited. A page is read only when
-the client asks for it, on a thread that may wait for the disk.
+The view is opened after a linearizable read, so it contains every write acknowledged before the request, and later
+writes do not affect it. Each view holds an LMDB read transaction, which keeps LMDB from reusing its pages. The number
+and duration of backups are therefore limited. Pages are read on demand, on a thread that may block on the disk.
 
-A client that reads several groups begins in all of them, and lets the cuts wait until each has its turn.
+A client that backs up several groups opens a view in each of them first, and parks the views until it reads them.
 """
 
 from collections.abc import Callable, Iterator
@@ -33,7 +32,7 @@ from madkv.wire import codec
 from madkv.wire.boxes import blob, field
 
 Page = tuple[bytes, bool]
-"""Encoded pairs, and whether they are the last ones."""
+"""Encoded pairs, and whether this is the last page."""
 
 
 @attrs.define(eq=False)
@@ -41,9 +40,9 @@ class _Backup:
     cut: OverlayReadView
     pairs: Iterator[tuple[bytes, bytes]]
     began_bytes: int
-    """The size of the data file at the beginning."""
-    ends: float
-    """When the client must have read everything. The time in which it lets the cut wait does not count."""
+    """The size of the data file when the backup started."""
+    deadline: float
+    """The deadline for reading all pages. Time spent parked does not count."""
 
     def close(self) -> None:
         self.cut.close()
@@ -51,52 +50,51 @@ class _Backup:
 
 @attrs.define(eq=False, slots=False)
 class Backups:
-    """The backups of one replica. Each waits in `Cursors` for the client to ask for the next page."""
+    """The backups in progress on one replica. Between pages, each is kept in `Cursors`."""
 
     log = Logger()
 
     _clock: IReactorTime
     _host: ReplicaHost
     _ownership: Callable[[], Ownership]
-    _locked: LockWaits
+    _lock_waits: LockWaits
     _in_thread: Callable[[Callable[[], Page]], Deferred[Page]]
-    """Calls a function on another thread."""
+    """A function that runs a callable on another thread."""
 
     def __attrs_post_init__(self) -> None:
-        self._beginnings = ThrottledLog(self._clock, self.log)
+        self._start_log = ThrottledLog(self._clock, self.log)
         self._waiting = Cursors(self._clock)
-        self._beginning = 0
+        self._starting = 0
         self._reading = 0
-        """How many threads are reading a page. A cut must not be closed until its thread has finished."""
-        self._all_have_read: Deferred[None] | None = None
+        """The number of threads reading a page. A view must not be closed until its thread has finished."""
+        self._readers_done: Deferred[None] | None = None
         self._is_closed = False
 
     def __len__(self) -> int:
-        return len(self._waiting) + self._beginning + self._reading
+        return len(self._waiting) + self._starting + self._reading
 
     async def begin(self, owner: BoxProtocol, watches: Watches, *, waits: bool) -> bytes:
-        """Begin a backup. Return the fields of the answer: group, log index, term, owned ranges, the position in the
-        log, the first page, and the highest token if there is one.
+        """Start a backup. Return the response fields: group, log index, term, owned ranges, log position, the first
+        page, and the highest fencing token, if any.
 
-        With `waits`, the backup replaces the waiting ones of this client, and there is no page yet.
-
-        Raises the same errors as a read, and Busy if there are too many backups.
+        With `waits`, the backup replaces this client's parked ones, and no page is returned yet. Raises the same errors
+        as a read, and Busy if there are too many backups.
         """
         if waits:
             self._waiting.close_all_of(owner)
         if self._is_closed or len(self) >= BACKUPS_MAX:
             raise Busy(f"this server makes at most {BACKUPS_MAX} backups at a time")
-        self._beginning += 1
+        self._starting += 1
         try:
-            # Wait until this replica has confirmed that it leads and has applied all acknowledged writes.
+            # Wait until this replica has confirmed its leadership and applied all acknowledged writes.
             await self._read()
-            if self._locked.prepared.transactions:  # their transactions may have been acknowledged, too
-                await self._locked.wait_for_prepared()
+            if self._lock_waits.prepared.transactions:  # these may already have been acknowledged
+                await self._lock_waits.wait_for_prepared()
                 await self._read()
         finally:
-            self._beginning -= 1
+            self._starting -= 1
         self._check_wanted(owner)
-        # This runs in the same turn of the reactor as the release of the read, or nothing was applied since then.
+        # This runs in the same reactor iteration that released the read, or nothing has been applied since.
         host, ownership = self._host, self._ownership()
         index = host.fsm.last_applied
         term = host.replica.core.log.term_of(index)
@@ -105,10 +103,10 @@ class Backups:
         assert isinstance(machine, StateMachine)
         bound, token = frozenset(machine.leases.attached), machine.leases.token
         cut = host.pairs.read_view()
-        # The owner of a lease does not renew it in the cluster that the backup is restored to.
+        # Omit attached keys: a lease's owner will not renew it in the cluster that the backup is restored to.
         pairs = (pair for pair in cut if pair[0] not in bound)
         backup = _Backup(cut, pairs, host.storage.file.used_bytes, self._clock.seconds() + BACKUP_SECONDS_MAX)
-        self._beginnings.emit(f"a backup of group {host.group} begins, as of entry {index}")
+        self._start_log.emit(f"a backup of group {host.group} begins, as of entry {index}")
         head = codec.fields(group=host.group, index=index, term=term, ownership=ownership, token=token or None)
         return head + field(b"position", watches.position) + await self._next(backup, owner, waits=waits)
 
@@ -117,54 +115,54 @@ class Backups:
         await result_of(self._host.replica.read, ranges[0].start if ranges else b"")
 
     async def go_on(self, cursor: int, owner: BoxProtocol, *, waits: bool) -> bytes:
-        """Return the fields of the answer with the next page, or without pairs if the client lets the backup wait.
+        """Return the response fields for the next page, or without pairs if the client keeps the backup parked.
 
-        Raises ScanExpired if the cut is no longer open.
+        Raises ScanExpired if the view is no longer open.
         """
         return await self._next(self._waiting.take(cursor, owner), owner, waits=waits)
 
     def close_all_of(self, owner: BoxProtocol) -> None:
-        """End the backups of a connection that was closed."""
+        """Abort the backups of a closed connection."""
         self._waiting.close_all_of(owner)
 
     async def close(self) -> None:
-        """End all backups. When this returns, no thread is reading any more."""
+        """Abort all backups, and wait until no thread is reading."""
         self._is_closed = True
         self._waiting.close()
         if self._reading:
-            self._all_have_read = Deferred()
-            await self._all_have_read
+            self._readers_done = Deferred()
+            await self._readers_done
 
     def _check_wanted(self, owner: BoxProtocol) -> None:
         if self._is_closed or not owner.open:
-            raise ScanExpired("this server is ending" if self._is_closed else "the client has disconnected")
+            raise ScanExpired("this server is shutting down" if self._is_closed else "the client has disconnected")
 
     async def _next(self, backup: _Backup, owner: BoxProtocol, *, waits: bool) -> bytes:
-        """Read a page on another thread, unless the backup waits. Then keep it for the next page, or close it."""
+        """Read a page on another thread, unless the backup is parked. Then keep the backup open, or close it."""
         cursor = None
         self._reading += 1
         try:
             if waits:
-                page, is_last, backup.ends = b"", False, self._clock.seconds() + BACKUP_SECONDS_MAX
+                page, is_last, backup.deadline = b"", False, self._clock.seconds() + BACKUP_SECONDS_MAX
             else:
                 page, is_last = await self._in_thread(lambda: _page(backup.pairs))
             self._check_wanted(owner)
             if not is_last:
                 cursor = self._waiting.keep(backup, owner, self._seconds_left(backup))
-        except Damaged as error:  # the replica ends, so that another one leads; the operator gets the details
+        except Damaged as error:  # fail the replica so that another takes over; the operator sees the details
             self._host.replica.fail(error)
             raise InternalError(f"the data of {self._host.group} cannot be read: {error}") from None
         finally:
             if cursor is None:
                 backup.close()
             self._reading -= 1
-            if self._all_have_read is not None and not self._reading:
-                self._all_have_read.callback(None)
+            if self._readers_done is not None and not self._reading:
+                self._readers_done.callback(None)
         return blob(b"pairs", page) + (b"" if cursor is None else codec.integer(b"cursor", cursor))
 
     def _seconds_left(self, backup: _Backup) -> float:
-        """Return how long a backup may wait for its client. Raises ScanExpired if it has to end now."""
-        seconds = backup.ends - self._clock.seconds()
+        """Return how long a backup may wait for its client. Raises ScanExpired if it must be aborted."""
+        seconds = backup.deadline - self._clock.seconds()
         if seconds <= 0:
             raise ScanExpired(f"the backup of a group may take at most {BACKUP_SECONDS_MAX:g} s")
         if self._host.storage.file.used_bytes - backup.began_bytes > max(backup.began_bytes, BACKUP_GROWTH_BYTES):

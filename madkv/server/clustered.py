@@ -1,9 +1,9 @@
-"""One server of a cluster: a replica with a disk, its registration with the managers, and the service for clients.
+"""A cluster server: a durable replica, its registration with the managers, and the client service.
 
-On an empty directory, a server registers until the managers return the first configuration of its group, and creates
-its store with that. Otherwise it takes part in its group at once, also without managers. In both cases it continues to
-register every few seconds. The answers contain the ranges that its group should own and the disks that should be
-members of it. If the server leads the group, it changes both accordingly.
+With an empty directory, a server registers until the managers return its group's initial configuration, and creates its
+store from that. Otherwise it rejoins its group immediately, even without managers. Either way, it re-registers every
+few seconds. Each response names the ranges that its group should own and the disks that should be members, and the
+group's leader reconciles both.
 """
 
 import time
@@ -37,22 +37,23 @@ from madkv.wire.writes import RAISE_TOKEN, Writes, level_of, single
 
 
 class _Starting:
-    """Takes the place of the replica until there is one.
+    """A placeholder for the replica until it has started.
 
-    The answer is NotLeader and not Busy: after Busy clients would wait for this server, while another one may lead.
+    It responds with NotLeader rather than Busy, which would make clients wait for this server while another may be the
+    leader.
     """
 
     last_applied = 0
 
     def read(self, what: Any, answered: Callable[[Any], None], reader: object = None) -> None:
-        """Refuse the read or the operation."""
+        """Reject the read or operation."""
         answered(NotLeader("this server is starting"))
 
     peek = propose = read
 
 
 class ClusteredServer(Node):
-    """One server."""
+    """A server that belongs to a cluster."""
 
     _service: ServerFactory
 
@@ -65,20 +66,20 @@ class ClusteredServer(Node):
         service.managers, service.partition = self.known_addresses()[0], setup.partition
         self._registration: Registration | None = None
         self._assignment: Assignment | None = None
-        self._lacks_vote = False  # whether its disk had no vote yet at the last look
+        self._lacks_vote = False  # whether its disk was not yet a voter at the last check
         self._recovery: Recovery | None = None
         self._reachability = ReachabilityCheck(
             reactor, setup.node, self._transfer_leader, lambda: len(service.connections)
         )
         self._reported = NO_MEMBERS
-        self._answered = 0.0  # when a manager has last accepted it
+        self._accepted_at = 0.0  # when a manager last accepted its registration
         service.may_announce_map = self._may_announce_map
         self._is_known = False  # whether a manager has accepted this server since the process started
 
-    # --- Life -------------------------------------------------------------------------------------------------------
+    # --- Lifecycle ----------------------------------------------------------------------------------------------------
 
     def startService(self) -> None:
-        """Start the node, and begin to register."""
+        """Start the node and its registration."""
         super().startService()
         setup, identity = self.setup, self._directory.identity
         peers, rf = ",".join(map(show_address, setup.peers.values())), len(setup.peers) + 1
@@ -90,7 +91,7 @@ class ClusteredServer(Node):
             ),
             identity.cluster,
             self._has_vote,
-            lambda: self._host is not None and self._host.leads and self._reachability.asks(),
+            lambda: self._host is not None and self._host.leads and self._reachability.wants_probe(),
             self._accepted,
             self._rejected,
             self.tls,
@@ -111,11 +112,11 @@ class ClusteredServer(Node):
         await super().close()
 
     def create_fsm(self, pairs: OverlaidPairs) -> FSM:
-        """Return a state machine for pairs and sessions. It owns no keys until the managers assign some."""
+        """Return a state machine that owns no keys until the managers assign some."""
         return StateMachine(pairs, first_ownership=NOTHING)
 
     def attach(self, host: ReplicaHost) -> None:
-        """Answer clients with this replica."""
+        """Serve clients from this replica."""
         self._service.replica, self._service.level = host.replica, host.level
         self._service.lock_waits.attach(host.fsm)
         host.links.hello_fields, host.links.on_hello = self._service.hello_fields, self._peer_greeted
@@ -129,22 +130,22 @@ class ClusteredServer(Node):
         self._service.raise_level, host.level.following = host.level.raise_to, self._skipped_tokens
 
     def driver(self) -> ReactorDriver:
-        """Return the driver for calls to other partitions."""
+        """Return the driver for requests to other partitions."""
         return ReactorDriver(self.reactor, self.tls_files)
 
     def _skipped_tokens(self, level: int) -> Writes | None:
-        """Return the write that skips the fencing tokens of the cluster whose backup was restored here.
+        """Return the write that raises the fencing token counter above that of the cluster whose backup was restored.
 
-        A restore cannot skip them itself in a group below that level. The entry that raises the level cannot do it
-        either: the group's time begins with the group, and tokens are skipped by the time since 1970.
+        A restore cannot do this in a group below the required level. Nor can the entry that raises the level, because
+        group time starts when the group is created, whereas the new token derives from Unix time.
         """
         owned = self._owned().ranges
-        if level < level_of(RAISE_TOKEN) or not owned:  # The managers may not have told a new group yet what it owns.
+        if level < level_of(RAISE_TOKEN) or not owned:  # The managers may not have assigned ranges to a new group yet.
             return None
         return single(RAISE_TOKEN, owned[0].start or b"\0", encode_number(token_at(time.time())))
 
     def known_addresses(self) -> tuple[tuple[str, ...], tuple[str, ...]]:
-        """Return the addresses of the managers. They know the other servers."""
+        """Return the managers' addresses. The managers know the other servers."""
         return tuple(map(show_address, self._known_managers())), ()
 
     def _known_managers(self) -> list[Address]:
@@ -152,31 +153,31 @@ class ClusteredServer(Node):
 
     def _peer_greeted(self, answer: Box) -> None:
         assert self._registration is not None
-        with suppress(ProtocolError):  # a hint is not worth the connection
+        with suppress(ProtocolError):  # a malformed hint is no reason to drop the connection
             self._registration.heard_of.update(dict.fromkeys(codec.take_managers(answer)))
 
-    # --- The managers' answers ----------------------------------------------------------------------------------------
+    # --- Responses from the managers ----------------------------------------------------------------------------------
 
     def _accepted(self, assignment: Assignment) -> None:
         self._assignment = assignment
         self.learn(assignment.addresses, assignment.left)
-        self._service.meet(self.known_addresses()[0])
+        self._service.set_managers(self.known_addresses()[0])
         if self._directory.is_new and assignment.first is not None:
             self._join(assignment.cluster, assignment.first)
             self._lacks_vote = Member(self.setup.number, self._directory.identity.disk) not in assignment.first.voters
         self._is_known = True
-        self._service.epoch, self._answered = assignment.ownership.epoch, self.reactor.seconds()
+        self._service.epoch, self._accepted_at = assignment.ownership.epoch, self.reactor.seconds()
         self._update_group()
 
     def _report(self) -> dict[str, Configuration]:
-        """Return the same as `_member_readiness`, and note it."""
+        """Return `_member_readiness`, and remember what was reported."""
         members = self._member_readiness()
         self._reported = members.get("ready", NO_MEMBERS)
         return members
 
     def _may_announce_map(self) -> bool:
-        answered_lately = self.reactor.seconds() - self._answered < 2 * AGAIN_SECONDS
-        return answered_lately and self._host is not None and self._host.leads
+        is_recent = self.reactor.seconds() - self._accepted_at < 2 * AGAIN_SECONDS
+        return is_recent and self._host is not None and self._host.leads
 
     def _has_vote(self) -> bool:
         """Return whether this disk is a voter of its group in a committed configuration."""
@@ -188,20 +189,21 @@ class ClusteredServer(Node):
         self._lacks_vote = not core.is_voter
         return core.is_voter
 
-    def _rejected(self, why: Exception, by_strangers: bool) -> None:
+    def _rejected(self, why: Exception, by_wrong_nodes: bool) -> None:
         if isinstance(why, Removed):
             self.process.leave(str(why))
         elif not self._is_known:
             self.process.fail(Rejected(str(why)))
-        elif self._host is not None and self._host.leads and not by_strangers:
-            # Its disk was given up while it was silent. Only a leader that the managers accept can replace the disk.
-            self._reachability.give_way(tuple(sorted(self._host.links.replicas)))
+        elif self._host is not None and self._host.leads and not by_wrong_nodes:
+            # Its disk was declared lost while it was unreachable. Only a leader that the managers accept can replace
+            # it.
+            self._reachability.step_down(tuple(sorted(self._host.links.replicas)))
 
     def leadership_changed(self) -> None:
-        """End waiting watches. Update what the group owns soon, but not within the replica's current step."""
+        """Wake waiting watches. Schedule an ownership update, which must not run within the replica's current step."""
         self._service.watches.wake_all()
         self.reactor.callLater(0, self._update_ownership)
-        self._reachability.began()
+        self._reachability.reset()
         if self._recovery is not None:
             self._recovery.wake()
         if self._host is not None and self._host.leads and self._registration is not None:
@@ -212,7 +214,9 @@ class ClusteredServer(Node):
         return await self._host.transfer_leader(replica)
 
     def _update_ownership(self) -> None:
-        """As the leader, log which ranges the group owns. An old answer does no harm, since epochs only grow."""
+        """As the leader, propose the ranges that the group owns. A stale assignment is harmless: epochs only
+        increase.
+        """
         host, assignment = self._host, self._assignment
         if host is None or assignment is None or not host.leads or assignment.ownership.epoch <= self._owned().epoch:
             return
@@ -220,10 +224,10 @@ class ClusteredServer(Node):
             host.replica.propose(Own(assignment.ownership), lambda outcome: None)
 
     def _update_group(self) -> None:
-        """As the leader, take one step towards the ranges and members that the managers have just named.
+        """As the leader, take one step towards the ranges and membership that the managers have just assigned.
 
-        Call this only for a new answer. An older one, such as the last that this server received as a follower, may
-        name a disk that was given up since.
+        Call this only with a fresh assignment. An older one, such as the last that this server received as a follower,
+        may name a disk that has since been declared lost.
         """
         assert self._registration is not None
         self._registration.hurry = False
@@ -233,8 +237,8 @@ class ClusteredServer(Node):
             return
         self._reachability.answered(assignment.missed, assignment.found)
         stepped = self._reconfigure_towards(assignment.wanted, assignment.left)
-        # While a learner should get a vote, or managers do not know yet that it has one or has caught up, look often:
-        # then it is only a little behind between two looks.
+        # Poll frequently while a learner awaits promotion, or while the managers do not yet know that it has caught up
+        # or been promoted. It then falls only slightly behind between polls.
         is_known = host.replica.core.configuration == self._reported
         self._registration.hurry = bool(stepped or assignment.missed) or not is_known
 

@@ -1,4 +1,4 @@
-"""Reads that stay open between two pages. Their number and time are limited, also for each connection."""
+"""Cursors: reads that stay open between pages, with an idle timeout and limits per server and per connection."""
 
 from typing import Any
 
@@ -23,24 +23,24 @@ class _Kept:
 
 
 class Cursors:
-    """Open reads by cursor. A cursor is a number that is valid for one page, on the connection that received it.
+    """Open reads, by cursor. A cursor is a number that is valid for one page, on the connection that received it.
 
-    Each read has a method `close`, which releases what it holds.
+    Each read must have a `close` method that releases its resources.
     """
 
     def __init__(self, clock: IReactorTime) -> None:
         self._clock = clock
-        self._kept: dict[int, _Kept] = {}  # the one that has waited longest is the first
+        self._kept: dict[int, _Kept] = {}  # longest idle first
         self._last_cursor = 0
 
     def __len__(self) -> int:
         return len(self._kept)
 
     def keep(self, read: Any, owner: object, seconds_max: float = SCAN_CURSOR_SECONDS_MAX) -> int:
-        """Return a cursor for the rest of `read`, and close it if its client has not asked for that in time.
+        """Return a cursor for the rest of `read`, which is closed unless its client continues in time.
 
-        If there are too many reads, close the one that has waited longest. Raises Busy if that one has not waited for
-        long. Otherwise many reads would close each other, and none would finish.
+        At the limit, evict the read that has been idle longest. Raises Busy if that one has been idle only briefly:
+        otherwise concurrent reads would evict each other, and none would finish.
         """
         if (oldest := self.check_room(owner)) is not None:
             self._close(oldest)
@@ -50,7 +50,7 @@ class Cursors:
         return self._last_cursor
 
     def check_room(self, owner: object) -> int | None:
-        """Return the cursor that `keep` would close for a new one, or None. Raises Busy as `keep` does."""
+        """Return the cursor that `keep` would evict for a new one, or None. Raises Busy as `keep` does."""
         cursors = self._cursors_of(owner)
         if len(cursors) < SCAN_CURSORS_PER_CONNECTION_MAX:
             if len(self._kept) < SCAN_CURSORS_MAX:
@@ -61,14 +61,14 @@ class Cursors:
         return cursors[0]
 
     def take(self, cursor: int, owner: object) -> Any:
-        """Return the read of a cursor, which is not valid any more after this. Raises ScanExpired if it is unknown."""
+        """Consume a cursor and return its read. Raises ScanExpired if the cursor is unknown."""
         kept = self._kept.get(cursor)
         if kept is None or kept.owner is not owner:
-            raise ScanExpired("the server has ended this read; begin again")
+            raise ScanExpired("the server has closed this cursor; start again")
         return self._remove(cursor)
 
     def close_all_of(self, owner: object) -> None:
-        """Close the reads of a connection that was closed."""
+        """Close the reads of a closed connection."""
         for cursor in self._cursors_of(owner):
             self._close(cursor)
 

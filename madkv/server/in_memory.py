@@ -1,4 +1,4 @@
-"""The server without managers. It is a group of one, and keeps its pairs in memory."""
+"""The standalone server, without managers: a single-member group that keeps its pairs in memory."""
 
 import os
 import random
@@ -23,18 +23,17 @@ from madkv.wire.transactions import encode_number, token_at
 from madkv.wire.writes import RAISE_TOKEN, single
 
 TAIL_BYTES_KEPT = 64 * KIB
-"""How many bytes of applied entries stay in memory. No peer needs them, but to remove each one separately would take
-longer."""
+"""Bytes of applied entries kept in memory. No peer needs them, but discarding them one by one would be slower."""
 
 
 def parts_in_memory(member: Member, store: MemoryStore) -> Dependencies:
-    """Return the parts of the only replica of a new group, whose pairs are only in `store`."""
+    """Return the dependencies of a new group's only replica, which keeps its pairs only in `store`."""
     tuning = Tuning(bounds=Bounds(tail_bytes_kept=TAIL_BYTES_KEPT))
     return Dependencies(VolatileStorage(member), store, InlineDisk(), random.SystemRandom().randrange, tuning)
 
 
 class _NoDirectory:
-    """Takes the place of the Directory. Like an empty disk, each start needs a new member."""
+    """A stand-in for the Directory. As with an empty disk, each start creates a new member."""
 
     is_new = False
     path = None
@@ -47,18 +46,18 @@ class _NoDirectory:
 
 
 class ServerInMemory(Node):
-    """The server."""
+    """The standalone server."""
 
     _service: ServerFactory
 
     def __init__(self, listen: Address, reactor: Any) -> None:
         setup = Setup(0, None, listen[1], bind=listen[0])
-        replica: Any = None  # `attach` follows before the first connection
+        replica: Any = None  # `attach` sets it before the first connection
         super().__init__(setup, ServerFactory(reactor, replica, setup.node.encode(), b"", self._status), reactor)
         self.display_name = "this server"
 
     def open_directory(self) -> _NoDirectory:
-        """Return what takes its place."""
+        """Return a stand-in for the data directory."""
         return _NoDirectory(self.setup.node)
 
     def open_ports(self) -> None:
@@ -68,34 +67,34 @@ class ServerInMemory(Node):
         self.log.info("serving clients on {address}", address=show_address((where.host, where.port)))
 
     def open_dependencies(self, first: Configuration) -> Dependencies:
-        """Return parts without a disk."""
+        """Return in-memory dependencies for the replica."""
         return parts_in_memory(Member(0, self._directory.identity.disk), MemoryStore())
 
     def create_fsm(self, pairs: MemoryStore) -> FSM:
-        """Return a state machine for pairs and sessions that owns all keys."""
+        """Return a state machine that owns all keys."""
         return StateMachine(pairs)
 
     def attach(self, host: ReplicaHost) -> None:
-        """Answer clients with this replica."""
+        """Serve clients from this replica."""
         boot = host.member.disk
         self._service.replica, self._service.boot = host.replica, boot.hex().encode()
         self._service.lock_waits.attach(host.fsm)
         self._service.watches.attach(host.replica, boot)
 
     def startService(self) -> None:
-        """Start the node. Its replica leads before the reactor accepts the first connection."""
+        """Start the node. Its replica becomes the leader before the reactor accepts the first connection."""
         super().startService()
         assert self._host is not None
         token = encode_number(token_at(time.time()))
-        # Clients and resources may still know tokens and leases of the last start.
+        # Clients and resources may still hold fencing tokens and leases from the previous run.
         self._host.replica.propose(single(RAISE_TOKEN, b"\0", token), lambda result: None)
 
     def inside(self) -> NodeInternals:
-        """Return the parts of this node, which has no disk and no peers."""
+        """Return the internals of this node, which has no disk and no peers."""
         return NodeInternals(self._service, None if self._host is None else self._host.replica)
 
     def _status(self) -> dict[str, Any]:
-        """Return the state of the replica for Status, with the same names as in a cluster."""
+        """Return the replica's state for Status, with the same field names as in a cluster."""
         assert self._host is not None
         replica = self._host.replica
         core = replica.core

@@ -1,4 +1,4 @@
-"""Pages of pairs: the answers to Page, and to Scan in a cluster. Each page is a read of its own."""
+"""Range pagination for Page, and for Scan in a cluster. Each page is a separate read."""
 
 from contextlib import closing
 
@@ -12,17 +12,17 @@ Pairs = OverlaidPairs | MemoryStore
 """The pairs of a replica."""
 
 
-def read_page(pairs: Pairs, asked: PageRange, owned: KeyRange, pairs_max: int) -> tuple[list[Pair], bytes | None]:
-    """Return a page of what the group owns where the page begins, and where to go on: None at the end.
+def read_page(pairs: Pairs, request: PageRange, owned: KeyRange, pairs_max: int) -> tuple[list[Pair], bytes | None]:
+    """Return a page from the owned range in which it starts, and the continuation key (None after the last page).
 
-    That is the next `start`, or with `reverse` the next `before`. It may belong to another group. No value is read that
-    is not returned.
+    The continuation key is the next `start`, or with `reverse` the next `before`, and may belong to another group. Only
+    values that are returned are read.
     """
-    start, before, reverse = max(asked.start, owned.start), asked.before, asked.reverse
+    start, before, reverse = max(request.start, owned.start), request.before, request.reverse
     if owned.end is not None and (before is None or owned.end < before):
         before = owned.end
-    if asked.limit is not None:
-        pairs_max = min(pairs_max, asked.limit)
+    if request.limit is not None:
+        pairs_max = min(pairs_max, request.limit)
     with closing(pairs.walk(start, before, reverse)) as walk:
         page, last = next_page(walk, pairs_max=pairs_max)
     if last is not None:
@@ -30,5 +30,5 @@ def read_page(pairs: Pairs, asked: PageRange, owned: KeyRange, pairs_max: int) -
         if rest != (start if reverse else before):
             return page, rest
     if reverse:
-        return page, start if start > asked.start else None
-    return page, before if before != asked.before else None
+        return page, start if start > request.start else None
+    return page, before if before != request.before else None

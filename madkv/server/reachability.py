@@ -1,8 +1,8 @@
-"""Transfers the leadership of a partition if clients do not find the leader.
+"""Transfers a partition's leadership if clients cannot reach the leader.
 
-A server that has moved may be elected before the managers know its new address. Then its partition would be unavailable
-to clients although all its replicas are healthy. Only the managers decide whether a server can be found. If replicas
-decided that about each other, they might transfer the leadership back and forth.
+A server that has moved may be elected before the managers know its new address. Its partition would then be unavailable
+to clients, although all replicas are healthy. Only the managers judge reachability: if replicas judged each other, they
+might pass the leadership back and forth.
 """
 
 from collections.abc import Awaitable, Callable
@@ -14,59 +14,60 @@ from twisted.logger import Logger
 
 from madkv.errors import NotLeader, Rejected
 
-AGAIN_SECONDS = 20.0
-"""The pause before the managers look again for a leader that they have found."""
+PROBE_SECONDS = 20.0
+"""The interval between the managers' probes of a reachable leader."""
 
 CLIENTS_MIN = 100
-"""A leader with so many connections need not ask whether clients find it. When thousands of clients come after an
-election, or when all connections are in use, the managers may not get one. The next leader would fare no better."""
+"""A leader with this many connections needs no probe. When thousands of clients reconnect after an election, or all
+connections are in use, the managers' probe may fail to connect, and the next leader would fare no better.
+"""
 
 
 @attrs.define(eq=False, slots=False)
 class ReachabilityCheck:
-    """Notes whether clients find this server while it leads, and transfers the leadership if they do not."""
+    """Tracks whether clients can reach this server while it is the leader, and steps down if they cannot."""
 
     log = Logger()
 
     _clock: IReactorTime
     _node: str
     _transfer: Callable[[int], Awaitable[int]]
-    """Gives the leadership to a replica by its number, or raises Rejected or NotLeader."""
+    """A function that transfers the leadership to a replica, by number. It raises Rejected or NotLeader."""
     _connections: Callable[[], int]
-    """Returns the number of connections on the port for clients."""
+    """A function that returns the number of client connections."""
 
     def __attrs_post_init__(self) -> None:
-        self._due = 0.0  # when the managers should look again
-        self._is_asked = False
+        self._due = 0.0  # when the next probe is due
+        self._is_probed = False
         self._missed_in_a_row = 0
         self._transferring: Deferred[None] = succeed(None)
 
-    def began(self) -> None:
-        """Start again, because the server has gained or lost the leadership."""
+    def reset(self) -> None:
+        """Reset the check, because the server has gained or lost the leadership."""
         self._due, self._missed_in_a_row = 0.0, 0
 
-    def asks(self) -> bool:
-        """Return whether the managers should look for this server now. Call this before the leader registers."""
-        self._is_asked = self._clock.seconds() >= self._due and self._connections() < CLIENTS_MIN
-        return self._is_asked
+    def wants_probe(self) -> bool:
+        """Return whether the managers should probe this server now. Call this before the leader registers."""
+        self._is_probed = self._clock.seconds() >= self._due and self._connections() < CLIENTS_MIN
+        return self._is_probed
 
     def answered(self, missed: str, found: tuple[int, ...]) -> None:
-        """Handle the managers' answer; `registration.Assignment` describes the arguments."""
-        if not self._is_asked:
+        """Handle the managers' response. `registration.Assignment` describes the arguments."""
+        if not self._is_probed:
             return
         if not missed:
-            self._due, self._missed_in_a_row = self._clock.seconds() + AGAIN_SECONDS, 0
+            self._due, self._missed_in_a_row = self._clock.seconds() + PROBE_SECONDS, 0
             return
         self._missed_in_a_row += 1
         if self._missed_in_a_row == 1:
-            return  # the server may only have been slow
+            return  # the server may merely have been slow
         if self._missed_in_a_row == 2:
             line = "clients do not find {node} at {address}, the address that they know: see `madkv move`"
             self.log.warn(line, node=self._node, address=missed)
-        self.give_way(found)
+        self.step_down(found)
 
-    def give_way(self, replicas: tuple[int, ...]) -> None:
-        """Begin to transfer the leadership to the first of these replicas that can take it."""
+    def step_down(self, replicas: tuple[int, ...]) -> None:
+        """Start transferring the leadership to the first of these replicas that can take it."""
         if self._transferring.called:
             self._transferring = Deferred.fromCoroutine(self._transfer_to_one_of(replicas))
             self._transferring.addErrback(lambda failure: failure.trap(CancelledError))
@@ -77,10 +78,10 @@ class ReachabilityCheck:
                 await self._transfer(replica)
                 return
             except Rejected:
-                pass  # for example because it is behind; try the next one
+                pass  # it may be lagging, for example; try the next one
             except NotLeader:
                 return
 
     def stop(self) -> None:
-        """Cancel a transfer that is in progress."""
+        """Cancel any transfer in progress."""
         self._transferring.cancel()

@@ -1,6 +1,6 @@
-"""Registers a server with the managers every few seconds, and learns which keys and members its group should have.
+"""Registers a server with the managers every few seconds, and learns its group's assigned ranges and members.
 
-A server answers clients even if it cannot reach the managers, because a group has its ranges in its own log.
+A server keeps serving clients when the managers are unreachable, because a group stores its ranges in its own log.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -31,16 +31,16 @@ if TYPE_CHECKING:
     from madkv.rpc.tls import Credentials
 
 AGAIN_SECONDS = 2.0
-"""The pause after a registration that was accepted."""
+"""The delay after a successful registration."""
 RETRY_SECONDS = 0.3
-"""The pause after a registration that failed because managers or other replicas are missing."""
+"""The delay after a registration that failed because managers or other replicas are missing."""
 CALL_SECONDS_MAX = 2.0
-"""How long a manager may send nothing while a call waits for its answer."""
+"""How long a manager may stay silent while a request is outstanding."""
 
 
 @attrs.frozen
 class Claim:
-    """What a server tells the managers about itself."""
+    """A server's description of itself, sent to the managers."""
 
     partition: int
     replica: int
@@ -48,44 +48,44 @@ class Claim:
     api_port: int
     p2p_port: int
     peers: str
-    """The other replicas' p2p addresses, as they were given, separated by commas; empty if the managers know them."""
+    """The other replicas' p2p addresses as configured, separated by commas; empty if the managers supply them."""
     rf: int
-    """The number of replicas that this makes."""
+    """The resulting replication factor."""
     address: str | None = None
-    """The address of its whole machine, as `madkv start` got it."""
+    """The address of its machine, as passed to `madkv start`."""
 
     def fields(self, cluster: str, has_vote: bool, leads: bool, **members: Configuration) -> bytes:
         """Encode the arguments of Register.
 
-        `has_vote` says whether this disk is a voter of its group. A server that `leads` its group asks with that
-        whether clients find it. `members` are those that `Node._member_readiness` returns.
+        `has_vote` is true if this disk is a voter of its group. A leader sets `leads` to request a reachability probe.
+        `members` is the result of `Node._member_readiness`.
         """
         return codec.fields(cluster=cluster, **attrs.asdict(self), has_vote=has_vote, leads=leads, **members)
 
 
 @attrs.frozen
 class Assignment:
-    """The managers' answer to Register: what the server's group should own, and who should be in it."""
+    """The managers' response to Register: the ranges and members that the server's group should have."""
 
     cluster: str
     ownership: Ownership
     """The ranges that the group should own, with the epoch of the map."""
     first: Configuration | None
-    """The group's first configuration; None until all its replicas have registered."""
+    """The group's initial configuration; None until all its replicas have registered."""
     wanted: Configuration
-    """The configuration that the group should have."""
+    """The group's target configuration."""
     left: tuple[int, ...] = ()
-    """The numbers of machines that have left. Their replicas must not be members any more."""
+    """The numbers of removed machines. Their replicas must no longer be members."""
     missed: str = ""
-    """The address at which clients look for this server but do not find it. Empty if they do, or if it did not ask."""
+    """The advertised address at which this server is unreachable. Empty if it is reachable, or was not probed."""
     found: tuple[int, ...] = ()
-    """With `missed`, the numbers of the other replicas that clients find."""
+    """With `missed`, the numbers of the other replicas that are reachable."""
     addresses: Mapping[str, Address] = attrs.field(factory=dict)
-    """Where this server finds the other replicas of its group, and managers that have moved, by their names."""
+    """The addresses of the group's other replicas, and of managers that have moved, by node name."""
 
     @classmethod
     def read(cls, box: Box) -> "Assignment":
-        """Read the answer. Raises ProtocolError."""
+        """Decode the response. Raises ProtocolError."""
         try:
             first = box.get(b"first")
             return cls(
@@ -103,7 +103,7 @@ class Assignment:
 
 
 class Registration:
-    """Registers repeatedly until it is stopped: one call at a time, on one connection to the leading manager."""
+    """Registers periodically until stopped: one request at a time, on one connection to the managers' leader."""
 
     log = Logger()
 
@@ -120,15 +120,15 @@ class Registration:
         tls: "Credentials | None" = None,
         members: Callable[[], Mapping[str, Configuration]] = dict,
     ) -> None:
-        """Prepare the registration of `claim`. `has_vote`, `leads`, `members` are called each time for `Claim.fields`.
+        """Set up the registration of `claim`. Each attempt calls `has_vote`, `leads` and `members` for `Claim.fields`.
 
-        `accepted` gets each answer. `rejected` gets the error if a manager refuses this server, and whether that is
-        only because no manager of its cluster answers at any of the addresses.
+        `accepted` receives each assignment. If this server is rejected, `rejected` receives the error, and whether the
+        only cause is that none of the addresses leads to a manager of its cluster.
         """
         self._reactor = reactor
         self._router = Router(None, managers)
         self._tries = RetryState(self._router, MANAGERS)
-        """The attempts since a manager has accepted this server."""
+        """The attempts since a manager last accepted this server."""
         self._claim = claim
         self.cluster = cluster
         self._has_vote = has_vote
@@ -138,19 +138,19 @@ class Registration:
         self._rejected = rejected
         self._tls = tls
         self._connection: RPCClientProtocol | None = None
-        """To the manager that was asked last, after it proved to be a manager of this server's cluster."""
-        self._trouble = TransientFailureLog(reactor, self.log)
-        """Logs lines about each manager, by its place in the list."""
+        """The connection to the last manager contacted, once verified as a manager of this server's cluster."""
+        self._failures = TransientFailureLog(reactor, self.log)
+        """The failure log, keyed by each manager's position in the list."""
         self._is_registered = False
         self._running: Deferred[None] | None = None
         self.hurry = False
-        """Whether to register again soon, because the group is changing its members."""
+        """Whether to re-register soon, because a membership change is in progress."""
         self.heard_of: dict[Address, None] = {}
-        """The managers that peers have named. They count if none of the known ones answers: all may have left."""
+        """Managers named by peers. They are tried if no known manager responds, since all of those may have left."""
         self._next: IDelayedCall | None = None
 
     def start(self) -> None:
-        """Begin to register."""
+        """Start registering."""
         self._running = Deferred.fromCoroutine(self._run())
         self._running.addErrback(lambda failure: failure.trap(CancelledError))
 
@@ -167,74 +167,74 @@ class Registration:
                 pause = await self._register()
             except (CancelledError, GeneratorExit):
                 raise
-            except Exception:  # a bug; go on, or this server would never register again
+            except Exception:  # a bug; continue, or this server would never register again
                 self.log.failure("the registration failed unexpectedly")
                 pause = AGAIN_SECONDS
-            await self._rest(RETRY_SECONDS if pause and self.hurry else pause)
+            await self._sleep(RETRY_SECONDS if pause and self.hurry else pause)
 
-    async def _rest(self, seconds: float) -> None:
+    async def _sleep(self, seconds: float) -> None:
         over: Deferred[None] = Deferred(lambda _: call.cancel())
         call = self._next = self._reactor.callLater(seconds, over.callback, None)
         await over
 
     def wake(self) -> None:
-        """Register now, unless a call is in progress."""
+        """Register now, unless a request is in flight."""
         if self._next is not None and self._next.active():
             self._next.reset(0)
 
     async def _register(self) -> float:
-        """Try once. Return how many seconds to wait before the next attempt."""
-        is_stranger = True
+        """Make one attempt. Return the delay in seconds before the next."""
+        is_unverified = True
         try:
             connection = await self._connected()
-            is_stranger = False
+            is_unverified = False
             claim = self._claim.fields(self.cluster, self._has_vote(), self._leads(), **self._members())
             assignment = Assignment.read(await connection.call(codec.REGISTER, claim))
         except error.ConnectingCancelledError:
             raise CancelledError from None
         except (error.ConnectError, error.ConnectionClosed, error.DNSLookupError, MadKVError) as problem:
             if isinstance(problem, NotLeader) and self._connection is not None:
-                await self._connection.abort()  # The next greeting names the managers that have joined since.
-            return self._failed(problem, is_stranger)
+                await self._connection.abort()  # The next handshake names the managers that have joined since.
+            return self._failed(problem, is_unverified)
         self._tries = RetryState(self._router, MANAGERS, self._tries.replica)
-        # Those of machines that have joined may lead the next time.
-        self._know(address for name, address in assignment.addresses.items() if name.partition(".")[0] == "m")
+        # A manager on a newly joined machine may be the next leader.
+        self._add_managers(address for name, address in assignment.addresses.items() if name.partition(".")[0] == "m")
         if assignment.first is not None:
             self.cluster = assignment.cluster  # Until then the server may still join another cluster.
         if assignment.first is None:
-            self._say("registered; waiting until every replica of the group has registered")
-        elif self._trouble.recovered() or not self._is_registered:
+            self._log_failure("registered; waiting until every replica of the group has registered")
+        elif self._failures.recovered() or not self._is_registered:
             self._is_registered = True
             self.log.info("registered at the manager at {address}", address=show_address(self._address))
         self._accepted(assignment)
         return AGAIN_SECONDS if assignment.first is not None else RETRY_SECONDS
 
-    def _know(self, managers: Iterable[Address]) -> None:
+    def _add_managers(self, managers: Iterable[Address]) -> None:
         known = self._router.addresses(MANAGERS)
         known += [address for address in managers if address not in known]
 
-    def _failed(self, problem: Exception, is_stranger: bool) -> float:
-        """Return how many seconds to wait after a failed attempt. Report a refusal that other managers would repeat.
+    def _failed(self, problem: Exception, is_unverified: bool) -> float:
+        """Return the delay in seconds after a failed attempt. Report a rejection that other managers would repeat.
 
-        `is_stranger` says whether the other side has not proved to be a manager of this cluster. Then another process
-        may have taken the address, and the other addresses may still be right.
+        `is_unverified` is true if the peer has not proved to be a manager of this cluster. Another process may then
+        have taken over the address, while the other addresses may still be correct.
         """
         is_refused = isinstance(problem, (Rejected, InvalidArgument, VersionMismatch))
         if isinstance(problem, NotLeader):
-            self._say(f"looking for the manager that leads: {problem}")
+            self._log_failure(f"looking for the manager that leads: {problem}")
         elif is_refused:
-            self._say(f"the manager at {show_address(self._address)} refuses this server: {problem}")
+            self._log_failure(f"the manager at {show_address(self._address)} refuses this server: {problem}")
         else:
-            self._say(f"waiting for the manager at {show_address(self._address)}: {problem}")
-        if is_stranger or not is_refused:
+            self._log_failure(f"waiting for the manager at {show_address(self._address)}: {problem}")
+        if is_unverified or not is_refused:
             try:
                 if seconds := self._tries.failed(problem):
-                    self._know(self.heard_of)
+                    self._add_managers(self.heard_of)
                 return min(seconds, RETRY_SECONDS)
-            except MadKVError:  # none of the addresses is that of a manager of this cluster
-                self._know(self.heard_of)
+            except MadKVError:  # none of the addresses belongs to a manager of this cluster
+                self._add_managers(self.heard_of)
                 self._tries = RetryState(self._router, MANAGERS, self._tries.replica)
-        self._rejected(problem, is_stranger)
+        self._rejected(problem, is_unverified)
         return AGAIN_SECONDS
 
     @property
@@ -255,15 +255,15 @@ class Registration:
             hello = await connection.call(codec.HELLO, codec.hello_fields("m"))
             check_hello(connection.certified, hello)
             self._check_manager(hello)
-            self._know(codec.take_managers(hello))
-        except Exception:  # cancelled, too
+            self._add_managers(codec.take_managers(hello))
+        except Exception:  # including cancellation
             await connection.abort()
             raise
         self._connection = connection
         return connection
 
     def _check_manager(self, hello: Box) -> None:
-        """Raise Rejected unless this answer to Hello comes from a manager of this server's cluster."""
+        """Raise Rejected unless this Hello response comes from a manager of this server's cluster."""
         role, node, cluster = (shown(hello.get(name, b"")) for name in (b"role", b"node", b"cluster"))
         if role != "manager":
             what = "a server without managers" if role == "solo" else f"server {node or '?'}"
@@ -276,6 +276,6 @@ class Registration:
                 f"of cluster {cluster}: see its --backer and its --managers"
             )
 
-    def _say(self, text: str) -> None:
-        """Log a line about the current manager, unless it was logged lately."""
-        self._trouble.emit(self._tries.replica, text)
+    def _log_failure(self, text: str) -> None:
+        """Log a message about the current manager, unless it was logged recently."""
+        self._failures.emit(self._tries.replica, text)

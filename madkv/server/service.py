@@ -1,4 +1,7 @@
-"""The AMP service of a server: it checks arguments, passes calls to the replica, and encodes the answers."""
+"""A server's AMP service: validates requests, passes them to the replica and encodes the responses.
+
+This module handles reads, watches, turns and backups. `madkv.server.writing` handles writes and sessions.
+"""
 
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -41,10 +44,11 @@ from madkv.wire.two_phase import TransactionId
 from madkv.wire.writes import KINDS, TRANSACT, level_of
 
 CALLS = ("get", "scan", "watch", *KINDS.values(), "open_session", "close_session", "settle")
-"""The names under which calls are counted. `scan` counts each page. `watch` counts each answer, and its time does not
-include the wait for a change."""
-ReadAnswer = Callable[[bytes, Any], bytes]
-"""Encodes the answer to a read, given its tag and the pairs as they are when it is released."""
+"""The labels under which requests are counted. `scan` counts each page. `watch` counts each response, and its latency
+excludes the wait for a change.
+"""
+ReadEncoder = Callable[[bytes, Any], bytes]
+"""A function that encodes a read's response, given its tag and the pairs at the time that the read is released."""
 
 
 class ServerProtocol(WritingProtocol):
@@ -52,11 +56,11 @@ class ServerProtocol(WritingProtocol):
 
     def __init__(self, service: "ServerFactory", clock: IReactorTime) -> None:
         super().__init__(service, clock)
-        self._unanswered: list[_Read] = []
-        """Reads that were released while the client did not read its earlier answers."""
+        self._parked: list[_Read] = []
+        """Reads that were released while the client was not consuming its responses."""
         self._responders |= {
             codec.GET: self._get,
-            codec.READ: self._get_together,
+            codec.READ: self._get_many,
             codec.SCAN: self._scan,
             codec.PAGE: self._page,
             codec.WATCH: self._watch,
@@ -65,28 +69,28 @@ class ServerProtocol(WritingProtocol):
         }
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        """Free what was kept for this client."""
+        """Release this client's resources."""
         super().connectionLost(reason)
         service = self._service
         for kept in (service.cursors, service.watches, service.turn_queue, service.backups):
             if kept is not None:
                 kept.close_all_of(self)
-        unanswered, self._unanswered = self._unanswered, []
+        parked, self._parked = self._parked, []
         self._quota.unpark()
-        for read in unanswered:
+        for read in parked:
             self._quota.end(read.size_bytes, read.calls)
 
     def resumeProducing(self) -> None:
-        """Repeat the reads that were released while the client did not read: it has now read all earlier answers."""
+        """Retry the parked reads, now that the client has consumed all earlier responses."""
         self._unread_by_peer = False
-        unanswered, self._unanswered = self._unanswered, []
+        parked, self._parked = self._parked, []
         self._quota.unpark()
-        for read in unanswered:
+        for read in parked:
             self._service.replica.read(read.key, partial(self._released, read), self)
         if not self._unread_by_peer:
             super().resumeProducing()
 
-    # --- Reads ------------------------------------------------------------------------------------------------------
+    # --- Reads --------------------------------------------------------------------------------------------------------
 
     def _get(self, tag: bytes, box: Box) -> None:
         key = take_bytes(box, b"key")
@@ -103,7 +107,7 @@ class ServerProtocol(WritingProtocol):
         is_checked = box.get(b"unchecked") != b"True"
         self._read(tag, key, answer, len(key), self._service.times["get"], is_checked=is_checked)
 
-    def _get_together(self, tag: bytes, box: Box) -> None:
+    def _get_many(self, tag: bytes, box: Box) -> None:
         keys = take_keys(take_blob(box, b"keys"))
         began, needs_position = self._seconds(), box.get(b"positioned") == b"True"
 
@@ -111,7 +115,7 @@ class ServerProtocol(WritingProtocol):
             blocked: list[bytes] = []
             get, resolver = pairs.get, self._service.lock_waits.resolver
             if resolver.prepared.transactions:
-                if needs_position:  # the values must be those of this position
+                if needs_position:  # the values must match this position
                     check_free(resolver.prepared, *map(key_range, keys))
                 blocked = [key for key in keys if resolver.undecided(key) is not None]
                 if len(blocked) == len(keys):
@@ -131,19 +135,18 @@ class ServerProtocol(WritingProtocol):
         fields: bytes = b"",
         blocked: Sequence[bytes] = (),
     ) -> bytes:
-        """Answer a Read, and count its gets. `fields` are further fields of the answer.
+        """Encode the response to a Read, and count its gets. `fields` are extra response fields.
 
-        The client must ask for the `blocked` keys again.
-
-        After VALUE_BYTES_MAX of values, or after READS_SLICE_SECONDS, the client must ask for the rest again. Otherwise
-        64 values from a slow disk could delay the replica's messages to its group for too long.
+        The client must request the `blocked` keys again, and also the keys that remain after VALUE_BYTES_MAX of values
+        or READS_SLICE_SECONDS. Otherwise 64 values from a slow disk could delay the replica's Raft messages for too
+        long.
         """
         ownership = EVERYTHING if self._service.ownership is None else self._service.ownership()
         outcomes: list[bytes | MadKVError | AskAgain | None] = []
         size_bytes = answered = 0
-        ends = self._seconds() + READS_SLICE_SECONDS
+        deadline = self._seconds() + READS_SLICE_SECONDS
         for key in keys:
-            if size_bytes >= VALUE_BYTES_MAX or (outcomes and self._seconds() >= ends) or key in blocked:
+            if size_bytes >= VALUE_BYTES_MAX or (outcomes and self._seconds() >= deadline) or key in blocked:
                 outcomes.append(ASK_AGAIN)
             elif ownership is not EVERYTHING and ownership.range_of(key) is None:
                 outcomes.append(not_owned(ownership))
@@ -164,16 +167,16 @@ class ServerProtocol(WritingProtocol):
         if b"keys" in box:
             keys, ranges = take_keys(take_blob(box, b"keys")), take_ranges(box)
             if level is not None and level.level < level_of(TRANSACT):
-                # A transaction must not be held back until this replica leads: only a leader checks the level.
+                # Do not queue a transaction until this replica becomes the leader: only a leader checks the level.
                 self._answer_turn(tag, keys, True)
             else:
-                self._service.turn_queue.ask(owner, ranges, partial(self._answer_turn, tag, keys))
+                self._service.turn_queue.request(owner, ranges, partial(self._answer_turn, tag, keys))
         else:
-            self._service.turn_queue.end(owner)
+            self._service.turn_queue.release(owner)
             self._respond(tag, codec.answer(tag, b""))
 
     def _answer_turn(self, tag: bytes, keys: list[bytes], may_try: bool) -> None:
-        if may_try and not self._unread_by_peer:  # otherwise the answers to many turns could need a gigabyte of memory
+        if may_try and not self._unread_by_peer:  # otherwise the responses to many turns could buffer a gigabyte
             self._service.replica.peek(keys[0], partial(self._peeked, tag, keys, self._seconds()))
         else:
             self._respond(tag, codec.answer(tag, b""))
@@ -182,7 +185,7 @@ class ServerProtocol(WritingProtocol):
         if isinstance(result, MadKVError):
             answer = self._error_response(tag, self._refusal(result))
             if isinstance(result, NotLeader):
-                self._service.turn_queue.end_all()
+                self._service.turn_queue.release_all()
         else:
             prepared = self._service.lock_waits.prepared
             blocked = [key for key in keys if prepared.writer_of(key) is not None] if prepared.transactions else []
@@ -199,8 +202,8 @@ class ServerProtocol(WritingProtocol):
             cursor = box.get(b"cursor")
             if cursor is not None:
                 check_key(cursor)
-            asked = PageRange(start if cursor is None else cursor + b"\0", end + b"\0")  # \0: the next possible key
-            self._read(tag, asked.start, partial(self._stretch_answer, asked), len(start) + len(end), times)
+            request = PageRange(start if cursor is None else cursor + b"\0", end + b"\0")  # \0: the next possible key
+            self._read(tag, request.start, partial(self._stretch_answer, request), len(start) + len(end), times)
         elif b"cursor" in box:
             began = self._seconds()
             cut = self._service.cursors.take(take_integer(box, b"cursor"), self)
@@ -209,45 +212,47 @@ class ServerProtocol(WritingProtocol):
         else:
             self._read(tag, start, partial(self._first_page_answer, start, end), len(start) + len(end), times)
 
-    def _stretch_answer(self, asked: PageRange, tag: bytes, pairs: OverlaidPairs) -> bytes:
-        """Return a page of the keys that this group owns from its start on. Each page shows its own point in time."""
+    def _stretch_answer(self, request: PageRange, tag: bytes, pairs: OverlaidPairs) -> bytes:
+        """Return a page from the contiguous keys that this group owns at its start. Each page is a separate read."""
         assert self._service.ownership is not None
-        stretch = self._service.ownership().contiguous_range_of(asked.start)
+        stretch = self._service.ownership().contiguous_range_of(request.start)
         assert stretch is not None, "the replica refuses to read what is not owned"
-        page, rest = self._page_of(pairs, asked, stretch)
+        page, rest = self._page_of(pairs, request, stretch)
         fields = blob(b"pairs", codec.encode_pairs(page)) + field(b"position", self._service.watches.position)
-        if rest is not None:  # A cursor is the last key that was looked at.
+        if rest is not None:  # The cursor is the last key examined.
             fields += field(b"until", rest) if rest == stretch.end else field(b"cursor", rest[:-1])
         return codec.answer(tag, fields)
 
     def _page(self, tag: bytes, box: Box) -> None:
-        asked = take_range(box)
-        size_bytes = len(asked.start) + len(asked.before or b"")
-        self._read(tag, asked.first_key, partial(self._range_answer, asked), size_bytes, self._service.times["scan"])
+        request = take_range(box)
+        size_bytes = len(request.start) + len(request.before or b"")
+        self._read(
+            tag, request.first_key, partial(self._range_answer, request), size_bytes, self._service.times["scan"]
+        )
 
-    def _range_answer(self, asked: PageRange, tag: bytes, pairs: Pairs) -> bytes:
+    def _range_answer(self, request: PageRange, tag: bytes, pairs: Pairs) -> bytes:
         service = self._service
-        owned = (EVERYTHING if service.ownership is None else service.ownership()).range_of(asked.first_key)
+        owned = (EVERYTHING if service.ownership is None else service.ownership()).range_of(request.first_key)
         assert owned is not None, "the replica refuses to read what is not owned"
-        page, rest = self._page_of(pairs, asked, owned)
+        page, rest = self._page_of(pairs, request, owned)
         fields = blob(b"pairs", codec.encode_pairs(page)) + codec.integer(b"index", service.replica.last_applied)
         return codec.answer(tag, fields if rest is None else fields + field(b"rest", rest))
 
-    def _page_of(self, pairs: Pairs, asked: PageRange, owned: KeyRange) -> tuple[list[codec.Pair], bytes | None]:
-        """Return what `read_page` does, unless a transaction will write a key of the page."""
-        page, rest = read_page(pairs, asked, owned, self._service.scan_page_pairs)
+    def _page_of(self, pairs: Pairs, request: PageRange, owned: KeyRange) -> tuple[list[codec.Pair], bytes | None]:
+        """Return the result of `read_page`. Raises Blocked if a prepared transaction will write a key in the page."""
+        page, rest = read_page(pairs, request, owned, self._service.scan_page_pairs)
         if (prepared := self._service.lock_waits.prepared).transactions:
-            if asked.reverse:
-                check_free(prepared, (asked.start if rest is None else rest, asked.before))
+            if request.reverse:
+                check_free(prepared, (request.start if rest is None else rest, request.before))
             else:
-                check_free(prepared, (asked.start, asked.before if rest is None else rest))
+                check_free(prepared, (request.start, request.before if rest is None else rest))
         return page, rest
 
     def _first_page_answer(self, start: bytes, end: bytes, tag: bytes, pairs: MemoryStore) -> bytes:
         if (prepared := self._service.lock_waits.prepared).transactions:
             check_free(prepared, (start, end + b"\0"))
         if pairs.count(start, end) > SCAN_PAGE_PAIRS:
-            self._service.cursors.check_room(self)  # before the page is encoded, since that takes time from other calls
+            self._service.cursors.check_room(self)  # before encoding the page, which delays other requests
         return self._page_answer(tag, pairs.read_view(start, end))
 
     def _page_answer(self, tag: bytes, cut: ReadView) -> bytes:
@@ -263,17 +268,17 @@ class ServerProtocol(WritingProtocol):
             raise
 
     def _watch(self, tag: bytes, box: Box) -> None:
-        asked = take_watch(box)
-        self._service.watches.wait(asked, self, partial(self._answer_watch, tag, asked))
+        request = take_watch(box)
+        self._service.watches.wait(request, self, partial(self._answer_watch, tag, request))
 
-    def _answer_watch(self, tag: bytes, asked: WatchRange, is_unchanged: bool) -> None:
+    def _answer_watch(self, tag: bytes, request: WatchRange, is_unchanged: bool) -> None:
         service = self._service
         if is_unchanged:
-            self._respond(tag, service.watches.answer_unchanged(asked, tag))
+            self._respond(tag, service.watches.answer_unchanged(request, tag))
             return
-        first = service.watches.first_key(asked)
+        first = service.watches.first_key(request)
         try:
-            self._read(tag, first, partial(service.watches.answer, asked), 0, service.times["watch"])
+            self._read(tag, first, partial(service.watches.answer, request), 0, service.times["watch"])
         except MadKVError as error:
             self._respond(tag, self._error_response(tag, error))
 
@@ -281,23 +286,23 @@ class ServerProtocol(WritingProtocol):
         self,
         tag: bytes,
         key: bytes,
-        answer_of: ReadAnswer,
+        encode: ReadEncoder,
         size_bytes: int,
         times: Histogram | None,
         calls: int = 1,
         is_checked: bool = True,
     ) -> None:
-        """Answer a read when reading `key` is linearizable. It counts as `calls` calls towards the limits.
+        """Respond to a read once reading `key` is linearizable. It counts as `calls` requests towards the limits.
 
-        Add its time to `times`. Without `times`, `answer_of` counts it.
+        Its latency is added to `times`. Without `times`, `encode` must count it.
         """
         if self._epoch != self._service.epoch:
             self.announce_new_map()
         if not tag:
-            return  # The client wants no answer. Without answers, nothing would limit how many reads it can make.
+            return  # The client wants no response. Without responses, no backpressure would limit its reads.
         self._quota.begin(size_bytes, calls)
         try:
-            read = _Read(tag, key, answer_of, size_bytes, times, self._seconds(), calls)
+            read = _Read(tag, key, encode, size_bytes, times, self._seconds(), calls)
             if is_checked:
                 self._service.replica.read(key, partial(self._released, read), self)
             else:
@@ -307,24 +312,24 @@ class ServerProtocol(WritingProtocol):
             raise
 
     def _released(self, read: "_Read", result: Any) -> None:
-        """Answer a read from the current pairs, or with an error.
+        """Respond to a read with the current pairs, or with an error.
 
-        An unexpected failure is the answer to this call alone. Only Damaged is raised, because then the replica must
-        end. While the client does not read its earlier answers, the read waits and is repeated later: the answers to
-        all reads in flight could need a gigabyte of memory.
+        An unexpected failure affects only this request. Only Damaged propagates, because it must stop the replica.
+        While the client is not consuming its responses, the read is parked and retried later: the responses to all
+        in-flight reads could otherwise buffer a gigabyte.
         """
         if not self.open:
             self._quota.end(read.size_bytes, read.calls)
             return
         if self._unread_by_peer:
-            self._unanswered.append(read)
+            self._parked.append(read)
             self._quota.park()
             return
         try:
             if isinstance(result, MadKVError):
                 answer = self._error_response(read.tag, self._refusal(result))
             else:
-                answer = read.answer_of(read.tag, result)
+                answer = read.encode(read.tag, result)
                 if read.times is not None:
                     read.times.add(self._seconds() - read.began)
         except Damaged:
@@ -332,18 +337,18 @@ class ServerProtocol(WritingProtocol):
         except Blocked as blocked:
             read.waited_for |= {blocked.transaction}
             needed = blocked.ranges if len(read.waited_for) > STARVATION_WAITS else ()
-            if self._service.lock_waits.wait(blocked.transaction, read.began, partial(self._look_again, read), needed):
+            if self._service.lock_waits.wait(blocked.transaction, read.began, partial(self._retry_read, read), needed):
                 return
             answer = self._error_response(read.tag, blocked)
         except Exception as error:
             answer = self._error_response(read.tag, error)
-        self._end_call(read.tag, answer, read.size_bytes, read.calls)
+        self._finish_call(read.tag, answer, read.size_bytes, read.calls)
 
-    def _look_again(self, read: "_Read") -> None:
-        """Answer a read that has waited for a part. It was released before, so the present pairs are new enough."""
+    def _retry_read(self, read: "_Read") -> None:
+        """Retry a read after a lock wait. It was already released, so the current pairs are recent enough."""
         self._service.replica.peek(read.key, partial(self._released, read))
 
-    # --- Backups ----------------------------------------------------------------------------------------------------
+    # --- Backups ------------------------------------------------------------------------------------------------------
 
     async def _backup(self, box: Box) -> bytes:
         backups = self._service.backups
@@ -359,21 +364,21 @@ class ServerProtocol(WritingProtocol):
 
 @attrs.define(eq=False)
 class _Read:
-    """A Get, a Read, or a page of a scan, that was not answered yet."""
+    """An outstanding Get, Read or scan page."""
 
     tag: bytes
     key: bytes
-    answer_of: ReadAnswer
+    encode: ReadEncoder
     size_bytes: int
     times: Histogram | None
     began: float
     calls: int
     waited_for: frozenset[TransactionId] = frozenset()
-    """Transactions across partitions that have locked its keys."""
+    """The cross-partition transactions whose locks it has waited for."""
 
 
 class ServerFactory(RPCServerFactory):
-    """The service of one server: its replica and all connections."""
+    """The state that all of a server's connections share: its replica, cursors, watches, turns and lock waits."""
 
     kind = "server"
     connection = ServerProtocol
@@ -388,9 +393,9 @@ class ServerFactory(RPCServerFactory):
         status: Callable[[], dict[str, Any]] = dict,
         ownership: Callable[[], Ownership] | None = None,
     ) -> None:
-        """Prepare the service. `ownership` returns what the server's group owns; None for a server without managers.
+        """`ownership` returns the ranges of the server's group; it is None for a server without managers.
 
-        `replica` is the Replica, or takes its place until there is one.
+        `replica` is the Replica, or a placeholder until it has started.
         """
         super().__init__(clock, node, boot, status)
         self.times = {name: Histogram() for name in CALLS}
@@ -398,7 +403,7 @@ class ServerFactory(RPCServerFactory):
         self.role = b"solo" if ownership is None else b"server"
         self.ownership = ownership
         self.since_leader_contact: Callable[[], float] = lambda: 0.0
-        """Returns the seconds since this server has heard from its group's leader."""
+        """A function that returns the seconds since this server last heard from its group's leader."""
         self.level: GroupLevel | None = None
         """None until the replica starts, and always on a server without a disk, which has the latest level."""
         self.cursors = Cursors(clock)
@@ -406,21 +411,24 @@ class ServerFactory(RPCServerFactory):
         self.turn_queue = TurnQueue(clock)
         self.lock_waits = LockWaits(clock)
         self.partition = 0
-        """The number of its group."""
+        """The partition that this server replicates."""
         self.backups: Backups | None = None
         """None until the replica starts, and always on a server without a disk."""
         self.scan_page_pairs = SCAN_PAGE_PAIRS
         self.epoch = 0
         """The epoch of the partition map; 0 until it is known, and always on a server without managers."""
         self.may_announce_map: Callable[[], bool] = lambda: False
-        """Returns whether clients may be told of a newer map: this server leads, and managers can answer them."""
+        """A function that returns whether to announce a new map: this server is the leader, and managers are
+        available.
+        """
         self.managers: tuple[str, ...] = ()
-        """The addresses of the managers; empty without any."""
+        """The managers' addresses; empty on a server without managers."""
 
-    def meet(self, managers: tuple[str, ...]) -> None:
-        """Note where the managers are, and tell clients of new ones.
+    def set_managers(self, managers: tuple[str, ...]) -> None:
+        """Record the managers' addresses, and push them to clients if any is new.
 
-        A client without a call does not ask. If it knows this machine alone, it cannot find the others after its loss.
+        An idle client does not refresh them. If it knew only this machine, it could not find the others once this one
+        failed.
         """
         has_new = not set(managers) <= set(self.managers)
         self.managers = managers
@@ -429,5 +437,5 @@ class ServerFactory(RPCServerFactory):
                 connection.send(codec.unanswered(codec.NEWS, self.hello_fields()))
 
     def hello_fields(self) -> bytes:
-        """Return the addresses of the managers, for clients that know only this server."""
+        """Encode the managers' addresses, for clients that know only this server."""
         return field(b"managers", ",".join(self.managers).encode()) if self.managers else b""

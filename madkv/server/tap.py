@@ -1,4 +1,4 @@
-"""`twistd madkv-server`: its options."""
+"""The options and entry point of `twistd madkv-server`."""
 
 from twisted.application.service import IService
 from twisted.logger import Logger
@@ -15,7 +15,7 @@ from madkv.server.in_memory import ServerInMemory
 
 
 class Options(NodeOptions):
-    """The command line."""
+    """The server's command-line options."""
 
     program = "madkv-server"
 
@@ -31,14 +31,14 @@ class Options(NodeOptions):
         ["partition", "p", "0", "Number of this server's partition, counted from 0."],
         ["replica", "r", None, "Number of this replica, counted from 0; without it, partitions are not replicated."],
         ["api-port", "a", "3777", "Port for clients, with --managers."],
-        ["p2p-port", None, None, "Port for the other replicas, if it is not --api-port; goes with --peers."],
+        ["p2p-port", None, None, "Port for the other replicas, if it is not --api-port; requires --peers."],
         ["peers", None, "none", "HOST:P2P_PORT of the replicas in the order of their numbers, with or without this "
-                                "one; by default the managers tell where they are."],
+                                "one; by default the managers supply them."],
         *COMMON_OPTIONS,
     ]  # fmt: skip
 
     def postOptions(self) -> None:
-        """Check all values, so that a mistake leads to one line."""
+        """Validate all values, so that an invalid one produces a one-line error."""
         self["ignored"] = self._ignored()
         super().postOptions()
         with usage_errors("listen"):
@@ -55,9 +55,9 @@ class Options(NodeOptions):
         self["setup"] = self.setup(self.number("partition", 0, PARTITIONS_MAX - 1), "api-port")
 
     def _ignored(self) -> str:
-        """Return the log line about options that have no effect here; empty if there are none.
+        """Return a log message about options that have no effect in this mode; empty if there are none.
 
-        They are not refused: command lines with them have always started a server.
+        They are not rejected, because command lines that include them have always worked.
         """
         alone = self["managers"] is None
         names = ("api-port", "partition", "peers") if alone else ("listen",)
@@ -72,7 +72,7 @@ class Options(NodeOptions):
 
 
 def makeService(options: Options) -> IService:
-    """Return the process of the server that the options describe. It opens no file or port yet."""
+    """Return the service for the server that the options describe. No file or port is opened yet."""
     reactor = installed_reactor()
     if options["ignored"]:
         Logger().warn("{line}", line=options["ignored"])

@@ -1,12 +1,12 @@
-"""Watches: calls of clients that wait for a change, and their answers.
+"""The server side of watches: long polls that wait for a change in a key range.
 
-If nothing has changed after the position of a watch, the watch waits. Otherwise the server answers by a linearizable
-read. So only the leader answers, and only after it has applied everything that was committed when the read began. That
-includes the entry of the position, even if the position came from another replica.
+A watch waits if nothing has changed since its position. Otherwise the server responds through a linearizable read, so
+only the leader responds, and only after applying everything committed before the read started. That includes the entry
+at the watch's position, even if the position came from another replica.
 
-A watch waits only at a leader that has applied the entry of its position. If nothing changes in time, the answer needs
-no read: it contains the position of the last applied entry, and applied entries are committed. A leader that is cut off
-from its group steps down, which ends all waits.
+A watch waits only on a leader that has applied the entry at its position. On a timeout, the response needs no read: it
+carries the position of the last applied entry, and applied entries are committed. An isolated leader steps down, which
+wakes all watches.
 """
 
 from bisect import bisect_right
@@ -34,35 +34,34 @@ Name = TypeVar("Name")
 
 MARK_BYTES = 8
 INDEX_BYTES = 8
-MOMENTS = 16
-"""Watches that begin together time out at this number of different moments, the first after 3/4 of the time."""
+JITTER_STEPS = 16
+"""Simultaneous watches are spread over this many different timeouts, starting at 3/4 of the requested time."""
 BLOCK_RANGES_MAX = 64
-"""Ranges that are looked at together."""
+"""The number of ranges in one block of the index."""
 
 
 class Waiting:
-    """A watch that waits for a change."""
+    """A watch that is waiting for a change."""
 
-    __slots__ = ("asked", "owner", "range", "ready", "timer")
+    __slots__ = ("owner", "range", "ready", "request", "timer")
 
-    def __init__(self, asked: WatchRange, owner: object, ready: Callable[[bool], None], timer: IDelayedCall) -> None:
-        self.asked = asked
+    def __init__(self, request: WatchRange, owner: object, ready: Callable[[bool], None], timer: IDelayedCall) -> None:
+        self.request = request
         self.owner = owner
         self.ready = ready
         self.timer = timer
-        self.range = asked.start, NO_END if asked.before is None else asked.before
+        self.range = request.start, NO_END if request.before is None else request.before
 
 
 class Waits:
-    """The waiting watches, indexed so that those of a changed key are found quickly.
+    """An interval index of the waiting watches, for fast lookup by changed key.
 
-    Their ranges are in blocks, in order. Each block knows where the last of its ranges ends. So only two kinds of
-    blocks are looked at: those that have a watch of the key, which then no longer waits, and the last one that begins
-    before the key.
+    Ranges are kept in sorted blocks, each of which records its highest range end. A lookup therefore visits only the
+    blocks that contain a watch on the key, which is then removed, and the last block that starts before the key.
     """
 
     def __init__(self) -> None:
-        # Parallel lists: from which range on a block has all ranges up to the next block, where they end, the ranges.
+        # Parallel lists with an item per block: its lower bound, its highest range end, and its ranges.
         self._firsts: list[Range] = [(b"", b"")]
         self._ends: list[bytes] = [b""]
         self._blocks: list[dict[Range, dict[Waiting, None]]] = [{}]
@@ -84,13 +83,13 @@ class Waits:
         self.count += 1
 
     def remove(self, waiting: Waiting) -> None:
-        """Remove a watch that no longer waits, and cancel its timer."""
+        """Remove a watch and cancel its timer."""
         if waiting.timer.active():
             waiting.timer.cancel()
         self.count -= 1
-        _take_out(self.by_owner, waiting.owner, waiting)
+        _discard(self.by_owner, waiting.owner, waiting)
         at = bisect_right(self._firsts, waiting.range) - 1
-        _take_out(self._blocks[at], waiting.range, waiting)
+        _discard(self._blocks[at], waiting.range, waiting)
         if at and len(self._blocks[at - 1]) + len(self._blocks[at]) <= BLOCK_RANGES_MAX // 2:
             self._blocks[at - 1] |= self._blocks.pop(at)
             self._ends[at - 1] = max(self._ends[at - 1], self._ends.pop(at))
@@ -102,11 +101,11 @@ class Waits:
         ends = self._ends[: bisect_right(self._firsts, (key, NO_END))]
         for at in [at for at, end in enumerate(ends) if end > key]:
             block = self._blocks[at]
-            theirs = [waiting for (start, end), same in block.items() if start <= key < end for waiting in same]
-            if theirs:
-                found += theirs
+            matches = [waiting for (start, end), same in block.items() if start <= key < end for waiting in same]
+            if matches:
+                found += matches
             else:
-                self._ends[at] = _end_of(block)  # the range that ended there may be gone
+                self._ends[at] = _end_of(block)  # the range with the highest end may have been removed
         return found
 
     def all(self) -> list[Waiting]:
@@ -118,10 +117,10 @@ def _end_of(ranges: Iterable[Range]) -> bytes:
     return max([end for _, end in ranges], default=b"")
 
 
-def _take_out(files: dict[Name, dict[Waiting, None]], name: Name, waiting: Waiting) -> None:
-    del files[name][waiting]
-    if not files[name]:
-        del files[name]
+def _discard(index: dict[Name, dict[Waiting, None]], name: Name, waiting: Waiting) -> None:
+    del index[name][waiting]
+    if not index[name]:
+        del index[name]
 
 
 class Watches:
@@ -132,66 +131,66 @@ class Watches:
         self._replica: Replica | None = None
         self._machine: StateMachine | None = None
         self._names = b""
-        self._marked: Ownership | None = None  # the ownership that `_mark` stands for
+        self._marked: Ownership | None = None  # the ownership from which `_mark` was computed
         self._mark = b""
         self._waits = Waits()
-        self._begun = 0
-        self._ready: deque[Waiting] = deque()  # to answer in the reactor's next rounds
-        self._is_due = False  # whether `_answer_ready` will be called
+        self._started = 0
+        self._ready: deque[Waiting] = deque()  # to be answered in upcoming reactor iterations
+        self._is_due = False  # whether `_answer_ready` is scheduled
 
     def attach(self, replica: Replica, *names: bytes) -> None:
-        """Watch the pairs of this replica. `names` identify the log of its group."""
+        """Watch the pairs of this replica. `names` identify its group's log."""
         machine = replica.state_machine
         assert isinstance(machine, StateMachine)
         self._replica, self._machine = replica, machine
         self._names = b"\0".join(names)
-        machine.history.added = self._note
+        machine.history.added = self._on_change
 
     @property
     def waiting(self) -> int:
-        """Return how many watches wait for a change."""
+        """Return the number of watches waiting for a change."""
         return self._waits.count
 
     @property
     def counted(self) -> dict[str, int]:
-        """Return the counts for Status."""
+        """Return the counters for Status."""
         return {"watches": self.waiting, "changes": 0 if self._machine is None else self._machine.history.count}
 
-    # --- Waiting ----------------------------------------------------------------------------------------------------
+    # --- Waiting ------------------------------------------------------------------------------------------------------
 
-    def wait(self, asked: WatchRange, owner: object, ready: Callable[[bool], None]) -> None:
-        """Call `ready` when it is time to answer the watch: now, after a change, or after a time limit.
+    def wait(self, request: WatchRange, owner: object, ready: Callable[[bool], None]) -> None:
+        """Call `ready` when the watch should be answered: immediately, after a change, or on a timeout.
 
-        The argument of `ready` says whether nothing has changed. The position in `asked` advances past changes outside
-        the range. Raises Busy if too many watches wait.
+        `ready` receives True if nothing has changed. The position in `request` advances past changes outside the range.
+        Raises Busy if too many watches are waiting.
         """
-        if not asked.seconds or not self._is_up_to_date(asked):
+        if not request.seconds or not self._is_up_to_date(request):
             ready(False)
             return
         waits = self._waits
         if waits.count >= WATCHES_MAX or len(waits.by_owner.get(owner, ())) >= CALLS_PER_CONNECTION_MAX:
             raise Busy("too many watches are waiting for a change")
-        self._begun += 1
-        seconds = asked.seconds * (1 - self._begun % MOMENTS / MOMENTS / 4)
-        waiting = Waiting(asked, owner, ready, self._clock.callLater(seconds, lambda: self._time_is_over(waiting)))
+        self._started += 1
+        seconds = request.seconds * (1 - self._started % JITTER_STEPS / JITTER_STEPS / 4)
+        waiting = Waiting(request, owner, ready, self._clock.callLater(seconds, lambda: self._timed_out(waiting)))
         waits.add(waiting)
 
-    def _is_up_to_date(self, asked: WatchRange) -> bool:
-        """Return whether this replica leads and knows of no change after the position. If so, advance the position."""
+    def _is_up_to_date(self, request: WatchRange) -> bool:
+        """Return whether this replica is the leader and knows of no change since the position. If so, advance it."""
         replica, machine = self._replica, self._machine
         if replica is None or machine is None or not replica.leads:
             return False
-        index = self._index_of(asked.after)
+        index = self._index_of(request.after)
         if index is None or not machine.history.horizon <= index <= machine.last_applied:
             return False
-        found, looked_at = machine.history.after(index, asked.start, asked.before, 1)
-        if found or looked_at is not None:
+        found, scanned = machine.history.after(index, request.start, request.before, 1)
+        if found or scanned is not None:
             return False
-        asked.after = self._position(machine.last_applied)
+        request.after = self._position(machine.last_applied)
         return True
 
-    def _note(self, changed: list[Change] | None) -> None:
-        """End the waits for keys that the last applied entry has changed. None stands for all keys."""
+    def _on_change(self, changed: list[Change] | None) -> None:
+        """Wake the watches on keys changed by the last applied entry. None wakes all watches."""
         waits = self._waits
         if not waits.count:
             return
@@ -201,16 +200,16 @@ class Watches:
             return
         for key, _ in changed:
             for waiting in waits.of(key):
-                waiting.asked.after = self._position(self._machine.last_applied - 1)
-                self._end(waiting)
+                waiting.request.after = self._position(self._machine.last_applied - 1)
+                self._wake(waiting)
 
-    def _time_is_over(self, waiting: Waiting) -> None:
+    def _timed_out(self, waiting: Waiting) -> None:
         assert self._machine is not None
-        waiting.asked.after = self._position(self._machine.last_applied)
+        waiting.request.after = self._position(self._machine.last_applied)
         self._waits.remove(waiting)
         waiting.ready(True)
 
-    def _end(self, waiting: Waiting) -> None:
+    def _wake(self, waiting: Waiting) -> None:
         self._waits.remove(waiting)
         self._ready.append(waiting)
         self._answer_soon()
@@ -221,7 +220,9 @@ class Watches:
             self._clock.callLater(0, self._answer_ready)
 
     def _answer_ready(self) -> None:
-        """Answer some watches. Thousands may wait for one key, and answering all at once would delay other calls."""
+        """Answer watches for one time slice. Thousands may wait on one key, which would otherwise stall other
+        requests.
+        """
         self._is_due = False
         ends = self._clock.seconds() + SLICE_SECONDS
         while self._ready and self._clock.seconds() < ends:
@@ -229,45 +230,46 @@ class Watches:
         self._answer_soon()
 
     def wake_all(self) -> None:
-        """Answer all waiting watches. Call this when another replica may have become the leader."""
+        """Wake all waiting watches. Call this when the leader may have changed."""
         for waiting in self._waits.all():
-            self._end(waiting)
+            self._wake(waiting)
 
     def close_all_of(self, owner: object) -> None:
-        """Forget the watches of a connection that is closed."""
+        """Drop the watches of a closed connection."""
         for waiting in list(self._waits.by_owner.get(owner, ())):
             self._waits.remove(waiting)
 
-    # --- Answers ----------------------------------------------------------------------------------------------------
+    # --- Responses ----------------------------------------------------------------------------------------------------
 
-    def first_key(self, asked: WatchRange) -> bytes:
-        """Return the first key of the range that this group owns; if it owns none, the start of the range."""
-        start, before = asked.start, asked.before
+    def first_key(self, request: WatchRange) -> bytes:
+        """Return the first key in the range that this group owns, or the start of the range if it owns none."""
+        start, before = request.start, request.before
         for owned in () if self._machine is None else self._machine.ownership.ranges:
             if (owned.end is None or start < owned.end) and (before is None or owned.start < before):
                 return max(start, owned.start)
         return start
 
-    def answer_unchanged(self, asked: WatchRange, tag: bytes) -> bytes:
-        """Encode the answer to a watch in whose range nothing has changed."""
-        assert asked.after is not None
-        return codec.answer(tag, blob(b"changes", b"") + field(b"position", asked.after))
+    def answer_unchanged(self, request: WatchRange, tag: bytes) -> bytes:
+        """Encode the response to a watch whose range has not changed."""
+        assert request.after is not None
+        return codec.answer(tag, blob(b"changes", b"") + field(b"position", request.after))
 
-    def answer(self, asked: WatchRange, tag: bytes, pairs: Any) -> bytes:
-        """Encode the answer to a watch, at a moment when reading its `first_key` is linearizable."""
+    def answer(self, request: WatchRange, tag: bytes, pairs: Any) -> bytes:
+        """Encode the response to a watch. Call this only when reading its `first_key` is linearizable."""
         machine = self._machine
         assert machine is not None
-        index, changes = self._index_of(asked.after), machine.history
+        index, changes = self._index_of(request.after), machine.history
         if index is None or not changes.horizon <= index <= machine.last_applied:
             fields = blob(b"changes", b"") + field(b"position", self._position(machine.last_applied))
             return codec.answer(tag, fields + field(b"fresh", b"True"))
-        if machine.prepared.transactions and not asked.seconds:
-            # A scan asks whether its pairs are those of one moment. A part may have committed already.
-            check_free(machine.prepared, (asked.start, asked.before))
-        entries, looked_at = changes.after(index, asked.start, asked.before, SCAN_PAGE_BYTES)
-        position = self._position(machine.last_applied if looked_at is None else looked_at)
+        if machine.prepared.transactions and not request.seconds:
+            # A scan is validating that its pairs form a snapshot, and a prepared transaction may already have
+            # committed.
+            check_free(machine.prepared, (request.start, request.before))
+        entries, scanned = changes.after(index, request.start, request.before, SCAN_PAGE_BYTES)
+        position = self._position(machine.last_applied if scanned is None else scanned)
         fields = blob(b"changes", encode_changes(entries)) + field(b"position", position)
-        return codec.answer(tag, fields if looked_at is None else fields + field(b"more", b"True"))
+        return codec.answer(tag, fields if scanned is None else fields + field(b"more", b"True"))
 
     @property
     def position(self) -> bytes:
@@ -276,9 +278,9 @@ class Watches:
         return self._position(self._machine.last_applied)
 
     def _position(self, index: int) -> bytes:
-        """Return a position after an entry.
+        """Return the position after an entry.
 
-        Its mark names the log, and the ranges that the group owns: if these change, clients start again.
+        Its mark identifies the log and the group's ranges. If either changes, clients start over.
         """
         assert self._machine is not None
         owned = self._machine.ownership

@@ -1,4 +1,4 @@
-"""The writes of a server's clients: from a call to the replica, and from its outcomes to the answer."""
+"""A server's write path: from a client request to a proposal, and from its outcomes to the response."""
 
 from collections import defaultdict
 from collections.abc import Callable
@@ -46,21 +46,21 @@ from madkv.wire.writes import (
 if TYPE_CHECKING:
     from madkv.server.service import ServerFactory
 
-WritesAnswer = Callable[[bytes, list[Outcome]], bytes]
-"""Encodes the answer to writes, given their tag and outcomes."""
+WritesEncoder = Callable[[bytes, list[Outcome]], bytes]
+"""A function that encodes the response to writes, given their tag and outcomes."""
 NO_TURNS: dict[int, int] = {}
 TWO_PHASE_LEVEL = 4
 NEWER_KINDS = {
     **dict.fromkeys(range(TRANSACT, PREPARE), "a transaction, lease or range delete"),
-    **dict.fromkeys((PREPARE, COMMIT), "a transaction across partitions"),
+    **dict.fromkeys((PREPARE, COMMIT), "a cross-partition transaction"),
     ADD: "a counter",
-    PUT_FOR: "a key that expires",
+    PUT_FOR: "a key with a TTL",
 }
-"""The kinds of writes that need a format level above 1, in messages."""
+"""How error messages describe the kinds of writes that need a format level above 1."""
 
 
 class WritingProtocol(RPCServerProtocol):
-    """One client's connection, as far as it makes writes and opens sessions. ServerProtocol adds the other calls."""
+    """The write and session commands of one client's connection. ServerProtocol adds the other commands."""
 
     _service: "ServerFactory"
 
@@ -69,9 +69,9 @@ class WritingProtocol(RPCServerProtocol):
         self._seconds = clock.seconds
         self._client_ids: set[bytes] = set()  # clients that have opened sessions on this connection
         self._map = StaleMapDetector()
-        self._epoch = service.epoch  # of the map that this client is likely to have
+        self._epoch = service.epoch  # the epoch of the map that this client probably has
         self._responders |= {
-            codec.WRITE: self._write_together,
+            codec.WRITE: self._write_batch,
             codec.SWAP: partial(self._write_single, SWAP),
             codec.PUT: partial(self._write_single, PUT),
             codec.DELETE: partial(self._write_single, DELETE),
@@ -82,13 +82,13 @@ class WritingProtocol(RPCServerProtocol):
             codec.SETTLE: self._settle,
         }
 
-    # --- Sessions ---------------------------------------------------------------------------------------------------
+    # --- Sessions -----------------------------------------------------------------------------------------------------
 
     async def _open_session(self, box: Box) -> bytes:
         client_id = take_bytes(box, b"client_id")
         if len(client_id) != CLIENT_ID_BYTES:
             raise InvalidArgument(f"a client id has {CLIENT_ID_BYTES} bytes; this one has {len(client_id)}")
-        # A client that repeats this call, because its session has expired for example, counts once.
+        # A client that repeats this request, for example after its session has expired, counts only once.
         if client_id not in self._client_ids:
             if len(self._client_ids) >= SESSIONS_PER_CONNECTION_MAX:
                 raise Busy(f"a connection opens sessions for at most {SESSIONS_PER_CONNECTION_MAX} clients")
@@ -100,35 +100,37 @@ class WritingProtocol(RPCServerProtocol):
         return b""
 
     def _settle(self, tag: bytes, box: Box) -> None:
-        """End parts of transactions across partitions."""
+        """Resolve cross-partition transactions, or report their status."""
         steps, service = take_steps(take_blob(box, b"steps")), self._service
         if tag or not service.lock_waits.resolver.add(steps, service.replica.propose):
             self._start(partial(self._settle_now, steps), service.times["settle"], tag, box)
 
     async def _settle_now(self, steps: list[Step], _: Box) -> bytes:
-        """Return the answer to each step. A call without steps asks whether the group can have such transactions."""
+        """Return the result of each step. A request without steps probes whether the group supports two-phase
+        commit.
+        """
         service = self._service
         if service.level is not None:
             await service.level.require(TWO_PHASE_LEVEL, NEWER_KINDS[COMMIT])
         for action, transaction in steps:
             if action in (QUERY_STATUS, FORGET) and (partition := transaction.partition) != service.partition:
-                raise InvalidArgument(f"partition {partition} decides this transaction, not {service.partition}")
-        answers = [await self._executed(Settle(some)) for some in service.lock_waits.prepared.divided(steps)]
+                raise InvalidArgument(f"partition {partition} coordinates this transaction, not {service.partition}")
+        answers = [await self._executed(Settle(batch)) for batch in service.lock_waits.prepared.divided(steps)]
         return field(b"answers", b"".join(answers))
 
     async def _executed(self, operation: OpenSession | CloseSession | Settle) -> Any:
-        """Return the outcome of an operation, or raise the error to answer with."""
+        """Return the outcome of an operation, or raise the error to respond with."""
         try:
             return await result_of(self._service.replica.propose, operation)
         except MadKVError as refusal:
             raise self._refusal(refusal) from None
 
-    # --- New maps ---------------------------------------------------------------------------------------------------
+    # --- Map changes --------------------------------------------------------------------------------------------------
 
     def announce_new_map(self) -> None:
-        """Raise WrongPartition once, so that the client asks for the new map while this server still answers.
+        """Raise WrongPartition once, so that the client refreshes its map while this server is still reachable.
 
-        A client that knows only one machine could not find the others when that one has failed.
+        A client that knows only one machine could not find the others once that machine had failed.
         """
         service = self._service
         if self._epoch and not service.may_announce_map():
@@ -137,9 +139,9 @@ class WritingProtocol(RPCServerProtocol):
         if known:
             raise WrongPartition("nodes have moved or joined: ask a manager for the partition map", service.epoch)
 
-    # --- Writes -----------------------------------------------------------------------------------------------------
+    # --- Writes -------------------------------------------------------------------------------------------------------
 
-    def _write_together(self, tag: bytes, box: Box) -> None:
+    def _write_batch(self, tag: bytes, box: Box) -> None:
         writes = take_writes(take_blob(box, b"writes"))
         if self._needs_higher_level(writes):
             self._start(partial(self._write_older_kinds, writes), None, tag, box)
@@ -148,27 +150,27 @@ class WritingProtocol(RPCServerProtocol):
         self._propose_writes(tag, writes, answer_writes, turns)
 
     def _needs_higher_level(self, writes: Writes) -> bool:
-        """Check writes, and return whether the group's format level may be too low for some of them."""
+        """Validate writes, and return whether the group's format level may be too low for any of them."""
         newest = max(writes.writes)[0]
         if newest <= DELETE:
             return False
         check_values(writes)
         level, needed = self._service.level, level_of(newest)
-        # The newest kinds may wait here until this replica leads, so it is not enough to ask whether it leads now.
+        # The newest kinds may be queued here until this replica becomes the leader, so its current role is not enough.
         return level is not None and (level.is_missing(needed) or level.level < needed == TWO_PHASE_LEVEL)
 
     async def _refuse(self, kind: int, _: Box) -> bytes:
-        """Answer a single write that needs a higher format level."""
+        """Reject a single write that needs a higher format level."""
         level = self._service.level
         assert level is not None, "there is none on a server that allows all kinds"
         await level.require(level_of(kind), NEWER_KINDS[kind])
-        raise Busy("the group has got a higher format level at this moment: make the call again")
+        raise Busy("the group's format level has just been raised: retry the call")
 
     async def _write_older_kinds(self, writes: Writes, _: Box) -> bytes:
-        """Execute the writes that the group's format level allows, and refuse the others.
+        """Execute the writes that the group's format level allows, and reject the others.
 
-        They may come from different callers of one client, which sends their writes in one message. So the first ones
-        do not wait until it is certain that the group has no higher level, nor until its members say why.
+        A client may batch writes from unrelated callers into one message. The allowed writes therefore do not wait for
+        the group's level to be confirmed, nor for its members to report why it is too low.
         """
         level = self._service.level
         assert level is not None, "there is none on a server that allows all kinds"
@@ -188,7 +190,7 @@ class WritingProtocol(RPCServerProtocol):
         return blob(b"outcomes", encode_outcomes([next(outcomes[level_of(each[0]) > known]) for each in writes.writes]))
 
     def _execute(self, message: Writes, writes: list[Write]) -> Deferred[list[Any]]:
-        """Execute some writes of a message. Return an outcome or an error for each."""
+        """Execute a subset of a message's writes. Return an outcome or an error for each."""
         answered: Deferred[Any] = Deferred()
         if writes:
             self._service.replica.propose(Writes(message.session, message.floor, writes), answered.callback)
@@ -197,79 +199,79 @@ class WritingProtocol(RPCServerProtocol):
         return answered.addCallback(lambda got: [got] * len(writes) if isinstance(got, MadKVError) else got)
 
     def _write_single(self, kind: int, tag: bytes, box: Box) -> None:
-        """Execute a write that arrived in a separate message, as from scripts and older clients."""
+        """Execute an unbatched write, as sent by scripts and older clients."""
         key = take_bytes(box, b"key")
         check_key(key)
         value = b""
-        life_ms = 1000 * take_integer(box, b"seconds") if b"seconds" in box else 0
+        ttl_ms = 1000 * take_integer(box, b"seconds") if b"seconds" in box else 0
         if kind == ADD:
-            value = b"%b %d" % (take_bytes(box, b"number"), life_ms)
+            value = b"%b %d" % (take_bytes(box, b"number"), ttl_ms)
         elif kind != DELETE:
             value = take_blob(box, b"value")
             check_value(value)
             if kind == PUT_FOR:
-                value = encode_expiring(value, life_ms)
+                value = encode_expiring(value, ttl_ms)
         writes = single(kind, key, value, *take_session(box))
         if self._needs_higher_level(writes):
             self._start(partial(self._refuse, kind), None, tag, box)
             return
-        self._propose_writes(tag, writes, _one_answered)
+        self._propose_writes(tag, writes, _single_response)
 
     def _propose_writes(
-        self, tag: bytes, writes: Writes, answer_of: WritesAnswer, turns: dict[int, int] = NO_TURNS
+        self, tag: bytes, writes: Writes, encode: WritesEncoder, turns: dict[int, int] = NO_TURNS
     ) -> None:
-        """Execute writes. Those to keys in the turn of a transaction wait for its end.
+        """Execute writes, deferring those whose keys are covered by another transaction's turn.
 
-        `turns` has the turns in which these writes themselves are made, by their sequence numbers.
+        `turns` maps sequence numbers to the turns that these writes themselves belong to.
         """
         if self._epoch != self._service.epoch:
             self.announce_new_map()
-        turn_queue, locked, turn = self._service.turn_queue, self._service.lock_waits, None
-        if turn_queue.turns or locked.prepared.transactions:
-            over = [
-                turn_queue.turn_over(write, (self, turns.get(write[1], 0))) or locked.holder_for(write)
+        turn_queue, lock_waits, turn = self._service.turn_queue, self._service.lock_waits, None
+        if turn_queue.turns or lock_waits.prepared.transactions:
+            blockers = [
+                turn_queue.blocking_turn(write, (self, turns.get(write[1], 0))) or lock_waits.holder_for(write)
                 for write in writes.writes
             ]
             refused = [
-                write[2] if write[0] == PREPARE and (over[at] or locked.needs(write)) else None
+                write[2] if write[0] == PREPARE and (blockers[at] or lock_waits.needs(write)) else None
                 for at, write in enumerate(writes.writes)
             ]
             if any(refused) and tag:
-                # Parts do not wait, since others may wait for theirs elsewhere. This answer is not recorded: the client
-                # ends the transaction. It sends the other writes again.
+                # A PREPARE never waits, because others may be waiting for its locks elsewhere. This outcome is not
+                # recorded: the client aborts the transaction, and resends the other writes.
                 outcomes = [encode_verdict(Verdict(conflict=key)) if key else ASK_AGAIN for key in refused]
                 self._respond(tag, answer_writes(tag, outcomes))
                 return
-            turn = next((each for each in over if isinstance(each, Turn)), None)
-            if None in over and any(over) and tag:
-                # The others do not wait. The client sends those that do again, unless it wants no answer.
+            turn = next((each for each in blockers if isinstance(each, Turn)), None)
+            if None in blockers and any(blockers) and tag:
+                # Unblocked writes proceed now. The client resends the blocked ones, unless it wants no response.
                 turn = None
-                answer_of = partial(_some_answered, [each is None for each in over])
-                passing = [write for write, each in zip(writes.writes, over, strict=True) if each is None]
+                encode = partial(_partial_response, [each is None for each in blockers])
+                passing = [write for write, each in zip(writes.writes, blockers, strict=True) if each is None]
                 writes = Writes(writes.session, writes.floor, passing)
         self._quota.begin(len(writes.data), len(writes.writes))
         if turn is None:
-            self._propose_now(tag, writes, answer_of, self._seconds(), turns)
+            self._propose_now(tag, writes, encode, self._seconds(), turns)
         else:
-            turn.held.append(partial(self._propose_now, tag, writes, answer_of, self._seconds(), turns))
+            turn.deferred.append(partial(self._propose_now, tag, writes, encode, self._seconds(), turns))
 
     def _propose_now(
-        self, tag: bytes, writes: Writes, answer_of: WritesAnswer, began: float, turns: dict[int, int]
+        self, tag: bytes, writes: Writes, encode: WritesEncoder, began: float, turns: dict[int, int]
     ) -> None:
-        turn_queue, locked = self._service.turn_queue, self._service.lock_waits
-        if locked.prepared.transactions and self._service.replica.leads:
-            holders = [locked.holder_for(write) for write in writes.writes]
+        turn_queue, lock_waits = self._service.turn_queue, self._service.lock_waits
+        if lock_waits.prepared.transactions and self._service.replica.leads:
+            holders = [lock_waits.holder_for(write) for write in writes.writes]
             if holders[0] is not None and (None not in holders or not tag):
-                again = partial(self._propose_now, tag, writes, answer_of, began, turns)
-                if not locked.wait(holders[0], began, again):
-                    self._written(tag, writes, answer_of, began, [Blocked(each or holders[0]) for each in holders])
+                retry = partial(self._propose_now, tag, writes, encode, began, turns)
+                if not lock_waits.wait(holders[0], began, retry):
+                    self._written(tag, writes, encode, began, [Blocked(each or holders[0]) for each in holders])
                 return
-        if locked.resolver.waiting:
-            locked.resolver.propose()
+        if lock_waits.resolver.waiting:
+            lock_waits.resolver.propose()
         if turn_queue.turns:
             turn_queue.passed(writes, self, turns)
         try:
-            self._service.replica.propose(writes, partial(self._written, tag, writes, answer_of, began))
+            self._service.replica.propose(writes, partial(self._written, tag, writes, encode, began))
         except Exception as error:
             turn_queue.applied(writes)
             self._quota.end(len(writes.data), len(writes.writes))
@@ -280,43 +282,44 @@ class WritingProtocol(RPCServerProtocol):
                 if kind in (PREPARE, COMMIT):
                     turn_queue.use(owner)
                 else:
-                    turn_queue.end(owner, is_used=True)
+                    turn_queue.release(owner, is_used=True)
 
     def _written(
-        self, tag: bytes, writes: Writes, answer_of: WritesAnswer, began: float, result: list[Outcome] | MadKVError
+        self, tag: bytes, writes: Writes, encode: WritesEncoder, began: float, result: list[Outcome] | MadKVError
     ) -> None:
-        """Answer writes that were applied or refused."""
+        """Respond to writes that were applied or rejected."""
         if self._service.turn_queue.in_flight:
             self._service.turn_queue.applied(writes)
         if isinstance(result, MadKVError):
             answer = self._error_response(tag, self._refusal(result))
         else:
             self._count(writes, result, self._seconds() - began)
-            answer = answer_of(tag, result)
-        self._end_call(tag, answer, len(writes.data), len(writes.writes))
+            answer = encode(tag, result)
+        self._finish_call(tag, answer, len(writes.data), len(writes.writes))
 
     def _count(self, writes: Writes, outcomes: list[Outcome], seconds: float) -> None:
-        """Add writes to the counts that Status returns."""
-        made: defaultdict[int, int] = defaultdict(int)
+        """Add writes to the counters that Status reports."""
+        counts: defaultdict[int, int] = defaultdict(int)
         for write, outcome in zip(writes.writes, outcomes, strict=True):
             if isinstance(outcome, MadKVError):
                 self._service.errors[type(outcome).__name__] += 1
             else:
-                made[write[0]] += 1
-        for kind, count in made.items():
+                counts[write[0]] += 1
+        for kind, count in counts.items():
             self._service.times[KINDS[kind]].add(seconds, count)
 
-    # --- Answers ----------------------------------------------------------------------------------------------------
+    # --- Responses ----------------------------------------------------------------------------------------------------
 
     def _refusal(self, refusal: MadKVError) -> MadKVError:
-        """Return the error to answer with when the replica has refused a call."""
+        """Return the error to respond with when the replica has rejected a request."""
         if isinstance(refusal, NotLeader) and (ownership := self._service.ownership) is not None:
             return self._map.answer(refusal, self._seconds(), ownership().epoch, self._service.since_leader_contact)
         return refusal
 
-    def _end_call(self, tag: bytes, answer: bytes, size_bytes: int, calls: int) -> None:
-        """Send the answer to calls that `_quota` has counted. If the client waits for many others, send it with those
-        that are ready soon."""
+    def _finish_call(self, tag: bytes, answer: bytes, size_bytes: int, calls: int) -> None:
+        """Respond to requests that `_quota` has counted. If the client has many others outstanding, batch the
+        response.
+        """
         if tag:
             if self._quota.count - calls < BATCH_RESPONSES - 1:
                 self.send(answer)
@@ -325,14 +328,14 @@ class WritingProtocol(RPCServerProtocol):
         self._quota.end(size_bytes, calls)
 
 
-def _some_answered(passed: list[bool], tag: bytes, outcomes: list[Outcome]) -> bytes:
-    """Return the answer to a Write some of whose writes have to be sent again, because they would have to wait."""
+def _partial_response(passed: list[bool], tag: bytes, outcomes: list[Outcome]) -> bytes:
+    """Encode the response to a Write in which some writes were blocked and must be resent."""
     each = iter(outcomes)
     return answer_writes(tag, [next(each) if has else ASK_AGAIN for has in passed])
 
 
-def _one_answered(tag: bytes, outcomes: list[Outcome]) -> bytes:
-    """Return the answer to Put, Swap or Delete."""
+def _single_response(tag: bytes, outcomes: list[Outcome]) -> bytes:
+    """Encode the response to Put, Swap or Delete."""
     (outcome,) = outcomes
     if isinstance(outcome, MadKVError):
         return codec.answer_error(tag, outcome)

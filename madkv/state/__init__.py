@@ -1,1 +1,5 @@
-"""The state machine. No I/O."""
+"""The deterministic state machine of a partition. No I/O.
+
+Start with `state_machine`, which applies the `operations` in the log. `sessions` deduplicates retries, `executor` runs
+transactions, `leases` implements leases and TTL expiry, and `prepared` holds the state of two-phase commit.
+"""

@@ -1,7 +1,7 @@
-"""Executes transactions, leases, range deletes and counters on the pairs and leases of a group.
+"""Executes transactions, lease operations, range deletes, counters and TTL writes against a group's pairs.
 
-This is a part of the state machine, and as deterministic. `madkv.wire.transactions` and `madkv.wire.two_phase` describe
-each kind of write.
+This is part of the state machine, and must be deterministic. `madkv.wire.transactions` and `madkv.wire.two_phase`
+define each kind of write.
 """
 
 from collections.abc import Generator
@@ -35,22 +35,22 @@ from madkv.wire.transactions import (
 from madkv.wire.two_phase import PreparedTransaction, TransactionId, decode_commit, decode_prepare
 from madkv.wire.writes import ADD, COMMIT, DELETE_RANGE, GRANT, PREPARE, PUT_FOR, RENEW, REVOKE, TRANSACT
 
-LOCKED = "a transaction across partitions has locked the key"
-"""The answer to a call that meets the lock of a part."""
+LOCKED = "the key is locked by a cross-partition transaction"
+"""The error message for a request that conflicts with a lock of a prepared transaction."""
 TOO_MUCH_READ = "other transactions read too much data at the same time"
 
 
 class Pairs(Protocol):
-    """The pairs that writes change.
+    """The key-value store that writes are applied to.
 
-    An entry may contain a thousand writes to keys with long values. So only a write that needs the old value reads it.
+    One entry may hold a thousand writes to keys with large values, so a write reads the old value only if it needs it.
     """
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of `key`, or None."""
 
     def exists(self, key: bytes) -> bool:
-        """Return whether `key` exists. This takes the same time for values of any length."""
+        """Return whether `key` exists, in time independent of the value's size."""
 
     def put(self, key: bytes, value: bytes) -> None:
         """Set the value of `key`."""
@@ -59,28 +59,28 @@ class Pairs(Protocol):
         """Remove `key` if it exists. Return whether it existed."""
 
     def pairs(self, start: bytes, before: bytes | None) -> Generator[tuple[bytes, bytes], None, None]:
-        """Return the pairs with start <= key < before in key order. None as `before` stands for no end.
+        """Return the pairs with start <= key < before in key order. If `before` is None, the range is unbounded.
 
-        Nothing may change until the generator is closed.
+        The store must not be modified until the generator is closed.
         """
 
 
 class Entry(NamedTuple):
-    """The log entry that is being applied."""
+    """The log entry being applied."""
 
     log_index: int
     time_ms: int
-    """The group's time."""
+    """The group time."""
     ownership: Ownership
     changed: list[Changed]
-    """Collects all changes of pairs, for watchers."""
+    """The entry's changes so far, collected for watchers."""
 
 
 class Executor:
-    """Executes these writes, and keeps the group's leases and its parts of transactions across groups.
+    """Executes every kind of write above DELETE, and owns the group's leases and prepared transactions.
 
-    An entry may contain a thousand writes, and the replica does nothing else while it applies them. So there are limits
-    on what all writes of an entry read and delete together.
+    One entry may hold a thousand writes, and applying them blocks the replica. All writes of an entry therefore share a
+    budget for reads and deletes.
     """
 
     def __init__(self, pairs: Pairs, limits: LeaseLimits, prepare_limits: PrepareLimits) -> None:
@@ -90,29 +90,29 @@ class Executor:
         """The group's format level."""
         self.leases = Leases()
         self.prepared = PreparedTransactions(prepare_limits)
-        # What the entry `_index` may still do:
+        # The remaining budget of entry `_index`:
         self._index = 0
         self._deletes_left = self._delete_bytes_left = self._read_bytes_left = 0
 
-    def execute(self, kind: int, key: bytes, value: bytes, entry: Entry, decision: CommitId) -> Outcome:
-        """Execute a write of one of these kinds, whose key the group owns. An error means that nothing has changed.
+    def execute(self, kind: int, key: bytes, value: bytes, entry: Entry, commit_id: CommitId) -> Outcome:
+        """Execute a write whose key the group owns. If the outcome is an error, nothing was modified.
 
-        `decision` has the session and the number of the write.
+        `commit_id` holds the write's session and sequence number.
         """
         if kind in (ADD, PUT_FOR):
-            if self._is_held(key):
+            if self._is_locked(key):
                 return Locked(LOCKED)
             if kind == ADD:
                 return self._add(key, *decode_addition(value), entry)
             return self._put_for(key, *decode_expiring(value), entry)
-        self._begin(entry)
+        self._reset_budget(entry)
         leases, now_ms = self.leases, entry.time_ms
         if kind == TRANSACT:
             return self._transact(*decode_transaction(value), entry)
         if kind == PREPARE:
             return self._prepare(decode_prepare(value), value, entry)
         if kind == COMMIT:
-            return self._commit(*decode_commit(value), entry, decision)
+            return self._commit(*decode_commit(value), entry, commit_id)
         if kind == DELETE_RANGE:
             return self._delete_range(key, *decode_range_delete(value), entry)
         number = decode_number(value)
@@ -126,12 +126,12 @@ class Executor:
             if kind == RENEW:
                 leases.renew(number, now_ms)
                 return True
-            if self.prepared.transactions:  # the keys must be gone when the owner gets the answer
+            if self.prepared.transactions:  # the keys must be gone by the time the owner receives the response
                 if self._read_bytes_left <= 0:
                     return Busy(TOO_MUCH_READ)
                 keys = leases.keys_of(number)
                 self._read_bytes_left -= PAIR_READ_BYTES * len(keys)
-                if any(map(self._is_held, keys)):
+                if any(map(self._is_locked, keys)):
                     return Locked(LOCKED)
             leases.revoke(number)
             self.expire_leases(entry)
@@ -140,11 +140,11 @@ class Executor:
         return True
 
     def expire_leases(self, entry: Entry) -> None:
-        """Delete the keys of leases that have ended, within the limits. Later entries delete the rest."""
-        self._begin(entry)
+        """Delete the keys of expired and revoked leases, within the entry's budget. Later entries delete the rest."""
+        self._reset_budget(entry)
         if self._deletes_left <= 0 or self._delete_bytes_left <= 0:
             return
-        for key in self.leases.expired_keys(entry.time_ms, self._is_held):
+        for key in self.leases.expired_keys(entry.time_ms, self._is_locked):
             self._deletes_left -= 1
             if key is not None:
                 self._delete_bytes_left -= len(self._pairs.get(key) or b"")
@@ -152,15 +152,15 @@ class Executor:
             if self._deletes_left <= 0 or self._delete_bytes_left <= 0:
                 return
 
-    def _begin(self, entry: Entry) -> None:
-        """Reset the limits at the first write of an entry."""
+    def _reset_budget(self, entry: Entry) -> None:
+        """Reset the budget on the first write of an entry."""
         if entry.log_index != self._index:
             limits, self._index = self._limits, entry.log_index
             self._deletes_left, self._delete_bytes_left = limits.pairs_deleted_max, limits.bytes_deleted_max
             self._read_bytes_left = limits.bytes_read_max
 
     def _delete(self, key: bytes, entry: Entry) -> None:
-        """Delete a pair that exists and is not bound to a lease."""
+        """Delete an existing pair that is not attached to a lease."""
         self._pairs.delete(key)
         entry.changed.append((key, None))
 
@@ -172,11 +172,11 @@ class Executor:
             return InvalidArgument(f"a transaction needs keys of one partition; {elsewhere[:40]!r} belongs to another")
         if self.prepared.transactions and self.prepared.conflict(checks, changes) is not None:
             return Locked(LOCKED)
-        refusal = self._refusal(checks, changes, entry)
-        return encode_verdict(Verdict(self._change(changes, entry))) if refusal is None else refusal
+        refusal = self._validate(checks, changes, entry)
+        return encode_verdict(Verdict(self._apply_writes(changes, entry))) if refusal is None else refusal
 
-    def _refusal(self, checks: Checks, changes: list[Change], entry: Entry) -> Outcome:
-        """Return why a transaction does not take effect: a verdict, or an error that says when to try again."""
+    def _validate(self, checks: Checks, changes: list[Change], entry: Entry) -> Outcome:
+        """Validate a transaction. Return None if it can commit, otherwise a failed verdict or a retryable error."""
         if self._read_bytes_left <= 0:
             return Busy(TOO_MUCH_READ)
         self._read_bytes_left -= checks.read_bytes
@@ -184,25 +184,25 @@ class Executor:
         if conflict is not None:
             return encode_verdict(Verdict(conflict=conflict))
         for change in changes:
-            if self._has_lost(change, entry):
+            if self._lease_is_lost(change, entry):
                 return encode_verdict(Verdict(lost_lease=change.lease))
             if change.lease == KEPT and not self._pairs.exists(change.key):
                 return encode_verdict(Verdict(lost_lease=NONE_TO_KEEP))
-        if any(change.attaches for change in changes) and self._binds_too_many(changes):
-            return Busy(f"no more than {self._limits.bound_keys_max:,} keys can be bound to leases")
+        if any(change.attaches for change in changes) and self._attaches_too_many(changes):
+            return Busy(f"no more than {self._limits.bound_keys_max:,} keys can be attached to leases")
         return None
 
-    def _has_lost(self, change: Change, entry: Entry) -> bool:
-        """Return whether a change needs a lease that has ended."""
+    def _lease_is_lost(self, change: Change, entry: Entry) -> bool:
+        """Return whether a change requires a lease that is no longer alive."""
         if change.lease == KEPT and self.level >= 4:
             return False
         return change.lease != 0 and not self.leases.is_alive(change.lease, entry.time_ms)
 
-    def _change(self, changes: list[Change], entry: Entry) -> int:
-        """Make the changes of a transaction. Return its token; 0 if it has bound no key to a lease."""
+    def _apply_writes(self, changes: list[Change], entry: Entry) -> int:
+        """Apply a transaction's write set. Return its fencing token, or 0 if it attached no key to a lease."""
         leases, changed = self.leases, entry.changed
         token = leases.next_token() if any(change.attaches for change in changes) else 0
-        for place, (key, value, lease, is_stamped) in enumerate(changes):
+        for position, (key, value, lease, is_stamped) in enumerate(changes):
             if lease != KEPT:
                 leases.detach(key)
             if value is not None:
@@ -212,19 +212,19 @@ class Executor:
             elif self._pairs.delete(key):
                 changed.append((key, None))
             if lease not in (0, KEPT):
-                leases.attach(key, lease, (token, place))
+                leases.attach(key, lease, (token, position))
         return token
 
-    def _binds_too_many(self, changes: list[Change]) -> bool:
+    def _attaches_too_many(self, changes: list[Change]) -> bool:
         leases = self.leases
         new = sum(change.attaches for change in changes)
         if len(leases.attached) - leases.expiring + self.prepared.attaching + new <= self._limits.bound_keys_max:
             return False
-        changed = {change.key for change in changes if change.key in leases.attached and not leases.expires(change.key)}
+        changed = {change.key for change in changes if change.key in leases.attached and not leases.has_ttl(change.key)}
         return self.level < 4 or new > len(changed)
 
     def _conflict(self, checks: Checks) -> bytes | None:
-        """Return the key of the first check that does not hold."""
+        """Validate the read set. Return the key of the first check that fails."""
         for check in checks:
             if check.is_range:
                 with closing(self._pairs.pairs(check.key, check.before or None)) as pairs:
@@ -237,12 +237,12 @@ class Executor:
                 return check.key
         return None
 
-    # --- Counters, and keys that expire -------------------------------------------------------------------------------
+    # --- Counters -----------------------------------------------------------------------------------------------------
 
-    def _add(self, key: bytes, number: int, life_ms: int, entry: Entry) -> Outcome:
-        """Add an integer to that of a key, which stays bound to its lease.
+    def _add(self, key: bytes, number: int, ttl_ms: int, entry: Entry) -> Outcome:
+        """Increment a counter. The key stays attached to its lease.
 
-        An absent key counts as 0. It expires after its life, or never if that is 0.
+        A missing key counts as 0, and is created with the TTL `ttl_ms` (0 for none).
         """
         old = self._pairs.get(key)
         try:
@@ -250,98 +250,98 @@ class Executor:
             decode_integer(new)
         except ValueError as error:
             return InvalidArgument(f"cannot add {number} to the key {shown(key)}: {error}")
-        if old is None and life_ms and (refusal := self._expire(key, life_ms, entry)):
+        if old is None and ttl_ms and (refusal := self._set_ttl(key, ttl_ms, entry)):
             return refusal
         self._pairs.put(key, new)
         entry.changed.append((key, new))
         return new
 
-    # --- Transactions across groups -----------------------------------------------------------------------------------
+    # --- Two-phase commit ---------------------------------------------------------------------------------------------
 
-    def _prepare(self, part: PreparedTransaction, value: bytes, entry: Entry) -> Outcome:
-        """Check a part, and lock its keys."""
-        if _first_not_owned(part.checks, part.changes, entry.ownership) is not None:
+    def _prepare(self, txn: PreparedTransaction, value: bytes, entry: Entry) -> Outcome:
+        """Validate a transaction as a participant, and lock its keys."""
+        if _first_not_owned(txn.checks, txn.changes, entry.ownership) is not None:
             return not_owned(entry.ownership)
-        if self.prepared.is_full(part):
-            return Busy("too many transactions across partitions have parts here")
-        refusal = self._refusal_or_lock(part.checks, part.changes, entry)
+        if self.prepared.is_full(txn):
+            return Busy("too many cross-partition transactions are prepared here")
+        refusal = self._validate_with_locks(txn.checks, txn.changes, entry)
         if refusal is not None:
             return refusal
-        if part.transaction in self.prepared.transactions:  # a client sends each part once
-            return encode_verdict(Verdict(conflict=(part.checks or part.changes)[0].key))
-        self.prepared.add(part, value)
+        if txn.transaction in self.prepared.transactions:  # a client sends each PREPARE only once
+            return encode_verdict(Verdict(conflict=(txn.checks or txn.changes)[0].key))
+        self.prepared.add(txn, value)
         return encode_verdict(Verdict())
 
     def _commit(
-        self, partitions: list[int], checks: Checks, changes: list[Change], entry: Entry, decision: CommitId
+        self, partitions: list[int], checks: Checks, changes: list[Change], entry: Entry, commit_id: CommitId
     ) -> Outcome:
-        """Decide a transaction. If it commits, all groups with parts will make their changes."""
+        """Decide a transaction as its coordinator. Once it commits here, every participant will apply its writes."""
         if _first_not_owned(checks, changes, entry.ownership) is not None:
             return not_owned(entry.ownership)
-        refusal = self._refusal_or_lock(checks, changes, entry)
+        refusal = self._validate_with_locks(checks, changes, entry)
         if refusal is not None:
             return refusal
-        self.prepared.decide(decision, partitions)
-        return encode_verdict(Verdict(self._change(changes, entry)))
+        self.prepared.decide(commit_id, partitions)
+        return encode_verdict(Verdict(self._apply_writes(changes, entry)))
 
-    def _refusal_or_lock(self, checks: Checks, changes: list[Change], entry: Entry) -> Outcome:
-        """Do the same as `_refusal`. A lock is a conflict: if transactions waited here, they could wait in a circle."""
+    def _validate_with_locks(self, checks: Checks, changes: list[Change], entry: Entry) -> Outcome:
+        """Like `_validate`, but treat a lock as a conflict: transactions that waited here could deadlock."""
         found = self.prepared.conflict(checks, changes) if self.prepared.transactions else None
         if found is not None:
             return encode_verdict(Verdict(conflict=found[0]))
-        return self._refusal(checks, changes, entry)
+        return self._validate(checks, changes, entry)
 
     def resolve(self, transaction: TransactionId, commits: bool, entry: Entry) -> None:
-        """Remove a part, if it is here. If the transaction has committed, make its changes.
+        """Remove a prepared transaction, if present, and apply its writes if it committed.
 
-        A lease may have ended since the PREPARE. Then the keys that the part would bind to it are deleted.
+        A lease may have expired since the PREPARE. Keys that would have been attached to it are deleted instead.
         """
-        part = self.prepared.remove(transaction)
-        if part is not None and commits:
-            changes = [Change(each.key, None) if self._has_lost(each, entry) else each for each in part.changes]
-            self._change(changes, entry)
+        txn = self.prepared.remove(transaction)
+        if txn is not None and commits:
+            changes = [Change(each.key, None) if self._lease_is_lost(each, entry) else each for each in txn.changes]
+            self._apply_writes(changes, entry)
 
     def after_resolution(self, entry: Entry) -> None:
-        """Delete the keys of ended leases that were locked until now."""
+        """Delete the keys of expired leases that were locked until now."""
         if self.leases:
-            self.leases.try_again()
+            self.leases.requeue_blocked()
             self.expire_leases(entry)
 
-    def _is_held(self, key: bytes) -> bool:
-        """Return whether a part locks a key, so that it cannot be deleted."""
+    def _is_locked(self, key: bytes) -> bool:
+        """Return whether a prepared transaction locks a key, which prevents its deletion."""
         return bool(self.prepared.transactions) and self.prepared.holder_of(key) is not None
 
-    def _put_for(self, key: bytes, life_ms: int, value: bytes, entry: Entry) -> Outcome:
-        """Set the value of a key that expires after its life."""
-        if refusal := self._expire(key, life_ms, entry):
+    def _put_for(self, key: bytes, ttl_ms: int, value: bytes, entry: Entry) -> Outcome:
+        """Set the value of a key with a TTL."""
+        if refusal := self._set_ttl(key, ttl_ms, entry):
             return refusal
-        has_existed = self._pairs.exists(key)
+        existed = self._pairs.exists(key)
         self._pairs.put(key, value)
         entry.changed.append((key, value))
-        return has_existed
+        return existed
 
-    def _expire(self, key: bytes, life_ms: int, entry: Entry) -> Busy | None:
-        """Let a key expire, unless there are too many that do."""
+    def _set_ttl(self, key: bytes, ttl_ms: int, entry: Entry) -> Busy | None:
+        """Set a key's TTL, unless too many keys already have one."""
         leases, keys_max = self.leases, self._limits.expiring_keys_max
-        if leases.expiring - leases.expires(key) >= keys_max:
-            return Busy(f"{keys_max:,} other keys expire, which is the limit of a partition")
+        if leases.expiring - leases.has_ttl(key) >= keys_max:
+            return Busy(f"{keys_max:,} other keys have a TTL, which is the limit of a partition")
         leases.detach(key)
-        leases.expire(key, life_ms, entry.time_ms)
+        leases.set_ttl(key, ttl_ms, entry.time_ms)
         return None
 
     # --- Range deletes ------------------------------------------------------------------------------------------------
 
     def _delete_range(self, start: bytes, limit: int, before: bytes | None, entry: Entry) -> Outcome:
-        """Delete the first pairs of a range, as far as the group owns it."""
+        """Delete the first pairs of a range, stopping where the group's ownership ends."""
         stretch = entry.ownership.contiguous_range_of(start)
         assert stretch is not None, "the group owns the key of each write that it executes"
         ends_here = stretch.end is None or (before is not None and before <= stretch.end)
         rest = None if ends_here else stretch.end
         until = before if ends_here else stretch.end
-        if self.prepared.transactions and (held := self.prepared.first_locked(start, until)) is not None:
-            if held == start:
+        if self.prepared.transactions and (locked := self.prepared.first_locked(start, until)) is not None:
+            if locked == start:
                 return Locked(LOCKED)
-            rest = until = held
+            rest = until = locked
         keys: list[bytes] = []
         limit, bytes_left = min(limit, self._deletes_left), self._delete_bytes_left
         with closing(self._pairs.pairs(start, until)) as pairs:
@@ -360,19 +360,19 @@ class Executor:
 
 
 def not_owned(ownership: Ownership) -> WrongPartition:
-    """Return the error for a call about a key that the group does not own."""
+    """Return the error for a request for a key that the group does not own."""
     return WrongPartition(f"this group does not own the key, as of epoch {ownership.epoch}", ownership.epoch)
 
 
 def _first_not_owned(checks: Checks, changes: list[Change], ownership: Ownership) -> bytes | None:
-    """Return the first key of a transaction, or the start of the first range, that the group does not own."""
+    """Return a transaction's first key, or range start, that the group does not own."""
     for check in checks:
         stretch = ownership.contiguous_range_of(check.key)
-        if stretch is None or (check.is_range and not _holds(stretch, check.before)):
+        if stretch is None or (check.is_range and not _covers(stretch, check.before)):
             return check.key
     return next((change.key for change in changes if ownership.range_of(change.key) is None), None)
 
 
-def _holds(stretch: KeyRange, before: bytes) -> bool:
-    """Return whether a range that begins in this stretch also ends in it. An empty `before` stands for no end."""
+def _covers(stretch: KeyRange, before: bytes) -> bool:
+    """Return whether a range that starts in this stretch also ends in it. An empty `before` means unbounded."""
     return stretch.end is None or b"" < before <= stretch.end

@@ -1,6 +1,6 @@
-"""The operations that a replica orders and applies, their outcomes, and their encoding in the log.
+"""The operations that a replica orders and applies, their outcomes, and their log encoding.
 
-Reads are not among these. They change nothing, so they are released at a point in the log and not ordered in it.
+Reads are not operations. They modify nothing, so they are served at a read index instead of being appended to the log.
 """
 
 import struct
@@ -21,9 +21,9 @@ from madkv.wire.writes import DELETE, PUT, Writes, decode_writes, single
 
 
 class WriteBatch(tuple[Writes, ...]):
-    """Messages of clients, in the order in which they take effect: at least one, with at least one write each.
+    """One or more client messages, each with at least one write, in the order in which they take effect.
 
-    At format level 1 it is always a single write.
+    At format level 1, a batch is always a single write.
     """
 
     __slots__ = ()
@@ -31,34 +31,34 @@ class WriteBatch(tuple[Writes, ...]):
 
 @attrs.frozen
 class OpenSession:
-    """Open a session for a client, whose id is 16 random bytes. The same id gets the same session again."""
+    """Open a session for a client, whose id is 16 random bytes. Idempotent: the same id yields the same session."""
 
     client_id: bytes
 
 
 @attrs.frozen
 class CloseSession:
-    """Remove a session and its records. If it does not exist, that is not an error."""
+    """Remove a session and its records. Closing an unknown session is not an error."""
 
     session: int
 
 
 @attrs.frozen
 class Own:
-    """The group owns these ranges from this entry on. Without a newer epoch than before, nothing changes."""
+    """Assign these ranges to the group from this entry on. Ignored unless the epoch is newer than the current one."""
 
     ownership: Ownership
 
 
-# --- For the managers' group; madkv/manager/placement.py describes what each does -------------------------------------
+# --- Operations of the managers' group; see madkv/manager/placement.py ------------------------------------------------
 
 
 @attrs.frozen
 class Found:
-    """The cluster begins, with its settings, its first managers, and the division of the keys.
+    """Bootstrap the cluster with its settings, initial managers and initial ranges.
 
-    `cut` is a list of (start, partition) as in `PartitionMap`. The entry contains it because another version of MadKV
-    may divide the keys differently: the managers must not work it out by themselves.
+    `cut` is a list of (start, partition), as in `PartitionMap`. It is part of the entry because another version of
+    MadKV may split the key space differently, so the managers must not compute it independently.
     """
 
     settings: Settings
@@ -68,10 +68,10 @@ class Found:
 
 @attrs.frozen
 class Register:
-    """A server has started on this disk.
+    """Record that a server has started on this disk.
 
-    `ports` are the p2p ports of its group in the order of replica numbers: its own, and those that it was given for its
-    peers. They are empty in a group of one. `has_vote`: this disk has a vote in its group.
+    `ports` are the p2p ports of its group, by replica number: its own, and those configured for its peers. They are
+    empty in a group of one. `has_vote` is true if this disk is a voter of its group.
     """
 
     partition: int
@@ -83,7 +83,7 @@ class Register:
 
 @attrs.frozen
 class Vacate:
-    """The disk of this replica is lost for good, so another one may replace it. `partition` may be MANAGERS."""
+    """Declare this replica's disk permanently lost, so that another can replace it. `partition` may be MANAGERS."""
 
     partition: int
     replica: int
@@ -91,7 +91,7 @@ class Vacate:
 
 @attrs.frozen
 class FillManager:
-    """A manager has started on this disk, in place of a lost one. `has_vote`: this disk has a vote in the group."""
+    """Record that a manager has started on this disk, replacing a lost one. `has_vote`: the disk is a voter."""
 
     partition: ClassVar[int] = MANAGERS
     ports: ClassVar[tuple[int, ...]] = ()
@@ -102,7 +102,7 @@ class FillManager:
 
 @attrs.frozen
 class Move:
-    """Clients reach these nodes at new addresses from now on."""
+    """Change the addresses at which clients reach these nodes."""
 
     addresses: tuple[tuple[int, int, Address], ...]
     """Partition (or MANAGERS), replica and address of each node."""
@@ -110,7 +110,7 @@ class Move:
 
 @attrs.frozen
 class Join:
-    """A machine with an empty disk joins the cluster. It hosts a replica of every group, without votes at first."""
+    """Add a machine with an empty disk to the cluster. It hosts a replica of every group, initially as a learner."""
 
     disk: bytes
     address: Address
@@ -118,7 +118,7 @@ class Join:
 
 @attrs.frozen
 class Appoint:
-    """These replicas of a group get votes."""
+    """Promote these replicas of a group to voters."""
 
     partition: int
     replicas: tuple[int, ...]
@@ -126,14 +126,14 @@ class Appoint:
 
 @attrs.frozen
 class Remove:
-    """A machine leaves the cluster for good, with all of its replicas. `disk` is that of any of them."""
+    """Permanently remove a machine and all its replicas from the cluster. `disk` is the disk id of any of them."""
 
     disk: bytes
 
 
 @attrs.frozen
 class Dismiss:
-    """This replica of a group gives back its vote, and stays as a standby."""
+    """Demote this replica of a group from voter to standby."""
 
     partition: int
     replica: int
@@ -141,21 +141,21 @@ class Dismiss:
 
 @attrs.frozen
 class GoAlone:
-    """All other machines are lost. This one goes on as a new cluster, on a disk with a new id."""
+    """Force a new cluster after all other machines were lost. This machine continues alone, with a new disk id."""
 
     replica: int
     disk: bytes
 
 
-# --- For every group --------------------------------------------------------------------------------------------------
+# --- Operations of every group ----------------------------------------------------------------------------------------
 
 
 @attrs.frozen
 class RaiseLevel:
-    """The group has this format level from this entry on (`madkv.levels`), unless it had a higher one.
+    """Raise the group to this format level (`madkv.levels`) from this entry on, unless its level is already higher.
 
-    The entry has its own kind, `EntryKind.LEVEL`. A replica whose version does not know the level refuses it on arrival
-    (`wire/peer.py`), so nothing after it gets into that replica's log.
+    The entry has a kind of its own, `EntryKind.LEVEL`. A replica that does not support the level rejects the entry on
+    arrival (`wire/peer.py`), so no later entry reaches its log either.
     """
 
     level: int
@@ -163,18 +163,18 @@ class RaiseLevel:
 
 @attrs.frozen
 class Tick:
-    """Contains nothing but the time that every entry carries, for groups with leases."""
+    """A no-op that only carries the group time, so that leases expire in an idle group."""
 
 
 @attrs.frozen
 class Settle:
-    """End parts of transactions across groups, and ask for their outcomes (`madkv.wire.two_phase`)."""
+    """Resolve cross-partition transactions, or query their status (`madkv.wire.two_phase`)."""
 
     steps: tuple[Step, ...]
 
     @property
     def data(self) -> bytes:
-        """The steps in their encoding."""
+        """The encoded steps."""
         return encode_steps(self.steps)
 
 
@@ -203,17 +203,18 @@ SINCE: dict[type[Operation], int] = {
     Tick: 3,
     **dict.fromkeys((Join, Appoint, Remove, Dismiss, GoAlone, Settle), 4),
 }
-"""The first level at which an operation may be in a log. Operations that are not listed have level 1."""
+"""The lowest format level at which an operation may appear in a log. Unlisted operations have level 1."""
 
 Outcome = bool | int | bytes | MadKVError | None
-"""Put and Delete: whether the key existed. Swap: the old value or None. OpenSession: the session's index. Settle: a
-byte for each step. All others: None. A refusal is an error that is *returned*, not raised, since every replica must
-reach the same one."""
+"""Put and Delete: whether the key existed. Swap: the old value or None. OpenSession: the session's index. Settle: one
+byte per step. All others: None. A rejection is *returned* as an error, not raised, because every replica must arrive at
+the same one.
+"""
 Result = Outcome | list[Outcome]
-"""The result of an operation. For a WriteBatch, these are the outcomes of all its writes, in order."""
+"""The result of an operation. For a WriteBatch, the outcomes of all its writes, in order."""
 
 _HEAD = struct.Struct(">BBQ")  # version, kind, time
-_WRITE = struct.Struct(">BBQQQQH")  # the same, then session, sequence, floor, key length
+_WRITE = struct.Struct(">BBQQQQH")  # as in _HEAD, then session, sequence, floor, key length
 _FIXED: dict[type[Operation], tuple[int, struct.Struct]] = {
     OpenSession: (16, struct.Struct(f">{CLIENT_ID_BYTES}s")),
     CloseSession: (17, struct.Struct(">Q")),
@@ -225,22 +226,22 @@ _FIXED: dict[type[Operation], tuple[int, struct.Struct]] = {
     Dismiss: (31, struct.Struct(">HH")),
     GoAlone: (32, struct.Struct(f">H{DISK_ID_BYTES}s")),
 }
-"""Operations of a fixed size: their kinds in the encoding, and the layouts of their attributes."""
+"""Fixed-size operations: their kind in the encoding, and the layout of their attributes."""
 _FIXED_BY_KIND = {kind: (operation, layout) for operation, (kind, layout) in _FIXED.items()}
 _OWN, _FOUND_KIND, _REGISTER_KIND, _MOVE_KIND, _BATCH, _JOIN_KIND, _APPOINT_KIND = 18, 19, 20, 24, 25, 27, 28
 _SETTLE_KIND = 29
 _FOUND = struct.Struct(">IH")  # lengths of the settings and of the managers' configuration
-_CUT = struct.Struct(">HH")  # partition, length of the start
-_REGISTER = struct.Struct(f">HH{DISK_ID_BYTES}s?B")  # partition, replica, disk, whether it has a vote, number of ports
+_RANGE = struct.Struct(">HH")  # partition, length of the start
+_REGISTER = struct.Struct(f">HH{DISK_ID_BYTES}s?B")  # partition, replica, disk, is voter, port count
 _MOVE = struct.Struct(">HHH")  # partition, replica, length of the address
 _JOIN = struct.Struct(f">{DISK_ID_BYTES}sH")  # disk, length of the address
 _APPOINT = struct.Struct(">HB")  # partition, number of replicas
 
 
 def encode(time_ms: int, operation: Operation, level: int = 1) -> bytes:
-    """Encode the payload of a log entry at a format level.
+    """Encode a log entry's payload at a format level.
 
-    It contains the operation and the group's time in milliseconds, as its proposer knows it.
+    The payload holds the operation and the proposer's group time in milliseconds.
     """
     if isinstance(operation, WriteBatch):
         if level == 1:
@@ -251,7 +252,7 @@ def encode(time_ms: int, operation: Operation, level: int = 1) -> bytes:
 
 
 def decode(payload: bytes) -> tuple[int, Operation]:
-    """Return the time and the operation in a payload. Raises ValueError if `encode` did not make it."""
+    """Return the time and the operation in a payload. Raises ValueError if `encode` did not produce it."""
     try:
         version, kind, time_ms = _HEAD.unpack_from(payload)
         if version != ENTRY_VERSION:
@@ -264,8 +265,8 @@ def decode(payload: bytes) -> tuple[int, Operation]:
             return time_ms, RaiseLevel(decode_raise(payload))
         operation = _decode_rare(kind, payload[_HEAD.size :])
     except struct.error:
-        raise ValueError("an operation is cut short") from None
-    # (Another version may have written the JSON of the settings in another way.)
+        raise ValueError("an operation is truncated") from None
+    # Found is exempt because another version may have serialised the settings' JSON differently.
     if kind != _FOUND_KIND and encode(time_ms, operation) != payload:
         raise ValueError(f"an operation is invalid: kind {kind}, {len(payload)} bytes")
     return time_ms, operation
@@ -289,13 +290,13 @@ def _decode_single(payload: bytes) -> WriteBatch:
     _, kind, _, session, sequence, floor, key_bytes = _WRITE.unpack_from(payload)
     key_end = _WRITE.size + key_bytes
     if key_end > len(payload):
-        raise ValueError("an operation is cut short")
+        raise ValueError("an operation is truncated")
     write = single(kind, payload[_WRITE.size : key_end], payload[key_end:], session, sequence, floor)
     return WriteBatch((write,))
 
 
 def _encode_rare(operation: Any) -> tuple[int, bytes]:
-    """Return the kind of an operation that is not a write, and its encoding."""
+    """Return the kind and the encoding of an operation other than a write."""
     if type(operation) in _FIXED:
         kind, layout = _FIXED[type(operation)]
         return kind, layout.pack(*attrs.astuple(operation, recurse=False))
@@ -319,7 +320,7 @@ def _encode_rare(operation: Any) -> tuple[int, bytes]:
     settings, managers = operation.settings.encode(), operation.managers.encode()
     parts = [_FOUND.pack(len(settings), len(managers)), settings, managers]
     for start, partition in operation.cut:
-        parts += (_CUT.pack(partition, len(start)), start)
+        parts += (_RANGE.pack(partition, len(start)), start)
     return _FOUND_KIND, b"".join(parts)
 
 
@@ -328,7 +329,7 @@ def _shorts(numbers: tuple[int, ...]) -> bytes:
 
 
 def _decode_rare(kind: int, rest: bytes) -> Operation:
-    """Return what `_encode_rare` has encoded. Raises ValueError or struct.error for most other data."""
+    """Invert `_encode_rare`. Raises ValueError or struct.error for most other data."""
     if kind in _FIXED_BY_KIND:
         operation, layout = _FIXED_BY_KIND[kind]
         return operation(*layout.unpack(rest))
@@ -356,14 +357,14 @@ def _decode_rare(kind: int, rest: bytes) -> Operation:
     at += managers_bytes
     cut = []
     while at < len(rest):
-        partition, start_bytes = _CUT.unpack_from(rest, at)
-        at += _CUT.size + start_bytes
+        partition, start_bytes = _RANGE.unpack_from(rest, at)
+        at += _RANGE.size + start_bytes
         if at > len(rest) or partition >= settings.partitions:
-            raise ValueError("the division of the keys is invalid")
+            raise ValueError("the initial ranges are invalid")
         cut.append((rest[at - start_bytes : at], partition))
     starts = [start for start, _ in cut]
     if starts[:1] != [b""] or starts != sorted(set(starts)):
-        raise ValueError("the division of the keys is not sorted, or does not begin with the first key")
+        raise ValueError("the initial ranges are not sorted, or do not start at the first key")
     return Found(settings, managers, tuple(cut))
 
 

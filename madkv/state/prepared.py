@@ -1,9 +1,10 @@
-"""Parts of transactions across groups, the keys that they lock, and the decisions that parts elsewhere still need.
+"""Replicated two-phase commit state: a participant's prepared transactions and locks, and a coordinator's commit
+records.
 
-A part locks what it has read against writes, and what it will write against everything, from its PREPARE until a
-`Settle` ends it. Parts and decisions do not depend on the sessions of their clients.
+From its PREPARE until a `Settle` resolves it, a transaction holds shared locks on its read set and exclusive locks on
+its write set. Prepared transactions and commit records outlive the sessions of their clients.
 
-Rows. A part: `p`, id -> the value of its PREPARE. A decision to commit: `d`, session, number -> the groups with parts.
+Rows. Prepared transaction: `p`, id -> the value of its PREPARE. Commit record: `d`, session, sequence -> participants.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -23,51 +24,52 @@ from madkv.wire.two_phase import (
 )
 
 CommitId = tuple[int, int]
-"""The session and the number of a COMMIT."""
+"""The session and sequence number of a COMMIT."""
 _NUMBERS_BYTES = 16
 
 
 class PreparedTransactions:
-    """All parts and decisions of one group."""
+    """The prepared transactions and commit records of one group."""
 
     def __init__(self, limits: PrepareLimits) -> None:
         self.limits = limits
         self.transactions: dict[TransactionId, PreparedTransaction] = {}
-        """While there are none, no other attribute has to be looked at."""
+        """The unresolved transactions. While this is empty, there are no locks to check."""
         self.commit_records: dict[CommitId, list[int]] = {}
-        """The committed transactions that have parts in these groups."""
+        """The participants of each committed transaction that this group coordinates."""
         self.size_bytes = 0
         self.attaching = 0
-        """How many keys the parts will bind to leases."""
+        """The number of keys that the prepared transactions will attach to leases."""
         self._sizes: dict[TransactionId, int] = {}
-        self._writers: SortedDict[bytes, TransactionId] = SortedDict()  # by the keys that parts will write
-        self._readers: SortedDict[bytes, list[TransactionId]] = SortedDict()  # by the keys that parts have read
-        self._ranges: list[tuple[bytes, bytes, TransactionId]] = []  # that parts have read; an empty end is no end
+        self._writers: SortedDict[bytes, TransactionId] = SortedDict()  # exclusive locks, by key
+        self._readers: SortedDict[bytes, list[TransactionId]] = SortedDict()  # shared locks, by key
+        self._ranges: list[tuple[bytes, bytes, TransactionId]] = []  # shared range locks; an empty end is unbounded
         self.changed_rows: dict[bytes, bytes | None] = {}
         """The rows that `take_changes` returns."""
         self.changed_bytes = 0
         self.added: Callable[[], None] = _nothing
-        """Called when a part or a decision is added. The server has to make sure that it will end."""
-        self.has_ended: list[TransactionId] = []
-        """The parts that the present entry has ended."""
-        self.ended: Callable[[list[TransactionId]], None] = _ignore
-        """Called after an entry that has ended these parts. A read that has waited for one can be answered then, before
-        the next entry locks the key again."""
+        """Called when a prepared transaction or commit record is added. The server must ensure that it is resolved."""
+        self.resolved: list[TransactionId] = []
+        """The transactions resolved by the current entry."""
+        self.on_resolved: Callable[[list[TransactionId]], None] = _ignore
+        """Called after an entry that resolved these transactions. A read that waited for one of them can be served
+        then, before the next entry locks the key again.
+        """
 
     # --- Locks --------------------------------------------------------------------------------------------------------
 
     def writer_of(self, key: bytes) -> TransactionId | None:
-        """Return the transaction that will write a key. Until it ends, the key cannot be read."""
+        """Return the transaction that will write a key. The key cannot be read until it is resolved."""
         found: TransactionId | None = self._writers.get(key)
         return found
 
     def writer_in(self, start: bytes, before: bytes | None) -> TransactionId | None:
-        """Return a transaction that will write a key with start <= key < before. None as `before`: no end."""
+        """Return a transaction that will write a key with start <= key < before. A `before` of None is unbounded."""
         key = next(self._writers.irange(start, before, (True, False)), None)
         return None if key is None else self._writers[key]
 
     def holder_of(self, key: bytes) -> TransactionId | None:
-        """Return a transaction that has read a key or will write it. Until it ends, the key cannot be written."""
+        """Return a transaction that has read or will write a key. The key cannot be written until it is resolved."""
         found = self.writer_of(key)
         if found is None and key in self._readers:
             found = self._readers[key][0]
@@ -76,7 +78,7 @@ class PreparedTransactions:
         return found
 
     def first_locked(self, start: bytes, before: bytes | None) -> bytes | None:
-        """Return the first key with start <= key < before that cannot be written. None as `before`: no end."""
+        """Return the first locked key with start <= key < before. A `before` of None is unbounded."""
         found = [next(keys.irange(start, before, (True, False)), None) for keys in (self._writers, self._readers)]
         for read_from, read_before, _ in self._ranges:
             first = max(start, read_from)
@@ -85,7 +87,7 @@ class PreparedTransactions:
         return min((key for key in found if key is not None), default=None)
 
     def conflict(self, checks: Checks, changes: Iterable[Change]) -> tuple[bytes, TransactionId] | None:
-        """Return a lock that prevents these reads and changes: its key and its transaction. None if all are free."""
+        """Return the key and holder of a lock that conflicts with this read set or write set; None if there is none."""
         for check in checks:
             found = self.writer_in(check.key, check.before or None) if check.is_range else self.writer_of(check.key)
             if found is not None:
@@ -96,143 +98,143 @@ class PreparedTransactions:
                 return change.key, found
         return None
 
-    # --- Parts --------------------------------------------------------------------------------------------------------
+    # --- Prepared transactions ----------------------------------------------------------------------------------------
 
-    def is_full(self, part: PreparedTransaction) -> bool:
-        """Return whether there is no place for another part like this one."""
+    def is_full(self, txn: PreparedTransaction) -> bool:
+        """Return whether preparing this transaction would exceed a limit."""
         limits = self.limits
-        ranges = sum(check.is_range for check in part.checks)
+        ranges = sum(check.is_range for check in txn.checks)
         return (
             len(self.transactions) >= limits.transactions_max
             or self.size_bytes >= limits.bytes_max
             or bool(ranges and len(self._ranges) + ranges > limits.ranges_max)
         )
 
-    def add(self, part: PreparedTransaction, value: bytes) -> None:
-        """Keep a part whose locks are free. `value` is that of its PREPARE."""
-        self._lock(part, len(value))
+    def add(self, txn: PreparedTransaction, value: bytes) -> None:
+        """Store a transaction that conflicts with no lock, and lock its keys. `value` is the value of its PREPARE."""
+        self._lock(txn, len(value))
         self.added()
-        self._change(b"p" + part.transaction.encode(), value)
+        self._change(b"p" + txn.transaction.encode(), value)
 
-    def _lock(self, part: PreparedTransaction, size_bytes: int) -> None:
-        transaction = part.transaction
-        self.transactions[transaction] = part
+    def _lock(self, txn: PreparedTransaction, size_bytes: int) -> None:
+        transaction = txn.transaction
+        self.transactions[transaction] = txn
         self._sizes[transaction] = size_bytes
         self.size_bytes += size_bytes
-        self.attaching += sum(change.attaches for change in part.changes)
-        for change in part.changes:
+        self.attaching += sum(change.attaches for change in txn.changes)
+        for change in txn.changes:
             self._writers[change.key] = transaction
-        for check in part.checks:
+        for check in txn.checks:
             if check.is_range:
                 self._ranges.append((check.key, check.before, transaction))
             else:
                 self._readers.setdefault(check.key, []).append(transaction)
 
     def remove(self, transaction: TransactionId) -> PreparedTransaction | None:
-        """Remove a part with its locks, and return it. None if it is not here."""
-        part = self.transactions.pop(transaction, None)
-        if part is None:
+        """Remove and return a prepared transaction, releasing its locks. Return None if it is unknown."""
+        txn = self.transactions.pop(transaction, None)
+        if txn is None:
             return None
-        for change in part.changes:
+        for change in txn.changes:
             self._writers.pop(change.key, None)
-        if any(check.is_range for check in part.checks):
+        if any(check.is_range for check in txn.checks):
             self._ranges = [each for each in self._ranges if each[2] != transaction]
-        for check in part.checks:
+        for check in txn.checks:
             if not check.is_range:
                 readers = self._readers[check.key]
                 readers.remove(transaction)
                 if not readers:
                     del self._readers[check.key]
         self.size_bytes -= self._sizes.pop(transaction)
-        self.attaching -= sum(change.attaches for change in part.changes)
+        self.attaching -= sum(change.attaches for change in txn.changes)
         self._change(b"p" + transaction.encode(), None)
-        self.has_ended.append(transaction)
-        return part
+        self.resolved.append(transaction)
+        return txn
 
-    def tell(self) -> None:
-        """Call `ended`, when all changes of the entry can be seen."""
-        ended, self.has_ended = self.has_ended, []
-        self.ended(ended)
+    def notify_resolved(self) -> None:
+        """Call `on_resolved`. All of the entry's changes must be visible by now."""
+        resolved, self.resolved = self.resolved, []
+        self.on_resolved(resolved)
 
     def divided(self, steps: Sequence[Step]) -> Iterator[tuple[Step, ...]]:
-        """Divide steps into some that one entry can make, since a replica does nothing else meanwhile."""
-        some: list[Step] = []
+        """Split steps into batches small enough for one entry, since applying an entry blocks the replica."""
+        batch: list[Step] = []
         size_bytes = 0
         for step in steps:
             own_bytes = self._sizes.get(step[1], 0)
-            if some and size_bytes + own_bytes > ENTRY_BYTES_MAX:
-                yield tuple(some)
-                some, size_bytes = [], 0
-            some.append(step)
+            if batch and size_bytes + own_bytes > ENTRY_BYTES_MAX:
+                yield tuple(batch)
+                batch, size_bytes = [], 0
+            batch.append(step)
             size_bytes += own_bytes
-        if some:
-            yield tuple(some)
+        if batch:
+            yield tuple(batch)
 
-    # --- Decisions ----------------------------------------------------------------------------------------------------
+    # --- Commit records -----------------------------------------------------------------------------------------------
 
-    def decide(self, decision: CommitId, partitions: list[int]) -> None:
-        """Remember that a transaction has committed, until all its parts have ended."""
-        self.commit_records[decision] = partitions
+    def decide(self, commit_id: CommitId, partitions: list[int]) -> None:
+        """Record that a transaction has committed. The record is kept until all participants have resolved it."""
+        self.commit_records[commit_id] = partitions
         self.added()
-        self._change(_decision_key(decision), encode_partitions(partitions))
+        self._change(_commit_key(commit_id), encode_partitions(partitions))
 
-    def forget(self, decision: CommitId) -> None:
-        """Forget a decision, if it is here."""
-        if self.commit_records.pop(decision, None) is not None:
-            self._change(_decision_key(decision), None)
+    def forget(self, commit_id: CommitId) -> None:
+        """Delete a commit record, if present."""
+        if self.commit_records.pop(commit_id, None) is not None:
+            self._change(_commit_key(commit_id), None)
 
     # --- Rows ---------------------------------------------------------------------------------------------------------
 
     def adopt(self, other: "PreparedTransactions") -> None:
-        """Become the same as a new object, whose rows have come from a snapshot."""
-        self.__dict__.update({**other.__dict__, "added": self.added, "ended": self.ended})
+        """Take over the state of an instance loaded from a snapshot, keeping the callbacks."""
+        self.__dict__.update({**other.__dict__, "added": self.added, "on_resolved": self.on_resolved})
 
     def _change(self, key: bytes, row: bytes | None) -> None:
         self.changed_rows[key] = row
         self.changed_bytes += len(row or b"")
 
     def take_changes(self) -> dict[bytes, bytes | None]:
-        """Return the rows that have changed since the last call. The value of a removed row is None."""
+        """Return the rows changed since the last call. A deleted row has the value None."""
         rows, self.changed_rows, self.changed_bytes = self.changed_rows, {}, 0
         return rows
 
     @staticmethod
     def is_row(key: bytes) -> bool:
-        """Return whether a row in the table of sessions belongs to a part or a decision, judging by its key."""
+        """Return whether this key in the session table belongs to a prepared transaction or commit record."""
         return key[:1] in (b"p", b"d")
 
     @staticmethod
     def of(rows: Iterable[tuple[bytes, bytes]], limits: PrepareLimits) -> "PreparedTransactions":
-        """Return the parts and decisions in these rows. Raises ValueError for rows that `take_changes` did not make."""
+        """Load an instance from its rows. Raises ValueError for rows that `take_changes` did not produce."""
         prepared = PreparedTransactions(limits)
         for key, row in rows:
             if key[:1] == b"p":
-                part = decode_prepare(row)
-                if part.transaction != TransactionId.decode(key[1:]):
-                    raise ValueError("a part of a transaction has the row of another one")
-                if prepared.conflict(part.checks, part.changes) is not None:
-                    raise ValueError("two parts of transactions lock the same key")
-                prepared._lock(part, len(row))
+                txn = decode_prepare(row)
+                if txn.transaction != TransactionId.decode(key[1:]):
+                    raise ValueError("a prepared transaction is stored under another transaction's id")
+                if prepared.conflict(txn.checks, txn.changes) is not None:
+                    raise ValueError("two prepared transactions lock the same key")
+                prepared._lock(txn, len(row))
             elif len(key) == 1 + _NUMBERS_BYTES:
                 prepared.commit_records[int.from_bytes(key[1:9]), int.from_bytes(key[9:])] = decode_partitions(row)
             else:
-                raise ValueError(f"a row of transactions has the invalid key {key!r}")
+                raise ValueError(f"a transaction row has the invalid key {key!r}")
         return prepared
 
 
 def _nothing() -> None:
-    """Do nothing: no server has to end parts."""
+    """Do nothing: no server is attached to run recovery."""
 
 
 def _ignore(transactions: list[TransactionId]) -> None:
-    """Do nothing: no calls wait for parts."""
+    """Do nothing: no requests are waiting for locks."""
 
 
-def _decision_key(decision: CommitId) -> bytes:
-    session, number = decision
+def _commit_key(commit_id: CommitId) -> bytes:
+    session, number = commit_id
     return b"d" + session.to_bytes(8) + number.to_bytes(8)
 
 
 def _is_within(key: bytes, start: bytes, before: bytes) -> bool:
-    """Return whether start <= key < before. An empty `before` stands for no end."""
+    """Return whether start <= key < before. An empty `before` is unbounded."""
     return start <= key and (not before or key < before)

@@ -1,8 +1,8 @@
-"""Sessions as rows of a table, for commits, snapshots and the start of a replica.
+"""The encoding of sessions as table rows, for flushes, snapshots and replica start-up.
 
-A session has a row `s`, index -> client id, floor, time of the last write, whether there was a write. Each record has a
-row `r`, index, sequence number -> answer and key. Three more rows contain the group's time, the ranges that it owns,
-and its format level (`madkv.levels`).
+A session has the row `s`, index -> client id, floor, time of the last write, whether it has had a write. Each record
+has the row `r`, index, sequence number -> outcome and key. Three more rows hold the group time, the group's ranges and
+its format level (`madkv.levels`).
 """
 
 import struct
@@ -15,7 +15,7 @@ OWNERSHIP_KEY = b"o"
 _SESSION_KEY = struct.Struct(">cQ")
 _RECORD_KEY = struct.Struct(">cQQ")
 _SESSION = struct.Struct(f">{CLIENT_ID_BYTES}sQQ?")
-_RECORD = struct.Struct(">BH")  # kind of the answer, length of the key
+_RECORD = struct.Struct(">BH")  # outcome kind, key length
 _TIME = struct.Struct(">Q")
 _FALSE, _TRUE, _NONE, _BYTES = range(4)
 
@@ -31,7 +31,7 @@ def record_key(index: int, sequence: int) -> bytes:
 
 
 def split_key(key: bytes) -> tuple[int, int | None]:
-    """Return the session index and the sequence number in a key. A session's row has None as the latter.
+    """Return the session index and sequence number in a row key. The latter is None for a session's own row.
 
     Raises ValueError.
     """
@@ -40,7 +40,7 @@ def split_key(key: bytes) -> tuple[int, int | None]:
     if key[:1] == b"r" and len(key) == _RECORD_KEY.size:
         _, index, sequence = _RECORD_KEY.unpack(key)
         return int(index), int(sequence)
-    raise ValueError(f"a row of sessions has the invalid key {key!r}")
+    raise ValueError(f"a session row has the invalid key {key!r}")
 
 
 def encode_session(client_id: bytes, floor: int, last_write_ms: int, is_used: bool) -> bytes:
@@ -49,7 +49,7 @@ def encode_session(client_id: bytes, floor: int, last_write_ms: int, is_used: bo
 
 
 def decode_session(row: bytes) -> tuple[bytes, int, int, bool]:
-    """Return client id, floor, time of the last write, and whether there was one. Raises ValueError."""
+    """Return client id, floor, time of the last write, and whether there has been a write. Raises ValueError."""
     if len(row) != _SESSION.size or row[-1] > 1:
         raise ValueError("a session's row is invalid")
     client_id, floor, last_write_ms, is_used = _SESSION.unpack(row)
@@ -57,7 +57,7 @@ def decode_session(row: bytes) -> tuple[bytes, int, int, bool]:
 
 
 def encode_record(key: bytes, outcome: Outcome) -> bytes:
-    """Encode a record's row. Refusals are never recorded, and neither are answers to opening or closing a session."""
+    """Encode a record's row. Errors are never recorded, nor are the outcomes of opening or closing a session."""
     if isinstance(outcome, bytes):
         return _RECORD.pack(_BYTES, len(key)) + key + outcome
     assert outcome is None or isinstance(outcome, bool)
@@ -66,9 +66,9 @@ def encode_record(key: bytes, outcome: Outcome) -> bytes:
 
 
 def decode_record(row: bytes) -> tuple[bytes, Outcome]:
-    """Return the key and the answer. Raises ValueError."""
+    """Return the key and the outcome. Raises ValueError."""
     if len(row) < _RECORD.size:
-        raise ValueError("a record's row is cut short")
+        raise ValueError("a record's row is truncated")
     kind, key_length = _RECORD.unpack_from(row)
     key, rest = row[_RECORD.size : _RECORD.size + key_length], row[_RECORD.size + key_length :]
     if len(key) != key_length or kind > _BYTES or (rest and kind != _BYTES):
@@ -78,12 +78,12 @@ def decode_record(row: bytes) -> tuple[bytes, Outcome]:
 
 
 def encode_time(time_ms: int) -> bytes:
-    """Encode the row with the group's time."""
+    """Encode the group time row."""
     return _TIME.pack(time_ms)
 
 
 def decode_time(row: bytes) -> int:
     """Decode what `encode_time` returned. Raises ValueError."""
     if len(row) != _TIME.size:
-        raise ValueError("the row with the group's time has a wrong length")
+        raise ValueError("the group time row has an invalid length")
     return int(_TIME.unpack(row)[0])

@@ -1,11 +1,11 @@
-"""Exactly-once records: they recognise the retry of a call that was already executed.
+"""Client sessions, which make writes idempotent by deduplicating retries.
 
-A committed operation opens a session, and its log index names the session. So a new session of a client cannot be
-mistaken for its expired one. Each write carries (session, sequence, floor). When it is executed, its answer is
-recorded, and a retry is answered from the record. Below the floor, records are dropped and calls are refused. This is
-the client table of Ongaro's dissertation, section 6.3, with many calls in flight as in RIFL (Lee et al., 2015).
+A committed operation opens a session, and its log index identifies it, so a client's new session cannot be mistaken for
+its expired one. Each write carries (session, sequence, floor). Its outcome is recorded when it executes, and a retry is
+answered from the record. Below the floor, records are dropped and requests are rejected. This is the client table of
+Ongaro's dissertation, section 6.3, extended to concurrent requests as in RIFL (Lee et al., 2015).
 
-Everything here depends only on the applied operations and on the time that they carry, so all replicas stay the same.
+Everything here depends only on the applied operations and their timestamps, so replicas never diverge.
 """
 
 from collections import OrderedDict, defaultdict
@@ -29,114 +29,121 @@ from madkv.state.session_rows import (
 from madkv.wire.writes import Writes
 
 RECORD_OVERHEAD_BYTES = 200
-"""The approximate memory for one record, in addition to its key and answer. It decides when the limits are reached, so
-it is the same at all levels and never changes."""
+"""The approximate memory of one record, excluding its key and outcome. It determines when limits are reached, so it is
+the same at every level and must never change.
+"""
 
 
 @value_class
 class Record:
-    """The answer to an executed call, with its key, since records must move together with a range of keys."""
+    """The outcome of an executed write. It includes the key, because records must move together with their key
+    range.
+    """
 
     key: bytes
     outcome: Outcome
     size_bytes: int
-    """The size that counts towards the limits on records."""
+    """The size charged against the record limits."""
 
     @classmethod
     def of(cls, key: bytes, outcome: Outcome) -> "Record":
-        """Make a record."""
-        answer = len(outcome) if isinstance(outcome, bytes) else 0
-        return cls(key, outcome, RECORD_OVERHEAD_BYTES + len(key) + answer)
+        """Create a record, computing its size."""
+        outcome_bytes = len(outcome) if isinstance(outcome, bytes) else 0
+        return cls(key, outcome, RECORD_OVERHEAD_BYTES + len(key) + outcome_bytes)
 
 
 @attrs.define
 class Session:
-    """The calls of one client. `floor` never decreases, and no record has a lower sequence number."""
+    """One client's session. `floor` never decreases, and no record has a lower sequence number."""
 
     client_id: bytes
     floor: int
     last_write_ms: int
-    """The time of the last write that was not a mere retry. Before the first write, it is the time of opening."""
+    """The time of the last write that was not a retry, or the opening time before the first write."""
     records: dict[int, Record] = attrs.Factory(dict)
     record_bytes: int = 0
     stored: frozenset[int] | None = None
     """The sequence numbers of the records that have rows, or None if the session itself has no row. Most records are
-    dropped before the next flush, so they never get a row."""
+    dropped before the next flush, and are never stored.
+    """
 
 
 class Sessions:
-    """All sessions of one group, with limits on their number, on the calls in each, and on the size of all records."""
+    """All sessions of one group, with limits on their number, their outstanding requests and the total record size."""
 
     def __init__(self, limits: SessionLimits) -> None:
         self.limits = limits
         """The limits of the group's format level. Changes take effect with the next entry."""
-        # Each of these is in the order of `last_write_ms`, beginning with the session that has been idle for longest.
-        self._unused: OrderedDict[int, Session] = OrderedDict()  # without a write so far
+        # Both are ordered by `last_write_ms`, least recently active first.
+        self._unused: OrderedDict[int, Session] = OrderedDict()  # sessions without a write so far
         self._by_index: OrderedDict[int, Session] = OrderedDict()  # all the others
-        # The sessions that have records again, grouped by the number of bits in `record_bytes`, which seldom changes.
+        # A second index of the sessions with records, bucketed by the bit length of `record_bytes`, which rarely
+        # changes.
         self._by_size: defaultdict[int, OrderedDict[int, Session]] = defaultdict(OrderedDict)
         self._index_of: dict[bytes, int] = {}
         self.record_bytes = 0
-        self._begin_changes()
+        self._reset_changes()
 
     def __len__(self) -> int:
         return len(self._by_index) + len(self._unused)
 
     def expire(self, now_ms: int) -> None:
-        """Close sessions that have made no write for too long. Those that never made one have a shorter life.
+        """Close sessions that have been idle for too long. Sessions that never had a write have a shorter TTL.
 
-        The number that one entry closes is limited. Later entries close the rest.
+        One entry closes a bounded number of sessions. Later entries close the rest.
         """
         limits = self.limits
         self._close_all_idle(limits.unused_ms, limits.life_ms, now_ms, limits.rows_expired_max)
 
-    def _close_all_idle(self, unused_life_ms: int, used_life_ms: int, now_ms: int, rows_max: int) -> int:
-        """Do the same as `_close_idle`, for unused sessions and then for the others."""
-        for sessions, life_ms in (self._unused, unused_life_ms), (self._by_index, used_life_ms):
-            if sessions and next(iter(sessions.values())).last_write_ms + life_ms < now_ms:  # usually not
-                rows_max = self._close_idle(sessions, life_ms, now_ms, rows_max)
+    def _close_all_idle(self, unused_ttl_ms: int, used_ttl_ms: int, now_ms: int, rows_max: int) -> int:
+        """Run `_close_idle` on the unused sessions, and then on the others."""
+        for sessions, ttl_ms in (self._unused, unused_ttl_ms), (self._by_index, used_ttl_ms):
+            if sessions and next(iter(sessions.values())).last_write_ms + ttl_ms < now_ms:  # rarely true
+                rows_max = self._close_idle(sessions, ttl_ms, now_ms, rows_max)
         return rows_max
 
-    def _close_idle(self, sessions: OrderedDict[int, Session], life_ms: int, now_ms: int, rows_max: int) -> int:
-        """Close sessions that have been idle for longer than `life_ms`, the longest idle first.
+    def _close_idle(self, sessions: OrderedDict[int, Session], ttl_ms: int, now_ms: int, rows_max: int) -> int:
+        """Close sessions that have been idle for longer than `ttl_ms`, least recently active first.
 
-        Stop after about `rows_max` rows, and return how many are left of this limit. Sessions with the same time are
-        closed together. Their order among themselves is not part of the state, and may differ on another replica.
+        Stop after about `rows_max` rows, and return the remaining budget. Sessions with equal timestamps are closed
+        together, because their relative order is not replicated state and may differ between replicas.
         """
         last_ms = -1
         while sessions:
             index, session = next(iter(sessions.items()))
-            if session.last_write_ms + life_ms >= now_ms or (rows_max <= 0 and session.last_write_ms != last_ms):
+            if session.last_write_ms + ttl_ms >= now_ms or (rows_max <= 0 and session.last_write_ms != last_ms):
                 break
             last_ms = session.last_write_ms
             rows_max -= 1 + len(session.records)
             self.close(index)
         return rows_max
 
-    def _close_largest(self, bytes_max: int, life_ms: int, now_ms: int) -> bool:
-        """Close sessions that have been idle for longer than `life_ms`, the largest first.
+    def _close_largest(self, bytes_max: int, ttl_ms: int, now_ms: int) -> bool:
+        """Close sessions that have been idle for longer than `ttl_ms`, largest first.
 
-        Stop when all records together have fewer than `bytes_max` bytes, and return whether they do. The number of rows
-        is limited as in `expire`.
+        Stop once the records total less than `bytes_max` bytes, and return whether they do. The number of rows is
+        bounded as in `expire`.
         """
         rows_left = self.limits.rows_expired_max
         for size in sorted(self._by_size, reverse=True):
             while self.record_bytes >= bytes_max and rows_left > 0:
-                rows = 1 - self._close_idle(self._by_size[size], life_ms, now_ms, 1)
+                rows = 1 - self._close_idle(self._by_size[size], ttl_ms, now_ms, 1)
                 if not rows:
                     break
                 rows_left -= rows
         return self.record_bytes < bytes_max
 
     def open(self, client_id: bytes, index: int, now_ms: int) -> int | Busy:
-        """Return the client's session: its present one or a new one named `index`. Busy if there are too many."""
+        """Return the client's existing session, or a new one identified by `index`. Return Busy if there are too
+        many.
+        """
         existing = self._index_of.get(client_id)
         if existing is not None:
-            if existing in self._unused:  # for others only a write counts as activity, see `admit`
+            if existing in self._unused:  # for other sessions, only a write counts as activity; see `admit`
                 self._touch(existing, self._unused[existing], now_ms)
             return existing
-        # If there are too many sessions, close idle ones early. Otherwise clients that no longer exist would keep
-        # others from writing until their sessions expire.
+        # At the limit, evict idle sessions early. Otherwise dead clients would keep others from writing until their
+        # sessions expired.
         limits = self.limits
         if (
             len(self) >= limits.sessions_max
@@ -159,36 +166,36 @@ class Sessions:
                 self._closed[index] = session.stored
 
     def admit(self, writes: Writes, now_ms: int) -> Session | UnknownSession:
-        """Return the session of writes that are about to be executed, and raise its floor to theirs."""
+        """Return the session of writes that are about to execute, and raise its floor to theirs."""
         unused = self._unused.pop(writes.session, None)
         if unused is not None:
             self._by_index[writes.session] = unused
         session = self._by_index.get(writes.session)
         if session is None:
             return UnknownSession(f"session {writes.session} is not open here: it has expired or was closed")
-        # Mere retries do not count as activity. They cost a client nothing, and would keep its records for ever.
+        # Retries do not count as activity: they cost a client nothing, and would pin its records forever.
         records = session.records
-        is_repeated = writes.floor <= session.floor and all(sequence in records for _, sequence, _, _ in writes.writes)
+        is_retry = writes.floor <= session.floor and all(sequence in records for _, sequence, _, _ in writes.writes)
         if writes.floor > session.floor:
             below: Iterable[int] = range(session.floor, writes.floor)
             if writes.floor - session.floor > len(records):  # The floor may jump by any distance.
                 below = [sequence for sequence in records if sequence < writes.floor]
             self._forget(writes.session, session, below)
             session.floor = writes.floor
-        if not is_repeated:
+        if not is_retry:
             self._touch(writes.session, session, now_ms)
         return session
 
     def refuse(self, session: Session, sequence: int, now_ms: int) -> MadKVError | None:
-        """Return why a write without a record is not executed now. If None, execute it and call `record`."""
+        """Return why an unrecorded write cannot execute now. On None, the caller executes it and calls `record`."""
         limits = self.limits
         if sequence < session.floor:
             return StaleCall(f"call {sequence} is below the session's floor, {session.floor}")
         if sequence >= session.floor + limits.calls_max:
             return InvalidArgument(f"more than {limits.calls_max:,} calls in flight in one session")
-        # When the records are full, sessions with few recorded bytes can continue. So can the oldest call of each
-        # session: the floor cannot rise until this call is answered. If it were refused, a session that has filled the
-        # records with its later calls would keep them full.
+        # When record space is exhausted, sessions with few recorded bytes may continue. So may each session's oldest
+        # request, because the floor cannot rise until it completes. If it were rejected, a session that had filled the
+        # space with later requests could never free it.
         bytes_max = limits.record_bytes_max
         is_full = self.record_bytes >= bytes_max and not self._close_largest(bytes_max, limits.unused_ms, now_ms)
         own_bytes_max = limits.own_record_bytes_min if is_full else limits.own_record_bytes_max
@@ -199,7 +206,7 @@ class Sessions:
         return None
 
     def record(self, index: int, session: Session, sequence: int, key: bytes, outcome: Outcome) -> None:
-        """Record the answer to an executed write."""
+        """Record the outcome of an executed write."""
         record = session.records[sequence] = Record.of(key, outcome)
         size_bytes = record.size_bytes
         self._add_record_bytes(index, session, size_bytes)
@@ -207,7 +214,7 @@ class Sessions:
         self._record_rows += 1
 
     def recorded(self, writes: Writes) -> list[Outcome] | None:
-        """Return the recorded answers if there is one for each of these writes, otherwise None."""
+        """Return the recorded outcomes if every one of these writes has one, otherwise None."""
         session = self._by_index.get(writes.session)
         if session is None:
             return None
@@ -220,9 +227,9 @@ class Sessions:
         return outcomes
 
     def forbid(self, index: int, sequence: int, outcome: Outcome, now_ms: int) -> Outcome:
-        """Make sure that a call is never executed, unless it was. Return its recorded answer, which may be `outcome`.
+        """Fence a request: unless it has executed, record `outcome` so that it never will. Return its recorded outcome.
 
-        Return None if the call can never be executed, since its session does not exist or has a higher floor.
+        Return None if it cannot execute anyway, because its session does not exist or has a higher floor.
         """
         session, is_used = self._find(index)
         if session is None or sequence < session.floor:
@@ -233,17 +240,17 @@ class Sessions:
         if not is_used:
             self._by_index[index] = self._unused.pop(index)
         self._touch(index, session, now_ms)
-        self.record(index, session, sequence, b"", outcome)  # the call may have any key
+        self.record(index, session, sequence, b"", outcome)  # the request may have any key
         return outcome
 
     def has_changed(self, rows: int, size_bytes: int) -> bool:
-        """Return whether `take_changes` would return so many rows, or about so many bytes of recorded answers."""
+        """Return whether `take_changes` would return at least `rows` rows, or about `size_bytes` of records."""
         return (
             len(self._changed) + len(self._closed) + self._record_rows >= rows or self._new_record_bytes >= size_bytes
         )
 
     def take_changes(self) -> dict[bytes, bytes | None]:
-        """Return the rows that have changed since the last call. The value of a removed row is None."""
+        """Return the rows changed since the last call. A deleted row has the value None."""
         rows: dict[bytes, bytes | None] = {}
         for index in self._changed:
             session, is_used = self._find(index)
@@ -259,20 +266,19 @@ class Sessions:
         for index, stored in self._closed.items():
             rows[session_key(index)] = None
             rows.update((record_key(index, sequence), None) for sequence in stored)
-        self._begin_changes()
+        self._reset_changes()
         return rows
 
-    def _begin_changes(self) -> None:
-        """Begin to note the changes for the next `take_changes`."""
+    def _reset_changes(self) -> None:
+        """Reset change tracking for the next `take_changes`."""
         self._changed: set[int] = set()
-        self._closed: dict[int, frozenset[int]] = {}  # closed sessions that have rows -> their records that have rows
-        self._record_rows = 0  # rows of records that the next flush writes or removes
-        self._new_record_bytes = 0  # the size of those that it writes
+        self._closed: dict[int, frozenset[int]] = {}  # closed sessions that have rows -> their stored records
+        self._record_rows = 0  # record rows that the next flush writes or deletes
+        self._new_record_bytes = 0  # the size of the record rows that it writes
 
     @staticmethod
     def of(rows: Iterable[tuple[bytes, bytes]], limits: SessionLimits) -> "Sessions":
-        """Return the sessions in the rows of a whole table. Any thread may call this. Raises ValueError if a row is
-        invalid."""
+        """Load sessions from the rows of a whole table. Thread-safe. Raises ValueError if a row is invalid."""
         found: dict[int, tuple[Session, bool]] = {}
         records: list[tuple[int, int, Record]] = []
         for key, row in rows:
@@ -290,7 +296,7 @@ class Sessions:
             session.records[sequence] = record
             session.record_bytes += record.size_bytes
             sessions.record_bytes += record.size_bytes
-        # Sessions with the same time expire together, so their order among themselves does not matter.
+        # Sessions with equal timestamps expire together, so their relative order does not matter.
         for index, (session, is_used) in sorted(found.items(), key=lambda each: each[1][0].last_write_ms):
             session.stored = frozenset(session.records)
             (sessions._by_index if is_used else sessions._unused)[index] = session
@@ -314,7 +320,7 @@ class Sessions:
         self._changed.add(index)
 
     def _add_record_bytes(self, index: int, session: Session, size_bytes: int) -> None:
-        """Count added or removed records. `_touch` the session in the same entry, to keep the order."""
+        """Account for added or removed records. `_touch` the session in the same entry, to preserve the order."""
         bits_before = session.record_bytes.bit_length()
         session.record_bytes += size_bytes
         self.record_bytes += size_bytes
@@ -326,7 +332,7 @@ class Sessions:
                 self._by_size[bits][index] = session
 
     def _forget(self, index: int, session: Session, sequences: Iterable[int]) -> None:
-        """Remove the records with these sequence numbers, of those that there are."""
+        """Remove the records with these sequence numbers, skipping any that do not exist."""
         records, stored, forgotten_bytes = session.records, session.stored or (), 0
         for sequence in sequences:
             record = records.pop(sequence, None)

@@ -1,7 +1,7 @@
-"""The state machine: `apply` defines what each operation does to the pairs, sessions and leases of a group.
+"""The state machine: `apply` defines the effect of each operation on a group's pairs, sessions and leases.
 
-It is deterministic: the same operations with the same indexes and times produce the same pairs, sessions and outcomes
-on every replica, and after every restart.
+It is deterministic: the same operations, indexes and timestamps produce the same pairs, sessions and outcomes on every
+replica and after every restart.
 """
 
 from collections.abc import Iterable, Mapping
@@ -42,12 +42,12 @@ from madkv.wire.two_phase import FORGET, QUERY_STATUS, RESOLVE_COMMIT, Transacti
 from madkv.wire.writes import COMMIT, DELETE, PUT, SWAP, Writes
 
 Decoded = tuple[Sessions, Leases, PreparedTransactions, int, Ownership, int]
-"""Sessions, leases, parts of transactions, time, ownership and format level."""
-_NEVER = encode_verdict(Verdict(conflict=b""))
-"""The answer to a COMMIT that will not be executed, because a part has asked before it came."""
+"""Sessions, leases, prepared transactions, group time, ownership and format level."""
+_FENCED = encode_verdict(Verdict(conflict=b""))
+"""The outcome of a COMMIT that was fenced because a participant's status query arrived first."""
 _DONE = encode_verdict(Verdict())[:1]
 TICK_MS = 1000
-"""How often the group's time advances while there are leases, even without other entries."""
+"""The interval at which an otherwise idle group advances its time while it has leases."""
 
 
 class StateMachine:
@@ -61,7 +61,7 @@ class StateMachine:
         lease_limits: LeaseLimits = LEASE_LIMITS,
         prepare_limits: PrepareLimits = PREPARE_LIMITS,
     ) -> None:
-        """`first_ownership` applies until an operation changes it. `session_limits` has the limits by level."""
+        """`first_ownership` applies until an operation changes it. `session_limits` maps format levels to limits."""
         self._pairs = pairs
         self._session_limits = session_limits
         self.level = 1
@@ -69,26 +69,26 @@ class StateMachine:
         self._sessions = Sessions(session_limits[1])
         self._executor = Executor(pairs, lease_limits, prepare_limits)
         self.leases = self._executor.leases
-        """The group's leases, for reading only."""
+        """The group's leases. Read-only."""
         self.prepared = self._executor.prepared
-        """The group's parts of transactions across groups, for reading only. It is always the same object."""
+        """The group's two-phase commit state. Read-only, and never replaced by another object."""
         self._ownership_changed = False
         self._first_ownership = first_ownership
         self.ownership = first_ownership
         """The ranges that the group owns, as of `last_applied`."""
         self.time_ms = 0
-        """The group's time: the latest that an applied operation has carried. It never goes back."""
+        """The group time: the latest timestamp of any applied operation. It never decreases."""
         self.last_applied = 0
-        """The index of the last applied entry. It grows by one."""
+        """The index of the last applied entry. It advances one entry at a time."""
         self.history = WatchHistory()
-        """The latest changes of the pairs, for watchers."""
-        self._changed: list[Change] = []  # made by the entry that is being applied
+        """Recent changes to the pairs, for watchers."""
+        self._changed: list[Change] = []  # the changes of the entry being applied
 
     def apply(self, index: int, time_ms: int, operation: Operation) -> Result:
         """Execute the operation at `index`, which must follow `last_applied`.
 
-        `time_ms` is the group's time by the clock of the leader that proposed it. Sessions and leases expire by this
-        time alone. A new leader may not have applied the latest time yet, and may send an earlier one.
+        `time_ms` is the group time according to the proposing leader, and is the only clock by which sessions and
+        leases expire. It may be in the past, because a new leader may not have applied the latest timestamp yet.
         """
         assert index == self.last_applied + 1, f"entry {index} does not follow {self.last_applied}"
         self.last_applied = index
@@ -108,12 +108,12 @@ class StateMachine:
         if self._changed:
             self.history.add(index, self._changed)
             self._changed = []
-        if self.prepared.has_ended:
-            self.prepared.tell()
+        if self.prepared.resolved:
+            self.prepared.notify_resolved()
         return result
 
     def _perform(self, index: int, operation: Operation) -> Outcome:
-        """Execute an operation that is not a write."""
+        """Execute an operation other than a write."""
         if isinstance(operation, OpenSession):
             return self._sessions.open(operation.client_id, index, self.time_ms)
         if isinstance(operation, CloseSession):
@@ -136,13 +136,13 @@ class StateMachine:
         return None
 
     def _settle(self, action: int, transaction: TransactionId) -> bool:
-        """Do one step that ends a transaction. Return whether it has committed, for QUERY_STATUS."""
+        """Execute one step of a `Settle`. For QUERY_STATUS, return whether the transaction has committed."""
         _, session, sequence = transaction
         if action == QUERY_STATUS:
-            # If its COMMIT was not executed, it will now be answered with a conflict.
+            # If the COMMIT has not executed yet, fence it: it will fail with a conflict.
             if (session, sequence) in self.prepared.commit_records:
                 return True
-            answer = self._sessions.forbid(session, sequence, _NEVER, self.time_ms)
+            answer = self._sessions.forbid(session, sequence, _FENCED, self.time_ms)
             return isinstance(answer, bytes) and answer[:1] == _DONE
         if action == FORGET:
             self.prepared.forget((session, sequence))
@@ -156,7 +156,7 @@ class StateMachine:
 
     @property
     def tick_due_ms(self) -> int | None:
-        """The group's time at which it needs another entry so that leases can end. None if there are no leases."""
+        """The group time at which another entry is needed to expire leases; None if there are no leases."""
         next_expiry_ms = self.leases.next_expiry_ms
         return None if next_expiry_ms is None else min(next_expiry_ms, self.time_ms + TICK_MS)
 
@@ -166,7 +166,7 @@ class StateMachine:
         self._executor.level = level
 
     def skip(self, index: int) -> None:
-        """Note that an entry without an operation was passed."""
+        """Advance past an entry that has no operation."""
         assert index == self.last_applied + 1, f"entry {index} does not follow {self.last_applied}"
         self.last_applied = index
 
@@ -177,11 +177,11 @@ class StateMachine:
         return not_owned(self.ownership)
 
     def recorded(self, writes: Writes) -> list[Outcome] | None:
-        """Return the outcomes of writes that were all executed before, otherwise None."""
+        """Return the recorded outcomes if all these writes have already executed, otherwise None."""
         return self._sessions.recorded(writes)
 
     def take_changes(self) -> dict[bytes, bytes | None]:
-        """Return the rows that have changed since the last call, but not pairs. The value of a removed row is None."""
+        """Return the rows changed since the last call, excluding pairs. A deleted row has the value None."""
         rows = self._sessions.take_changes()
         rows.update(self.leases.take_changes())
         rows.update(self.prepared.take_changes())
@@ -194,7 +194,7 @@ class StateMachine:
         return rows
 
     def has_changed(self, rows: int, size_bytes: int) -> bool:
-        """Return whether `take_changes` would return about so many rows or bytes."""
+        """Return whether `take_changes` would return about `rows` rows or `size_bytes` bytes, or more."""
         prepared = self.prepared
         return (
             self._sessions.has_changed(rows, size_bytes)
@@ -203,7 +203,7 @@ class StateMachine:
         )
 
     def decode_rows(self, rows: Iterable[tuple[bytes, bytes]]) -> Decoded:
-        """Return the state in these rows, for `restore`. Any thread may call this, since there may be many rows.
+        """Decode these rows for `restore`. Thread-safe, so that a large table can be decoded off the reactor thread.
 
         Raises ValueError if a row is invalid.
         """
@@ -213,24 +213,24 @@ class StateMachine:
         time_ms = 0 if time_row is None else decode_time(time_row)
         ownership = self._first_ownership if ownership_row is None else Ownership.decode(ownership_row)
         leases = Leases.of([(key, table.pop(key)) for key in list(filter(is_row, table))])
-        parts = [(key, table.pop(key)) for key in list(filter(PreparedTransactions.is_row, table))]
+        prepared_txns = [(key, table.pop(key)) for key in list(filter(PreparedTransactions.is_row, table))]
         sessions = Sessions.of(table.items(), self._session_limits[level])
-        return sessions, leases, PreparedTransactions.of(parts, self.prepared.limits), time_ms, ownership, level
+        return sessions, leases, PreparedTransactions.of(prepared_txns, self.prepared.limits), time_ms, ownership, level
 
     def restore(self, decoded: Decoded, last_applied: int) -> None:
-        """Adopt a decoded state. The pairs must already be those of `last_applied`."""
-        self._sessions, self.leases, parts, self.time_ms, self.ownership, level = decoded
+        """Install a decoded state. The pairs must already reflect `last_applied`."""
+        self._sessions, self.leases, prepared_txns, self.time_ms, self.ownership, level = decoded
         self._executor.leases = self.leases
-        self.prepared.adopt(parts)
+        self.prepared.adopt(prepared_txns)
         self._set_level(level)
         self._ownership_changed = False
         self.last_applied = last_applied
         self.history.clear(last_applied)
 
     def _execute_owned(self, writes: Writes) -> list[Outcome]:
-        """Execute those of the writes whose keys the group owns.
+        """Execute the writes whose keys the group owns.
 
-        The refusal of the others leaves no record, so that the group that owns the key can execute the call.
+        The others are rejected without a record, so that the owning group can still execute them.
         """
         refusals = [self.misplaced(key) for _, _, key, _ in writes.writes]
         owned = [write for write, refusal in zip(writes.writes, refusals, strict=True) if refusal is None]
@@ -239,19 +239,19 @@ class StateMachine:
 
     def _owns_all(self, writes: Writes) -> bool:
         """Return whether the group owns all these keys."""
-        held: KeyRange | None = None
+        owned: KeyRange | None = None
         for _, _, key, _ in writes.writes:
-            if held is None or key < held.start or (held.end is not None and key >= held.end):
-                held = self.ownership.range_of(key)
-                if held is None:
+            if owned is None or key < owned.start or (owned.end is not None and key >= owned.end):
+                owned = self.ownership.range_of(key)
+                if owned is None:
                     return False
         return True
 
     def _execute(self, writes: Writes) -> list[Outcome]:
-        """Execute those of the writes that have not been executed before."""
+        """Execute the writes, answering retries from their records."""
         sessions, pairs, now_ms, changed = self._sessions, self._pairs, self.time_ms, self._changed
-        leases, parts = self.leases, self.prepared.transactions
-        bound = leases.attached
+        leases, prepared_txns = self.leases, self.prepared.transactions
+        attached = leases.attached
         session = sessions.admit(writes, now_ms) if writes.session else None
         if isinstance(session, UnknownSession):
             return [session] * len(writes.writes)
@@ -261,16 +261,16 @@ class StateMachine:
                 record = session.records.get(sequence)
                 if record is not None:
                     is_same = record.key == key or (kind == COMMIT and not record.key)  # see `_settle`
-                    outcomes.append(record.outcome if is_same else _is_another(sequence))
+                    outcomes.append(record.outcome if is_same else _key_mismatch(sequence))
                     continue
                 refusal = sessions.refuse(session, sequence, now_ms)
                 if refusal is not None:
                     outcomes.append(refusal)
                     continue
-            if parts and kind <= DELETE and self.prepared.holder_of(key) is not None:
+            if prepared_txns and kind <= DELETE and self.prepared.holder_of(key) is not None:
                 outcomes.append(Locked(LOCKED))
                 continue
-            if bound and kind <= DELETE:
+            if attached and kind <= DELETE:
                 leases.detach(key)
             outcome: Outcome
             if kind == PUT:
@@ -287,7 +287,7 @@ class StateMachine:
                     changed.append((key, None))
             else:
                 outcome = self._executor.execute(kind, key, value, self._entry, (writes.session, sequence))
-                if isinstance(outcome, MadKVError):  # It was not executed, so the client may send it again.
+                if isinstance(outcome, MadKVError):  # It did not execute, so the client may retry it.
                     outcomes.append(outcome)
                     continue
             if session is not None:
@@ -296,5 +296,5 @@ class StateMachine:
         return outcomes
 
 
-def _is_another(sequence: int) -> InvalidArgument:
+def _key_mismatch(sequence: int) -> InvalidArgument:
     return InvalidArgument(f"call {sequence} was already made with another key")

@@ -1,4 +1,4 @@
-"""The latest changes of a group's pairs, in log order. Each replica keeps them in memory for watchers. Pure."""
+"""The in-memory history of a group's recent changes, in log order, which each replica keeps for watchers. No I/O."""
 
 from bisect import bisect_right
 from collections.abc import Callable
@@ -8,33 +8,33 @@ from madkv.wire.changes import OVERHEAD_BYTES, Change, Entry
 
 
 class WatchHistory:
-    """Changes by the log entries that made them. The oldest entries are dropped when the size exceeds `bytes_max`."""
+    """Changes grouped by log entry. The oldest entries are evicted when the size exceeds `bytes_max`."""
 
     def __init__(self, horizon: int = 0) -> None:
         self.horizon = horizon
-        """All changes after this index are here."""
+        """The log index after which the history is complete."""
         self.added: Callable[[list[Change] | None], None] = _ignore
-        """Called with the changes of each entry; with None after a snapshot, and when the group owns other keys."""
-        # Parallel lists, oldest first. Items before `_first` no longer count, and are removed many at a time.
+        """Called with each entry's changes, or with None after a snapshot or a change of ownership."""
+        # Parallel lists, oldest first. Items before `_first` are already evicted, and are deleted in bulk.
         self._indexes: list[int] = []
         self._changed: list[list[Change]] = []
         self._sizes: list[int] = []
         self._first = 0
         self.bytes_max = CHANGES_BYTES_MAX
         self.scanned_max = CHANGES_SCANNED_MAX
-        """The number of changes that are examined for one answer. A single entry may have more."""
+        """The most changes scanned for one response, unless a single entry has more."""
         self.count = 0
         """The number of changes."""
         self.size_bytes = 0
-        """The approximate memory for them."""
+        """Their approximate memory usage."""
 
     def add(self, index: int, changed: list[Change]) -> None:
-        """Add the changes that the entry at `index` made. The list must not change afterwards."""
+        """Add the changes of the entry at `index`. The list must not be modified afterwards."""
         size = OVERHEAD_BYTES * len(changed)
         for key, value in changed:
             size += len(key) if value is None else len(key) + len(value)
         if size > CHANGES_RESPONSE_BYTES_MAX:
-            self._forget_all(index)  # They do not fit into an answer, and no answer ends inside an entry.
+            self._forget_all(index)  # They do not fit in a response, and an entry is never split across responses.
         else:
             size += CHANGE_OVERHEAD_BYTES * len(changed)
             self._indexes.append(index)
@@ -43,11 +43,11 @@ class WatchHistory:
             self.size_bytes += size
             self.count += len(changed)
             if self.size_bytes > self.bytes_max:
-                self._forget_oldest()
+                self._evict_oldest()
         self.added(changed)
 
     def clear(self, horizon: int) -> None:
-        """Drop everything, since the pairs now come from a snapshot that covers the log up to `horizon`."""
+        """Drop the history, because the pairs now come from a snapshot that covers the log up to `horizon`."""
         self._forget_all(horizon)
         self.added(None)
 
@@ -57,20 +57,19 @@ class WatchHistory:
         self._first = self.count = self.size_bytes = 0
 
     def after(self, index: int, start: bytes, before: bytes | None, bytes_max: int) -> tuple[list[Entry], int | None]:
-        """Return the changes with start <= key < before of entries after `index`, which must not be less than
-        `horizon`.
+        """Return the changes with start <= key < before in entries after `index`, which must be at least `horizon`.
 
-        The second value is the last entry that was examined, or None if there are no later ones. An answer ends with
-        the entry that reaches `bytes_max`, or before one that would not fit into the largest answer.
+        The second result is the last entry scanned, or None if there are no later ones. A response ends with the entry
+        that reaches `bytes_max`, or before an entry that would exceed the maximum response size.
         """
         found: list[Entry] = []
-        size = looked_at = 0
+        size = scanned = 0
         at = bisect_right(self._indexes, index, self._first)
         while at < len(self._indexes):
-            if size >= bytes_max or looked_at >= self.scanned_max:
+            if size >= bytes_max or scanned >= self.scanned_max:
                 return found, self._indexes[at - 1]
             changed = self._changed[at]
-            looked_at += len(changed)
+            scanned += len(changed)
             wanted = [each for each in changed if start <= each[0] and (before is None or each[0] < before)]
             if wanted:
                 size += sum(OVERHEAD_BYTES + len(key) + len(value or b"") for key, value in wanted)
@@ -80,7 +79,7 @@ class WatchHistory:
             at += 1
         return found, None
 
-    def _forget_oldest(self) -> None:
+    def _evict_oldest(self) -> None:
         while self.size_bytes > self.bytes_max:
             self.size_bytes -= self._sizes[self._first]
             self.horizon = self._indexes[self._first]

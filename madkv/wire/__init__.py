@@ -1,1 +1,5 @@
-"""Communication between processes: the AMP commands, their encoding, Raft's messages, and TLS."""
+"""AMP commands and their encodings, shared by clients and nodes. Connections and TLS are in `madkv.rpc`.
+
+Start with `commands`, the public declaration of every RPC. `boxes` and `codec` are the fast encoding of requests and
+responses, `peer` encodes Raft messages, and `two_phase` describes two-phase commit.
+"""

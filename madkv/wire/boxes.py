@@ -1,10 +1,10 @@
-"""Parses and writes AMP boxes: the same bytes as twisted.protocols.amp, at a fraction of its cost.
+"""Parses and serialises AMP boxes: byte-compatible with twisted.protocols.amp, at a fraction of its cost.
 
-A box is a sequence of fields, followed by a zero length. A field is a name (2-byte big-endian length, 1-255 bytes) and
-a value (2-byte length, 0-65,535 bytes). Tests compare this module with Twisted's own parser and serializer.
+A box is a sequence of fields, terminated by a zero length. A field is a name (2-byte big-endian length, 1-255 bytes)
+and a value (2-byte length, 0-65,535 bytes). Tests compare this module with Twisted's own parser and serialiser.
 
-A byte string over 65,535 bytes is a *blob*. It is sent as the fields `name`, `name.1`, `name.2` and so on; all of them
-except the last have the full length.
+A byte string over 65,535 bytes is a *blob*. It is sent in chunks, as the fields `name`, `name.1`, `name.2` and so on.
+Every chunk but the last has the maximum length.
 """
 
 from collections.abc import MutableSequence
@@ -30,10 +30,10 @@ _GREETINGS = (
     ),
     (b"GET ", "it looks like an HTTP request"),
     (b"POST ", "it looks like an HTTP request"),
-    (b"HTTP/", "it looks like an HTTP answer"),
+    (b"HTTP/", "it looks like an HTTP response"),
     (b"SSH-", "it looks like SSH"),
 )
-"""The first bytes of other protocols. The first two are enough to see that they are not the length of a name."""
+"""The opening bytes of other protocols. The first two bytes already rule out a valid name length."""
 _TLS_ALERT = b"\x15\x03"
 _NEEDS_TLS = (
     "it requires TLS, and this side has no certificate: run `madkv invite` on a machine of the store, or see --tls-ca; "
@@ -42,14 +42,14 @@ _NEEDS_TLS = (
 
 
 def parse_boxes(data: bytes, boxes: MutableSequence[Box], bytes_max: int = BOX_BYTES_MAX) -> int:
-    """Append every complete box at the start of `data` to `boxes`. Return the number of bytes that they take up.
+    """Append every complete box at the start of `data` to `boxes`. Return the number of bytes consumed.
 
     Raises ProtocolError as soon as the data cannot become a valid box of at most `bytes_max` bytes.
     """
     available = len(data)
     consumed = position = 0
     box: Box = {}
-    fields = 0  # counted here, because a repeated name does not add to the dict, but takes as long to parse
+    fields = 0  # counted separately: a repeated name does not grow the dict, but takes just as long to parse
     while True:
         if position + 2 > available:
             break
@@ -84,17 +84,17 @@ def parse_boxes(data: bytes, boxes: MutableSequence[Box], bytes_max: int = BOX_B
 
 
 def _other_protocol(data: bytes, name_length: int) -> str:
-    """Return a line about data of another protocol, or with a name that is too long."""
+    """Return the error message for data of another protocol, or for an overlong field name."""
     if data.startswith(_TLS_ALERT):
         return _NEEDS_TLS
-    whose = next((what for prefix, what in _GREETINGS if data.startswith(prefix)), "")
-    return f"not an AMP box: {whose or f'a field name of {name_length:,} bytes'}"
+    protocol = next((what for prefix, what in _GREETINGS if data.startswith(prefix)), "")
+    return f"not an AMP box: {protocol or f'a field name of {name_length:,} bytes'}"
 
 
 def next_field_end(data: bytes | bytearray) -> int:
-    """Return how many bytes of a partial box are needed before it is worth parsing again.
+    """Return the length that a partial box must reach before it is worth parsing again.
 
-    That is at most the present length if the box is complete, or if parsing would refuse it already.
+    The result is at most the current length if the box is complete or already invalid.
     """
     available = len(data)
     position = fields = 0
@@ -111,25 +111,25 @@ def next_field_end(data: bytes | bytearray) -> int:
 
 
 class Rest(bytearray):
-    """The beginning of a box whose end has not arrived. It is parsed again only when enough data has arrived."""
+    """The buffer for a partially received box. It is reparsed only once enough data has arrived."""
 
     __slots__ = ("_needed",)
 
     def keep(self, data: bytes) -> None:
-        """Begin with the data that parsing has left over."""
+        """Buffer the data left over from parsing."""
         self += data
         self._needed = next_field_end(self)
 
     def joined(self, data: bytes, bytes_max: int) -> bytes | None:
-        """Add data. If it is time to parse everything again, return all of it and become empty; otherwise return None.
+        """Append data. If it is worth reparsing, return the whole buffer and clear it; otherwise return None.
 
-        Data over `bytes_max` is always returned, since the parser has to refuse it.
+        A buffer over `bytes_max` is always returned, so that the parser rejects it.
         """
         self += data
         if len(self) < self._needed:
             return None
         if len(self) <= bytes_max:
-            # A long box has many fields. Parsing it after each new field would copy all earlier ones again.
+            # A long box has many fields, and reparsing after each would copy all the earlier ones again.
             self._needed = next_field_end(self)
             if len(self) < self._needed:
                 return None
@@ -148,32 +148,36 @@ def blob(name: bytes, value: bytes) -> bytes:
     """Encode a byte string of any length as one or more fields."""
     if len(value) <= AMP_VALUE_BYTES_MAX:
         return field(name, value)
-    return b"".join(field(piece_name, piece) for piece_name, piece in split_blob(name, value))
+    return b"".join(field(chunk_name, chunk) for chunk_name, chunk in split_blob(name, value))
 
 
 def split_blob(name: bytes, value: bytes) -> list[tuple[bytes, bytes]]:
-    """Divide `value` into the fields that carry it. Return their names and values."""
-    pieces = [(name, value[:AMP_VALUE_BYTES_MAX])]
+    """Split `value` into the fields that carry it. Return their names and values."""
+    chunks = [(name, value[:AMP_VALUE_BYTES_MAX])]
     for number, start in enumerate(range(AMP_VALUE_BYTES_MAX, len(value), AMP_VALUE_BYTES_MAX), 1):
-        pieces.append((b"%b.%d" % (name, number), value[start : start + AMP_VALUE_BYTES_MAX]))
-    return pieces
+        chunks.append((b"%b.%d" % (name, number), value[start : start + AMP_VALUE_BYTES_MAX]))
+    return chunks
 
 
 def join_blob(box: Box, name: bytes) -> bytes | None:
     """Return the byte string that `blob` encoded; None if there is no field of that name.
 
-    Raises InvalidArgument if a field before the last one is not full, because the rest of the value might be lost.
+    Raises InvalidArgument if any chunk but the last is short, because the rest of the value might be lost.
     """
     value = box.get(name)
     if value is None or len(value) < AMP_VALUE_BYTES_MAX:
         if name + b".1" in box:
-            raise InvalidArgument(f"the argument {name.decode()!r} is split wrongly: only the last piece may be short")
+            raise InvalidArgument(
+                f"the argument {name.decode()!r} is split incorrectly: only the last chunk may be short"
+            )
         return value
-    pieces = [value]
+    chunks = [value]
     number = 1
-    while (piece := box.get(b"%b.%d" % (name, number))) is not None:
-        if len(pieces[-1]) < AMP_VALUE_BYTES_MAX:
-            raise InvalidArgument(f"the argument {name.decode()!r} is split wrongly: only the last piece may be short")
-        pieces.append(piece)
+    while (chunk := box.get(b"%b.%d" % (name, number))) is not None:
+        if len(chunks[-1]) < AMP_VALUE_BYTES_MAX:
+            raise InvalidArgument(
+                f"the argument {name.decode()!r} is split incorrectly: only the last chunk may be short"
+            )
+        chunks.append(chunk)
         number += 1
-    return b"".join(pieces)
+    return b"".join(chunks)

@@ -1,7 +1,7 @@
-"""The encoding of a watch and of its answers: whole log entries, each with its changes in order.
+"""The encoding of Watch requests and responses. A response holds whole log entries, each with its changes in order.
 
-An entry begins with its index (8 bytes) and the number of its changes (4). Each change has the lengths of its key (2)
-and value (4), the key, and the value. The length 2**32 - 1 means that the key was deleted. Numbers are big-endian.
+An entry starts with its index (8 bytes) and change count (4). Each change consists of the key length (2), the value
+length (4), the key and the value. A value length of 2**32 - 1 marks a deletion. Numbers are big-endian.
 """
 
 import struct
@@ -19,7 +19,7 @@ Entry = tuple[int, list[Change]]
 
 POSITION_BYTES_MAX = 64
 OVERHEAD_BYTES = 18
-"""The most that a change takes in addition to its key and value."""
+"""The maximum encoded size of a change, excluding its key and value."""
 _ENTRY = struct.Struct(">QI")
 _CHANGE = struct.Struct(">HI")
 _DELETED = 2**32 - 1
@@ -53,23 +53,23 @@ def decode_changes(data: bytes) -> list[Entry]:
                 changes.append((data[key_at:value_at], None if value_bytes == _DELETED else data[value_at:at]))
             entries.append((index, changes))
     except struct.error:
-        raise ProtocolError("a list of changes is cut short") from None
+        raise ProtocolError("a list of changes is truncated") from None
     if at != end:
-        raise ProtocolError("a list of changes is cut short")
+        raise ProtocolError("a list of changes is truncated")
     return entries
 
 
 class WatchRange:
-    """The arguments of Watch: it returns changes with start <= key < before that were made after a position."""
+    """The arguments of Watch, which returns the changes with start <= key < before since a position."""
 
     __slots__ = ("after", "before", "seconds", "start")
 
     def __init__(self, start: bytes, before: bytes | None, after: bytes | None = None, seconds: int = 0) -> None:
         self.start = start
         self.before = before
-        """None means that the range has no end."""
+        """The exclusive upper bound; None if unbounded."""
         self.after = after
-        """The position; None in the first call."""
+        """The position; None in the first request."""
         self.seconds = seconds
         """How long the server waits for a change."""
 
@@ -85,7 +85,7 @@ class WatchRange:
 
 
 def take_watch(box: Box) -> WatchRange:
-    """Decode and check the arguments of Watch. Raises InvalidArgument."""
+    """Decode and validate the arguments of Watch. Raises InvalidArgument."""
     start, before, after = codec.take_bytes(box, b"start"), box.get(b"before"), box.get(b"after")
     longest = max(len(start), len(before or b""))
     if longest > BOUND_BYTES_MAX:

@@ -1,8 +1,8 @@
-"""The fast encoding of calls and answers, for both sides. `madkv.wire.commands` declares the same calls for Twisted.
+"""The fast encoding of requests and responses. `madkv.wire.commands` declares the same commands for Twisted.
 
-To build a call, encode its fields with `field`, `blob` and similar functions, and pass them to `request`. Servers read
-arguments with the `take_` functions, which raise InvalidArgument with one line that a user can act on. Clients use
-those for answers, which raise ProtocolError.
+To build a request, encode its fields with `field`, `blob` and similar functions, and pass them to `request`. Servers
+read arguments with the `take_` functions, which raise InvalidArgument with an actionable one-line message. Their
+counterparts for responses, used by clients, raise ProtocolError.
 """
 
 import struct
@@ -33,9 +33,9 @@ if TYPE_CHECKING:
 
 PROTOCOL_VERSION = 1
 WRITES_VERSION, TURN_VERSION, ADD_VERSION = 3, 4, 5
-"""Values of the field `writes` in the answer to Hello. With WRITES_VERSION, the server supports Write and Read. With
-TURN_VERSION, it also supports Turn, and with ADD_VERSION, counters and keys that expire. Servers of the first release
-have no such field, and support none of these."""
+"""Values of the `writes` field in the Hello response. WRITES_VERSION adds Write and Read, TURN_VERSION adds Turn, and
+ADD_VERSION adds counters and keys with a TTL. Servers of the first release omit the field, and support none of these.
+"""
 
 HELLO = b"Hello"
 OPEN_SESSION = b"OpenSession"
@@ -69,12 +69,12 @@ KNOWN_LEVEL = b"KnownLevel"
 INTRODUCE = b"Introduce"
 RAFT = b"Raft"
 NEWS = b"News"
-"""What a server tells clients without a call."""
+"""An unsolicited message that a server pushes to its clients."""
 WRITES = (PUT, SWAP, DELETE, ADD, PUT_FOR, WRITE)
 _SINGLE = {writes.PUT: PUT, writes.SWAP: SWAP, writes.DELETE: DELETE}
 
 UNHANDLED = b"UNHANDLED"
-"""AMP's own code for a command that the other side does not know."""
+"""AMP's own error code for an unknown command."""
 
 Pair = tuple[bytes, bytes]
 
@@ -86,18 +86,18 @@ _PAIR_LENGTHS = struct.Struct(">HI")
 _DESCRIPTION_BYTES_MAX = AMP_VALUE_BYTES_MAX // 64
 
 
-# --- Requests -------------------------------------------------------------------------------------------------------
+# --- Requests ---------------------------------------------------------------------------------------------------------
 
 
 def request(tag: int, command: bytes, fields: bytes) -> bytes:
-    """Encode a call as one box. `fields` are already encoded."""
+    """Encode a request as one box. `fields` are already encoded."""
     digits = b"%d" % tag
     sizes = len(digits), digits, len(command) >> 8, len(command) & 255, command, fields
     return b"\0\4_ask\0%c%b\0\x08_command%c%c%b%b\0\0" % sizes
 
 
 def unanswered(command: bytes, fields: bytes) -> bytes:
-    """Encode a call that gets no answer. `fields` are already encoded."""
+    """Encode a one-way message, which has no response. `fields` are already encoded."""
     return field(b"_command", command) + fields + _END
 
 
@@ -107,9 +107,9 @@ def integer(name: bytes, value: int) -> bytes:
 
 
 def fields(**values: "Any") -> bytes:
-    """Encode the fields of a call or an answer that is rarely used, each by the type of its value.
+    """Encode the fields of an infrequent request or response, each according to its value's type.
 
-    A tuple of integers is encoded with commas, and an object by its method `encode`. None stands for no field.
+    A tuple of integers is joined with commas, and an object is encoded by its `encode` method. None omits the field.
     """
     encoded = b""
     for name, value in values.items():
@@ -130,7 +130,7 @@ def session_fields(session: int, sequence: int, floor: int) -> bytes:
 
 
 def single_write(session: int, floor: int, write: writes.Write) -> tuple[bytes, bytes]:
-    """Return the command and the fields of a write for a server of the first version, which does not support Write."""
+    """Return the command and fields of a write for a first-release server, which does not support Write."""
     kind, sequence, key, value = write
     fields = field(b"key", key) + session_fields(session, sequence, floor)
     return _SINGLE[kind], fields if kind == writes.DELETE else fields + blob(b"value", value)
@@ -145,7 +145,7 @@ def take_bytes(box: Box, name: bytes) -> bytes:
 
 
 def take_text(box: Box, name: bytes) -> str:
-    """Return the value of a required field with text. Raises InvalidArgument."""
+    """Return the value of a required text field. Raises InvalidArgument."""
     try:
         return take_bytes(box, name).decode()
     except UnicodeDecodeError:
@@ -169,7 +169,7 @@ def take_integer(box: Box, name: bytes) -> int:
 
 
 def take_ports(box: Box, name: bytes) -> tuple[int, ...]:
-    """Return the TCP ports in a required field, which has at least one; 0 means that there is no port."""
+    """Return the non-empty list of TCP ports in a required field. Port 0 means no port."""
     numbers = take_bytes(box, name).split(b",")
     if not all(number.isdigit() and len(number) <= 5 and int(number) < 65_536 for number in numbers):
         raise InvalidArgument(f"the argument {name.decode()!r} is not a list of ports")
@@ -182,7 +182,7 @@ def take_session(box: Box) -> tuple[int, int, int]:
         if b"sequence" in box or b"floor" in box:
             raise InvalidArgument("'sequence' and 'floor' need 'session'")
         return 0, 0, 0
-    session, sequence, floor = [  # faster than a call of take_integer for each one
+    session, sequence, floor = [  # faster than calling take_integer for each
         int(digits) if (digits := box.get(name, b"")).isdigit() and len(digits) < 19 else take_integer(box, name)
         for name in (b"session", b"sequence", b"floor")
     ]
@@ -191,35 +191,35 @@ def take_session(box: Box) -> tuple[int, int, int]:
     return session, sequence, floor
 
 
-# --- Answers --------------------------------------------------------------------------------------------------------
+# --- Responses --------------------------------------------------------------------------------------------------------
 
 
 def answer(tag: bytes, fields: bytes) -> bytes:
-    """Encode the answer to the call with this tag. `fields` are already encoded."""
+    """Encode the response to the request with this tag. `fields` are already encoded."""
     return field(ANSWER, tag) + fields + _END
 
 
 def answer_value(tag: bytes, value: bytes | None) -> bytes:
-    """Encode the answer to Get or Swap. None means that there is no value."""
+    """Encode the response to Get or Swap. None means that there is no value."""
     return answer(tag, b"") if value is None else answer_blob(tag, b"value", value)
 
 
 def answer_blob(tag: bytes, name: bytes, value: bytes) -> bytes:
-    """Encode an answer that has only one blob."""
+    """Encode a response that consists of one blob."""
     if len(value) > AMP_VALUE_BYTES_MAX:
         return answer(tag, blob(name, value))
-    # This returns the same bytes in one step, because most answers are this short.
+    # Fast path that produces the same bytes in one step: most responses are this short.
     sizes = len(tag) >> 8, len(tag) & 255, tag, len(name), name, len(value) >> 8, len(value) & 255, value
     return b"\0\7_answer%c%c%b\0%c%b%c%c%b\0\0" % sizes
 
 
 def answer_found(tag: bytes, found: bool) -> bytes:
-    """Encode the answer to Put or Delete."""
+    """Encode the response to Put or Delete."""
     return field(ANSWER, tag) + (_TRUE if found else _FALSE)
 
 
 def answer_error(tag: bytes, error: MadKVError) -> bytes:
-    """Encode an error as the answer. If it names the leader or the map's epoch, add that for the client."""
+    """Encode an error response, including the error's leader hint or map epoch, if it has one."""
     hint = b""
     if isinstance(error, NotLeader) and error.leader is not None:
         hint = integer(b"leader", error.leader)
@@ -229,15 +229,15 @@ def answer_error(tag: bytes, error: MadKVError) -> bytes:
 
 
 def answer_error_code(tag: bytes, code: bytes, description: str, fields: bytes = b"") -> bytes:
-    """Encode an answer with this error code, such as AMP's own UNHANDLED. `fields` are already encoded."""
+    """Encode a response with this error code, such as AMP's own UNHANDLED. `fields` are already encoded."""
     text = description.encode()[:_DESCRIPTION_BYTES_MAX]
     return field(ERROR, tag) + field(ERROR_CODE, code) + field(ERROR_DESCRIPTION, text) + fields + _END
 
 
 def raise_if_error(box: Box | Exception, command: bytes) -> Box:
-    """Return the answer to `command`, or raise the error in it. If there is no answer, raise the reason.
+    """Return the response to `command`, or raise the error in it. If `box` is an exception, raise that.
 
-    Raises ProtocolError if `command` cannot have this error.
+    Raises ProtocolError if the error is not valid for `command`.
     """
     if isinstance(box, Exception):
         raise box
@@ -256,7 +256,7 @@ def raise_if_error(box: Box | Exception, command: bytes) -> Box:
 
 
 def _of_answer(take: "Callable[[Box, bytes], T]") -> "Callable[[Box, bytes], T]":
-    """Return the same function for fields of answers. It raises ProtocolError."""
+    """Return the variant of `take` for response fields, which raises ProtocolError."""
 
     def take_from_answer(box: Box, name: bytes) -> "T":
         try:
@@ -272,7 +272,7 @@ take_answer_blob, _take_optional_blob = _of_answer(take_blob), _of_answer(join_b
 
 
 def take_boot(box: Box) -> bytes:
-    """Return the server's boot from its answer to Hello. Raises VersionMismatch for another protocol version."""
+    """Return the server's boot id from its Hello response. Raises VersionMismatch for another protocol version."""
     version = take_answer_integer(box, b"version")
     if version != PROTOCOL_VERSION:
         raise VersionMismatch(f"this client speaks version {PROTOCOL_VERSION}, the server version {version}")
@@ -280,17 +280,17 @@ def take_boot(box: Box) -> bytes:
 
 
 def take_writes_version(hello: Box) -> int:
-    """Return the field `writes` from a server's answer to Hello; 0 without this field."""
+    """Return the `writes` field of a server's Hello response; 0 if it is absent."""
     return take_answer_integer(hello, b"writes") if b"writes" in hello else 0
 
 
 def hello_fields(to: str = "") -> bytes:
-    """Return the arguments of Hello. `to` is the group that should answer, if a port may have nodes of several."""
+    """Return the arguments of Hello. `to` selects the group on a port that may be shared by several nodes."""
     return integer(b"version", PROTOCOL_VERSION) + (field(b"to", to.encode()) if to else b"")
 
 
 def take_managers(hello: Box) -> list[Address]:
-    """Return the addresses of managers in an answer to Hello: those that have moved or, from a server, all of them."""
+    """Return the manager addresses in a Hello response: those that have moved or, from a server, all of them."""
     text = hello.get(b"managers")
     try:
         return parse_addresses(text.decode()) if text else []
@@ -299,7 +299,7 @@ def take_managers(hello: Box) -> list[Address]:
 
 
 def take_found(box: Box) -> bool:
-    """Return the result of Put or Delete from its answer."""
+    """Return the result of Put or Delete from its response."""
     found = take_answer_field(box, b"found")
     if found not in (b"True", b"False"):
         raise ProtocolError(f"an answer has 'found' = {found[:20]!r}, which is neither True nor False")
@@ -307,25 +307,25 @@ def take_found(box: Box) -> bool:
 
 
 def take_single(kind: int, box: Box) -> bool | bytes | None:
-    """Return the outcome of a `single_write` of this kind from its answer."""
+    """Return the outcome of a `single_write` of this kind from its response."""
     return take_value(box) if kind == writes.SWAP else take_found(box)
 
 
 def take_value(box: Box) -> bytes | None:
-    """Return the value from the answer to Swap or Get; None if there is none."""
+    """Return the value in a Swap or Get response; None if there is none."""
     return _take_optional_blob(box, b"value")
 
 
 def take_page(box: Box) -> tuple[list[Pair], bytes | None]:
-    """Return the pairs from the answer to Scan, and the cursor for the next page; None if this is the last one."""
+    """Return the pairs in a Scan response, and the cursor for the next page (None after the last page)."""
     return decode_pairs(take_answer_blob(box, b"pairs")), box.get(b"cursor")
 
 
-# --- Pairs ----------------------------------------------------------------------------------------------------------
+# --- Pairs ------------------------------------------------------------------------------------------------------------
 
 
 def encode_pairs(pairs: list[Pair]) -> bytes:
-    """Encode pairs. For each: the lengths of key (2 bytes) and value (4 bytes), both big-endian; the key; the value."""
+    """Encode pairs, each as key length (2 bytes), value length (4 bytes), key and value. Lengths are big-endian."""
     lengths = _PAIR_LENGTHS.pack
     parts: list[bytes] = []
     for key, value in pairs:
@@ -340,12 +340,12 @@ def decode_pairs(data: bytes) -> list[Pair]:
     unpack = _PAIR_LENGTHS.unpack_from
     while position < end:
         if position + 6 > end:
-            raise ProtocolError("a list of pairs is cut short")
+            raise ProtocolError("a list of pairs is truncated")
         key_length, value_length = unpack(data, position)
         key_end = position + 6 + key_length
         value_end = key_end + value_length
         if value_end > end:
-            raise ProtocolError("a list of pairs is cut short")
+            raise ProtocolError("a list of pairs is truncated")
         pairs.append((data[position + 6 : key_end], data[key_end:value_end]))
         position = value_end
     return pairs

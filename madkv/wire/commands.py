@@ -1,15 +1,14 @@
 """The public AMP commands. To call a server, a script needs only these and `twisted.protocols.amp`.
 
-A write may have the arguments `session`, `sequence` and `floor`, as those of MadKV's own clients do. Then it takes
-effect exactly once, even if the client retries it. Without them, a write is executed each time it arrives. If the
-connection breaks before the answer, the caller cannot know whether the write took effect, and a retry may take effect
-twice.
+A write may carry the arguments `session`, `sequence` and `floor`, as MadKV's own clients do. It then takes effect
+exactly once, even if retried. Without them, a write executes each time it arrives: if the connection breaks before the
+response, the caller cannot know whether it took effect, and a retry may apply it twice.
 
-With TLS, only an operator's certificate may call ReplaceDisk, Move, Join, Remove, Backup, TransferLeader and
-RaiseLevel. Others get Rejected.
+With TLS, ReplaceDisk, Move, Join, Remove, Backup, TransferLeader and RaiseLevel require an operator certificate, and
+fail with Rejected otherwise.
 
-Each command declares its arguments and, after an arrow, the fields of its answer. A field without a type is a String.
-One that ends with `?` may be absent, and is None then.
+Each command declares its arguments and, after an arrow, its response fields. A field without a type is a String. A
+field that ends with `?` is optional, and is None when absent.
 """
 
 from typing import Any
@@ -81,13 +80,13 @@ _WRITE_REFUSALS = errors.UnknownSession, errors.StaleCall
 
 
 def _call(declared: str, *refusals: type[errors.MadKVError]) -> tuple[_Arguments, _Arguments, _Errors]:
-    """Return the arguments, the response and the errors of a command: `refusals`, and those that all commands have."""
+    """Return a command's arguments, response and errors: `refusals`, plus the errors common to all commands."""
     arguments, response = map(_fields, declared.split("->"))
     return arguments, response, {error: error.code for error in (*_REFUSALS, *refusals)}
 
 
 def _fields(declared: str) -> _Arguments:
-    """Return fields of which each is declared as `name: Type`, or `name` for a String. A `?` marks optional ones."""
+    """Parse field declarations of the form `name: Type`, or `name` for a String. A `?` marks an optional field."""
     found: _Arguments = []
     for each in filter(None, map(str.strip, declared.split(","))):
         name, _, kind = each.removesuffix("?").partition(": ")
@@ -96,15 +95,15 @@ def _fields(declared: str) -> _Arguments:
 
 
 class Hello(amp.Command):
-    """Agree on the protocol version. MadKV's clients call this first. A script can omit it.
+    """Negotiate the protocol version. MadKV's clients send this first, but a script can omit it.
 
-    `boot` is a new id at each start of a server that keeps its pairs in memory: if it changes, the pairs are lost. For
-    nodes with a disk it is empty. `role` is `solo` (a server without managers), `server` or `manager`. `cluster` is the
-    cluster's id, or empty if there is none or it is not known yet.
+    `boot` identifies one run of an in-memory server: if it changes, the pairs are lost. It is empty for nodes with a
+    disk. `role` is `solo` (a server without managers), `server` or `manager`. `cluster` is the cluster id, or empty if
+    there is none or it is not known yet.
 
-    `writes` is absent if the server does not support Write and Read. It is at least 4 if the server also supports Turn.
-    `managers` has the new addresses of managers that have moved, separated by commas. With `news`, the server may send
-    the command News later.
+    `writes` is absent if the server does not support Write and Read, and at least 4 if it also supports Turn.
+    `managers` lists the new addresses of managers that have moved, separated by commas. With `news`, the server may
+    later push News.
     """
 
     arguments, response, errors = _call(
@@ -115,13 +114,13 @@ class Hello(amp.Command):
 
 
 class OpenSession(amp.Command):
-    """Open a session for a client, whose id is 16 random bytes. The same id gets the same session again."""
+    """Open a session for a client, whose id is 16 random bytes. Idempotent: the same id yields the same session."""
 
     arguments, response, errors = _call("client_id -> session: Integer")
 
 
 class CloseSession(amp.Command):
-    """Close a session and delete its recorded answers. Later calls in it are refused."""
+    """Close a session and delete its recorded outcomes. Later requests in it are rejected."""
 
     arguments, response, errors = _call("session: Integer ->")
 
@@ -145,11 +144,11 @@ class Delete(amp.Command):
 
 
 class Add(amp.Command):
-    """Add an integer to that in a key, and return the new one. An absent key counts as 0.
+    """Add an integer to a counter, and return the new value. A missing key counts as 0.
 
-    The value is text, such as `-5`, so that Get and Put work with it. If the old value is something else, or the new
-    one does not fit into 64 bits, the answer is InvalidArgument, and nothing changes. If this call creates the key, the
-    key expires after `seconds`; without that, it never does.
+    The value is stored as text, such as `-5`, so that Get and Put work with it. If the old value is not an integer, or
+    the new one does not fit in 64 bits, the request fails with InvalidArgument and changes nothing. If the request
+    creates the key, `seconds` is its TTL; without `seconds`, it never expires.
     """
 
     arguments, response, errors = _call(
@@ -158,9 +157,9 @@ class Add(amp.Command):
 
 
 class PutFor(amp.Command):
-    """Set the value of a key that expires after `seconds`. `found` says whether the key existed.
+    """Set the value of a key with a TTL of `seconds`. `found` says whether the key existed.
 
-    Each further write to the key except Add takes the new value for good, or starts a new time.
+    Any later write to the key, except Add, clears the TTL or sets a new one.
     """
 
     arguments, response, errors = _call(
@@ -169,28 +168,27 @@ class PutFor(amp.Command):
 
 
 class Write(amp.Command):
-    """Make several writes of one session. They take effect in their order, each exactly once.
+    """Execute a batch of writes from one session. They take effect in order, each exactly once.
 
     `madkv.wire.writes` describes the encoding of `writes`, and `madkv.wire.outcomes` that of `outcomes`, which has one
-    outcome for each write. If the whole call is answered with an error, this applies to all writes. The field `writes`
-    in the answer to Hello says whether a server supports this command, and also transactions, leases and range deletes
-    (`madkv.wire.transactions`). It is at least 5 if the server also supports counters
-    and keys that expire.
+    outcome per write. An error response applies to all writes. The `writes` field of the Hello response says whether a
+    server supports this command, and with it transactions, leases and range deletes (`madkv.wire.transactions`). It is
+    at least 5 if the server also supports counters and keys with a TTL.
 
-    If an outcome is ASK_AGAIN, send this write again at once to get its outcome. With `unexecuted`, this call has
-    executed none of these writes. `turns` names the turns (see Turn) in which transactions are made, as SEQUENCE:TURN,
-    separated by commas.
+    If an outcome is ASK_AGAIN, resend that write immediately to obtain its outcome. `unexecuted` means that this
+    request executed none of those writes. `turns` lists the turns (see Turn) in which transactions run, as
+    comma-separated SEQUENCE:TURN.
     """
 
     arguments, response, errors = _call("writes: Blob, turns? -> outcomes: Blob, unexecuted: Boolean?")
 
 
 class Settle(amp.Command):
-    """Make up to 1,000 steps that end transactions across partitions.
+    """Execute up to 1,000 steps that resolve cross-partition transactions.
 
-    `madkv.wire.two_phase` describes the encoding of `steps`. `answers` has a byte for each: for ASK, 1 if the
-    transaction has committed. All others are 0. Repeating a step does nothing. Without any steps, the answer says that
-    the group can take part in such transactions.
+    `madkv.wire.two_phase` describes the encoding of `steps`. `answers` has one byte per step: 1 for a QUERY_STATUS
+    whose transaction has committed, and otherwise 0. Steps are idempotent. An empty request succeeds if the group
+    supports two-phase commit.
     """
 
     arguments, response, errors = _call("steps: Blob -> answers", errors.Rejected)
@@ -199,7 +197,7 @@ class Settle(amp.Command):
 class Get(amp.Command):
     """Return the value of a key; None if it does not exist.
 
-    With `unchecked`, the server does not ask its group whether it still leads. Then the value may be old.
+    With `unchecked`, the server does not confirm its leadership, so the value may be stale.
     """
 
     arguments, response, errors = _call("key, unchecked: Boolean? -> value: Blob?")
@@ -209,26 +207,26 @@ class Read(amp.Command):
     """Return the values of up to 64 keys of one partition, as of one point in time.
 
     `madkv.wire.keys` describes the encoding of `keys`, and `madkv.wire.outcomes` that of `outcomes`: for each key, its
-    value, None or an error. After 1 MiB of values or 5 ms, the other outcomes are ASK_AGAIN.
+    value, None or an error. After 1 MiB of values or 5 ms, the remaining outcomes are ASK_AGAIN.
 
-    With `positioned`, the answer has the `position` of this point in time, for Watch.
+    With `positioned`, the response includes the `position` of this point in time, for Watch.
     """
 
     arguments, response, errors = _call("keys: Blob, positioned: Boolean? -> outcomes: Blob, position?")
 
 
 class Turn(amp.Command):
-    """Return the values of keys as Read does, at a moment when the server keeps other writes to `ranges` waiting.
+    """Return the values of keys as Read does, while the server defers other writes to `ranges`.
 
-    A client makes this call after a transaction had a conflict, and then tries again. `ranges` has 1 to 16 pairs
-    (start, before), which stand for all keys with start <= key < before. `turn` is a number that the client chooses,
-    new for each transaction on this connection. The turn ends when the transaction arrives whose Write names it in
-    `turns`, or after 0.25 s. To end it earlier, make this call with `turn` alone. Parts of a transaction across
-    partitions do not end the turn.
+    A client sends this before retrying a transaction that had a conflict. `ranges` has 1 to 16 pairs (start, before),
+    each covering the keys with start <= key < before. `turn` is a number chosen by the client, unique to the
+    transaction on this connection. The turn is released when a Write names it in `turns`, or after 0.25 s. To release
+    it earlier, send this command with `turn` alone. The PREPARE and COMMIT of a cross-partition transaction do not
+    release it.
 
-    If the answer has no `outcomes`, the turn has not begun after a second: make the same call again. The values may be
-    old, or belong to writes that fail later, so let the transaction check them. A server supports this command if
-    `writes` in its answer to Hello is at least 4.
+    A response without `outcomes` means that the turn has not started within a second: repeat the request. The values
+    may be stale, or come from writes that later fail, so the transaction must validate them. A server supports this
+    command if `writes` in its Hello response is at least 4.
     """
 
     arguments, response, errors = _call("turn: Integer, keys: Blob?, ranges: Pairs? -> outcomes: Blob?")
@@ -237,15 +235,15 @@ class Turn(amp.Command):
 class Scan(amp.Command):
     """Return the pairs with start <= key <= end in key order, a page at a time.
 
-    Make the first call without `cursor`. If the answer has a cursor, there are more pages: make the same call with this
-    cursor, on the same connection.
+    Send the first request without `cursor`. If the response has a cursor, there are more pages: repeat the request with
+    that cursor, on the same connection.
 
-    All pages of a server without managers show one point in time. If the server no longer keeps this state, the answer
-    is ScanExpired: start again without a cursor.
+    On a server without managers, all pages come from one read view. If the server has closed the view, the request
+    fails with ScanExpired: start again without a cursor.
 
-    In a cluster, each page shows its own point in time. Watch returns what was changed after its `position`. A server
-    returns pairs only up to the end of its group's range. If that is before `end`, the last page has this key as
-    `until`: ask the group that owns it for the rest.
+    In a cluster, each page is a separate read, and Watch returns the changes since its `position`. A server returns
+    pairs only up to the end of its group's range. If that is before `end`, the last page reports it as `until`: request
+    the rest from the group that owns that key.
     """
 
     arguments, response, errors = _call(
@@ -254,11 +252,11 @@ class Scan(amp.Command):
 
 
 class Page(amp.Command):
-    """Return at most `limit` pairs with start <= key < before, in key order, or with `reverse` from the last one back.
+    """Return at most `limit` pairs with start <= key < before, in ascending key order, or descending with `reverse`.
 
-    Without `before`, the range has no end. If the answer has `rest`, there may be more pairs: make the same call with
-    `rest` as `start`, or with `reverse`, as `before`. In a cluster, ask the group that owns the keys there. Each page
-    is a linearizable read of its own. It shows the state of its group after the log entry `index`.
+    Without `before`, the range is unbounded. If the response has `rest`, there may be more pairs: repeat the request
+    with `rest` as `start`, or with `reverse`, as `before`. In a cluster, send it to the group that owns those keys.
+    Each page is a separate linearizable read, and shows its group's state after the log entry `index`.
     """
 
     arguments, response, errors = _call(
@@ -267,23 +265,23 @@ class Page(amp.Command):
 
 
 class Watch(amp.Command):
-    """Return the changes of keys with start <= key < before, in the order in which they took effect.
+    """Return the changes to keys with start <= key < before, in the order in which they took effect.
 
-    Without `before`, the range has no end. Make the first call without `after`. Each answer has a `position`: pass it
-    as `after` in the next call, to the same server or another one of its group. So no change is missed. The server
+    Without `before`, the range is unbounded. Send the first request without `after`. Each response has a `position`:
+    pass it as `after` in the next request, to any server of the same group, so that no change is missed. The server
     waits up to `seconds` (0 to 10) for a change.
 
-    If an answer is `fresh`, it has no changes: it is the first one, or the server no longer keeps all changes since
-    `after`. Read the current pairs with Page, and continue from `position`. Skip the changes that a page has already
-    shown: those of entries up to its `index`.
+    A `fresh` response has no changes: either it is the first one, or the server's history no longer reaches back to
+    `after`. Read the current pairs with Page, and continue from `position`. Skip the changes of entries up to a page's
+    `index`, which the page already reflects.
 
-    If the answer has `more`, the server has not looked at all changes yet: make the next call at once. Otherwise, the
-    answer has all changes that took effect before the call.
+    If the response has `more`, the server has not scanned all changes yet: send the next request immediately. Otherwise
+    it has all changes that took effect before the request.
 
-    With `after` and without `seconds`, the server does not wait for a change. But if a transaction across partitions is
-    about to change the range, the server waits for its end, or answers Busy after a second.
+    With `after` and without `seconds`, the server does not wait for a change. But if a prepared cross-partition
+    transaction will write to the range, the server waits until it is resolved, or responds with Busy after a second.
 
-    In a cluster, a server returns only changes of its own group. Ask each group that owns keys of the range.
+    In a cluster, a server returns only its own group's changes. Query every group that owns keys in the range.
     """
 
     arguments, response, errors = _call(
@@ -304,16 +302,16 @@ class GetMap(amp.Command):
 
 
 class Register(amp.Command):
-    """For managers: register a server, and return which keys it owns. Servers repeat this call regularly.
+    """For managers: register a server, and return the keys that it owns. Servers repeat this request periodically.
 
-    `cluster` is empty if the server's disk is. `has_vote` says whether the server has a vote in its group, as far as it
-    knows. `first` is the group's first configuration; it is absent until all replicas have registered. The voters of
-    `wanted` are those that the group should have now, and `left` has the numbers of those that must not be members any
-    more. `addresses` has NODE=HOST:PORT, separated by commas, for the
-    other replicas of the group, with their p2p ports, and for managers that have moved.
+    `cluster` is empty if the server's disk is empty. `has_vote` says whether the server believes itself a voter of its
+    group. `first` is the group's initial configuration, absent until all replicas have registered. `wanted` is the
+    target configuration, and `left` lists the replica numbers that must no longer be members. `addresses` has
+    comma-separated NODE=HOST:PORT for the group's other replicas, with their p2p ports, and for managers that have
+    moved.
 
-    A server that `leads` its group also learns whether clients can find it. If it does not answer at the address that
-    clients know, `missed` has this address, and `found` the numbers of the other replicas that do answer at theirs.
+    A server that `leads` its group also learns whether clients can reach it. If it does not respond at its advertised
+    address, `missed` holds that address, and `found` lists the other replicas that do respond at theirs.
     """
 
     arguments, response, errors = _call(
@@ -326,27 +324,27 @@ class Register(amp.Command):
 
 
 class ReplaceDisk(amp.Command):
-    """For managers: give up the lost disk of a node. The next empty disk that the node starts with replaces it."""
+    """For managers: declare a node's disk lost. The next empty disk that the node starts with replaces it."""
 
     arguments, response, errors = _call("node ->", errors.Rejected)
 
 
 class Move(amp.Command):
-    """For managers: change the addresses at which clients find these nodes.
+    """For managers: change the addresses at which clients reach these nodes.
 
-    `nodes` has NODE=HOST:PORT for each, separated by commas. The answer is Rejected if a node does not answer at its
-    new address.
+    `nodes` has comma-separated NODE=HOST:PORT. The request fails with Rejected if a node does not respond at its new
+    address.
     """
 
     arguments, response, errors = _call("nodes ->", errors.Rejected)
 
 
 class Join(amp.Command):
-    """For managers: let a machine with an empty disk join the cluster.
+    """For managers: add a machine with an empty disk to the cluster. Idempotent.
 
-    `disk` has 16 random bytes that the machine keeps, and `address` is for all of its nodes. It has to accept
-    connections there, but must not answer yet. The answer has the number of its nodes, the number of partitions, and
-    what the first managers were, encoded as in `madkv.raft.configuration`. A repeated call gets the same answer.
+    `disk` is 16 random bytes that the machine stores, and `address` is shared by all its nodes. The machine must accept
+    connections there, but must not respond yet. The response has the replica number of its nodes, the number of
+    partitions, and the managers' initial configuration, encoded as in `madkv.raft.configuration`.
     """
 
     arguments, response, errors = _call(
@@ -355,40 +353,40 @@ class Join(amp.Command):
 
 
 class Certify(amp.Command):
-    """For the machine that has made an invitation: let a newcomer in.
+    """For the machine that issued an invitation: enrol a joining machine or client.
 
-    The newcomer shows a certificate that it has signed itself, and can make no other call. `password` is that of the
-    invitation. The answer has a certificate for the newcomer's key, or for a `machine`, the key of the store's CA.
+    The caller presents a self-signed certificate, which permits no other request. `password` is the invitation's
+    password. The response has a certificate for the caller's key or, for a `machine`, the key of the store's CA.
     """
 
     arguments, response, errors = _call("password, machine: Boolean -> pem", errors.Rejected)
 
 
 class Remove(amp.Command):
-    """For managers: let a machine leave the cluster for good. `disk` is that of any of its nodes.
+    """For managers: permanently remove a machine from the cluster. `disk` is the disk id of any of its nodes.
 
-    The answer comes when it is decided. Then the leaders of all groups change their members. A repeated call gets the
-    same answer.
+    The response is sent once the removal is committed. The leaders of all groups then change their membership.
+    Idempotent.
     """
 
     arguments, response, errors = _call("disk ->", errors.Rejected)
 
 
 class Backup(amp.Command):
-    """For the leader of a partition in a cluster: return all pairs of its group, as of one point in time, in pages.
+    """For a partition's leader in a cluster: return all of its group's pairs as of one point in time, in pages.
 
-    Make the first call without `cursor`. Its answer also describes the point in time: the last applied log entry
+    Send the first request without `cursor`. Its response also describes the read view: the last applied log entry
     (`index` and `term`), the name of the `group`, and its ranges (`ownership`, encoded as in `madkv.ranges`). `token`
-    is the highest token that the group has given; it is absent if there is none. The backup has all writes that were
-    acknowledged before this call, except keys that are bound to leases.
+    is the highest fencing token that the group has issued, if any. The backup contains all writes acknowledged before
+    this request, except keys attached to leases.
 
-    If an answer has a cursor, there are more pages: ask for the next one with this cursor, on the same connection. A
-    cursor is valid once. ScanExpired means that the server no longer keeps this state: begin again. Busy means that
-    there are too many backups.
+    If a response has a cursor, there are more pages: request the next one with that cursor, on the same connection. A
+    cursor is valid once. ScanExpired means that the server has closed the view: start again. Busy means that there are
+    too many backups.
 
-    To read several groups as of one point in time, make the first call to each with `waits`. Then the answer has no
-    pairs yet, and Watch tells whether anything was changed after its `position`. The same call with a cursor keeps the
-    state for a later page. A first call with `waits` drops the states that the server keeps for this connection.
+    To read several groups as of one point in time, send the first request to each with `waits`. The response then has
+    no pairs yet, and Watch reveals whether anything has changed since its `position`. With a cursor, `waits` keeps the
+    view open for a later page. Without one, it closes the views that the server holds for this connection.
     """
 
     arguments, response, errors = _call(
@@ -402,18 +400,18 @@ class Backup(amp.Command):
 class TransferLeader(amp.Command):
     """For the leader of any group: transfer the leadership to the replica with this number.
 
-    The answer comes when that replica leads, and has its term. The answer is Rejected if the replica is not a member,
-    is behind, or has not become the leader in time.
+    The response is sent once that replica is the leader, and has its term. The request fails with Rejected if the
+    replica is not a member, is lagging, or is not elected in time.
     """
 
     arguments, response, errors = _call("replica: Integer -> term: Integer", errors.Rejected)
 
 
 class RaiseLevel(amp.Command):
-    """For the leader of any group: raise the group to this format level, if it has a lower one.
+    """For the leader of any group: raise the group to this format level, if its level is lower.
 
-    The answer has the level of the group after that. It is Rejected if a member does not know the level or does not
-    answer.
+    The response has the resulting level. The request fails with Rejected if a member does not support the level or does
+    not respond.
     """
 
     arguments, response, errors = _call("level: Integer -> level: Integer", errors.Rejected)
@@ -423,10 +421,11 @@ class RaiseLevel(amp.Command):
 
 
 class PeerHello(amp.Command):
-    """Identify a replica to a peer, and name the peer that it expects. This is the first call on a connection.
+    """Identify a replica to a peer, and name the peer that it expects. This is the first request on a connection.
 
-    `version` is the format level of the replica's group. A peer that does not know this level answers VERSION_MISMATCH.
-    From level 4 on, `addresses` says where the peer finds the other replicas, and a server names the `managers`.
+    `version` is the format level of the replica's group. A peer that does not support it responds with
+    VERSION_MISMATCH. From level 4 on, `addresses` lists the peer's addresses for the other replicas, and a server also
+    lists the `managers`.
     """
 
     arguments, response, errors = _call(
@@ -437,30 +436,30 @@ class PeerHello(amp.Command):
 
 
 class KnownLevel(amp.Command):
-    """Return the highest format level that a replica of the group knows.
+    """Return the highest format level that a replica of the group supports.
 
-    MadKV's first version knows level 1, and not this command.
+    MadKV's first release supports only level 1, and lacks this command.
     """
 
     arguments, response, errors = _call("group? -> level: Integer")
 
 
 class Raft(amp.Command):
-    """Send a message of Raft to the replica that answered PeerHello. There is no answer, so it has no `_ask`."""
+    """Send a Raft message to the replica that responded to PeerHello. It is one-way, so it has no `_ask`."""
 
     arguments = _fields("message: Blob")
     requiresAnswer = False
 
 
 class News(amp.Command):
-    """Tell a client where the managers are, after other machines have joined. Servers send it without a call."""
+    """Push the managers' addresses to a client after other machines have joined. Servers send it unsolicited."""
 
     arguments = _fields("managers")
     requiresAnswer = False
 
 
 class Introduce(amp.Command):
-    """Identify a manager to another one, with its options. The answer has the first configuration, if there is one."""
+    """Identify a manager and its options to another during bootstrap. Return the initial configuration, if any."""
 
     arguments, response, errors = _call(
         "replica: Integer, disk, ports, age: Integer, settings: Blob -> replica: Integer, disk, seen, cluster, first?",

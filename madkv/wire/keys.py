@@ -1,4 +1,4 @@
-"""The keys of a Read as bytes: their number (2), the length of each (2), and then all keys. Numbers are big-endian."""
+"""The encoding of a Read's keys: their count (2 bytes), each length (2), and then all keys. Numbers are big-endian."""
 
 import struct
 

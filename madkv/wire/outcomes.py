@@ -1,8 +1,8 @@
-"""The encoding of answers to Write and Read: one outcome for each write or key, in their order.
+"""The encoding of Write and Read responses: one outcome per write or key, in request order.
 
-The data begins with one byte for each outcome, which is its kind. After that, each value and each error has its length
-(4 bytes, big-endian) and its data. An error is encoded as the box that answers a single call. The line client loads
-this module at its start, so it imports almost nothing.
+The data starts with one kind byte per outcome. Each value and error follows as its length (4 bytes, big-endian) and its
+data. An error is encoded as the box that would answer a single request. The line client loads this module at start-up,
+so it imports almost nothing.
 """
 
 from collections.abc import Sequence
@@ -25,7 +25,7 @@ class AskAgain:
 
 
 ASK_AGAIN = AskAgain()
-"""The outcome is not in this message: it did not fit, or the write has to wait. Send the call again at once."""
+"""The outcome is missing from this response, because it did not fit or the write is blocked. Resend immediately."""
 _PLAIN = (False, True, None, None, None, ASK_AGAIN)
 
 Outcome = bool | bytes | MadKVError | AskAgain | None
@@ -43,7 +43,7 @@ def encode_outcomes(outcomes: Sequence[bool | int | bytes | MadKVError | AskAgai
         if outcome is None:
             kinds.append(_NONE)
             continue
-        if outcome is ASK_AGAIN or type(outcome) is Locked:  # its subclass is for a call that has waited in vain
+        if outcome is ASK_AGAIN or type(outcome) is Locked:  # the subclass Blocked reports a lock wait that timed out
             kinds.append(_AGAIN)
             continue
         if isinstance(outcome, MadKVError):
@@ -62,9 +62,9 @@ def encode_outcomes(outcomes: Sequence[bool | int | bytes | MadKVError | AskAgai
 
 
 def answer_writes(tag: bytes, outcomes: Sequence[bool | int | bytes | MadKVError | AskAgain | None]) -> bytes:
-    """Encode the answer to Write. It has the field `unexecuted` if this is true of all writes with ASK_AGAIN.
+    """Encode the response to Write. It has the field `unexecuted` if no write with ASK_AGAIN was executed.
 
-    Without it, a write would keep its number while it waits for a lock, and its session would become full.
+    Without that field, a write would keep its sequence number while waiting for a lock, and its session would fill up.
     """
     data = encode_outcomes(outcomes)
     if (
@@ -76,7 +76,7 @@ def answer_writes(tag: bytes, outcomes: Sequence[bool | int | bytes | MadKVError
 
 
 def take_write_outcomes(answer: Box, count: int) -> list[Outcome]:
-    """Decode what `answer_writes` has encoded. A write that must be sent again, and was not executed, has Locked."""
+    """Invert `answer_writes`. A write that was not executed and must be resent has the outcome Locked."""
     outcomes = decode_outcomes(codec.take_answer_blob(answer, b"outcomes"), count)
     return [Locked() if each is ASK_AGAIN else each for each in outcomes] if b"unexecuted" in answer else outcomes
 
@@ -85,15 +85,15 @@ def decode_outcomes(data: bytes, count: int) -> list[Outcome]:
     """Decode `count` outcomes. Their errors are returned, not raised. Raises ProtocolError for other data."""
     kinds = data[:count]
     if len(kinds) < count or max(kinds) > _AGAIN:
-        raise ProtocolError("a list of outcomes has a wrong number or kind")
+        raise ProtocolError("a list of outcomes has an invalid count or kind")
     outcomes: list[Outcome] = [_PLAIN[kind] for kind in kinds]
     at = count
     if _VALUE in kinds or _ERROR in kinds:
-        for place, kind in enumerate(kinds):
+        for position, kind in enumerate(kinds):
             if kind in (_VALUE, _ERROR):
                 begin = at + 4
                 at = begin + int.from_bytes(data[at:begin])
-                outcomes[place] = data[begin:at] if kind == _VALUE else _error_in(data[begin:at])
+                outcomes[position] = data[begin:at] if kind == _VALUE else _error_in(data[begin:at])
     if at != len(data):
         raise ProtocolError("a list of outcomes is malformed: its lengths do not add up")
     return outcomes

@@ -1,4 +1,4 @@
-"""The arguments and the answer of the command Page, for both sides. Pure, and quick to import for the line client."""
+"""The encoding of Page requests and responses. No I/O, and quick to import for the line client."""
 
 from madkv.errors import InvalidArgument, ProtocolError
 from madkv.limits import KEY_BYTES_MAX
@@ -6,7 +6,7 @@ from madkv.wire import codec
 from madkv.wire.boxes import Box, field
 
 BOUND_BYTES_MAX = KEY_BYTES_MAX + 1
-"""A bound may be a key plus one zero byte, which is the first possible key after it."""
+"""A bound may be a key plus a zero byte, which is that key's immediate successor."""
 
 
 class PageRange:
@@ -17,10 +17,10 @@ class PageRange:
     def __init__(self, start: bytes, before: bytes | None, reverse: bool = False, limit: int | None = None) -> None:
         self.start = start
         self.before = before
-        """None means that the range has no end."""
+        """The exclusive upper bound; None if unbounded."""
         self.reverse = reverse
         self.limit = limit
-        """The largest number of pairs to return; None for all."""
+        """The maximum number of pairs to return; None for all."""
 
     @property
     def is_empty(self) -> bool:
@@ -29,7 +29,7 @@ class PageRange:
 
     @property
     def first_key(self) -> bytes:
-        """Return the key at which a page begins. It need not exist. The group that owns it answers."""
+        """Return the key at which a page starts, and by which the request is routed. It need not exist."""
         if not self.reverse or self.is_empty:
             return self.start
         if self.before is None:
@@ -38,7 +38,7 @@ class PageRange:
         return (shorter + bytes([last - 1])).ljust(BOUND_BYTES_MAX, b"\xff") if last else shorter
 
     def request(self) -> bytes:
-        """Encode the arguments of the command Page."""
+        """Encode the arguments of Page."""
         fields = field(b"start", self.start)
         if self.before is not None:
             fields += field(b"before", self.before)
@@ -47,7 +47,7 @@ class PageRange:
         return fields if self.limit is None else fields + codec.integer(b"limit", min(self.limit, codec.INTEGER_MAX))
 
     def take(self, answer: Box) -> tuple[list[codec.Pair], "PageRange | None"]:
-        """Return the pairs of an answer, and the range for the next call; None at the end. Raises ProtocolError."""
+        """Return a response's pairs, and the range for the next request (None at the end). Raises ProtocolError."""
         pairs, rest = codec.take_page(answer)[0], answer.get(b"rest")
         limit = None if self.limit is None else self.limit - len(pairs)
         if rest is None or limit == 0:
@@ -60,7 +60,7 @@ class PageRange:
 
 
 def take_range(box: Box) -> PageRange:
-    """Decode and check the arguments of the command Page. Raises InvalidArgument."""
+    """Decode and validate the arguments of Page. Raises InvalidArgument."""
     start, before, reverse = codec.take_bytes(box, b"start"), box.get(b"before"), box.get(b"reverse", b"False")
     longest = max(len(start), len(before or b""))
     if longest > BOUND_BYTES_MAX:

@@ -1,14 +1,14 @@
-"""The encoding of Raft's messages, which the box `Raft` carries in its only field.
+"""The encoding of Raft messages, which the `Raft` command carries in its only field.
 
-A message begins with version (1 byte), kind (1), replica number and disk id of the sender and of the receiver (2 + 16
-bytes each), and term (8). The attributes of its class follow in order, as big-endian numbers of 8 bytes.
+A message starts with version (1 byte), kind (1), replica number and disk id of the sender and of the receiver (2 + 16
+bytes each), and term (8). The attributes of its class follow in order, as 8-byte big-endian numbers.
 
-An Append ends with the number of its entries (4), a table with term, kind and length (8 + 1 + 4) of each entry, and the
-payloads. Their indexes are not sent, since they follow `previous_index`. A SnapshotChunk ends with the length of its
-configuration (4), the configuration, and the data. A piece of a snapshot above format level 1 has another kind, and the
-level (2) before its configuration. So a replica that knows only level 1 refuses it.
+An Append ends with its entry count (4), a table with each entry's term, kind and length (8 + 1 + 4), and the payloads.
+Indexes are omitted, since they follow `previous_index`. A SnapshotChunk ends with the length of its configuration (4),
+the configuration and the data. Above format level 1, a chunk has a different kind, and the level (2) precedes its
+configuration, so a replica that supports only level 1 rejects it.
 
-Each message has exactly one encoding: `encode` returns the same bytes that `decode` accepted.
+The encoding is canonical: `encode` returns exactly the bytes that `decode` accepted.
 """
 
 import struct
@@ -31,13 +31,13 @@ _MEMBERS = struct.Struct(f">H{DISK_ID_BYTES}sH{DISK_ID_BYTES}s")
 _FIRST_BYTES = 2
 _COUNT = struct.Struct(">I")
 _ENTRY = struct.Struct(">QBI")
-_NEWER_PIECE_KIND = 13
+_NEWER_CHUNK_KIND = 13
 _LEVEL = struct.Struct(">H")
 _ENTRY_KINDS = {int(kind): kind for kind in EntryKind}
 
 
 class _Kind:
-    """A kind of message: its number, and the layout of its attributes that are numbers or booleans."""
+    """A message kind: its number, and the layout of its integer and boolean attributes."""
 
     def __init__(self, number: int, kind: type[Message]) -> None:
         self.number = number
@@ -45,10 +45,10 @@ class _Kind:
         names = {
             each.name: "?" if each.type is bool else "Q" for each in attrs.fields(kind) if each.type in (int, bool)
         }
-        names.pop("level", None)  # see `_decode_piece`
+        names.pop("level", None)  # see `_decode_chunk`
         self.values_of: Any = attrgetter(*names) if len(names) > 1 else lambda message: (message.term,)
         self.layout = struct.Struct(f">BB{_MEMBERS.size}s{''.join(names.values())}")
-        self.has_truth = "?" in names.values()  # always the last one
+        self.has_boolean = "?" in names.values()  # a boolean is always the last attribute
 
 
 _NUMBERS = {
@@ -67,11 +67,11 @@ _NUMBERS = {
 }
 _BY_NUMBER = {number: _Kind(number, kind) for number, kind in _NUMBERS.items()}
 _BY_KIND = {kind.kind: kind for kind in _BY_NUMBER.values()}
-_BY_NUMBER[_NEWER_PIECE_KIND] = _BY_KIND[SnapshotChunk]
+_BY_NUMBER[_NEWER_CHUNK_KIND] = _BY_KIND[SnapshotChunk]
 
 
 class Encoder:
-    """Encodes messages. It keeps the encoded entries of the latest Append, since a leader sends them to every peer."""
+    """Encodes messages. It caches the encoded entries of the latest Append, since a leader sends them to every peer."""
 
     def __init__(self) -> None:
         self._entries: tuple[Entry, ...] = ()
@@ -94,7 +94,7 @@ class Encoder:
             configuration = message.configuration.encode()
             level = b""
             if message.level > 1:
-                data, level = bytes((VERSION, _NEWER_PIECE_KIND)) + data[_FIRST_BYTES:], _LEVEL.pack(message.level)
+                data, level = bytes((VERSION, _NEWER_CHUNK_KIND)) + data[_FIRST_BYTES:], _LEVEL.pack(message.level)
             return b"".join((data, _COUNT.pack(len(configuration)), level, configuration, message.data))
         return data
 
@@ -125,13 +125,13 @@ def _decode(data: bytes) -> Message:
         raise ValueError(f"kind {data[1]}")
     _, _, members, *values = kind.layout.unpack_from(data)
     end = kind.layout.size
-    if kind.has_truth and data[end - 1] > 1:
+    if kind.has_boolean and data[end - 1] > 1:
         raise ValueError("a boolean is neither 0 nor 1")
     sender, to = _decode_members(members)
     if kind.kind is Append:
         return _decode_append(data, end, sender, to, *values)
     if kind.kind is SnapshotChunk:
-        return _decode_piece(data, end, sender, to, *values)
+        return _decode_chunk(data, end, sender, to, *values)
     if len(data) != end:
         raise ValueError(f"{len(data)} bytes instead of {end}")
     return kind.kind(sender, to, *values)
@@ -139,7 +139,7 @@ def _decode(data: bytes) -> Message:
 
 @lru_cache(maxsize=64)
 def _decode_members(members: bytes) -> tuple[Member, Member]:
-    """Return sender and receiver. They are cached, since all messages on a connection have the same ones."""
+    """Return sender and receiver. The result is cached, since it is the same for all messages on a connection."""
     sender, sender_disk, to, to_disk = _MEMBERS.unpack(members)
     return Member(sender, sender_disk), Member(to, to_disk)
 
@@ -167,20 +167,20 @@ def _decode_append(
 
 
 def _check_level(kind: int, payload: bytes) -> None:
-    """Raise ValueError for an entry that raises the level beyond what this version knows.
+    """Raise ValueError for an entry that raises the level beyond what this version supports.
 
-    Such an entry must not get into the log. Later entries do not get in either, since a log has no gaps. After an
-    upgrade, the replica continues with this entry.
+    Such an entry must not reach the log. Nor can later entries, since a log has no gaps. After an upgrade, the replica
+    resumes at this entry.
     """
     if kind != EntryKind.LEVEL:
         raise ValueError(f"an entry of kind {kind}")
     decode_raise(payload)
 
 
-def _decode_piece(data: bytes, at: int, sender: Member, to: Member, *values: Any) -> SnapshotChunk:
+def _decode_chunk(data: bytes, at: int, sender: Member, to: Member, *values: Any) -> SnapshotChunk:
     (configuration_bytes,) = _COUNT.unpack_from(data, at)
     begin, level = at + _COUNT.size, 1
-    if data[1] == _NEWER_PIECE_KIND:
+    if data[1] == _NEWER_CHUNK_KIND:
         (level,) = _LEVEL.unpack_from(data, begin)
         begin += _LEVEL.size
         if not 1 < level <= LATEST:
@@ -188,6 +188,6 @@ def _decode_piece(data: bytes, at: int, sender: Member, to: Member, *values: Any
     at = begin + configuration_bytes
     configuration = Configuration.decode(data[begin:at])
     if at > len(data) or configuration.encode() != data[begin:at]:
-        raise ValueError("a piece of a snapshot is malformed")
+        raise ValueError("a snapshot chunk is malformed")
     term, stream, last_index, last_term, offset, done = values
     return SnapshotChunk(sender, to, term, stream, last_index, last_term, configuration, offset, data[at:], done, level)

@@ -1,7 +1,7 @@
-"""The calling side of a connection: the calls that wait for their answers, and how long they may wait. Pure.
+"""The client side of a connection: outstanding requests and their timeouts. No I/O.
 
-A client gives up a silent server, but not a slow one. The time counts from when a call should have reached the server,
-even over the slowest link, and starts again whenever any data arrives.
+A client times out on a silent server, but not on a slow one. The timeout runs from when a request should have reached
+the server, even over the slowest link, and restarts whenever any data arrives.
 """
 
 from functools import partial
@@ -12,30 +12,30 @@ from madkv.wire import codec
 from madkv.wire.boxes import ANSWER, ERROR, Box, Rest, parse_boxes
 
 TYPE_CHECKING = False
-if TYPE_CHECKING:  # the line client loads this module when it starts, and `typing` would double the time for it
+if TYPE_CHECKING:  # the line client loads this module at start-up, and `typing` would double its import time
     from collections.abc import Callable
     from typing import Any
 
     Answered = Callable[[Box | Exception], None]
-    """Gets the answer to a call, which can contain an error, or the reason why there is none."""
+    """A callback that receives the response to a request, which may be an error, or the reason why there is none."""
 
 
 class Caller:
-    """A connection to a node. Any number of calls can wait for their answers on it.
+    """A connection to a node, with any number of outstanding requests.
 
-    Subclasses send and receive data. They set the functions of their event loop: `_now` and `_later`, which return the
-    time and schedule a call, and `waiter`, `succeed` and `fail`, as in `madkv.client.core.driver`.
+    Subclasses send and receive the data. They supply their event loop's functions: `_now` and `_later`, which return
+    the time and schedule a callback, and `waiter`, `succeed` and `fail`, as in `madkv.client.core.driver`.
     """
 
     open = True
     is_overdue = False
-    """Whether the connection was closed because no answer came in time."""
+    """Whether the connection was closed because a request timed out."""
     takes_writes = 0
-    """What the server supports besides single writes, as described at `codec.WRITES_VERSION`."""
+    """The server's feature level beyond single writes; see `codec.WRITES_VERSION`."""
 
     @property
     def certified(self) -> frozenset[str] | None:
-        """The names in the other side's certificate; None without TLS."""
+        """The names in the peer's certificate; None without TLS."""
         return None
 
     _now: "Callable[[], float]"
@@ -44,16 +44,16 @@ class Caller:
     succeed: "Callable[[Any, Box], object]"
     fail: "Callable[[Any, Exception], object]"
     lost: "Callable[[Any], Exception]"
-    """Returns the error for a call whose connection was lost for this reason."""
+    """A function that returns the error for a request whose connection was lost for the given reason."""
 
     told: "Callable[[Box], object] | None" = None
-    """Gets what the server tells without a call; None if it should tell nothing."""
+    """The callback for messages that the server pushes; None if it must not push any."""
 
     def __init__(self, try_seconds: float) -> None:
-        """Begin without calls. If an answer is due and no byte comes for `try_seconds`, the connection is closed."""
+        """The connection is closed if a response is due and no byte arrives for `try_seconds`."""
         self.try_seconds = try_seconds
         self._last_tag = 0
-        # By tag, the oldest first: when it was sent, how long its transfer may take, and what gets the answer.
+        # By tag, oldest first: the send time, the time allowed for the transfer, and the response callback.
         self._waiting: dict[bytes, tuple[float, float, Answered]] = {}
         self._last_heard = 0.0
         self._partial = Rest()
@@ -63,21 +63,21 @@ class Caller:
 
     @property
     def is_idle(self) -> bool:
-        """Whether no call waits for its answer."""
+        """Whether no request is outstanding."""
         return not self._waiting
 
     def call(self, command: bytes, fields: bytes) -> "Any":
-        """Send one call at once, and return an awaitable. It returns the answer, or raises the error in it.
+        """Send a request immediately. Return an awaitable that yields the response, or raises the error in it.
 
-        If the connection is lost first, it raises one of the event loop's `unreachable` errors. Then it is unknown
-        whether the call was executed.
+        If the connection is lost first, it raises one of the event loop's `unreachable` errors, and it is unknown
+        whether the request was executed.
         """
         waiter = self.waiter()
         self.post(command, fields, partial(self.answer, waiter, command))
         return waiter
 
     def post(self, command: bytes, fields: bytes, answered: "Answered") -> None:
-        """Send one call at once."""
+        """Send a request immediately, and pass its response to the callback."""
         if self.open:
             data = self.request(command, fields)
             self.sent(self._now(), data, command, answered)
@@ -86,50 +86,50 @@ class Caller:
             answered(self.lost("the connection is closed"))
 
     def answer(self, waiter: "Any", command: bytes, answer: Box | Exception) -> None:
-        """Return the answer to the coroutine that awaits it, or raise the error in it."""
+        """Deliver the response, or the error in it, to the awaiting coroutine."""
         try:
             box = codec.raise_if_error(answer, command)
         except Exception as error:
-            self.fail(waiter, error.with_traceback(None))  # the traceback refers to frames that refer to the error
+            self.fail(waiter, error.with_traceback(None))  # the traceback would form a reference cycle with the error
         else:
             self.succeed(waiter, box)
 
     def abort(self) -> "Any":
-        """Close the connection at once. Await the result to wait until it is closed."""
+        """Close the connection immediately. Await the result to wait until it is closed."""
         raise NotImplementedError
 
     # --- For subclasses -----------------------------------------------------------------------------------------------
 
     def send(self, data: bytes) -> None:
-        """Send encoded calls."""
+        """Send encoded requests."""
         raise NotImplementedError
 
     def drop(self, why: str) -> None:
-        """Close the connection now. All calls that wait fail for this reason."""
+        """Close the connection now, failing all outstanding requests with this reason."""
         raise NotImplementedError
 
     def request(self, command: bytes, fields: bytes) -> bytes:
-        """Return the data for the next call. `sent` must follow."""
+        """Encode the next request. A call to `sent` must follow."""
         self._last_tag += 1
         return codec.request(self._last_tag, command, fields)
 
     def sent(self, now: float, data: bytes, command: bytes, answered: "Answered") -> None:
-        """Wait for the answer to the last `request`. One timer watches all calls."""
-        way_seconds = len(data) / SLOWEST_BYTES_PER_SECOND
+        """Register the last `request` as outstanding. All requests share one timer."""
+        transit_seconds = len(data) / SLOWEST_BYTES_PER_SECOND
         if command == codec.WATCH:
-            way_seconds += WATCH_SECONDS_MAX  # the server waits for a change
-        self._waiting[b"%d" % self._last_tag] = now, way_seconds, answered
+            transit_seconds += WATCH_SECONDS_MAX  # the server waits for a change
+        self._waiting[b"%d" % self._last_tag] = now, transit_seconds, answered
         if self._stop_timer is None:
             self._check_overdue()
 
     def _check_overdue(self) -> None:
-        """Close the connection if the oldest call is overdue. Otherwise look again when it would be."""
+        """Close the connection if the oldest request is overdue. Otherwise schedule a check for its deadline."""
         self._stop_timer = None
         if self._waiting:
-            sent, way_seconds, _ = next(iter(self._waiting.values()))
-            # All earlier calls are answered, so they had arrived when the last data came. Only the bytes of this call
-            # may still be on their way, no matter how much was sent after it.
-            seconds_left = max(sent, self._last_heard) + way_seconds + self.try_seconds - self._now()
+            sent, transit_seconds, _ = next(iter(self._waiting.values()))
+            # All earlier requests have been answered, so they had arrived by the time of the last data. Only this
+            # request's bytes may still be in transit, however much was sent after it.
+            seconds_left = max(sent, self._last_heard) + transit_seconds + self.try_seconds - self._now()
             if seconds_left > 0:
                 self._stop_timer = self._later(seconds_left, self._check_overdue)
             else:
@@ -137,9 +137,9 @@ class Caller:
                 self.drop(f"no answer within {self.try_seconds:g} seconds")
 
     def received(self, data: bytes) -> None:
-        """Pass the answers in this data to their calls. Raises ProtocolError for invalid data.
+        """Dispatch the responses in this data. Raises ProtocolError for invalid data.
 
-        This keeps at most one incomplete box.
+        At most one incomplete box is buffered.
         """
         self._last_heard = self._now()
         if self._partial:
@@ -155,7 +155,7 @@ class Caller:
             self._partial.keep(data[consumed:])
 
     def box_received(self, box: Box) -> None:
-        """Pass an answer to its call. Raises ProtocolError if there is no such call."""
+        """Dispatch a response to its request. Raises ProtocolError if there is no such request."""
         waiting = self._waiting.pop(box.get(ANSWER) or box.get(ERROR) or b"", None)
         if waiting is not None:
             waiting[2](box)
@@ -165,7 +165,7 @@ class Caller:
             self.told(box)
 
     def fail_all(self, why: "Any") -> None:
-        """Fail all calls that wait, because the connection has ended."""
+        """Fail all outstanding requests, because the connection has closed."""
         if self._stop_timer is not None:
             self._stop_timer()
             self._stop_timer = None

@@ -1,20 +1,20 @@
-"""The encoding of transactions, leases, range deletes and counters: the values of these writes, and their outcomes.
+"""The encoding of transactions, leases, range deletes, counters and TTLs: the values of these writes, and their
+outcomes.
 
-They are writes like any others (`madkv.wire.writes`), so sessions, retries and routing work in the same way as for a
-Put.
+They are ordinary writes (`madkv.wire.writes`), so sessions, retries and routing work as they do for a Put.
 
 | kind | key | value | outcome |
 |---|---|---|---|
 | TRANSACT | a key that it reads or writes | `encode_transaction` | `encode_verdict` |
-| GRANT | the key that the lease is for | life in ms | number of the lease |
-| RENEW, REVOKE | the same as for GRANT | number of the lease | whether the lease exists |
+| GRANT | the key that the lease is for | TTL in ms | lease number |
+| RENEW, REVOKE | the same as for GRANT | lease number | whether the lease exists |
 | DELETE_RANGE | first key of the range | `encode_range_delete` | `encode_deleted` |
-| RAISE_TOKEN | any key of the group | token | True |
+| RAISE_TOKEN | any key of the group | fencing token | True |
 | ADD | the key of a counter | `encode_addition` | the new value of the key |
-| PUT_FOR | a key that expires | `encode_expiring` | whether the key existed |
+| PUT_FOR | a key with a TTL | `encode_expiring` | whether the key existed |
 
-Numbers have 8 bytes (`encode_number`), big-endian. The integers of counters are text (`decode_integer`). A lease and
-the keys that are bound to it belong to one group.
+Numbers are 8 bytes, big-endian (`encode_number`). Counter values are text (`decode_integer`). A lease and its attached
+keys belong to one group.
 """
 
 import struct
@@ -29,12 +29,13 @@ from madkv.limits import RANGE_DELETE_PAIRS_MAX
 Pair = tuple[bytes, bytes]
 PAIR_READ_BYTES = 64
 RANGE_READ_BYTES = 4096
-"""The cost of reading a pair, and of finding the first pair of a range. It is given as the number of bytes that could
-be read in the same time."""
+"""The fixed cost of reading a pair, and of seeking to the start of a range, expressed as the number of bytes that could
+be read in the same time.
+"""
 DIGEST_BYTES = 16
 _VALUE, _RANGE = 1, 2  # kinds of checks
 _PUT, _DELETE, _STAMPED_PUT = 1, 2, 3  # kinds of changes
-_HEAD = struct.Struct(">II")  # numbers of checks and of changes
+_HEAD = struct.Struct(">II")  # check count, change count
 _CHECK = struct.Struct(f">BHHII{DIGEST_BYTES}s")  # kind, lengths of key and `before`, pairs, bytes, digest
 _CHANGE = struct.Struct(">BHIQ")  # kind, lengths of key and value, lease
 _PAIR = struct.Struct(">HI")  # lengths of key and value, in the digest of a range
@@ -44,21 +45,21 @@ _DONE, _CONFLICT, _NO_LEASE = range(3)
 INTEGER_DIGITS_MAX = len(str(-(2**63)))
 
 
-# --- Checks -----------------------------------------------------------------------------------------------------------
+# --- Read sets --------------------------------------------------------------------------------------------------------
 
 
 class Check(NamedTuple):
-    """What a transaction has read: the value of a key, or all pairs of a range.
+    """One item of a transaction's read set: the digest of a key's value, or of all pairs in a range.
 
-    It also contains the sizes. A replica stops reading when they are exceeded, so it never reads much more than the
-    transaction did.
+    It also records the sizes. A replica stops reading once they are exceeded, so validation never reads much more than
+    the transaction did.
     """
 
     is_range: bool
     key: bytes
     """The key, or the first key of the range."""
     before: bytes
-    """The key before which the range ends; empty if it has no end."""
+    """The exclusive upper bound of the range; empty if unbounded."""
     pairs: int
     """The number of pairs in the range. For a key, 1 if it existed, or else 0."""
     size_bytes: int
@@ -72,13 +73,13 @@ class Check(NamedTuple):
         return len(value) == self.size_bytes and _digest(value) == self.digest
 
     def holds_for_pairs(self, pairs: Iterator[Pair]) -> bool:
-        """Return whether these are the pairs that were read. Stop at the first one beyond their number or size."""
+        """Return whether these are the pairs that were read. Stop as soon as their count or size is exceeded."""
         count, size_bytes, digest = _sum(islice(pairs, self.pairs + 1), self.size_bytes)
         return (count, size_bytes, digest) == (self.pairs, self.size_bytes, self.digest)
 
 
 class Checks(list[Check]):
-    """The checks of a transaction, in the order in which replicas make them."""
+    """A transaction's read set, in validation order, for optimistic concurrency control."""
 
     def value_check(self, key: bytes, value: bytes | None) -> None:
         """Add the value that was read for a key; None if the key was absent."""
@@ -88,13 +89,13 @@ class Checks(list[Check]):
             self.append(Check(False, key, b"", 1, len(value), _digest(value)))
 
     def range_check(self, start: bytes, before: bytes | None, pairs: Iterable[Pair]) -> None:
-        """Add the pairs that were read with start <= key < before. If `before` is None, the range has no end."""
+        """Add the pairs that were read with start <= key < before. If `before` is None, the range is unbounded."""
         # An empty start becomes the first possible key, because the check is routed by its key.
         self.append(Check(True, start or b"\0", before or b"", *_sum(pairs)))
 
     @property
     def read_bytes(self) -> int:
-        """Return the cost of these checks for a replica, in bytes. TRANSACTION_READ_BYTES_MAX limits it."""
+        """Return a replica's cost of validating this read set, in bytes. TRANSACTION_READ_BYTES_MAX limits it."""
         ranges = sum([check.is_range for check in self])
         return sum([check.size_bytes + PAIR_READ_BYTES * check.pairs for check in self]) + RANGE_READ_BYTES * ranges
 
@@ -104,7 +105,7 @@ def _digest(value: bytes) -> bytes:
 
 
 def _sum(pairs: Iterable[Pair], bytes_max: int | None = None) -> tuple[int, int, bytes]:
-    """Return the number, size and digest of pairs. Stop at the one that exceeds `bytes_max`."""
+    """Return the count, size and digest of pairs. Stop at the pair that exceeds `bytes_max`."""
     digest = blake2b(digest_size=DIGEST_BYTES)
     count = size_bytes = 0
     for key, value in pairs:
@@ -120,33 +121,33 @@ def _sum(pairs: Iterable[Pair], bytes_max: int | None = None) -> tuple[int, int,
 # --- Transactions -----------------------------------------------------------------------------------------------------
 
 KEPT = 2**64 - 1
-"""Stands for the lease to which a key is bound already, and for its remaining time if it expires by itself.
+"""A pseudo lease number that keeps a key's current lease, or its remaining TTL.
 
-Groups below format level 4 take this for a lease that has ended, and refuse the transaction.
+Groups below format level 4 treat it as an expired lease, and reject the transaction.
 """
 NONE_TO_KEEP = KEPT - 1
-"""Is named in a verdict as the lost lease if a key does not exist, so that it has no lease to keep."""
+"""A verdict's `lost_lease` if a change asks for KEPT, but the key does not exist."""
 
 
 class Change(NamedTuple):
-    """A change of one key by a transaction."""
+    """One item of a transaction's write set."""
 
     key: bytes
     value: bytes | None
-    """None deletes the key."""
+    """The new value; None deletes the key."""
     lease: int = 0
-    """The lease to which the key is bound; 0 for none, or KEPT."""
+    """The lease to attach the key to; 0 for none, or KEPT."""
     is_stamped: bool = False
-    """Whether the transaction's token (8 bytes) is stored before the value. This requires a lease."""
+    """Whether to prefix the value with the transaction's fencing token (8 bytes). This requires a lease."""
 
     @property
     def attaches(self) -> bool:
-        """Return whether this binds the key to another lease."""
+        """Return whether this attaches the key to a new lease."""
         return self.lease not in (0, KEPT)
 
 
 def encode_transaction(checks: Checks, changes: Sequence[Change]) -> bytes:
-    """Encode the value of a TRANSACT. If all checks hold, all changes are made, in this order. Otherwise none is."""
+    """Encode the value of a TRANSACT. Its changes are applied in order if all checks hold, and otherwise not at all."""
     parts = [_HEAD.pack(len(checks), len(changes))]
     for is_range, key, before, pairs, size_bytes, digest in checks:
         parts.append(_CHECK.pack(_RANGE if is_range else _VALUE, len(key), len(before), pairs, size_bytes, digest))
@@ -161,7 +162,7 @@ def encode_transaction(checks: Checks, changes: Sequence[Change]) -> bytes:
 
 
 def decode_transaction(data: bytes) -> tuple[Checks, list[Change]]:
-    """Decode a transaction. Return its checks and changes. Raises ValueError for other data."""
+    """Decode a transaction. Return its read set and write set. Raises ValueError for other data."""
     checks, changes = Checks(), list[Change]()
     try:
         check_count, change_count = _HEAD.unpack_from(data)
@@ -186,25 +187,25 @@ def decode_transaction(data: bytes) -> tuple[Checks, list[Change]]:
             changes.append(Change(data[at:value_at], value, lease, kind == _STAMPED_PUT))
             at = end
     except struct.error:
-        raise ValueError("a transaction is cut short") from None
+        raise ValueError("a transaction is truncated") from None
     if at != len(data) or len(checks) != check_count or len(changes) != change_count:
-        raise ValueError("a transaction has a wrong length")
+        raise ValueError("a transaction has an invalid length")
     return checks, changes
 
 
 class Verdict(NamedTuple):
-    """The outcome of a transaction. It was executed if neither `conflict` nor `lost_lease` is set."""
+    """The outcome of a transaction. It committed if neither `conflict` nor `lost_lease` is set."""
 
     token: int = 0
-    """If the transaction has bound a key to a lease, a number that is higher than in all earlier ones. Otherwise 0."""
+    """A fencing token higher than all earlier ones if the transaction attached a key to a lease, otherwise 0."""
     conflict: bytes | None = None
     """The key, or the start of the range, that has changed since it was read."""
     lost_lease: int = 0
-    """The lease to which the transaction would have bound a key, but which has ended."""
+    """The expired or revoked lease to which the transaction tried to attach a key."""
 
     @property
     def is_done(self) -> bool:
-        """Return whether the transaction was executed."""
+        """Return whether the transaction committed."""
         return self.conflict is None and not self.lost_lease
 
 
@@ -233,7 +234,7 @@ def decode_verdict(data: bytes) -> Verdict:
 
 
 def encode_number(number: int) -> bytes:
-    """Encode the life of a lease, its number, or a token."""
+    """Encode a lease's TTL, a lease number or a fencing token."""
     return _NUMBER.pack(number)
 
 
@@ -245,7 +246,9 @@ def decode_number(data: bytes) -> int:
 
 
 def decode_integer(data: bytes) -> int:
-    """Return the integer in a counter. Raises ValueError unless it is written like `-5`, and fits into 64 bits."""
+    """Return a counter's integer value. Raises ValueError unless it is in canonical form, like `-5`, and fits in 64
+    bits.
+    """
     if len(data) <= INTEGER_DIGITS_MAX:
         try:
             number = int(data)
@@ -257,32 +260,32 @@ def decode_integer(data: bytes) -> int:
     raise ValueError(f"{shown(data)!r} is not an integer from -2**63 to 2**63-1")
 
 
-def encode_addition(number: int, life_ms: int = 0) -> bytes:
-    """Encode the value of an ADD. If it creates the key, the key lives for `life_ms`, or for ever if that is 0."""
-    return b"%d %d" % (number, life_ms) if life_ms else b"%d" % number
+def encode_addition(number: int, ttl_ms: int = 0) -> bytes:
+    """Encode the value of an ADD. If it creates the key, `ttl_ms` is the key's TTL; 0 for none."""
+    return b"%d %d" % (number, ttl_ms) if ttl_ms else b"%d" % number
 
 
 def decode_addition(data: bytes) -> tuple[int, int]:
-    """Return the integer to add, and the life of a new key. Raises ValueError for other data."""
-    number, _, life = data.partition(b" ")
-    return decode_integer(number), decode_integer(life or b"0")
+    """Return the increment, and the TTL of a new key. Raises ValueError for other data."""
+    number, _, ttl = data.partition(b" ")
+    return decode_integer(number), decode_integer(ttl or b"0")
 
 
-def encode_expiring(value: bytes, life_ms: int) -> bytes:
+def encode_expiring(value: bytes, ttl_ms: int) -> bytes:
     """Encode the value of a PUT_FOR."""
-    return encode_number(life_ms) + value
+    return encode_number(ttl_ms) + value
 
 
 def decode_expiring(data: bytes) -> tuple[int, bytes]:
-    """Return the life of the key in ms, and its value. Raises ValueError for other data."""
+    """Return the key's TTL in ms, and its value. Raises ValueError for other data."""
     return decode_number(data[: _NUMBER.size]), data[_NUMBER.size :]
 
 
 def token_at(seconds: float) -> int:
-    """Return the first token for a store that starts empty at this time, in seconds since 1970.
+    """Return the first fencing token for a store that starts empty at this Unix time.
 
-    The store does not know the tokens of its earlier starts or of an earlier cluster. This one is higher than all of
-    them, since no store gives a million tokens per second.
+    The store does not know the tokens of its earlier runs or of an earlier cluster. This one exceeds all of them, since
+    no store issues a million tokens per second.
     """
     return int(seconds * 1_000_000)
 
@@ -291,21 +294,21 @@ def token_at(seconds: float) -> int:
 
 
 def encode_range_delete(before: bytes | None, limit: int = RANGE_DELETE_PAIRS_MAX) -> bytes:
-    """Encode the value of a DELETE_RANGE. It deletes up to `limit` pairs before the key `before` (None: no end)."""
+    """Encode the value of a DELETE_RANGE, which deletes up to `limit` pairs below `before` (None: unbounded)."""
     return _COUNT.pack(limit) + (before or b"")
 
 
 def decode_range_delete(data: bytes) -> tuple[int, bytes | None]:
-    """Return the limit, and the key before which the range ends. Raises ValueError for other data."""
+    """Return the limit and the range's exclusive upper bound. Raises ValueError for other data."""
     if len(data) < _COUNT.size:
-        raise ValueError("a count is cut short")
+        raise ValueError("a count is truncated")
     return int(_COUNT.unpack_from(data)[0]), data[_COUNT.size :] or None
 
 
 def encode_deleted(count: int, rest: bytes | None) -> bytes:
-    """Encode the outcome of a DELETE_RANGE: the number of deleted pairs, and the key from which to continue.
+    """Encode the outcome of a DELETE_RANGE: the number of deleted pairs, and the continuation key.
 
-    This key is None if the range is finished. Another group may own it.
+    That key is None if the range is finished, and may belong to another group.
     """
     return _COUNT.pack(count) + (rest or b"")
 

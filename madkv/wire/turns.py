@@ -1,6 +1,6 @@
-"""The call Turn, by which a transaction that had a conflict waits until other clients leave its keys alone.
+"""The encoding of Turn, with which a transaction obtains priority on its keys after a conflict.
 
-`madkv.server.txn.turns` has the leader's side.
+The leader's side is in `madkv.server.txn.turns`.
 """
 
 from madkv.errors import InvalidArgument, ProtocolError
@@ -16,14 +16,14 @@ Range = tuple[bytes, bytes]
 
 
 def key_range(key: bytes) -> Range:
-    """Return the range that has only this key."""
+    """Return the range that contains only this key."""
     return key, key + b"\0"
 
 
 def read_request(takes_writes: int, keys: list[bytes], turn: int, ranges: list[Range]) -> tuple[bytes, bytes] | None:
-    """Return the command and the fields by which to read keys together, as far as possible in a turn for `ranges`.
+    """Return the command and fields that read these keys in one request, in a turn for `ranges` if supported.
 
-    `takes_writes` says what the server supports. Return None if it cannot read keys together.
+    `takes_writes` is the server's feature level. Return None if it does not support multi-key reads.
     """
     if takes_writes < codec.WRITES_VERSION:
         return None
@@ -34,7 +34,7 @@ def read_request(takes_writes: int, keys: list[bytes], turn: int, ranges: list[R
 
 
 def take_values(answer: Box, keys: list[bytes]) -> dict[bytes, bytes | None] | None:
-    """Return the values in the answer, as of one moment. Some may be missing. None: ask again for the turn."""
+    """Return the response's values, all from one point in time. Some may be missing. None: request the turn again."""
     if b"outcomes" not in answer:
         return None
     outcomes = decode_outcomes(codec.take_answer_blob(answer, b"outcomes"), len(keys))
@@ -46,7 +46,7 @@ def take_values(answer: Box, keys: list[bytes]) -> dict[bytes, bytes | None] | N
 
 
 def take_ranges(box: Box) -> list[Range]:
-    """Return the ranges that a client wants a turn for. Raises InvalidArgument."""
+    """Return the ranges for which a client requests a turn. Raises InvalidArgument."""
     try:
         ranges = list(dict.fromkeys(codec.decode_pairs(codec.take_blob(box, b"ranges"))))
     except ProtocolError as error:

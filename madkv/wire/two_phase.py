@@ -1,13 +1,13 @@
-"""The encoding of transactions whose keys belong to several groups.
+"""The encoding of two-phase commit, the protocol of cross-partition transactions.
 
-One group decides. Every other group first gets a *part* of the transaction by PREPARE, checks it, and locks its keys.
-Then COMMIT makes the transaction in the deciding group, and `Settle` ends the parts. PREPARE and COMMIT are writes like
-any others (`madkv.wire.writes`).
+One group is the coordinator, and the others are participants. Each participant first receives its share of the
+transaction in a PREPARE, validates it and locks its keys. COMMIT then executes the transaction on the coordinator, and
+`Settle` resolves it on the participants. PREPARE and COMMIT are ordinary writes (`madkv.wire.writes`).
 
 | kind | key | value | outcome |
 |---|---|---|---|
-| PREPARE | a key of this part | `encode_prepare` | `encode_verdict`: done means that the part is ready |
-| COMMIT | a key that the deciding group reads or writes | `encode_commit` | `encode_verdict` |
+| PREPARE | a key of this participant | `encode_prepare` | `encode_verdict`: done means prepared |
+| COMMIT | a key that the coordinator reads or writes | `encode_commit` | `encode_verdict` |
 
 Numbers are big-endian.
 """
@@ -21,26 +21,26 @@ from madkv.limits import PARTITIONS_MAX, SETTLE_STEPS_MAX
 from madkv.wire.transactions import Change, Checks, decode_transaction, encode_transaction
 
 QUERY_STATUS, RESOLVE_COMMIT, RESOLVE_ABORT, FORGET = range(1, 5)
-"""What a step of `Settle` does.
+"""The actions of a `Settle` step.
 
-QUERY_STATUS goes to the deciding group. It answers whether the transaction has committed, and if not, makes sure that
-it never will. RESOLVE_COMMIT makes the changes of a part, and RESOLVE_ABORT does not; both remove the part. FORGET goes
-to the deciding group when all parts have ended.
+QUERY_STATUS asks the coordinator whether the transaction has committed, and aborts it if it has not. RESOLVE_COMMIT
+applies a participant's writes, and RESOLVE_ABORT discards them; both release its locks. FORGET deletes the
+coordinator's commit record once all participants are resolved.
 """
 
 _ID = struct.Struct(">HQQ")
-_PART = struct.Struct(">HQQB")  # id, patience
+_PREPARE = struct.Struct(">HQQB")  # id, recovery timeout
 _STEP = struct.Struct(">BHQQ")  # action, id
 _PARTITIONS = struct.Struct(">Q")
-ID_BYTES, PREPARE_BYTES, STEP_BYTES, PARTITIONS_BYTES = _ID.size, _PART.size, _STEP.size, _PARTITIONS.size
+ID_BYTES, PREPARE_BYTES, STEP_BYTES, PARTITIONS_BYTES = _ID.size, _PREPARE.size, _STEP.size, _PARTITIONS.size
 assert PARTITIONS_MAX <= 8 * PARTITIONS_BYTES
 
 
 class TransactionId(NamedTuple):
-    """Names a transaction by its COMMIT."""
+    """Identifies a transaction by its COMMIT request."""
 
     partition: int
-    """The deciding group."""
+    """The coordinator."""
     session: int
     sequence: int
 
@@ -52,7 +52,7 @@ class TransactionId(NamedTuple):
     def decode(cls, data: bytes) -> "TransactionId":
         """Decode an id. Raises ValueError for other data."""
         if len(data) != ID_BYTES:
-            raise ValueError("the id of a transaction has a wrong length")
+            raise ValueError("a transaction id has an invalid length")
         found = cls(*_ID.unpack(data))
         if found.partition >= PARTITIONS_MAX or not (found.session and found.sequence):
             raise ValueError(f"no transaction has the id {tuple(found)}")
@@ -64,44 +64,45 @@ Step = tuple[int, TransactionId]
 
 
 class PreparedTransaction(NamedTuple):
-    """What a transaction has read and changes in a group that does not decide."""
+    """A participant's share of a transaction: its read set and write set."""
 
     transaction: TransactionId
     recovery_seconds: int
-    """After this time, the group asks what has become of the transaction: 1 to 255. The first attempt has 1, and each
-    further one twice as much. Otherwise, slow disks could end every attempt."""
+    """The recovery timeout, 1 to 255 s, after which the participant queries the coordinator. It starts at 1 and doubles
+    with each attempt, so that slow disks cannot cause every attempt to be aborted.
+    """
     checks: Checks
     changes: list[Change]
 
 
-def encode_prepare(part: PreparedTransaction) -> bytes:
+def encode_prepare(txn: PreparedTransaction) -> bytes:
     """Encode the value of a PREPARE."""
-    head = _PART.pack(*part.transaction, part.recovery_seconds)
-    return head + encode_transaction(part.checks, part.changes)
+    head = _PREPARE.pack(*txn.transaction, txn.recovery_seconds)
+    return head + encode_transaction(txn.checks, txn.changes)
 
 
 def decode_prepare(value: bytes) -> PreparedTransaction:
     """Decode a PREPARE. Raises ValueError for other data."""
-    transaction, patience = TransactionId.decode(value[:ID_BYTES]), value[ID_BYTES:PREPARE_BYTES]
-    if patience in (b"", b"\0"):
-        raise ValueError("a part without patience")
-    return PreparedTransaction(transaction, patience[0], *decode_transaction(value[PREPARE_BYTES:]))
+    transaction, timeout = TransactionId.decode(value[:ID_BYTES]), value[ID_BYTES:PREPARE_BYTES]
+    if timeout in (b"", b"\0"):
+        raise ValueError("a PREPARE without a recovery timeout")
+    return PreparedTransaction(transaction, timeout[0], *decode_transaction(value[PREPARE_BYTES:]))
 
 
 def encode_partitions(partitions: Iterable[int]) -> bytes:
-    """Encode a set of partitions: bit p stands for partition p."""
+    """Encode a set of partitions as a bitmap, with bit p for partition p."""
     return _PARTITIONS.pack(sum(1 << partition for partition in set(partitions)))
 
 
 def decode_partitions(data: bytes) -> list[int]:
-    """Decode a set of partitions, in their order. Raises ValueError for other data."""
+    """Decode a set of partitions into a sorted list. Raises ValueError for other data."""
     if len(data) != PARTITIONS_BYTES or (bits := int(_PARTITIONS.unpack(data)[0])) >> PARTITIONS_MAX:
         raise ValueError("a set of partitions is malformed")
     return [partition for partition in range(PARTITIONS_MAX) if bits >> partition & 1]
 
 
 def encode_commit(partitions: Iterable[int], checks: Checks, changes: Sequence[Change]) -> bytes:
-    """Encode the value of a COMMIT: the other groups, which have parts, and what it does in the deciding group."""
+    """Encode the value of a COMMIT: the participants, and the coordinator's own read set and write set."""
     return encode_partitions(partitions) + encode_transaction(checks, changes)
 
 
@@ -119,7 +120,7 @@ def encode_steps(steps: Iterable[Step]) -> bytes:
 def decode_steps(data: bytes) -> list[Step]:
     """Decode the steps of a Settle. Raises ValueError for other data."""
     if len(data) % STEP_BYTES:
-        raise ValueError("the steps are cut short")
+        raise ValueError("the steps are truncated")
     found = [(data[at], TransactionId.decode(data[at + 1 : at + STEP_BYTES])) for at in range(0, len(data), STEP_BYTES)]
     if not all(QUERY_STATUS <= action <= FORGET for action, _ in found):
         raise ValueError("a step of an unknown kind")
@@ -127,7 +128,7 @@ def decode_steps(data: bytes) -> list[Step]:
 
 
 def take_steps(data: bytes) -> list[Step]:
-    """Decode the steps of a Settle from a client. Raises InvalidArgument, with one line that a user can act on."""
+    """Decode the steps of a client's Settle. Raises InvalidArgument with an actionable one-line message."""
     try:
         steps = decode_steps(data)
     except ValueError as error:

@@ -1,4 +1,4 @@
-"""Servers check the values of writes from clients, of all kinds above DELETE."""
+"""Server-side validation of the values of client writes, for all kinds above DELETE."""
 
 from madkv.errors import InvalidArgument
 from madkv.limits import (
@@ -25,19 +25,19 @@ from madkv.wire.writes import ADD, COMMIT, DELETE_RANGE, GRANT, PREPARE, PUT_FOR
 
 
 def check_values(writes: Writes) -> None:
-    """Check the values of writes of these kinds. Raises InvalidArgument, with one line that a user can act on."""
+    """Validate the values of these writes. Raises InvalidArgument with an actionable one-line message."""
     for kind, sequence, key, value in writes.writes:
         try:
             if kind == TRANSACT:
                 _check_transaction(value, *decode_transaction(value))
             elif kind == PREPARE:
-                part = decode_prepare(value)
-                _check_transaction(value, part.checks, part.changes)
+                txn = decode_prepare(value)
+                _check_transaction(value, txn.checks, txn.changes)
             elif kind == COMMIT:
                 partitions, checks, changes = decode_commit(value)
                 _check_transaction(value, checks, changes)
                 if not partitions:
-                    raise ValueError("no other partition has a part of the transaction")
+                    raise ValueError("a COMMIT without participants")
             elif kind == DELETE_RANGE:
                 limit, before = decode_range_delete(value)
                 if not 0 < limit <= RANGE_DELETE_PAIRS_MAX or len(before or b"") > KEY_BYTES_MAX + 1:
@@ -45,14 +45,14 @@ def check_values(writes: Writes) -> None:
                 if before is not None and before <= key:
                     raise ValueError("a range that ends before it starts")
             elif kind in (ADD, PUT_FOR):
-                life_ms = decode_addition(value)[1] if kind == ADD else decode_expiring(value)[0]
-                if not LEASE_SECONDS_MIN <= life_ms / 1000 <= EXPIRY_SECONDS_MAX and (life_ms or kind == PUT_FOR):
+                ttl_ms = decode_addition(value)[1] if kind == ADD else decode_expiring(value)[0]
+                if not LEASE_SECONDS_MIN <= ttl_ms / 1000 <= EXPIRY_SECONDS_MAX and (ttl_ms or kind == PUT_FOR):
                     raise ValueError(f"a key expires after {LEASE_SECONDS_MIN} to {EXPIRY_SECONDS_MAX:,} s")
             elif kind >= TRANSACT:
                 number = decode_number(value)
                 if kind == GRANT and not LEASE_SECONDS_MIN <= number / 1000 <= LEASE_SECONDS_MAX:
                     raise ValueError(
-                        f"a lease lives {LEASE_SECONDS_MIN} to {LEASE_SECONDS_MAX:,} s, not {number / 1000:,} s"
+                        f"a lease's TTL is {LEASE_SECONDS_MIN} to {LEASE_SECONDS_MAX:,} s, not {number / 1000:,} s"
                     )
                 if kind == RAISE_TOKEN and number > TOKEN_MAX:
                     raise ValueError(f"a token above {TOKEN_MAX:,}")

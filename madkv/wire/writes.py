@@ -1,8 +1,8 @@
-"""Writes of one session that were made together. Their encoding is the same in a client's message and in the log.
+"""A batch of writes from one session. Its encoding is the same in a client's message and in the log.
 
-The data begins with the session (8 bytes), the floor (8) and the number of writes (2). Each write follows with its kind
-(1), its sequence number (8), and the lengths of its key (2) and value (4). All keys and values come last. Numbers are
-big-endian. The line client loads this module at its start, so it imports almost nothing.
+The data starts with the session (8 bytes), the floor (8) and the write count (2). Each write follows with its kind (1),
+sequence number (8), key length (2) and value length (4). All keys and values come last. Numbers are big-endian. The
+line client loads this module at start-up, so it imports almost nothing.
 """
 
 import struct
@@ -16,34 +16,34 @@ TRANSACT, GRANT, RENEW, REVOKE, DELETE_RANGE, RAISE_TOKEN = range(4, 10)
 PREPARE, COMMIT, ADD, PUT_FOR = range(10, 14)
 """Kinds of writes. The numbers are part of the encoding and never change.
 
-The kinds in the second line exist since format level 3, and those in the third line since level 4. The module
-`madkv.wire.two_phase` describes PREPARE and COMMIT, and `madkv.wire.transactions` the others.
+The second line was introduced in format level 3, and the third in level 4. `madkv.wire.two_phase` describes PREPARE and
+COMMIT, and `madkv.wire.transactions` the others.
 """
 _NAMES = "put swap delete transact grant renew revoke delete_range raise_token prepare commit add put_for"
 KINDS = dict(enumerate(_NAMES.split(), PUT))
-"""The names under which servers count writes."""
+"""The labels under which servers count writes."""
 
 Write = tuple[int, int, bytes, bytes]
 """Kind, sequence number, key and value. The value of a Delete is empty."""
 
 _HEAD = struct.Struct(">QQH")  # session, floor, number of writes
-_ONE = struct.Struct(">QQHBQHI")  # both, for one write
-_WRITE = struct.Struct(">BQHI")  # kind, sequence, length of the key, length of the value
+_ONE = struct.Struct(">QQHBQHI")  # _HEAD and _WRITE combined, for a single write
+_WRITE = struct.Struct(">BQHI")  # kind, sequence, key length, value length
 HEAD_BYTES, WRITE_BYTES = _HEAD.size, _WRITE.size
-"""The size of the encoding without keys and values: once, and for each write."""
+"""The encoding's overhead per batch and per write, excluding keys and values."""
 
 
 class Writes:
     """Writes in the order in which they take effect.
 
-    The session 0 means that there is none. Such a write is always alone, and is executed each time it arrives. In a
-    session, the sequence number identifies a write, and `floor` is the lowest number whose caller still waits.
+    Session 0 means no session. Such a write is never batched, and executes each time it arrives. Within a session, the
+    sequence number identifies a write, and `floor` is the lowest sequence number still awaiting a response.
     """
 
     __slots__ = ("data", "floor", "session", "writes")
 
     def __init__(self, session: int, floor: int, writes: list[Write], data: bytes = b"") -> None:
-        """`data` is the result of `encode_writes`, if the caller has it already."""
+        """`data` is the result of `encode_writes`, if the caller already has it."""
         self.session = session
         self.floor = floor
         self.writes = writes
@@ -61,7 +61,7 @@ class Writes:
 
 
 def single(kind: int, key: bytes, value: bytes = b"", session: int = 0, sequence: int = 0, floor: int = 0) -> Writes:
-    """Return one write as Writes."""
+    """Return a batch of one write."""
     return Writes(session, floor, [(kind, sequence, key, value)])
 
 
@@ -76,22 +76,22 @@ def encode_writes(session: int, floor: int, writes: list[Write]) -> bytes:
 
 
 def encode_write(session: int, kind: int, sequence: int, key: bytes, value: bytes) -> bytes:
-    """Encode one write that is the oldest of its session, as `encode_writes` does."""
+    """Encode a single write that is the oldest in its session. A fast path for `encode_writes`."""
     return _ONE.pack(session, sequence, 1, kind, sequence, len(key), len(value)) + key + value
 
 
 def level_of(kind: int) -> int:
-    """Return the first format level with this kind of write."""
+    """Return the lowest format level that supports this kind of write."""
     return 1 if kind <= DELETE else 3 if kind <= RAISE_TOKEN else 4
 
 
 def turns_field(turns: list[tuple[int, int]]) -> bytes:
-    """Encode the field of Write that names the turns in which transactions are made, by their sequence numbers."""
+    """Encode the `turns` field of Write, which maps the sequence numbers of transactions to their turns."""
     return field(b"turns", b",".join([b"%d:%d" % each for each in turns])) if turns else b""
 
 
 def take_turns(data: bytes) -> dict[int, int]:
-    """Decode the field that `turns_field` has encoded. Raises InvalidArgument."""
+    """Invert `turns_field`. Raises InvalidArgument."""
     try:
         pairs = [each.split(b":") for each in data.split(b",")]
         return {int(sequence): int(turn) for sequence, turn in pairs}
@@ -100,7 +100,7 @@ def take_turns(data: bytes) -> dict[int, int]:
 
 
 def decode_writes(data: bytes, at: int = 0) -> tuple[Writes, int]:
-    """Decode the writes that begin at `at`. Return them, and where they end. Raises ValueError for other data."""
+    """Decode the writes at offset `at`. Return them and their end offset. Raises ValueError for other data."""
     try:
         begin = at
         session, floor, count = _HEAD.unpack_from(data, at)
@@ -115,16 +115,16 @@ def decode_writes(data: bytes, at: int = 0) -> tuple[Writes, int]:
             writes.append((kind, sequence, data[at:value_at], data[value_at:end]))
             at = end
     except struct.error:
-        raise ValueError("writes cut short") from None
+        raise ValueError("the writes are truncated") from None
     if at > len(data) or not writes:
-        raise ValueError("writes cut short")
+        raise ValueError("the writes are truncated")
     return Writes(session, floor, writes, data[begin:at]), at
 
 
 def take_writes(data: bytes) -> Writes:
-    """Decode and check writes from a client. Raises InvalidArgument, with one line that a user can act on.
+    """Decode and validate a client's writes. Raises InvalidArgument with an actionable one-line message.
 
-    `checking.check_values` checks the values of kinds above DELETE.
+    `validation.check_values` validates the values of kinds above DELETE.
     """
     try:
         decoded, end = decode_writes(data)

@@ -94,7 +94,7 @@ def test_a_leader_whose_disk_was_given_up_lets_another_one_lead() -> None:
     server, gave_way = Leading().server, []
     server._is_known = True
     server._host.links = SimpleNamespace(replicas={2, 0})
-    server._reachability = SimpleNamespace(give_way=gave_way.append)
+    server._reachability = SimpleNamespace(step_down=gave_way.append)
     server._rejected("these managers are those of another cluster", True)
     assert gave_way == []
     server._rejected("this disk of s0.1 was replaced by another one", False)

@@ -224,7 +224,7 @@ class BoxProtocolTest(SynchronousTestCase):
             (b"SSH-2.0-x\r\n", "SSH"),
             (random.Random(1).randbytes(100_000), "not an AMP box"),
             (random.Random(2).randbytes(3), "not an AMP box"),
-            (b"HTTP/1.1 400 Bad Request", "not an AMP box: it looks like an HTTP answer"),
+            (b"HTTP/1.1 400 Bad Request", "not an AMP box: it looks like an HTTP response"),
             (b"\0\0", "an empty box"),
             (field(b"a", b"b") * 1000 + b"\0\0", "fields"),
         ):

@@ -207,7 +207,7 @@ class LockedTest(SynchronousTestCase):
         self.clock.advance(POLL_SECONDS)
         (refusal,) = self.outcomes()
         self.assertIsInstance(refusal, Busy)
-        self.assertEqual(str(refusal), "a transaction across partitions has locked the key until s7 decides it")
+        self.assertEqual(str(refusal), "the key is locked by a cross-partition transaction until s7 decides it")
         self.assertEqual([answer[b"_error_code"] for answer in self.other.answers()], [b"BUSY"] * 2)
 
     def test_a_server_that_no_longer_leads_says_so(self) -> None:
@@ -251,7 +251,7 @@ class LockedTest(SynchronousTestCase):
         """Their numbers would belong to calls of other clients here."""
         for action in (QUERY_STATUS, FORGET):
             answer = self.settle((action, TransactionId(1, self.session, 9)))
-            self.assertIn(b"partition 1 decides this transaction, not 0", answer[b"_error_description"])
+            self.assertIn(b"partition 1 coordinates this transaction, not 0", answer[b"_error_description"])
 
     def test_a_group_below_level_4(self) -> None:
         async def require(level: int, what: str, seconds_max: float = 0) -> None:
@@ -264,4 +264,4 @@ class LockedTest(SynchronousTestCase):
         part = encode_prepare(PreparedTransaction(TransactionId(7, 1, 2), 1, Checks(), [Change(b"c", b"3")]))
         done, put, refused = self.write((TRANSACT, b"c", transaction), (PUT, b"c", b"4"), (PREPARE, b"c", part))
         self.assertTrue(decode_verdict(done).is_done and put)
-        self.assertEqual(str(refused), "a transaction across partitions needs format level 4: run finish-upgrade")
+        self.assertEqual(str(refused), "a cross-partition transaction needs format level 4: run finish-upgrade")

@@ -4,7 +4,7 @@ from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.errors import NotLeader, Rejected
-from madkv.server.reachability import AGAIN_SECONDS, CLIENTS_MIN, ReachabilityCheck
+from madkv.server.reachability import CLIENTS_MIN, PROBE_SECONDS, ReachabilityCheck
 
 
 class FindableTest(SynchronousTestCase):
@@ -23,15 +23,15 @@ class FindableTest(SynchronousTestCase):
 
     def look(self, missed: str = "", found: tuple[int, ...] = ()) -> bool:
         """Register once; whether the managers were asked."""
-        is_asked = self.findable.asks()
+        is_asked = self.findable.wants_probe()
         self.findable.answered(missed, found)
         return is_asked
 
     def test_one_that_is_found_asks_now_and_then(self) -> None:
         self.assertEqual([self.look(), self.look()], [True, False])
-        self.clock.advance(AGAIN_SECONDS)
+        self.clock.advance(PROBE_SECONDS)
         self.assertEqual([self.look(), self.look()], [True, False])
-        self.findable.began()
+        self.findable.reset()
         self.assertTrue(self.look(), "it leads anew")
         self.assertEqual(self.asked, [])
 

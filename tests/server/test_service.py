@@ -219,7 +219,7 @@ class ServerProtocolTest(SynchronousTestCase):
         self.assertIsNone(self.store.get(b"lock"))
         self.assertEqual(sum(self.factory.times["transact"].counts), 2)
         malformed = encode_writes(session, 4, [(GRANT, 4, b"lock", encode_number(0))])
-        self.refused(b"INVALID_ARGUMENT", "a lease lives 1 to 86,400 s", codec.WRITE, blob(b"writes", malformed))
+        self.refused(b"INVALID_ARGUMENT", "a lease's TTL is 1 to 86,400 s", codec.WRITE, blob(b"writes", malformed))
 
     def test_missing_arguments(self) -> None:
         end, sequence = field(b"end", b""), codec.integer(b"sequence", 1)
@@ -260,7 +260,7 @@ class ServerProtocolTest(SynchronousTestCase):
             (codec.CLOSE_SESSION, field(b"session", b"-1"), "is not an integer"),
             (codec.DELETE, KEY + codec.session_fields(0, 1, 1), "contradict each other"),
             (codec.DELETE, KEY + codec.integer(b"sequence", 1), "need 'session'"),
-            (codec.PUT, KEY + field(b"value", b"v") + field(b"value.1", b"w"), "split wrongly"),
+            (codec.PUT, KEY + field(b"value", b"v") + field(b"value.1", b"w"), "split incorrectly"),
         ):
             self.refused(b"INVALID_ARGUMENT", words, command, fields)
         self.assertEqual(len(self.store), 0)

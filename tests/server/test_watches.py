@@ -248,7 +248,7 @@ def test_watches_are_found_by_key(ranges: list[tuple[bytes, bytes | None]], chan
             filed.append(waiting_for(start, before))
             waits.add(filed[-1])
     for key in changed:
-        assert set(waits.of(key)) == {each for each in filed if key in each.asked}
+        assert set(waits.of(key)) == {each for each in filed if key in each.request}
         if filed:
             waits.remove(filed.pop())
     for waiting in filed:

@@ -374,9 +374,9 @@ def test_rows_that_contradict_each_other(group: Group) -> None:
     ((key, row),) = [(key, row) for key, row in group.rows.items() if key[:1] == b"p"]
     other = encode_prepare(PreparedTransaction(TransactionId(7, 1, 2), 1, Checks(), [Change(b"a", b"2")]))
     for wrong, why in (
-        ({key: other}, "the row of another one"),
+        ({key: other}, "another transaction's id"),
         ({key[:-1] + b"\2": other}, "lock the same key"),
-        ({key: row[:-1]}, "cut short|wrong length"),
+        ({key: row[:-1]}, "truncated|invalid length"),
         ({b"d": b"\0" * 8}, "invalid key"),
         ({b"d" + bytes(16): b""}, "malformed"),
     ):

@@ -191,7 +191,7 @@ def test_blob_whose_pieces_are_not_full(lengths: tuple[int | None, ...]) -> None
     """What a careless script might send; taking the first piece alone would store half a value without a word."""
     names = [b"value", b"value.1", b"value.2"]
     pieces = {name: b"x" * length for name, length in zip(names, lengths, strict=False) if length is not None}
-    with pytest.raises(InvalidArgument, match="split wrongly"):
+    with pytest.raises(InvalidArgument, match="split incorrectly"):
         join_blob(pieces, b"value")
 
 

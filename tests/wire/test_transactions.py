@@ -71,7 +71,7 @@ def test_a_transaction_comes_back(
     data = encode_transaction(checks, changes)
     assert decode_transaction(data) == (checks, changes)
     for wrong in (data[:-1], data + b"x", b""):
-        with pytest.raises(ValueError, match=r"cut short|wrong length"):
+        with pytest.raises(ValueError, match=r"truncated|invalid length"):
             decode_transaction(wrong)
 
 
@@ -135,7 +135,7 @@ def test_what_is_not_a_verdict_a_number_or_a_count() -> None:
             decode_verdict(data)
     with pytest.raises(ValueError, match="7 bytes"):
         decode_number(b"1234567")
-    with pytest.raises(ValueError, match="cut short"):
+    with pytest.raises(ValueError, match="truncated"):
         decode_deleted(b"123")
 
 
@@ -192,7 +192,7 @@ def test_what_a_server_takes() -> None:
 @pytest.mark.parametrize(
     ("kind", "value", "why"),
     [
-        (TRANSACT, b"", "cut short"),
+        (TRANSACT, b"", "truncated"),
         (TRANSACT, encode_transaction(Checks(), []), "an empty transaction"),
         (TRANSACT, encode_transaction(Checks(), [Change(b"k", b"v" * TRANSACTION_BYTES_MAX)]), "at most 1,048,576"),
         (TRANSACT, read_of(TRANSACTION_READ_BYTES_MAX), "has read 8,388,672 bytes; at most 8,388,608"),
@@ -206,12 +206,12 @@ def test_what_a_server_takes() -> None:
             "a change of kind 2, with 0 bytes and lease 7",
         ),
         (TRANSACT, encode_transaction(Checks(), [Change(b"k", b"", 0, True)]), "a change of kind 3"),
-        (GRANT, encode_number(0), "a lease lives 1 to 86,400 s, not 0.0 s"),
+        (GRANT, encode_number(0), "a lease's TTL is 1 to 86,400 s, not 0.0 s"),
         (GRANT, encode_number(1000 * LEASE_SECONDS_MAX + 1), "s, not 86,400.001 s"),
         (RENEW, b"7", "a number of 1 bytes"),
         (REVOKE, b"", "a number of 0 bytes"),
         (RAISE_TOKEN, encode_number(TOKEN_MAX + 1), "a token above"),
-        (DELETE_RANGE, b"", "cut short"),
+        (DELETE_RANGE, b"", "truncated"),
         (DELETE_RANGE, encode_range_delete(b"k"), "ends before it starts"),
         (DELETE_RANGE, encode_range_delete(None, 0), "up to 0 pairs"),
         (DELETE_RANGE, encode_range_delete(None, RANGE_DELETE_PAIRS_MAX + 1), "1,000 are allowed"),

@@ -56,7 +56,7 @@ def test_the_bytes_are_those_of_the_documentation():
 @pytest.mark.parametrize(
     ("data", "why"),
     [
-        (encode_steps([(QUERY_STATUS, TransactionId(0, 1, 1))])[:-1], "cut short"),
+        (encode_steps([(QUERY_STATUS, TransactionId(0, 1, 1))])[:-1], "truncated"),
         (encode_steps([(FORGET + 1, TransactionId(0, 1, 1))]), "a step of an unknown kind"),
         (encode_steps([(QUERY_STATUS, TransactionId(PARTITIONS_MAX, 1, 1))]), "no transaction has the id"),
         (encode_steps([(QUERY_STATUS, TransactionId(0, 0, 1))]), "no transaction has the id"),
@@ -76,5 +76,5 @@ def test_other_data_is_no_part():
         (decode_partitions, bytes(7)),
         (decode_partitions, (1 << PARTITIONS_MAX).to_bytes(8)),
     ):
-        with pytest.raises(ValueError, match=r"cut short|malformed|patience"):
+        with pytest.raises(ValueError, match=r"truncated|malformed|recovery timeout"):
             decode(data)

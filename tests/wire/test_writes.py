@@ -41,7 +41,7 @@ def test_they_come_back(messages: list[tuple[int, int, list[Write]]]) -> None:
 def test_a_part_of_them_is_refused(session: int, floor: int, writes: list[Write]) -> None:
     data = encode_writes(session, floor, writes)
     for end in range(len(data)):
-        with pytest.raises(ValueError, match="cut short"):
+        with pytest.raises(ValueError, match="truncated"):
             decode_writes(data[:end])
 
 

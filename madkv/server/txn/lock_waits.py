@@ -1,9 +1,9 @@
-"""Calls that wait for the end of a transaction across partitions, since a part of it locks a key that they need.
+"""Lock waits: requests queued behind a prepared cross-partition transaction that locks a key they need.
 
-Only the leader lets calls wait, and only to save them further attempts. The state machine refuses each write that meets
-a lock, and a read looks for locks in the state that it would return.
+Only the leader queues requests, and only to save retries. Correctness does not depend on it: the state machine rejects
+any write that hits a lock, and a read checks for locks in the state that it would return.
 
-PREPARE and COMMIT never wait: locks are conflicts for them. So transactions cannot wait for each other in a circle.
+PREPARE and COMMIT never wait, because they treat locks as conflicts. Transactions therefore cannot deadlock.
 """
 
 from collections.abc import Callable, Sequence
@@ -25,19 +25,19 @@ from madkv.wire.two_phase import TransactionId, decode_prepare
 from madkv.wire.writes import ADD, DELETE, DELETE_RANGE, PUT_FOR, TRANSACT, Write
 
 WAIT_SECONDS = 1.0
-"""How long a call waits. Then the client is told to send it again, before it takes the server for dead."""
+"""The longest lock wait. The client is then told to retry, before it would consider the server dead."""
 POLL_SECONDS = 0.25
-"""How often calls look at the time while they wait."""
+"""The interval at which waiting requests check their deadline."""
 
 
 STARVATION_WAITS = 3
-"""For how many parts, one after the other, a read waits before it keeps further parts away from its keys."""
+"""The number of successive transactions that a read waits for before it bars new PREPAREs from its keys."""
 Range = tuple[bytes, bytes | None]
-"""The keys with start <= key < before; None: no end."""
+"""The keys with start <= key < before. A `before` of None is unbounded."""
 
 
 class Blocked(Locked):
-    """A call has to wait for this transaction. For a read, `ranges` has what it needs."""
+    """A request must wait for this transaction. For a read, `ranges` holds the keys that it needs."""
 
     def __init__(self, transaction: TransactionId, ranges: Sequence[Range] = ()) -> None:
         super().__init__(f"{LOCKED} until s{transaction.partition} decides it")
@@ -46,7 +46,7 @@ class Blocked(Locked):
 
 
 def check_free(prepared: PreparedTransactions, *ranges: Range) -> None:
-    """Raise Blocked if a part will write a key in these ranges."""
+    """Raise Blocked if a prepared transaction will write a key in these ranges."""
     for start, before in ranges:
         transaction = prepared.writer_in(start, before)
         if transaction is not None:
@@ -54,78 +54,78 @@ def check_free(prepared: PreparedTransactions, *ranges: Range) -> None:
 
 
 @attrs.define(eq=False)
-class _End:
-    """The end of a part, and the calls that wait for it."""
+class _Waiters:
+    """The requests waiting for one transaction to be resolved."""
 
-    again: list[Callable[[], None]]
+    retry: list[Callable[[], None]]
     timer: IDelayedCall
     needed: list[Range]
-    """The ranges of reads that have waited for several parts."""
+    """The ranges of starving reads, which have already waited for several transactions."""
 
 
 class LockWaits:
-    """The waiting calls of one server."""
+    """The requests that are waiting for locks on one server."""
 
     def __init__(self, clock: IReactorTime) -> None:
         self._clock = clock
         self.prepared = PreparedTransactions(PREPARE_LIMITS)
-        """The parts of the group. While there are none, no method has to be called."""
+        """The group's prepared transactions. While there are none, callers can skip this class."""
         self.resolver = Resolver(clock)
-        self._ends: dict[TransactionId, _End] = {}
+        self._waiters: dict[TransactionId, _Waiters] = {}
 
     def attach(self, machine: FSM) -> None:
-        """Use the parts of this state machine."""
+        """Track the prepared transactions of this state machine."""
         assert isinstance(machine, StateMachine)
         self.prepared = self.resolver.prepared = machine.prepared
-        self.prepared.ended = self._ended
+        self.prepared.on_resolved = self._wake
 
     def __len__(self) -> int:
-        """Return how many calls wait."""
-        return sum(len(end.again) for end in self._ends.values())
+        """Return the number of waiting requests."""
+        return sum(len(waiters.retry) for waiters in self._waiters.values())
 
     def wait(
-        self, transaction: TransactionId, began: float, again: Callable[[], None], needed: Sequence[Range] = ()
+        self, transaction: TransactionId, began: float, retry: Callable[[], None], needed: Sequence[Range] = ()
     ) -> bool:
-        """Call `again` when the transaction has ended here, or at the next look at the time.
+        """Call `retry` when the transaction is resolved here, or after POLL_SECONDS.
 
-        Return False if the call has waited for long enough. `began` says since when. Until then, no further part may
-        lock a key in the ranges that are `needed`.
+        Return False instead if the request, waiting since `began`, has timed out. While it waits, no new PREPARE may
+        lock a key in the `needed` ranges.
         """
         if self._clock.seconds() - began >= WAIT_SECONDS:
             return False
         self.resolver.propose()
-        end = self._ends.get(transaction)
-        if end is None:
-            timer = self._clock.callLater(POLL_SECONDS, self._ended, [transaction])
-            end = self._ends[transaction] = _End([], timer, [])
-        end.again.append(again)
-        end.needed += needed
+        waiters = self._waiters.get(transaction)
+        if waiters is None:
+            timer = self._clock.callLater(POLL_SECONDS, self._wake, [transaction])
+            waiters = self._waiters[transaction] = _Waiters([], timer, [])
+        waiters.retry.append(retry)
+        waiters.needed += needed
         return True
 
     async def wait_for_prepared(self) -> None:
-        """Wait until all parts that are here now have ended. Raises Locked."""
-        began, parts = self._clock.seconds(), self.prepared.transactions
-        for transaction in list(parts):
-            while transaction in parts:
-                ended: Deferred[None] = Deferred()
-                if not self.wait(transaction, began, partial(ended.callback, None)):
+        """Wait until all currently prepared transactions are resolved. Raises Locked."""
+        began, transactions = self._clock.seconds(), self.prepared.transactions
+        for transaction in list(transactions):
+            while transaction in transactions:
+                resolved: Deferred[None] = Deferred()
+                if not self.wait(transaction, began, partial(resolved.callback, None)):
                     raise Blocked(transaction)
-                await ended
+                await resolved
 
-    def _ended(self, transactions: list[TransactionId]) -> None:
+    def _wake(self, transactions: list[TransactionId]) -> None:
         for transaction in transactions:
-            end = self._ends.pop(transaction, None)
-            if end is not None:
-                if end.timer.active():
-                    end.timer.cancel()
-                for again in end.again:
-                    again()
+            waiters = self._waiters.pop(transaction, None)
+            if waiters is not None:
+                if waiters.timer.active():
+                    waiters.timer.cancel()
+                for retry in waiters.retry:
+                    retry()
 
     # --- Locks --------------------------------------------------------------------------------------------------------
 
     def needs(self, write: Write) -> bool:
-        """Return whether reads have waited again and again for keys that this PREPARE would lock."""
-        needed = [each for end in self._ends.values() for each in end.needed]
+        """Return whether this PREPARE would lock keys that starving reads are waiting for."""
+        needed = [each for waiters in self._waiters.values() for each in waiters.needed]
         return bool(needed) and any(
             start <= change.key and (before is None or change.key < before)
             for change in decode_prepare(write[3]).changes
@@ -133,7 +133,7 @@ class LockWaits:
         )
 
     def holder_for(self, write: Write) -> TransactionId | None:
-        """Return a transaction whose end this write has to wait for."""
+        """Return a transaction that this write must wait for."""
         kind, _, key, value = write
         prepared = self.prepared
         if kind <= DELETE or kind in (ADD, PUT_FOR):

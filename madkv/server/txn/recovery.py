@@ -1,8 +1,9 @@
-"""Ends transactions across partitions whose clients have stopped, as the leader of a group with parts or decisions.
+"""Recovery of abandoned cross-partition transactions, run by the leaders of their participants and coordinator.
 
-The group of an old part asks the deciding group. If the transaction has not committed by then, it never will. The group
-of an old decision makes the others end their parts, and then forgets the decision. Each step can be repeated, so it is
-harmless if the client is only slow, or if several leaders do this at the same time.
+A participant whose prepared transaction has timed out queries the coordinator, which aborts the transaction unless it
+has already committed. A coordinator with an old commit record tells the participants to commit, and then deletes the
+record. Every step is idempotent, so recovery is harmless if the client is merely slow, or if several leaders run it
+concurrently.
 """
 
 from collections import defaultdict
@@ -29,47 +30,47 @@ from madkv.wire.two_phase import FORGET, QUERY_STATUS, RESOLVE_ABORT, RESOLVE_CO
 
 POLL_SECONDS = 1.0
 COMMIT_RECORD_SECONDS = 3.0
-"""How old a decision is when its group ends the parts. Usually the client does this at once."""
+"""The age of a commit record at which the coordinator resolves the participants. Normally the client does so first."""
 
 
 class OtherPartitions:
-    """The way from a server to the leaders of other partitions. It is that of any client."""
+    """A server's client for the leaders of other partitions. It routes requests like any other client."""
 
     log = Logger()
 
     def __init__(self, driver: Driver, managers: Callable[[], list[Address]]) -> None:
-        """`managers` returns their addresses, as far as the server knows them."""
+        """`managers` returns the manager addresses known to the server."""
         self._driver = driver
         self._managers = managers
         self._calls: CallsInFlight | None = None
 
     async def settle(self, partition: int, steps: list[Step]) -> bytes:
-        """Send steps to a partition until it answers, and return its answers."""
+        """Send steps to a partition, retrying until it responds, and return one result per step."""
         calls = self._calls
         if calls is None:
             calls = self._calls = CallsInFlight(
                 self._driver,
                 None,
                 self._managers(),
-                lambda line: self.log.info("to end transactions across partitions: {line}", line=line),
+                lambda line: self.log.info("transaction recovery: {line}", line=line),
             )
         await calls.ensure_map()
         assert calls.router.map is not None
         if partition >= len(calls.router.map.replicas):
-            return bytes(len(steps))  # it has decided nothing
+            return bytes(len(steps))  # a partition that does not exist has committed nothing
         fields = blob(b"steps", encode_steps(steps))
         answer = await calls.with_retries(partition, lambda: b"", lambda caller: caller.call(codec.SETTLE, fields))
         return codec.take_answer_field(answer, b"answers")
 
     async def close(self) -> None:
-        """End all calls."""
+        """Cancel all requests."""
         if self._calls is not None:
             await self._calls.drop()
 
 
 @attrs.define(eq=False, slots=False)
 class Recovery:
-    """The settling of one server. It does something only while there are parts or decisions, and the server leads."""
+    """Transaction recovery on one server. Active only on a leader that has prepared transactions or commit records."""
 
     log = Logger()
 
@@ -81,111 +82,113 @@ class Recovery:
 
     def __attrs_post_init__(self) -> None:
         self._next: IDelayedCall | None = None
-        self._seen: dict[TransactionId | CommitId, float] = {}  # when this leader has first seen them
-        self._works: dict[tuple[str, int], Deferred[None]] = {}  # by their kind and partition
-        self._ended: defaultdict[CommitId, set[int]] = defaultdict(set)  # partitions that have ended their parts
+        self._seen: dict[TransactionId | CommitId, float] = {}  # when this leader first saw each one
+        self._tasks: dict[tuple[str, int], Deferred[None]] = {}  # by kind and partition
+        self._resolved: defaultdict[CommitId, set[int]] = defaultdict(set)  # participants that have committed
         self._prepared.added = self.wake
 
     def wake(self) -> None:
-        """Look again soon, because there is a part or a decision, or another leader."""
+        """Schedule a poll, after a new prepared transaction or commit record, or a change of leader."""
         if self._next is None:
-            self._next = self._clock.callLater(POLL_SECONDS, self._look)
+            self._next = self._clock.callLater(POLL_SECONDS, self._poll)
 
     async def stop(self) -> None:
-        """End all work. The next leader continues."""
+        """Cancel all recovery tasks. The next leader takes over."""
         self._prepared.added = _ignore
         if self._next is not None:
             self._next.cancel()
             self._next = None
-        for work in list(self._works.values()):
+        for work in list(self._tasks.values()):
             work.cancel()
         await self._others.close()
 
     @property
     def oldest_seconds(self) -> float:
-        """Return the age of the oldest part or decision, as far as this leader has seen it; 0 without any."""
+        """Return how long this leader has seen the oldest prepared transaction or commit record; 0 if there is none."""
         now = self._clock.seconds()
-        return max((now - self._seen.get(each, now) for each in self._open), default=0.0)
+        return max((now - self._seen.get(each, now) for each in self._unresolved), default=0.0)
 
     @property
-    def _open(self) -> list[TransactionId | CommitId]:
+    def _unresolved(self) -> list[TransactionId | CommitId]:
         return [*self._prepared.transactions, *self._prepared.commit_records]
 
     @property
     def awaited(self) -> list[int]:
-        """Return the partitions that this leader has asked, and that have not answered yet."""
-        return sorted({partition for _, partition in self._works})
+        """Return the partitions from which this leader is awaiting a response."""
+        return sorted({partition for _, partition in self._tasks})
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         self._next = None
         prepared, now = self._prepared, self._clock.seconds()
         if not self._replica.leads:
             self._seen.clear()
             return
-        self._seen = {each: self._seen.get(each, now) for each in self._open}
+        self._seen = {each: self._seen.get(each, now) for each in self._unresolved}
         if self._seen:
             self.wake()
-        asks: defaultdict[int, list[TransactionId]] = defaultdict(list)
-        for transaction, part in prepared.transactions.items():
-            if now - self._seen[transaction] >= part.recovery_seconds:
-                asks[transaction.partition].append(transaction)
-        ends: defaultdict[int, list[CommitId]] = defaultdict(list)
-        for decision, partitions in prepared.commit_records.items():
-            if now - self._seen[decision] >= COMMIT_RECORD_SECONDS:
+        queries: defaultdict[int, list[TransactionId]] = defaultdict(list)
+        for transaction, txn in prepared.transactions.items():
+            if now - self._seen[transaction] >= txn.recovery_seconds:
+                queries[transaction.partition].append(transaction)
+        resolutions: defaultdict[int, list[CommitId]] = defaultdict(list)
+        for commit_id, partitions in prepared.commit_records.items():
+            if now - self._seen[commit_id] >= COMMIT_RECORD_SECONDS:
                 for partition in partitions:
-                    if partition not in self._ended[decision]:
-                        ends[partition].append(decision)
-        for partition, transactions in asks.items():
-            self._work(("ask", partition), self._each(self._ask, partition, transactions))
-        for partition, decisions in ends.items():
-            self._work(("end", partition), self._each(self._end, partition, decisions))
+                    if partition not in self._resolved[commit_id]:
+                        resolutions[partition].append(commit_id)
+        for partition, transactions in queries.items():
+            self._start_task(("query", partition), self._in_batches(self._query_coordinator, partition, transactions))
+        for partition, commit_ids in resolutions.items():
+            self._start_task(("resolve", partition), self._in_batches(self._resolve_participant, partition, commit_ids))
 
-    async def _each(self, work: Callable[[int, list[Any]], Awaitable[None]], partition: int, what: list[Any]) -> None:
-        """Do this work for as many transactions at a time as one call can have."""
-        for at in range(0, len(what), SETTLE_STEPS_MAX):
-            await work(partition, what[at : at + SETTLE_STEPS_MAX])
+    async def _in_batches(
+        self, work: Callable[[int, list[Any]], Awaitable[None]], partition: int, items: list[Any]
+    ) -> None:
+        """Run `work` on batches of as many transactions as one request can carry."""
+        for at in range(0, len(items), SETTLE_STEPS_MAX):
+            await work(partition, items[at : at + SETTLE_STEPS_MAX])
 
-    def _work(self, about: tuple[str, int], work: Coroutine[Any, Any, None]) -> None:
-        """Run a coroutine, unless the last one about the same is still running: its partition may not answer."""
-        if about in self._works:
+    def _start_task(self, key: tuple[str, int], work: Coroutine[Any, Any, None]) -> None:
+        """Run a coroutine, unless the previous one for this key is still running: its partition may be unreachable."""
+        if key in self._tasks:
             work.close()
             return
 
-        def ended(_: Any) -> None:
-            self._works.pop(about, None)
+        def finished(_: Any) -> None:
+            self._tasks.pop(key, None)
 
         running = Deferred.fromCoroutine(work)
         if not running.called:
-            self._works[about] = running
+            self._tasks[key] = running
         running.addErrback(lambda failure: failure.trap(MadKVError, CancelledError))
-        running.addErrback(lambda failure: self.log.failure("the end of a transaction has failed", failure))
-        running.addBoth(ended)
+        running.addErrback(lambda failure: self.log.failure("transaction recovery failed", failure))
+        running.addBoth(finished)
 
-    async def _ask(self, partition: int, transactions: list[TransactionId]) -> None:
-        """Ask the deciding group about parts, and end them."""
+    async def _query_coordinator(self, partition: int, transactions: list[TransactionId]) -> None:
+        """Query the coordinator for the status of prepared transactions, and resolve them accordingly."""
         answers = await self._others.settle(partition, [(QUERY_STATUS, each) for each in transactions])
-        ends = [
+        resolutions = [
             (RESOLVE_COMMIT if has_committed else RESOLVE_ABORT, each)
             for has_committed, each in zip(answers, transactions, strict=True)
         ]
-        for some in self._prepared.divided(ends):
-            await result_of(self._replica.propose, Settle(some))
+        for batch in self._prepared.divided(resolutions):
+            await result_of(self._replica.propose, Settle(batch))
 
-    async def _end(self, partition: int, decisions: list[CommitId]) -> None:
-        """Let a group end its parts of committed transactions. Forget those that have ended everywhere."""
+    async def _resolve_participant(self, partition: int, commit_ids: list[CommitId]) -> None:
+        """Tell a participant to commit, and delete the commit records that no participant needs any more."""
         await self._others.settle(
-            partition, [(RESOLVE_COMMIT, TransactionId(self._partition, *each)) for each in decisions]
+            partition, [(RESOLVE_COMMIT, TransactionId(self._partition, *each)) for each in commit_ids]
         )
         forgotten: list[Step] = []
-        for decision in decisions:
-            ended = self._ended[decision]
-            ended.add(partition)
-            if ended.issuperset(self._prepared.commit_records.get(decision, ())):
-                del self._ended[decision]
-                forgotten.append((FORGET, TransactionId(self._partition, *decision)))
+        for commit_id in commit_ids:
+            resolved = self._resolved[commit_id]
+            resolved.add(partition)
+            if resolved.issuperset(self._prepared.commit_records.get(commit_id, ())):
+                del self._resolved[commit_id]
+                forgotten.append((FORGET, TransactionId(self._partition, *commit_id)))
         if forgotten:
             await result_of(self._replica.propose, Settle(tuple(forgotten)))
 
 
 def _ignore() -> None:
-    """Do nothing: the server is ending."""
+    """Do nothing: the server is shutting down."""

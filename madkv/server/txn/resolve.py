@@ -1,8 +1,8 @@
-"""Parts of transactions across partitions that have committed and are about to end here, as the leader knows.
+"""Resolution of committed transactions on a participant's leader, piggybacked on the next write.
 
-The log entry that ends a part waits for the next write, and shares its commit. With an entry of its own, the client's
-next transaction would have to wait for the disks once more. Until the part has ended, reads get the values that it will
-set. If the leader fails, the next one finds out again that the transaction has committed (`madkv.server.txn.recovery`).
+The entry that resolves a transaction waits for the next write and shares its Raft commit. Committed separately, it
+would cost the client's next transaction another round of disk syncs. In the meantime, reads see the values that the
+transaction will write. If the leader fails, its successor learns the outcome again through `madkv.server.txn.recovery`.
 """
 
 from collections.abc import Callable, Sequence
@@ -16,33 +16,35 @@ from madkv.state.prepared import PreparedTransactions
 from madkv.wire.two_phase import RESOLVE_COMMIT, Step, TransactionId
 
 PIGGYBACK_SECONDS = 0.01
-"""How long an end waits for a write."""
+"""How long a resolution waits for a write to share a commit with."""
 
 Propose = Callable[[Settle, Callable[[Any], None]], None]
 
 
 class Resolver:
-    """The parts that are about to end at one server."""
+    """Committed transactions that await resolution on this participant."""
 
     def __init__(self, clock: IReactorTime) -> None:
         self._clock = clock
         self.prepared = PreparedTransactions(PREPARE_LIMITS)
-        """All parts of the group."""
+        """All of the group's prepared transactions."""
         self.waiting: dict[TransactionId, None] = {}
-        """Those whose ends wait for the next write. While there are none, `propose` does nothing."""
-        self._values: dict[TransactionId, dict[bytes, bytes | None]] = {}  # also of those whose ends are proposed
+        """The transactions whose resolution waits for the next write. While there are none, `propose` is a no-op."""
+        self._values: dict[TransactionId, dict[bytes, bytes | None]] = {}  # includes proposed resolutions
         self._propose: Propose | None = None
         self._timer: IDelayedCall | None = None
 
     def add(self, steps: Sequence[Step], propose: Propose) -> bool:
-        """End parts soon, by `propose`. Return False, and do nothing, if these are not all committed parts of here."""
-        parts = self.prepared.transactions
-        if not all(action == RESOLVE_COMMIT and each in parts for action, each in steps):
+        """Queue these steps for `propose`. Return False and do nothing unless each commits a transaction prepared
+        here.
+        """
+        transactions = self.prepared.transactions
+        if not all(action == RESOLVE_COMMIT and each in transactions for action, each in steps):
             return False
-        self._values = {each: values for each, values in self._values.items() if each in parts}
+        self._values = {each: values for each, values in self._values.items() if each in transactions}
         for _, each in steps:
-            changes = parts[each].changes
-            if not any(change.lease for change in changes):  # otherwise the values depend on the entry of the end
+            changes = transactions[each].changes
+            if not any(change.lease for change in changes):  # otherwise the values depend on the resolving entry
                 self._values[each] = {change.key: change.value for change in changes}
             self.waiting[each] = None
         self._propose = propose
@@ -51,7 +53,7 @@ class Resolver:
         return True
 
     def propose(self) -> None:
-        """Propose all ends that wait."""
+        """Propose all queued resolutions."""
         if self._timer is None or self._propose is None:
             return
         if self._timer.active():
@@ -62,15 +64,15 @@ class Resolver:
             self._propose(Settle(steps), _ignore)
 
     def undecided(self, key: bytes) -> TransactionId | None:
-        """Return a transaction that may write a key, so that its value is unknown until the part has ended."""
+        """Return a transaction that may write a key, leaving its value unknown until the transaction is resolved."""
         transaction = self.prepared.writer_of(key)
         return None if transaction in self._values else transaction
 
     def value_of(self, key: bytes, get: Callable[[bytes], bytes | None]) -> bytes | None:
-        """Return the value of a key that is not `undecided`. `get` returns it as far as entries are applied."""
+        """Return the value of a key that is not `undecided`. `get` reads the applied state."""
         transaction = self.prepared.writer_of(key)
         return get(key) if transaction is None else self._values[transaction][key]
 
 
 def _ignore(result: object) -> None:
-    """Do nothing: if this replica does not lead any more, the next leader ends the part."""
+    """Do nothing: if this replica has lost the leadership, the next leader resolves the transaction."""

@@ -1,19 +1,20 @@
-"""Turns of transactions: the leader holds other writes back while a transaction that had conflicts tries again.
+"""Turns: the leader defers competing writes while a transaction retries after a conflict, so that it cannot starve.
 
-Turns exist only in the leader's memory, and a new leader begins without any. No promise depends on them: the checks at
-the commit decide whether a transaction takes effect.
+Turns exist only in the leader's memory, and a new leader starts with none. No guarantee depends on them: validation at
+commit time alone decides whether a transaction takes effect.
 
-A turn is for some keys and ranges. It begins when all earlier turns that overlap it have ended. It ends when its
-transaction arrives, when its connection is closed, or after TURN_SECONDS_MAX. The writes that it has held back come
-before the next turn, so a write waits for one turn at most. If turns follow each other for long, their keys stay open
-for a moment, in which transactions without a turn can succeed.
+A turn covers a set of keys and ranges. It starts once all earlier overlapping turns are released. It is released when
+its transaction arrives, when its connection closes, or after TURN_SECONDS_MAX. The writes that it deferred run before
+the next turn, so a write waits for at most one turn. After a long streak of turns, their keys are left open briefly, so
+that transactions without a turn can succeed.
 
-A transaction with keys of several groups has a turn in each. Such a turn goes on until the client ends it, after all
-groups have made their changes. Parts of other transactions are refused meanwhile: if they waited, they would keep the
-keys locked that they have in other groups. A COMMIT passes for the same reason.
+A cross-partition transaction takes a turn in each group, and the client releases these after all groups have applied
+its writes. Meanwhile, PREPAREs of other transactions are rejected: if they waited, they would keep their keys in other
+groups locked. For the same reason, a COMMIT is never deferred.
 
-The next turn does not wait until the last transaction is on the disks. Its client gets the values that the keys will
-have then. So many turns can share a log entry. If a value turns out to be wrong, its transaction has a conflict.
+The next turn does not wait for the previous transaction to become durable. Its client receives the values that the keys
+are expected to have, so many turns can share one log entry. If such a value turns out to be incorrect, the transaction
+fails with a conflict.
 """
 
 from collections.abc import Callable, Hashable
@@ -37,45 +38,45 @@ from madkv.wire.two_phase import decode_prepare
 from madkv.wire.writes import ADD, DELETE, DELETE_RANGE, PREPARE, PUT_FOR, TRANSACT, Write, Writes
 
 Owner = tuple[Hashable, Hashable]
-"""A connection, and the number that its client has given to the turn."""
+"""A connection, and the number that its client assigned to the turn."""
 NO_END = b"\xff" * (KEY_BYTES_MAX + 1)
-"""Is behind all keys."""
+"""A bound that sorts after every key."""
 UNKNOWN: Any = object()
-"""Stands for the value of a counter until it is applied."""
+"""A placeholder for a counter's value until the increment is applied."""
 
 
 Get = Callable[[bytes], bytes | None]
-"""Returns the value of a key, or None."""
+"""A function that returns the value of a key, or None."""
 
 
 @attrs.define(eq=False)
 class Turn:
-    """A turn that waits or has begun, or has ended and leaves its keys open for a moment before the next one."""
+    """A turn that is queued or active, or that was released and leaves its keys open briefly before the next one."""
 
     owner: Owner
     ranges: list[Range]
-    came: Callable[[bool], None] | None = None
-    """Tells the client whether the turn has begun. None if the client was told, and has not asked again."""
+    reply: Callable[[bool], None] | None = None
+    """The callback that reports to the client whether the turn has started. None while no request is outstanding."""
     earlier: int = 0
-    """The number of overlapping turns that come first."""
+    """The number of overlapping turns ahead of this one."""
     later: list["Turn"] = attrs.field(factory=list)
-    """The turns that wait for this one."""
+    """The turns queued behind this one."""
     began: float | None = None
-    """When it began to hold writes back."""
+    """When it started deferring writes."""
     may_try: bool = False
-    """Whether the client can make its transaction: everything that it has to read is applied."""
-    held_since: float = 0.0
-    """When the first of the turns began that have followed each other without a break."""
-    held: list[Callable[[], None]] = attrs.field(factory=list)
-    """Makes the writes that wait for the end of this turn."""
+    """Whether the client may run its transaction, because everything that it needs to read is applied."""
+    streak_since: float = 0.0
+    """When the current streak of back-to-back turns started."""
+    deferred: list[Callable[[], None]] = attrs.field(factory=list)
+    """Callbacks that propose the writes deferred by this turn."""
     is_over: bool = False
     is_used: bool = False
-    """Whether a part of its transaction has come."""
+    """Whether a PREPARE or COMMIT of its transaction has arrived."""
     timer: IDelayedCall | None = None
 
     @property
     def size(self) -> int:
-        """Return what the turn counts towards TURNS_MAX."""
+        """Return the turn's weight against TURNS_MAX."""
         return sum([1 if _is_key(each) else TURN_RANGE_KEYS for each in self.ranges])
 
 
@@ -85,35 +86,35 @@ class TurnQueue:
     def __init__(self, clock: IReactorTime) -> None:
         self._clock = clock
         self.turns: dict[Owner, Turn] = {}
-        """All turns. While there are none, no other method has to be called."""
-        # Those that hold writes back, by their ranges. `_begun_wide` has only the ranges of more than one key.
-        self._begun: dict[Range, Turn] = {}
-        self._begun_wide: dict[Range, Turn] = {}
+        """All turns. While there are none, callers can skip this class."""
+        # The active turns, by range. `_active_wide` holds only the ranges wider than one key.
+        self._active: dict[Range, Turn] = {}
+        self._active_wide: dict[Range, Turn] = {}
         self.in_flight: dict[int, list[Callable[[], None]]] = {}
-        """The writes that `passed` has noted, by their `id`, with what is to be done when they are applied."""
-        self._expected: dict[bytes, tuple[int, Any]] = {}  # values, and the `id` of the writes that set them
+        """The writes recorded by `passed`, by `id`, each with the callbacks to run once they are applied."""
+        self._expected: dict[bytes, tuple[int, Any]] = {}  # key -> `id` of the writes that set it, value
 
     # --- Turns --------------------------------------------------------------------------------------------------------
 
-    def ask(self, owner: Owner, ranges: list[Range], came: Callable[[bool], None]) -> None:
-        """Call `came` with True when the client may try its transaction, or with False after TURN_WAIT_SECONDS.
+    def request(self, owner: Owner, ranges: list[Range], reply: Callable[[bool], None]) -> None:
+        """Call `reply` with True when the client may run its transaction, or with False after TURN_WAIT_SECONDS.
 
-        If the client asks again then, its turn keeps its place. If there are too many turns, the client may try at
-        once, but no writes are held back.
+        If the client then repeats the request, the turn keeps its place in the queue. If there are too many turns, the
+        client may proceed immediately, but no writes are deferred.
         """
         turn = self.turns.get(owner)
         if turn is not None and turn.ranges != ranges:
-            self.end(owner)
+            self.release(owner)
             turn = None
         if turn is not None:
-            self._tell(turn, False)  # the client has asked twice at the same time
-            turn.came = came
+            self._notify(turn, False)  # the client has sent two concurrent requests
+            turn.reply = reply
             if turn.may_try:
-                self._tell(turn, True)
+                self._notify(turn, True)
             return
-        turn = Turn(owner, ranges, came)
+        turn = Turn(owner, ranges, reply)
         if sum([other.size for other in self.turns.values()]) + turn.size > TURNS_MAX:
-            came(True)
+            reply(True)
             return
         for other in self.turns.values():
             if any(_overlap(mine, its) for mine in ranges for its in other.ranges):
@@ -123,158 +124,158 @@ class TurnQueue:
         if turn.earlier:
             self._wait(turn, TURN_WAIT_SECONDS)
         else:
-            self._begin(turn)
+            self._start(turn)
 
     def use(self, owner: Owner) -> None:
-        """Note that a part of a transaction has come in its turn, which goes on."""
+        """Record that a PREPARE or COMMIT has arrived in this turn. The turn continues."""
         turn = self.turns.get(owner)
         if turn is not None:
             turn.is_used = True
 
-    def end(self, owner: Owner, is_used: bool = False) -> None:
-        """End a turn, if there is one, and make the writes that it has held back.
+    def release(self, owner: Owner, is_used: bool = False) -> None:
+        """Release a turn, if it exists, and propose the writes that it deferred.
 
-        `is_used` says whether its transaction has come. If not, its keys stay open for as long as it took. So clients
-        that do nothing in their turns hold writes back for half of the time at most.
+        `is_used` is true if its transaction arrived. Otherwise its keys stay open for as long as the turn lasted, so
+        clients that waste their turns can defer writes for at most half of the time.
         """
         turn = self.turns.pop(owner, None)
         if turn is None:
             return
         self._stop_timer(turn)
-        self._tell(turn, False)
+        self._notify(turn, False)
         now = self._clock.seconds()
         if turn.began is None or turn.is_over:
-            self._let_next(turn)
+            self._start_next(turn)
             return
         for each in turn.ranges:
-            del self._begun[each]
-            self._begun_wide.pop(each, None)
-        held, turn.held = turn.held, []
-        for write in held:
+            del self._active[each]
+            self._active_wide.pop(each, None)
+        deferred, turn.deferred = turn.deferred, []
+        for write in deferred:
             write()
         pause = now - turn.began
         if is_used or turn.is_used:
-            together = now - turn.held_since
-            pause = together / 4 if together >= TURN_STREAK_SECONDS else 0.0
+            streak = now - turn.streak_since
+            pause = streak / 4 if streak >= TURN_STREAK_SECONDS else 0.0
         if pause:
             turn.is_over, turn.owner = True, (owner[0], turn)
             self.turns[turn.owner] = turn
             self._when_applied(partial(self._pause, turn, pause))
         else:
-            self._let_next(turn, turn.held_since)
+            self._start_next(turn, turn.streak_since)
 
     def close_all_of(self, connection: Hashable) -> None:
-        """End the turns of a connection that is closed."""
+        """Release the turns of a closed connection."""
         while owned := [turn for turn in self.turns.values() if turn.owner[0] is connection]:
             for turn in owned:
-                turn.came = None
-                self.end(turn.owner)
+                turn.reply = None
+                self.release(turn.owner)
 
-    def end_all(self) -> None:
-        """End all turns, because this server does not lead its group. The clients that wait may try, and find out."""
+    def release_all(self) -> None:
+        """Release all turns, because this server is not the leader. Waiting clients proceed, and are redirected."""
         turns, self.turns = self.turns, {}
-        self._begun.clear()
-        self._begun_wide.clear()
+        self._active.clear()
+        self._active_wide.clear()
         for turn in turns.values():
             self._stop_timer(turn)
-            for write in turn.held:
+            for write in turn.deferred:
                 write()
-            self._tell(turn, True)
+            self._notify(turn, True)
 
     def _pause(self, turn: Turn, seconds: float) -> None:
         if self.turns.get(turn.owner) is turn:
             self._wait(turn, seconds)
 
-    def _let_next(self, turn: Turn, held_since: float | None = None) -> None:
-        """Begin the turns that have waited for this one alone."""
+    def _start_next(self, turn: Turn, streak_since: float | None = None) -> None:
+        """Start the turns that were waiting only for this one."""
         for other in turn.later:
             other.earlier -= 1
             if not other.earlier and self.turns.get(other.owner) is other:
-                self._begin(other, held_since)
+                self._start(other, streak_since)
 
-    def _begin(self, turn: Turn, held_since: float | None = None) -> None:
-        """Begin a turn. `held_since` is that of the turn before; None after a pause."""
+    def _start(self, turn: Turn, streak_since: float | None = None) -> None:
+        """Start a turn. `streak_since` is inherited from the previous turn; None after a pause."""
         turn.began = self._clock.seconds()
-        turn.held_since = turn.began if held_since is None else held_since
+        turn.streak_since = turn.began if streak_since is None else streak_since
         for each in turn.ranges:
-            self._begun[each] = turn
+            self._active[each] = turn
             if not _is_key(each):
-                self._begun_wide[each] = turn
-        if held_since is None or not all(map(self._shows_expected, turn.ranges)):
-            # Transactions without a turn may have come in the pause, and scans do not show expected values.
+                self._active_wide[each] = turn
+        if streak_since is None or not all(map(self._shows_expected, turn.ranges)):
+            # Transactions without a turn may have arrived during the pause, and scans do not show expected values.
             if turn.timer is None:
                 self._wait(turn, TURN_WAIT_SECONDS)
-            self._when_applied(partial(self._let_try, turn))
+            self._when_applied(partial(self._grant, turn))
         else:
-            self._let_try(turn)
+            self._grant(turn)
 
     def _shows_expected(self, each: Range) -> bool:
-        """Return whether the client of a turn can see what this range will have when all writes are applied."""
+        """Return whether a turn's client can see what this range will hold once all in-flight writes are applied."""
         return _is_key(each) and self._expected.get(each[0], (0, None))[1] is not UNKNOWN
 
-    def _let_try(self, turn: Turn) -> None:
-        """Tell the client that its turn has begun. Its time counts from now on, however slow the disks are."""
+    def _grant(self, turn: Turn) -> None:
+        """Notify the client that its turn has started. The time limit runs from now, however slow the disks are."""
         if self.turns.get(turn.owner) is turn and not turn.is_over:
             turn.may_try = True
             self._wait(turn, TURN_SECONDS_MAX)
-            self._tell(turn, True)
+            self._notify(turn, True)
 
     def _when_applied(self, do: Callable[[], None]) -> None:
-        """Call `do` when all writes are applied that are in flight now."""
+        """Call `do` once all writes currently in flight are applied."""
         if self.in_flight:
             self.in_flight[next(reversed(self.in_flight))].append(do)
         else:
             do()
 
-    def _tell(self, turn: Turn, may_try: bool) -> None:
-        came, turn.came = turn.came, None
-        if came is not None:
-            came(may_try)
+    def _notify(self, turn: Turn, may_try: bool) -> None:
+        reply, turn.reply = turn.reply, None
+        if reply is not None:
+            reply(may_try)
 
     def _wait(self, turn: Turn, seconds: float) -> None:
         self._stop_timer(turn)
-        turn.timer = self._clock.callLater(seconds, self._time_is_over, turn)
+        turn.timer = self._clock.callLater(seconds, self._timed_out, turn)
 
     def _stop_timer(self, turn: Turn) -> None:
         if turn.timer is not None:
             turn.timer.cancel()
             turn.timer = None
 
-    def _time_is_over(self, turn: Turn) -> None:
+    def _timed_out(self, turn: Turn) -> None:
         turn.timer = None
-        if turn.may_try or turn.is_over or turn.came is None:
-            self.end(turn.owner)  # the client does nothing, or has not asked again
+        if turn.may_try or turn.is_over or turn.reply is None:
+            self.release(turn.owner)  # the client is idle, or has not repeated its request
         else:
             self._wait(turn, TURN_WAIT_SECONDS)
-            self._tell(turn, False)
+            self._notify(turn, False)
 
     # --- Writes -------------------------------------------------------------------------------------------------------
 
-    def turn_over(self, write: Write, owner: Owner) -> Turn | None:
-        """Return a turn for keys that this write changes; None if the write may pass.
+    def blocking_turn(self, write: Write, owner: Owner) -> Turn | None:
+        """Return a turn that covers keys modified by this write; None if the write may proceed.
 
-        `owner` names the turn in which the write is made. While that one lasts, the write never waits for others: they
-        could wait for each other.
+        `owner` identifies the write's own turn. While that is active, the write never waits for other turns, since this
+        could deadlock.
         """
-        if self._has_begun(owner):
+        if self._has_started(owner):
             return None
         for changed in _changed(write):
-            turn = self._begun.get(changed)
+            turn = self._active.get(changed)
             if turn is not None:
                 return turn
-            for held, turn in (self._begun_wide if _is_key(changed) else self._begun).items():
-                if _overlap(changed, held):
+            for covered, turn in (self._active_wide if _is_key(changed) else self._active).items():
+                if _overlap(changed, covered):
                     return turn
         return None
 
-    def _has_begun(self, owner: Owner) -> bool:
+    def _has_started(self, owner: Owner) -> bool:
         turn = self.turns.get(owner)
         return turn is not None and turn.began is not None
 
     def passed(self, writes: Writes, connection: Hashable, turns: dict[int, int]) -> None:
-        """Note writes that are about to be proposed. `turns` has the turns of transactions by their sequence numbers.
+        """Record writes that are about to be proposed. `turns` maps sequence numbers of transactions to their turns.
 
-        Only a transaction in its turn is expected to succeed.
+        A transaction is expected to succeed only if it runs in its turn.
         """
         number = id(writes)
         self.in_flight[number] = []
@@ -283,13 +284,13 @@ class TurnQueue:
                 self._expected[key] = number, None if kind == DELETE else value
             elif kind in (ADD, PUT_FOR):
                 self._expected[key] = number, UNKNOWN if kind == ADD else decode_expiring(value)[1]
-            elif kind == TRANSACT and self._has_begun((connection, turns.get(sequence))):
+            elif kind == TRANSACT and self._has_started((connection, turns.get(sequence))):
                 for change in decode_transaction(value)[1]:
                     if not change.is_stamped:
                         self._expected[change.key] = number, change.value
 
     def applied(self, writes: Writes) -> None:
-        """Forget writes that `passed` has noted, since they were applied or refused."""
+        """Forget writes recorded by `passed`, now that they are applied or rejected."""
         number = id(writes)
         waiting = self.in_flight.pop(number, None)
         if waiting is None:
@@ -302,9 +303,9 @@ class TurnQueue:
             do()
 
     def expected(self, get: Get) -> Get:
-        """Return what gets values as they will be when all writes in flight are applied, as far as these are known.
+        """Return a getter for the values that keys will have once all in-flight writes are applied, where known.
 
-        `get` returns those as far as writes were applied.
+        `get` reads the applied state.
         """
 
         def value_of(key: bytes) -> bytes | None:
@@ -315,7 +316,7 @@ class TurnQueue:
 
 
 def _changed(write: Write) -> list[Range]:
-    """Return the keys and ranges that a write changes."""
+    """Return the keys and ranges that a write modifies."""
     kind, _, key, value = write
     if kind <= DELETE or kind in (ADD, PUT_FOR):
         return [key_range(key)]

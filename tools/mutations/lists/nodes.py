@@ -3,7 +3,7 @@
 from tools.mutations.mutation import Mistake
 
 JOINED = """        self.learn(assignment.addresses, assignment.left)
-        self._service.meet(self.known_addresses()[0])
+        self._service.set_managers(self.known_addresses()[0])
         if self._directory.is_new and assignment.first is not None:
             self._join(assignment.cluster, assignment.first)
             self._lacks_vote = Member(self.setup.number, self._directory.identity.disk) not in assignment.first.voters
