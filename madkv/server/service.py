@@ -16,17 +16,12 @@ from madkv.arguments import check_key, check_scan
 from madkv.errors import InvalidArgument, MadKVError, NotLeader, WrongPartition
 from madkv.histogram import Histogram
 from madkv.limits import SCAN_PAGE_PAIRS, VALUE_BYTES_MAX
-from madkv.ranges import EVERYTHING, KeyRange, Ownership
-from madkv.replica.group_level import GroupLevel
+from madkv.ranges import EVERYTHING, KeyRange
 from madkv.replica.interfaces import READS_SLICE_SECONDS
-from madkv.replica.replica import Replica
-from madkv.rpc.server import RPCServerFactory
-from madkv.server.backups import Backups
-from madkv.server.cursors import Cursors
+from madkv.server.context import ServerContext
 from madkv.server.pages import Pairs, read_page
-from madkv.server.txn.lock_waits import STARVATION_WAITS, Blocked, LockWaits, check_free
-from madkv.server.txn.turns import Get, TurnQueue
-from madkv.server.watches import Watches
+from madkv.server.txn.lock_waits import STARVATION_WAITS, Blocked, check_free
+from madkv.server.txn.turns import Get
 from madkv.server.writing import WritingProtocol
 from madkv.state.executor import not_owned
 from madkv.storage.memory import MemoryStore, ReadView
@@ -41,12 +36,8 @@ from madkv.wire.outcomes import ASK_AGAIN, AskAgain, encode_outcomes
 from madkv.wire.pages import PageRange, take_range
 from madkv.wire.turns import key_range, take_ranges
 from madkv.wire.two_phase import TransactionId
-from madkv.wire.writes import KINDS, TRANSACT, level_of
+from madkv.wire.writes import TRANSACT, level_of
 
-CALLS = ("get", "scan", "watch", *KINDS.values(), "open_session", "close_session", "settle")
-"""The labels under which requests are counted. `scan` counts each page. `watch` counts each response, and its latency
-excludes the wait for a change.
-"""
 ReadEncoder = Callable[[bytes, Any], bytes]
 """A function that encodes a read's response, given its tag and the pairs at the time that the read is released."""
 
@@ -54,7 +45,7 @@ ReadEncoder = Callable[[bytes, Any], bytes]
 class ServerProtocol(WritingProtocol):
     """One client's connection."""
 
-    def __init__(self, service: "ServerFactory", clock: IReactorTime) -> None:
+    def __init__(self, service: ServerContext, clock: IReactorTime) -> None:
         super().__init__(service, clock)
         self._parked: list[_Read] = []
         """Reads that were released while the client was not consuming its responses."""
@@ -377,65 +368,7 @@ class _Read:
     """The cross-partition transactions whose locks it has waited for."""
 
 
-class ServerFactory(RPCServerFactory):
-    """The state that all of a server's connections share: its replica, cursors, watches, turns and lock waits."""
+class ServerFactory(ServerContext):
+    """The protocol factory for a server's client connections."""
 
-    kind = "server"
     connection = ServerProtocol
-    takes_writes = True
-
-    def __init__(
-        self,
-        clock: IReactorTime,
-        replica: Any,
-        node: bytes,
-        boot: bytes,
-        status: Callable[[], dict[str, Any]] = dict,
-        ownership: Callable[[], Ownership] | None = None,
-    ) -> None:
-        """`ownership` returns the ranges of the server's group; it is None for a server without managers.
-
-        `replica` is the Replica, or a placeholder until it has started.
-        """
-        super().__init__(clock, node, boot, status)
-        self.times = {name: Histogram() for name in CALLS}
-        self.replica: Replica = replica
-        self.role = b"solo" if ownership is None else b"server"
-        self.ownership = ownership
-        self.since_leader_contact: Callable[[], float] = lambda: 0.0
-        """A function that returns the seconds since this server last heard from its group's leader."""
-        self.level: GroupLevel | None = None
-        """None until the replica starts, and always on a server without a disk, which has the latest level."""
-        self.cursors = Cursors(clock)
-        self.watches = Watches(clock)
-        self.turn_queue = TurnQueue(clock)
-        self.lock_waits = LockWaits(clock)
-        self.partition = 0
-        """The partition that this server replicates."""
-        self.backups: Backups | None = None
-        """None until the replica starts, and always on a server without a disk."""
-        self.scan_page_pairs = SCAN_PAGE_PAIRS
-        self.epoch = 0
-        """The epoch of the partition map; 0 until it is known, and always on a server without managers."""
-        self.may_announce_map: Callable[[], bool] = lambda: False
-        """A function that returns whether to announce a new map: this server is the leader, and managers are
-        available.
-        """
-        self.managers: tuple[str, ...] = ()
-        """The managers' addresses; empty on a server without managers."""
-
-    def set_managers(self, managers: tuple[str, ...]) -> None:
-        """Record the managers' addresses, and push them to clients if any is new.
-
-        An idle client does not refresh them. If it knew only this machine, it could not find the others once this one
-        failed.
-        """
-        has_new = not set(managers) <= set(self.managers)
-        self.managers = managers
-        for connection in list(self.connections) if has_new else ():
-            if connection.accepts_pushes:
-                connection.send(codec.unanswered(codec.NEWS, self.hello_fields()))
-
-    def hello_fields(self) -> bytes:
-        """Encode the managers' addresses, for clients that know only this server."""
-        return field(b"managers", ",".join(self.managers).encode()) if self.managers else b""

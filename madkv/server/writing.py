@@ -3,7 +3,7 @@
 from collections import defaultdict
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
@@ -14,6 +14,7 @@ from madkv.limits import CLIENT_ID_BYTES, SESSIONS_PER_CONNECTION_MAX
 from madkv.replica.proposals import result_of
 from madkv.rpc.protocol import BATCH_RESPONSES
 from madkv.rpc.server import RPCServerProtocol
+from madkv.server.context import ServerContext
 from madkv.server.stale_map import StaleMapDetector
 from madkv.server.txn.lock_waits import Blocked
 from madkv.server.txn.turns import Turn
@@ -43,9 +44,6 @@ from madkv.wire.writes import (
     take_writes,
 )
 
-if TYPE_CHECKING:
-    from madkv.server.service import ServerFactory
-
 WritesEncoder = Callable[[bytes, list[Outcome]], bytes]
 """A function that encodes the response to writes, given their tag and outcomes."""
 NO_TURNS: dict[int, int] = {}
@@ -62,9 +60,9 @@ NEWER_KINDS = {
 class WritingProtocol(RPCServerProtocol):
     """The write and session commands of one client's connection. ServerProtocol adds the other commands."""
 
-    _service: "ServerFactory"
+    _service: ServerContext
 
-    def __init__(self, service: "ServerFactory", clock: IReactorTime) -> None:
+    def __init__(self, service: ServerContext, clock: IReactorTime) -> None:
         super().__init__(service, clock)
         self._seconds = clock.seconds
         self._client_ids: set[bytes] = set()  # clients that have opened sessions on this connection

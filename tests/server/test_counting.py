@@ -14,7 +14,8 @@ from madkv.raft.configuration import Configuration, Member
 from madkv.raft.core import Role
 from madkv.raft.messages import Entry, EntryKind
 from madkv.replica.events import EVENTS_KEPT, Events
-from madkv.server.service import CALLS, ServerFactory
+from madkv.server.context import CALLS
+from madkv.server.service import ServerFactory
 from madkv.storage.batch import Batch
 from madkv.storage.directory import Directory
 from madkv.storage.durable import DurableStorage
