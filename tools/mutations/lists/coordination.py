@@ -13,20 +13,20 @@ MUTATIONS: list[Mistake] = [
         "state/state_machine.py",
         [
             (
-                "            if bound and kind <= DELETE:\n",
-                "            if bound and kind <= DELETE and not leases.expires(key):\n",
+                "            if attached and kind <= DELETE:\n",
+                "            if attached and kind <= DELETE and not leases.has_ttl(key):\n",
             )
         ],
     ),
     (
         "each addition begins the time of a counter again",
         "state/executor.py",
-        [("        if old is None and life_ms and (", "        if life_ms and (")],
+        [("        if old is None and ttl_ms and (", "        if ttl_ms and (")],
     ),
     (
         "a client can renew the lease of keys that expire",
         "state/leases.py",
-        [("lease is not None and lease.life_ms > 0 and ", "lease is not None and ")],
+        [("lease is not None and lease.ttl_ms > 0 and ", "lease is not None and ")],
     ),
     (
         "keys that expire take up the leases of locks",

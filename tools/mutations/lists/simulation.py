@@ -190,8 +190,8 @@ MUTATIONS: list[tuple[str, str, list[tuple[str, str]]]] = [
         "madkv/server/service.py",
         [
             (
-                'self._read(tag, first, partial(service.watches.answer, asked), 0, service.times["watch"])',
-                "self._respond(tag, service.watches.answer(asked, tag, first))",
+                'self._read(tag, first, partial(service.watches.answer, request), 0, service.times["watch"])',
+                "self._respond(tag, service.watches.answer(request, tag, first))",
             )
         ],
     ),
@@ -244,7 +244,7 @@ MUTATIONS: list[tuple[str, str, list[tuple[str, str]]]] = [
     (
         "a later write leaves the old binding",
         "madkv/state/state_machine.py",
-        [("            if bound and kind <= DELETE:\n", "            if False:\n")],
+        [("            if attached and kind <= DELETE:\n", "            if False:\n")],
     ),
     (
         "a later transaction leaves the old binding",

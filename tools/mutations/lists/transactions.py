@@ -17,12 +17,12 @@ MUTATIONS: list[Mistake] = [
     (
         "a question that leaves no trace",
         "state/sessions.py",
-        [('        self.record(index, session, sequence, b"", outcome)  # the call may have any key\n', "")],
+        [('        self.record(index, session, sequence, b"", outcome)  # the request may have any key\n', "")],
     ),
     (
         "a decision forgotten before all parts have ended",
         "server/txn/recovery.py",
-        [("if ended.issuperset(self._prepared.commit_records.get(decision, ())):", "if ended:")],
+        [("if resolved.issuperset(self._prepared.commit_records.get(commit_id, ())):", "if resolved:")],
     ),
     (
         "a decision dropped with its session",
@@ -39,7 +39,7 @@ MUTATIONS: list[Mistake] = [
     (
         "parts that a restart loses",
         "state/prepared.py",
-        [("                prepared._lock(part, len(row))\n", "")],
+        [("                prepared._lock(txn, len(row))\n", "")],
     ),
     # --- A lost write, or a history that is not linearizable ----------------------------------------------------------
     (
@@ -50,7 +50,12 @@ MUTATIONS: list[Mistake] = [
     (
         "writes that ignore locks",
         "state/state_machine.py",
-        [("            if parts and kind <= DELETE and", "            if not parts and kind <= DELETE and")],
+        [
+            (
+                "            if prepared_txns and kind <= DELETE and",
+                "            if not prepared_txns and kind <= DELETE and",
+            )
+        ],
     ),
     (
         "checks that are not locked",
@@ -67,9 +72,9 @@ MUTATIONS: list[Mistake] = [
         "state/prepared.py",
         [
             (
-                "        part = self.transactions.pop(transaction, None)\n",
+                "        txn = self.transactions.pop(transaction, None)\n",
                 "        transaction = next((each for each in self.transactions if each[:2] == transaction[:2]), transaction)\n"
-                "        part = self.transactions.pop(transaction, None)\n",
+                "        txn = self.transactions.pop(transaction, None)\n",
             )
         ],
     ),
