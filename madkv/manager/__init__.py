@@ -1,1 +1,5 @@
-"""The managers: they keep the partition map, and the registered disk of every node."""
+"""The managers: a Raft group that owns the partition map and the cluster's membership.
+
+Start with `cluster_state` and `placement` for the replicated state, `registrar` for request handling, and `bootstrap`
+for the first start.
+"""

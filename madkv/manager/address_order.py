@@ -1,12 +1,12 @@
-"""Checks the order of the addresses in --servers when a server registers for the first time.
+"""Validation of the address order in --servers, at a server's first registration.
 
-If all servers have the same port, a wrong order may stay unnoticed for a long time. Clients that look for replica 1 of
-a group then reach replica 2, and after a failover they do not find the leader.
+If all servers use the same port, a wrong order can go unnoticed for a long time. Clients that dial replica 1 of a group
+then reach replica 2, and cannot find the leader after a failover.
 
-The managers may see other addresses than clients do, behind NAT for example. So a server is not refused because an
-address does not answer, nor because one server answers at every address. The order counts as wrong if two servers
-answer at addresses of others: one at the address of the server that registers, and a third one at the address of that
-one. Servers may start in any order, since the last of those that are mixed up finds all others running.
+Managers may see different addresses than clients do, for example behind NAT. So a server is not rejected merely because
+an address is unreachable, or because one server responds at every address. The order is only considered wrong if two
+servers respond at others' addresses: B at the address of the registering server A, and a server other than B at B's
+address. Servers may start in any order, since the last of the misordered ones finds the others running.
 """
 
 from collections.abc import Awaitable, Callable, Mapping
@@ -17,26 +17,21 @@ from madkv.manager.placement import ClusterFSM
 
 Place = tuple[int, int]
 """A node's partition (or MANAGERS) and replica number."""
-WhoAnswers = Callable[[Address], Awaitable[Place | str]]
-"""Returns which node of this cluster answers at an address, or a line that says why none does. It has a time limit."""
+Probe = Callable[[Address], Awaitable[Place | str]]
+"""A probe, with a timeout, that returns which of this cluster's nodes responds at an address, or why none does."""
 SLOW = "it accepts connections, but does not answer in time"
-"""That line for a node that may be overloaded."""
+"""The probe result for a node that may be overloaded."""
 
 
-async def check_order(
-    machine: ClusterFSM, addresses: Mapping[Place, Address], place: Place, who_answers: WhoAnswers
-) -> None:
-    """Raise Rejected if the order of --servers is wrong, as far as the server at this place shows it.
-
-    `addresses` are those in --servers.
-    """
-    other = await who_answers(addresses[place])
+async def check_order(state: ClusterFSM, addresses: Mapping[Place, Address], place: Place, probe: Probe) -> None:
+    """Raise Rejected if probing the server at `place` shows that --servers, given as `addresses`, is misordered."""
+    other = await probe(addresses[place])
     if isinstance(other, str) or other == place or other not in addresses:
         return
-    third = await who_answers(addresses[other])
+    third = await probe(addresses[other])
     if isinstance(third, str) or third == other:
         return
     raise Rejected(
-        f"the managers' --servers has {show_address(addresses[place])} for {machine.name_of(*place)}, but "
-        f"{machine.name_of(*other)} answers there: correct the order of --servers and begin anew"
+        f"the managers' --servers has {show_address(addresses[place])} for {state.name_of(*place)}, but "
+        f"{state.name_of(*other)} answers there: correct the order of --servers and begin anew"
     )

@@ -1,21 +1,21 @@
-"""How managers on empty directories find each other, and agree on the first members of their group.
+"""Cluster bootstrap: how managers with empty directories discover each other and agree on a first configuration.
 
-An empty disk may be new, or may have lost its data. A disk that has lost its votes must not vote again. So the group
-begins only when all of its managers are empty at the same time. Each manager asks every other one repeatedly. The
-answer contains the other's disk id, which is random and survives crashes, and the disks that the other has *seen*. A
-manager decides on the first configuration when every other one has seen exactly the same disks as itself.
+An empty disk may be new or may have lost its data, and a disk that has lost its votes must not vote again. So the group
+only forms when all of its managers are empty at the same time. Each manager polls every other one. The response carries
+the peer's disk id, which is random and survives crashes, and the disks that the peer has *seen*. A manager decides on
+the first configuration once every peer has seen exactly the same disks as itself.
 
-To have an answer from every other manager is not enough. Suppose that a manager answers a second one, loses its disk,
-and then answers a third one: those two would decide on different groups.
+A response from every peer is not enough. If a manager responds to a second one, loses its disk, and then responds to a
+third, those two would decide on different groups.
 
-A manager learns of a peer's disk only from answers to its own questions, and asks each peer one question at a time. So
-a late message cannot bring back a disk that is gone.
+A manager learns a peer's disk id only from responses to its own requests, and has at most one request outstanding per
+peer. So a delayed message cannot resurrect a lost disk.
 
-A peer that is not empty answers with the first configuration of its group. If that contains this disk, the others have
-decided while this manager was away. Otherwise this disk has taken the place of a lost one. The peer accepts it if the
-operator has given up the lost one (`madkv replace-disk`), and refuses it if not.
+A non-empty peer responds with its group's first configuration. If that includes this disk, the others decided while
+this manager was down. Otherwise this disk replaces a lost one, and the peer accepts it only if the operator has retired
+the lost one (`madkv replace-disk`).
 
-Managers with different settings do not belong together: the one that was started last ends, with a line that says why.
+If two managers have different settings, the one that started later exits with a one-line reason.
 """
 
 from collections.abc import Callable
@@ -35,8 +35,8 @@ from madkv.settings import Settings, check_ports
 from madkv.wire import codec
 from madkv.wire.boxes import Box
 
-QUERY_TIMEOUT_SECONDS = 0.2
-"""The pause between an answer or a failed question and the next question to the same peer."""
+POLL_SECONDS = 0.2
+"""The delay between a response or failure and the next request to the same peer."""
 
 _EXPECTED = (
     *(MadKVError, ConnectError, ConnectingCancelledError, ConnectionClosed, DNSLookupError, TimeoutError),
@@ -46,13 +46,13 @@ _EXPECTED = (
 
 @attrs.frozen
 class IntroduceRequest:
-    """The arguments of Introduce: how a manager on an empty directory describes itself."""
+    """The Introduce request, in which a manager with an empty directory describes itself."""
 
     member: Member
     ports: tuple[int, ...]
-    """The p2p ports of all managers by their numbers, as its options have them; 0 for its own if it has none."""
+    """The configured p2p ports of all managers, by number; 0 for its own if it has none."""
     age_ms: int
-    """For how long it has been looking for the others."""
+    """How long it has been bootstrapping."""
     settings: Settings
 
     def fields(self) -> bytes:
@@ -61,7 +61,7 @@ class IntroduceRequest:
 
     @classmethod
     def read(cls, box: Box) -> "IntroduceRequest":
-        """Read the arguments. Raises InvalidArgument."""
+        """Decode the arguments. Raises InvalidArgument."""
         disk = codec.take_bytes(box, b"disk")
         if len(disk) != DISK_ID_BYTES:
             raise InvalidArgument(f"a disk id has {DISK_ID_BYTES} bytes; this one has {len(disk)}")
@@ -73,10 +73,10 @@ class IntroduceRequest:
         return cls(member, codec.take_ports(box, b"ports"), codec.take_integer(box, b"age"), settings)
 
     def check(self, here: int, ports: tuple[int, ...], settings: Settings, *, may_have_moved: bool = False) -> None:
-        """Raise Rejected, with one line, if this manager and manager `here` have options that contradict each other.
+        """Raise Rejected if the sender's options conflict with those of manager `here`.
 
-        `ports` and `settings` are those of manager `here`. With `may_have_moved`, addresses and ports may differ: the
-        nodes of a cluster can get other ones after it was founded.
+        `ports` and `settings` belong to manager `here`. With `may_have_moved`, addresses and ports may differ, since
+        nodes can move after bootstrap.
         """
         name, other = f"m.{self.member.replica}", f"m.{here}"
         if len(self.ports) != len(ports):
@@ -92,22 +92,22 @@ class IntroduceRequest:
 
 @attrs.frozen
 class IntroduceResponse:
-    """A manager's answer to Introduce."""
+    """The response to Introduce."""
 
     member: Member
     seen: Configuration
-    """The managers on empty directories that it has seen, including itself; without members if it is not empty."""
+    """The empty managers that the responder has seen, including itself; no members if it is not empty."""
     first: Configuration | None = None
-    """The first configuration of its group; None while it is empty."""
+    """Its group's first configuration; None while it is empty."""
 
     def fields(self) -> bytes:
-        """Encode the answer."""
+        """Encode the response."""
         cluster = "" if self.first is None else cluster_id(self.first)
         return codec.fields(**self.member._asdict(), seen=self.seen, cluster=cluster, first=self.first)
 
     @classmethod
     def read(cls, box: Box) -> "IntroduceResponse":
-        """Read the answer. Raises ProtocolError."""
+        """Decode the response. Raises ProtocolError."""
         try:
             first = box.get(b"first")
             return cls(
@@ -116,12 +116,12 @@ class IntroduceResponse:
                 None if first is None else Configuration.decode(first),
             )
         except ValueError as error:
-            raise ProtocolError(f"a manager's answer is malformed: {error}") from None
+            raise ProtocolError(f"a manager's response is malformed: {error}") from None
 
 
 @attrs.define(eq=False, slots=False)
 class Bootstrap:
-    """Looks for the other managers until they have agreed, or until `stop`. An only manager decides at once."""
+    """The bootstrap protocol, which polls the peers until agreement or `stop`. A sole manager decides immediately."""
 
     log = Logger()
 
@@ -129,118 +129,122 @@ class Bootstrap:
     _me: Member
     _settings: Settings
     _ports: tuple[int, ...]
-    """As in Introducing."""
-    _ask: Callable[[int, IntroduceRequest], Deferred[IntroduceResponse]]
-    """Sends Introduce to a manager, with a time limit."""
+    """As in IntroduceRequest."""
+    _send: Callable[[int, IntroduceRequest], Deferred[IntroduceResponse]]
+    """A function that sends Introduce to a manager, with a timeout."""
     _decided: Callable[[Configuration], None]
-    """Is called in the end with the first configuration of the group, unless the next one is called."""
+    """The success callback, which receives the group's first configuration."""
     _failed: Callable[[str], None]
-    """Is called with a line that says why this manager cannot be one of the group."""
-    _is_over: bool = attrs.field(init=False, default=False)
-    _heard: dict[int, IntroduceResponse] = attrs.field(init=False, factory=dict)
-    _asked: dict[int, Deferred[None]] = attrs.field(init=False, factory=dict)
+    """The failure callback, which receives the reason why this manager cannot join the group."""
+    _is_stopped: bool = attrs.field(init=False, default=False)
+    _responses: dict[int, IntroduceResponse] = attrs.field(init=False, factory=dict)
+    _pending: dict[int, Deferred[None]] = attrs.field(init=False, factory=dict)
     _timers: dict[int, IDelayedCall] = attrs.field(init=False, factory=dict)
 
     def __attrs_post_init__(self) -> None:
         self._peers = frozenset(range(len(self._ports))) - {self._me.replica}
-        self._began = self._clock.seconds()
-        self._trouble = TransientFailureLog(self._clock, self.log)
+        self._started_at = self._clock.seconds()
+        self._failures = TransientFailureLog(self._clock, self.log)
 
     def start(self) -> None:
-        """Begin to ask the others."""
+        """Start polling the peers."""
         self._decide_if_possible()
         for peer in sorted(self._peers):
-            if not self._is_over:
-                self._ask_peer(peer)
+            if not self._is_stopped:
+                self._poll(peer)
 
     def stop(self) -> None:
-        """Ask no more questions."""
-        self._is_over = True
+        """Stop polling."""
+        self._is_stopped = True
         for timer in self._timers.values():
             timer.cancel()
         self._timers.clear()
-        for asked in list(self._asked.values()):
-            asked.cancel()
+        for pending in list(self._pending.values()):
+            pending.cancel()
 
-    # --- Questions from others ----------------------------------------------------------------------------------------
+    # --- Incoming requests --------------------------------------------------------------------------------------------
 
-    def answer(self, claim: IntroduceRequest) -> IntroduceResponse:
-        """Answer another manager while this one is empty. Raises Rejected, or Busy if this one has to end."""
+    def respond(self, request: IntroduceRequest) -> IntroduceResponse:
+        """Respond to a peer while this manager is empty. Raises Rejected, or Busy if this manager must exit."""
         here = f"m.{self._me.replica}"
         try:
-            if claim.member.replica == self._me.replica:
+            if request.member.replica == self._me.replica:
                 raise Rejected(f"{here} exists already: two managers have the same --replica")
-            claim.check(self._me.replica, self._ports, self._settings)
+            request.check(self._me.replica, self._ports, self._settings)
         except Rejected as refusal:
-            if claim.age_ms > self._age_ms:
-                self._fail(f"m.{claim.member.replica}, which was started earlier, has other settings: {refusal}")
+            if request.age_ms > self._age_ms:
+                self._fail(f"m.{request.member.replica}, which was started earlier, has other settings: {refusal}")
                 raise Busy(f"{here} was started with other settings, and ends") from None
-            if claim.member.replica in self._peers:  # Any other number would need an entry of its own.
-                self._trouble.emit(
-                    claim.member.replica, f"m.{claim.member.replica}: refused another manager: {refusal}"
+            if request.member.replica in self._peers:  # Arbitrary numbers would grow the log's table without bound.
+                self._failures.emit(
+                    request.member.replica, f"m.{request.member.replica}: refused another manager: {refusal}"
                 )
             raise
         return IntroduceResponse(self._me, self._seen())
 
     @property
-    def claim(self) -> IntroduceRequest:
-        """Return this manager's own arguments of Introduce."""
+    def request(self) -> IntroduceRequest:
+        """Return this manager's own Introduce request."""
         return IntroduceRequest(self._me, self._ports, self._age_ms, self._settings)
 
     @property
     def _age_ms(self) -> int:
-        return int((self._clock.seconds() - self._began) * 1000)
+        return int((self._clock.seconds() - self._started_at) * 1000)
 
-    # --- Questions to others ------------------------------------------------------------------------------------------
+    # --- Outgoing requests --------------------------------------------------------------------------------------------
 
-    def _ask_peer(self, peer: int) -> None:
+    def _poll(self, peer: int) -> None:
         self._timers.pop(peer, None)
-        asked: Deferred[None] = self._ask(peer, self.claim).addCallback(lambda answer: self._answered(peer, answer))
-        self._asked[peer] = asked
-        asked.addErrback(lambda failure: self._not_answered(peer, failure))
-        asked.addBoth(lambda _: self._ask_again(peer))
+        pending: Deferred[None] = self._send(peer, self.request).addCallback(
+            lambda response: self._on_response(peer, response)
+        )
+        self._pending[peer] = pending
+        pending.addErrback(lambda failure: self._on_failure(peer, failure))
+        pending.addBoth(lambda _: self._schedule_poll(peer))
 
-    def _ask_again(self, peer: int) -> None:
-        self._asked.pop(peer, None)
-        if not self._is_over:
-            self._timers[peer] = self._clock.callLater(QUERY_TIMEOUT_SECONDS, self._ask_peer, peer)
+    def _schedule_poll(self, peer: int) -> None:
+        self._pending.pop(peer, None)
+        if not self._is_stopped:
+            self._timers[peer] = self._clock.callLater(POLL_SECONDS, self._poll, peer)
 
-    def _answered(self, peer: int, answer: IntroduceResponse) -> None:
-        if self._is_over:
+    def _on_response(self, peer: int, response: IntroduceResponse) -> None:
+        if self._is_stopped:
             return
-        if answer.member.replica != peer:
-            raise Rejected(f"m.{answer.member.replica} answers at the address of m.{peer}: see the order of --peers")
-        if answer.first is not None:
-            self._decide(answer.first)
+        if response.member.replica != peer:
+            raise Rejected(f"m.{response.member.replica} answers at the address of m.{peer}: see the order of --peers")
+        if response.first is not None:
+            self._decide(response.first)
             return
-        self._heard[peer] = answer
-        self._trouble.emit(peer, f"m.{peer}: found, and its directory is empty, too")
+        self._responses[peer] = response
+        self._failures.emit(peer, f"m.{peer}: found, and its directory is empty, too")
         self._decide_if_possible()
 
-    def _not_answered(self, peer: int, failure: Failure) -> None:
-        if self._is_over:
+    def _on_failure(self, peer: int, failure: Failure) -> None:
+        if self._is_stopped:
             failure.trap(*_EXPECTED)
         elif failure.check(Rejected):
             self._fail(failure.getErrorMessage())
         elif failure.check(*_EXPECTED):
-            self._trouble.emit(peer, f"m.{peer}: waiting for it: {failure.getErrorMessage()}")
+            self._failures.emit(peer, f"m.{peer}: waiting for it: {failure.getErrorMessage()}")
         else:
-            self.log.failure("asking m.{peer} failed unexpectedly", failure, peer=peer)
+            self.log.failure("the request to m.{peer} failed unexpectedly", failure, peer=peer)
 
     def _seen(self) -> Configuration:
-        return Configuration(frozenset((self._me, *(answer.member for answer in self._heard.values()))))
+        return Configuration(frozenset((self._me, *(response.member for response in self._responses.values()))))
 
     def _decide_if_possible(self) -> None:
         seen = self._seen()
-        if self._heard.keys() == self._peers and all(answer.seen == seen for answer in self._heard.values()):
+        if self._responses.keys() == self._peers and all(
+            response.seen == seen for response in self._responses.values()
+        ):
             self._decide(seen)
 
     def _decide(self, first: Configuration) -> None:
-        if not self._is_over:
+        if not self._is_stopped:
             self.stop()
             self._decided(first)
 
     def _fail(self, why: str) -> None:
-        if not self._is_over:
+        if not self._is_stopped:
             self.stop()
             self._failed(why)

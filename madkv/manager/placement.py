@@ -1,24 +1,20 @@
-"""The state that the managers replicate: the settings, the disk of every node, and which partition owns which keys.
+"""The managers' state machine: applies placement and membership operations to the cluster state, and persists it.
 
-`ClusterFSM` is for the managers' group what `StateMachine` is for a group of servers: only entries of the log
-change it, in the same way on every manager. It consists of *slots*. A slot belongs to one replica number of a
-partition, or of the managers (`MANAGERS`), and has these states:
+`ClusterFSM` is to the managers' group what `StateMachine` is to a server group: only log entries change it, identically
+on every manager. A slot (see `cluster_state`) goes through these states:
 
     unused --Register--> a disk --Vacate--> vacant --Register, FillManager--> another disk, catching up --> a disk
 
-A group's *first configuration* is fixed when the last of its slots has registered, and never changes. Its disks may
-begin with an empty log. Any other disk may not: it could have lost votes, and entries that it had acknowledged.
+Only one disk per group can be replaced at a time. A sole replica's disk cannot be replaced, since no other replica has
+its data.
 
-Only one disk of a group can be replaced at a time. That of an only replica cannot: no other replica has its data.
+Clients use a node's address only to locate it. `Move` changes the address and increments the partition map's epoch, so
+that clients refresh their map.
 
-Clients use the address of a node only to find it. `Move` changes it and raises the epoch of the partition map, so that
-clients ask for the new map.
-
-A *machine* that joins gets a number, and a slot of that number in every group, on one disk and at one address. It is a
-*standby* at first: its replicas have all data and no votes. `Appoint` gives votes to two standbys of a group at a time,
-so that the number of votes stays odd. `Remove` takes away all slots of a machine. Then its number is free, and its
-disks can never come back. If it had a vote in a group, a standby gets one there, or `Dismiss` makes another replica a
-standby.
+A joining *machine* gets a number, and the slot with that number in every group, all on one disk and at one address. It
+starts as a *standby*: its replicas are learners. `Appoint` promotes two of a group's standbys at a time, which keeps
+the number of voters odd. `Remove` deletes all of a machine's slots, which frees its number and bans its disks for good.
+Where it was a voter, either a standby is promoted or `Dismiss` demotes another replica.
 """
 
 import struct
@@ -58,7 +54,7 @@ from madkv.state.session_rows import TIME_KEY, decode_time, encode_time
 
 NAMES_SHOWN = 8
 VOTERS_MAX = 5
-"""Standbys get no votes beyond this: more votes make writes slower, and five survive the loss of two machines."""
+"""Standbys are not promoted beyond this: more voters slow down writes, and five tolerate the loss of two machines."""
 
 _FOUND_KEY = b"f"
 _SLOT_KEY = struct.Struct(">cHH")
@@ -69,36 +65,35 @@ Rows = list[tuple[bytes, bytes]]
 
 
 def cluster_id(managers: Configuration) -> str:
-    """Return the id of a cluster, which follows from the managers' first configuration."""
+    """Return a cluster's id, which is derived from the managers' first configuration."""
     return sha256(managers.encode()).hexdigest()[:16]
 
 
 class ClusterFSM:
-    """The managers' state. Only `apply` changes it."""
+    """The managers' replicated state machine."""
 
     tick_due_ms = None
-    """Nothing here ends by itself."""
+    """Always None: nothing here expires."""
 
     def __init__(self) -> None:
         self.founded: Found | None = None
-        """The entry that founded the cluster; None before that."""
+        """The entry that bootstrapped the cluster; None until then."""
         self.slots: dict[tuple[int, int], Slot] = {}
-        """By partition (or MANAGERS) and replica. Slots that were never used are not in it."""
+        """Slots by partition (or MANAGERS) and replica. Unused slots are absent."""
         self.first_configurations: dict[int, Configuration] = {}
-        """First configurations, by partition or MANAGERS, of the groups that have one."""
+        """First configurations by partition (or MANAGERS), for the groups that have one."""
         self.addresses: dict[tuple[int, int], Address] = {}
-        """The addresses for clients of all servers, and of the managers that have moved since the founding."""
+        """The client addresses of all servers, and of the managers that have moved since bootstrap."""
         self.left: set[tuple[int, int]] = set()
-        """The places of machines that have left, as far as their numbers are still free."""
+        """The places of removed machines whose numbers have not been reused."""
         self.removed: set[bytes] = set()
-        """The disks of all machines that have left."""
+        """The disk ids of all removed machines."""
         self.former: set[str] = set()
-        """The ids of the clusters from which a machine has gone on alone as this one."""
+        """The ids of the clusters that this one was forced from (`madkv start --alone`)."""
         self.epoch = 0
-        """The epoch of the partition map: 1 after the founding, and one more when a node moves and when a machine joins
-        or leaves."""
+        """The partition map's epoch: 1 after bootstrap, incremented when a node moves or a machine joins or leaves."""
         self.level = 1
-        """The managers' format level, as of `last_applied`. It never goes down."""
+        """The managers' format level as of `last_applied`. It never decreases."""
         self.time_ms = 0
         self.last_applied = 0
         self._changed: dict[bytes, bytes | None] = {}
@@ -106,7 +101,7 @@ class ClusterFSM:
     # --- For the Replica ----------------------------------------------------------------------------------------------
 
     def apply(self, index: int, time_ms: int, operation: Operation) -> Outcome:
-        """Execute the operation at `index`, the one after `last_applied`. Return Rejected if it is refused."""
+        """Apply the operation at `index`, which must follow `last_applied`. Return the error if it is refused."""
         self.skip(index)
         self.time_ms = max(self.time_ms, time_ms)
         if self.founded is None and not isinstance(operation, (RaiseLevel, Found)):
@@ -119,7 +114,7 @@ class ClusterFSM:
                 case Found():
                     self._found(operation)
                 case Register() | FillManager():
-                    self._take(operation)
+                    self._register(operation)
                 case Move():
                     self._move(operation)
                 case Vacate():
@@ -133,40 +128,40 @@ class ClusterFSM:
                 case Dismiss():
                     self._dismiss(operation.partition, operation.replica)
                 case GoAlone():
-                    self._go_alone(Member(operation.replica, operation.disk))
+                    self._force_new_cluster(Member(operation.replica, operation.disk))
         except (Rejected, Busy) as refusal:
             return refusal
         return None
 
     def skip(self, index: int) -> None:
-        """Note that an entry without an operation was applied."""
+        """Advance past an entry without an operation."""
         assert index == self.last_applied + 1, f"entry {index} does not follow {self.last_applied}"
         self.last_applied = index
 
     def misplaced(self, key: bytes) -> None:
-        """Return None: managers have no keys, so none is misplaced."""
+        """Return None: managers store no keys, so none is misplaced."""
         return
 
     def recorded(self, writes: object) -> None:
-        """Return None: managers have no sessions, so no write is recorded."""
+        """Return None: managers have no sessions, so no write is deduplicated."""
         return
 
     def take_changes(self) -> dict[bytes, bytes | None]:
-        """Return the rows that have changed since the last call; None for a row that was removed."""
+        """Return the rows changed since the last call, with None for deleted rows."""
         rows, self._changed = self._changed, {}
         rows[TIME_KEY] = encode_time(self.time_ms)
         return rows
 
     def has_changed(self, rows: int, size_bytes: int) -> bool:
-        """Return whether `take_changes` would return this many rows. Their size does not matter: they are short."""
+        """Return whether `take_changes` would return at least this many rows. They are small, so size is ignored."""
         return len(self._changed) >= rows
 
     def decode_rows(self, rows: Iterable[tuple[bytes, bytes]]) -> Rows:
-        """Return the rows as they are. There are few, so `restore` decodes them."""
+        """Return the rows unchanged. There are few enough for `restore` to decode."""
         return list(rows)
 
     def restore(self, rows: Rows, last_applied: int) -> None:
-        """Replace the state by that of these rows. Raises ValueError if one is malformed."""
+        """Rebuild the state from these rows. Raises ValueError if one is malformed."""
         self.founded, self.epoch, self.time_ms, self.level = None, 0, 0, 1
         self.slots, self.first_configurations, self.addresses, self._changed = {}, {}, {}, {}
         self.left, self.removed, self.former = set(), set(), set()
@@ -179,9 +174,9 @@ class ClusterFSM:
             elif key == _FOUND_KEY:
                 _, founded = decode(row)
                 if not isinstance(founded, Found):
-                    raise ValueError("the row of the founding contains another operation")
+                    raise ValueError("the Found row contains another operation")
                 self.epoch = max(self.epoch, 1)
-                self._begin(founded)
+                self._set_founded(founded)
             elif key[:1] == b"s" and len(key) == _SLOT_KEY.size:
                 _, partition, replica = _SLOT_KEY.unpack(key)
                 self.slots[partition, replica] = Slot.decode(row)
@@ -199,17 +194,17 @@ class ClusterFSM:
             elif key[:1] == b"p":
                 self.former.add(key[1:].decode())
             else:
-                raise ValueError(f"the key {key[:40]!r} is not one of a manager's table")
+                raise ValueError(f"the key {key[:40]!r} does not belong in a manager's table")
         self.addresses |= moved
         for place in self.left:
-            self.addresses.pop(place, None)  # that of a founder is in the row of the founding
+            self.addresses.pop(place, None)  # an original member's address is stored in the Found row
         self.last_applied = last_applied
 
     # --- Queries ------------------------------------------------------------------------------------------------------
 
     @property
     def settings(self) -> Settings:
-        """Return the settings that the cluster was founded with."""
+        """Return the settings that the cluster was bootstrapped with."""
         assert self.founded is not None
         return self.founded.settings
 
@@ -220,16 +215,16 @@ class ClusterFSM:
         return cluster_id(self.founded.managers)
 
     def replicas(self, partition: int) -> list[int]:
-        """Return the numbers of the replicas of a partition, or of managers; none if there is no such partition."""
+        """Return the replica numbers of a partition or of the managers; empty for an unknown partition."""
         places = self.slots if partition == MANAGERS else self.addresses
         return sorted(replica for group, replica in places if group == partition)
 
     def group_size(self, partition: int) -> int:
-        """Return the number of replicas of a partition, or of managers."""
+        """Return the number of replicas in a group."""
         return len(self.replicas(partition))
 
     def votes(self, partition: int) -> int:
-        """Return how many replicas of a partition, or managers, should have a vote."""
+        """Return how many voters a group should have."""
         standbys = sum(slot.is_standby for (group, _), slot in self.slots.items() if group == partition)
         return self.group_size(partition) - standbys
 
@@ -239,10 +234,7 @@ class ClusterFSM:
         return group if not replica and self.group_size(partition) == 1 else f"{group}.{replica}"
 
     def wanted(self, partition: int) -> Configuration:
-        """Return the configuration that the group should have: the disks of all slots that are not vacant.
-
-        Standbys are learners.
-        """
+        """Return a group's target configuration: the disks of all non-vacant slots, with standbys as learners."""
         disks = {
             Member(replica, slot.disk): slot.is_standby
             for (group, replica), slot in self.slots.items()
@@ -254,32 +246,32 @@ class ClusterFSM:
     def to_change(
         self, partition: int, ready: Collection[Member], silent: Collection[Member] = ()
     ) -> Appoint | Dismiss | None:
-        """Return how the votes of a group should change now; None if they should not.
+        """Return the promotion or demotion that a group needs now, if any.
 
-        The leader of the group says which standbys are `ready`, since they have caught up, and which are `silent`: they
-        may be dead, so no change waits for them. The lowest numbers keep their votes in all groups. So of two machines,
-        one has all votes, and the other one can fail.
+        The group's leader reports which standbys are `ready` (caught up) and which are `silent` (possibly dead, so no
+        change waits for them). The lowest numbers remain voters in every group. With two machines, one therefore holds
+        all votes and the other can fail.
         """
         slots = {replica: slot for (group, replica), slot in sorted(self.slots.items()) if group == partition}
         standbys = {number: Member(number, slot.disk) for number, slot in slots.items() if slot.is_standby}
-        able = [number for number, member in standbys.items() if member in ready]
+        caught_up = [number for number, member in standbys.items() if member in ready]
         votes = self.votes(partition)
-        if votes % 2 == 0:  # a machine with a vote has left
-            if able:
-                return Appoint(partition, tuple(able[:1]))
+        if votes % 2 == 0:  # a voting machine has left
+            if caught_up:
+                return Appoint(partition, tuple(caught_up[:1]))
             if any(not slots[number].is_vacant and member not in silent for number, member in standbys.items()):
-                return None  # It is catching up.
+                return None  # Wait for that standby to catch up.
             return Dismiss(partition, max(slots.keys() - standbys, key=lambda each: (slots[each].is_catching_up, each)))
         if any(slot.is_vacant or slot.is_catching_up for slot in slots.values()):
             return None  # one change at a time
-        return Appoint(partition, tuple(able[:2])) if len(able) > 1 and votes + 2 <= VOTERS_MAX else None
+        return Appoint(partition, tuple(caught_up[:2])) if len(caught_up) > 1 and votes + 2 <= VOTERS_MAX else None
 
     def numbers_left(self, partition: int) -> tuple[int, ...]:
-        """Return the free numbers of machines that have left. Their replicas must not be members of the group."""
+        """Return the unreused numbers of removed machines. Their replicas must not be members of the group."""
         return tuple(sorted(replica for group, replica in self.left if group == partition))
 
     def number_of(self, disk: bytes) -> int | None:
-        """Return the number of the machine that has joined on this disk; None if there is none."""
+        """Return the number of the machine that joined with this disk, or None."""
         return next((replica for (_, replica), slot in self.slots.items() if slot.disk == disk), None)
 
     def ownership_of(self, partition: int) -> Ownership:
@@ -293,9 +285,9 @@ class ClusterFSM:
         return Ownership(self.epoch, tuple(ranges))
 
     def partition_map(self, addresses: Mapping[tuple[int, int], Address] | None = None) -> PartitionMap:
-        """Return the partition map. It is complete only if no server is `missing`.
+        """Return the partition map, which is complete only if no server is `missing`.
 
-        `addresses` takes the place of the property of that name.
+        `addresses` overrides the attribute of that name.
         """
         assert self.founded is not None
         addresses = self.addresses if addresses is None else addresses
@@ -303,9 +295,9 @@ class ClusterFSM:
         for (partition, replica), address in sorted(addresses.items()):
             if partition != MANAGERS:
                 known = replicas.setdefault(partition, [])
-                # The position is the number. For a number that is free, clients find another replica, and go on.
+                # The index is the replica number. Fill an unused number with another replica's address.
                 known += [address] * (replica - len(known) + 1)
-        for partition, known in replicas.items():  # A client may be about to use a number that was in its last map.
+        for partition, known in replicas.items():  # A client may be about to use a number from its previous map.
             known += known[-1:] * (max(self.numbers_left(partition), default=0) - len(known) + 1)
         starts, owners = zip(*self.founded.cut, strict=True)
         return PartitionMap(self.epoch, self.cluster, list(starts), list(owners), list(replicas.values()))
@@ -315,7 +307,7 @@ class ClusterFSM:
         return [self.name_of(*place) for place in self.addresses if place not in self.slots]
 
     def waiting_message(self) -> str | None:
-        """Return a line that names the missing servers; None if all have registered."""
+        """Return a message that names the missing servers, or None if all have registered."""
         missing, count = self.missing(), sum(partition != MANAGERS for partition, _ in self.addresses)
         if not missing:
             return None
@@ -323,10 +315,10 @@ class ClusterFSM:
         more = f" and {len(missing) - NAMES_SHOWN} more" if len(missing) > NAMES_SHOWN else ""
         return f"waiting for {names}{more} ({count - len(missing)} of {count} registered)"
 
-    # --- Checks, which also take place before an operation is proposed ------------------------------------------------
+    # --- Validation, which also runs before an operation is proposed --------------------------------------------------
 
     def check_server(self, claim: Register) -> None:
-        """Raise Rejected if there is no such server, or if the ports of its group differ from what others have said."""
+        """Raise Rejected if there is no such server, or if its group's ports conflict with its peers' registrations."""
         partition, replica = claim.partition, claim.replica
         settings, size = self.settings, self.group_size(partition)
         if not size or partition == MANAGERS:
@@ -337,7 +329,7 @@ class ClusterFSM:
         if replica not in self.replicas(partition):
             raise Rejected(f"there is no replica {replica}: the managers' --server-rf is {size}")
         if self.level >= SINCE[Join] and partition in self.first_configurations:
-            return  # The group may have grown since its replicas were started, and they may have moved.
+            return  # Since its replicas started, the group may have grown and they may have moved.
         self.check_peers(claim, size)
         for other in range(size):
             theirs = self.slots.get((partition, other))
@@ -345,36 +337,36 @@ class ClusterFSM:
                 check_ports(f"s{partition}", replica, claim.ports, other, theirs.ports, before="was registered ")
 
     def check_peers(self, claim: Register, size: int) -> None:
-        """Raise Rejected unless the --peers of a server are for a group of this size."""
+        """Raise Rejected unless a server's --peers describe a group of this size."""
         if (known := len(claim.ports) or 1) != size:
             name = self.name_of(claim.partition, claim.replica)
             raise Rejected(f"{name} has --peers for {known} replicas; the managers' --server-rf is {size}")
 
     def slot_after(self, claim: Register | FillManager, *, has_data: bool = False) -> Slot:
-        """Return the slot as it would be after the registration of a disk. Raises Rejected.
+        """Return the slot that would result from registering a disk. Raises Rejected.
 
-        `has_data` says whether the disk has data of this cluster. So it was registered once, and the message must say
-        that it was replaced. Otherwise the operator might give up the new disk.
+        `has_data` is whether the disk holds this cluster's data. Such a disk was registered before, and the error must
+        say that it was replaced, or the operator might retire its replacement.
         """
         partition, replica = claim.partition, claim.replica
         if replica not in self.replicas(partition):
             raise Rejected(f"there is no manager {replica}: this cluster has {self.group_size(partition)}")
         claimed, name = Slot(claim.disk, claim.ports), self.name_of(partition, replica)
-        present = self.slots.get((partition, replica))
-        if present is None:
+        current = self.slots.get((partition, replica))
+        if current is None:
             return claimed
-        if present.disk == claim.disk:
-            if present.is_vacant:
+        if current.disk == claim.disk:
+            if current.is_vacant:
                 raise Rejected(f"the disk of {name} was given up by replace-disk: start it on an empty directory")
             return attrs.evolve(
-                claimed, is_catching_up=present.is_catching_up and not claim.has_vote, is_standby=present.is_standby
+                claimed, is_catching_up=current.is_catching_up and not claim.has_vote, is_standby=current.is_standby
             )
         replaced = f"this disk of {name} was replaced by another one: start it on"
-        if present.is_vacant:
-            if claim.has_vote or has_data:  # a vote as far as its own log goes, which ends before it was replaced
+        if current.is_vacant:
+            if claim.has_vote or has_data:  # a voter according to its own log, which stops before its replacement
                 raise Rejected(f"{replaced} an empty directory")
-            return attrs.evolve(claimed, is_catching_up=not present.is_standby, is_standby=present.is_standby)
-        if self.votes(partition) == 1 and not present.is_standby:
+            return attrs.evolve(claimed, is_catching_up=not current.is_standby, is_standby=current.is_standby)
+        if self.votes(partition) == 1 and not current.is_standby:
             raise Rejected(
                 f"{name} is registered on another disk, which has all of its data: start it on the directory it had"
             )
@@ -389,7 +381,7 @@ class ClusterFSM:
         )
 
     def check_move(self, move: Move) -> None:
-        """Raise Rejected unless the nodes can have these addresses. Only nodes of one machine may have the same one."""
+        """Raise Rejected if the new addresses are invalid. Only nodes on the same machine may share an address."""
         after = self.addresses.copy()
         for partition, replica, address in move.addresses:
             if (partition, replica) not in self.slots:
@@ -403,14 +395,15 @@ class ClusterFSM:
                 raise Rejected(f"{names} cannot both be at {show_address(address)}: move both with one command")
 
     def check_disk(self, disk: bytes) -> None:
-        """Raise Removed if this disk is that of a machine that has left."""
+        """Raise Removed if this disk belongs to a removed machine."""
         if disk in self.removed:
             raise Removed(
                 f"this machine was removed from cluster {self.cluster}: to join again, start it on an empty directory"
             )
 
     def number_for(self, join: Join) -> int:
-        """Return the number that a machine has or would get: that of a lost one at its address, or the lowest free one.
+        """Return a machine's current or prospective number: that of a lost machine at its address, or the lowest free
+        one.
 
         Raises Rejected.
         """
@@ -433,7 +426,7 @@ class ClusterFSM:
             raise Rejected(f"a cluster has at most {REPLICAS_MAX} machines")
         return min([number for _, number in there] or free) if known is None else known
 
-    # --- Changes, which raise Rejected and change nothing if they are refused -----------------------------------------
+    # --- Transitions, which raise without changing anything if they are refused ---------------------------------------
 
     def _found(self, found: Found) -> None:
         if self.founded is not None:
@@ -441,16 +434,16 @@ class ClusterFSM:
                 raise Rejected(f"this cluster was founded with {difference}")
             return
         self.epoch = 1
-        self._begin(found)
+        self._set_founded(found)
         self._changed[_FOUND_KEY] = encode(0, found)
         for member in found.managers.voters:
             self._set_slot(MANAGERS, member.replica, Slot(member.disk))
         self._set_first(MANAGERS, found.managers)
 
-    def _begin(self, found: Found) -> None:
+    def _set_founded(self, found: Found) -> None:
         self.founded, self.addresses = found, found.settings.addresses
 
-    def _take(self, claim: Register | FillManager) -> None:
+    def _register(self, claim: Register | FillManager) -> None:
         if isinstance(claim, Register):
             self.check_server(claim)
         partition = claim.partition
@@ -469,14 +462,14 @@ class ClusterFSM:
         if slot is None:
             raise Rejected(f"{name} has never registered: it needs no replacement, just start it")
         if partition not in self.first_configurations:
-            # The group has not begun, so that disk has no data that another one would need.
+            # The group has not started, so the disk has no data that a replacement would need.
             del self.slots[partition, replica]
             self._changed[_SLOT_KEY.pack(b"s", partition, replica)] = None
             return
         for (group, other), theirs in sorted(self.slots.items()):
-            # Without a vote, this disk may hold up others that should get one.
-            is_in_the_way = theirs.is_vacant or (theirs.is_catching_up and not slot.is_catching_up)
-            if group == partition and other != replica and is_in_the_way:
+            # A disk that is not yet a voter may be blocking the promotion of others.
+            is_blocking = theirs.is_vacant or (theirs.is_catching_up and not slot.is_catching_up)
+            if group == partition and other != replica and is_blocking:
                 why = "is still catching up" if theirs.is_catching_up else "has no new disk yet"
                 raise Rejected(f"replace one disk of a group at a time: {self.name_of(group, other)} {why}")
         self._set_slot(partition, replica, attrs.evolve(slot, is_vacant=True, is_catching_up=False))
@@ -491,9 +484,9 @@ class ClusterFSM:
         number = self.number_for(join)
         if self.number_of(join.disk) is None:
             for partition in (*range(self.settings.partitions), MANAGERS):
-                present = self.slots.get((partition, number))
-                # In place of a lost disk that had a vote, this one gets it.
-                is_standby = present is None or present.is_standby
+                current = self.slots.get((partition, number))
+                # A disk that replaces a lost voter becomes a voter.
+                is_standby = current is None or current.is_standby
                 self._set_slot(partition, number, Slot(join.disk, is_catching_up=not is_standby, is_standby=is_standby))
         elif self.addresses[MANAGERS, number] == join.address:
             return
@@ -524,18 +517,18 @@ class ClusterFSM:
             self._free(place)
 
     def _free(self, place: tuple[int, int]) -> None:
-        """Take away a slot, whose disk can never come back."""
-        self._give_up_disk(self.slots.pop(place).disk)
+        """Delete a slot, and ban its disk for good."""
+        self._ban_disk(self.slots.pop(place).disk)
         self.addresses.pop(place, None)
         self.left.add(place)
         self._changed[_SLOT_KEY.pack(b"s", *place)] = None
         self._changed[_SLOT_KEY.pack(b"a", *place)] = _EPOCH.pack(self.epoch)
 
-    def _give_up_disk(self, disk: bytes) -> None:
+    def _ban_disk(self, disk: bytes) -> None:
         self.removed.add(disk)
         self._changed[b"r" + disk] = _EPOCH.pack(self.epoch)
 
-    def _go_alone(self, me: Member) -> None:
+    def _force_new_cluster(self, me: Member) -> None:
         first = Configuration(frozenset((me,)))
         assert self.founded is not None
         if self.founded.managers == first:
@@ -547,7 +540,7 @@ class ClusterFSM:
         self._changed[_FOUND_KEY] = encode(0, self.founded)
         for place, slot in list(self.slots.items()):
             if place[1] == me.replica:
-                self._give_up_disk(slot.disk)
+                self._ban_disk(slot.disk)
                 self._set_slot(*place, Slot(me.disk, slot.ports))
             else:
                 self._free(place)
@@ -555,7 +548,7 @@ class ClusterFSM:
             self._set_first(partition, first)
 
     def _check_removal(self, places: Collection[tuple[int, int]]) -> None:
-        """Raise Rejected if a group needs one of these nodes, and Busy if that may change by itself."""
+        """Raise Rejected if a group needs one of these nodes, or Busy if that may be temporary."""
         if not places:
             raise Rejected("this cluster has no such machine")
         for place in sorted(places):

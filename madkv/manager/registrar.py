@@ -1,8 +1,8 @@
-"""How a manager answers servers, clients, operators and other managers, with the help of its replica.
+"""A manager's request handlers for servers, clients, operators and other managers.
 
-Only the leader answers servers and operators, and its state is never older than their question. So a manager that lags
-behind cannot refuse a server, or tell an operator to replace a disk. Any manager returns the partition map from its own
-state. An old map does no harm, since servers check that they own the key of each call.
+Only the leader serves servers and operators, and only after a linearizable read. So a lagging manager cannot reject a
+server or advise an operator to replace a disk. Any manager serves the partition map from its local state. A stale map
+is harmless, since servers check ownership on every request.
 """
 
 import os
@@ -23,7 +23,7 @@ from madkv.addresses import (
 )
 from madkv.errors import Busy, InvalidArgument, Rejected, shown
 from madkv.limits import REPLICAS_MAX
-from madkv.manager.address_order import SLOW, Place, WhoAnswers, check_order
+from madkv.manager.address_order import SLOW, Place, Probe, check_order
 from madkv.manager.bootstrap import IntroduceRequest, IntroduceResponse
 from madkv.manager.placement import ClusterFSM
 from madkv.manager.slot import Slot
@@ -40,7 +40,7 @@ from madkv.wire.boxes import Box
 
 @attrs.frozen
 class RegisterRequest:
-    """The arguments of the AMP command Register."""
+    """The arguments of the Register command."""
 
     cluster: str
     """Empty if the server's disk is empty."""
@@ -48,17 +48,17 @@ class RegisterRequest:
     p2p_port: int
     register: Register
     leads: bool = False
-    """Whether the server leads its group."""
+    """Whether the server is its group's leader."""
     ready: Configuration | None = None
-    """From a leader: the voters of its group, and as learners, the standbys that have caught up."""
+    """From a leader: its group's voters and, as learners, the standbys that have caught up."""
     silent: Collection[Member] = ()
-    """From a leader: the standbys that do not answer it."""
+    """From a leader: the unresponsive standbys."""
     address: Address | None = None
-    """The address of its whole machine, if all nodes there have the same."""
+    """The machine's address, if all of its nodes share one."""
 
     @classmethod
     def read(cls, box: Box) -> "RegisterRequest":
-        """Read the arguments. Raises InvalidArgument."""
+        """Decode the arguments. Raises InvalidArgument."""
         disk, peers_text = codec.take_bytes(box, b"disk"), codec.take_bytes(box, b"peers")
         if len(disk) != DISK_ID_BYTES:
             raise InvalidArgument(f"a disk id has {DISK_ID_BYTES} bytes; this one has {len(disk)}")
@@ -104,222 +104,221 @@ class RegisterRequest:
 
 
 def new_cluster_advice(directory: Path) -> str:
-    """Return how to start a new cluster while the managers still know an earlier one."""
-    path = os.fsencode(directory)  # It may contain any bytes, but a message is UTF-8.
+    """Return advice on starting a new cluster when the managers still hold an earlier one."""
+    path = os.fsencode(directory)  # A path may contain any bytes, but a message must be UTF-8.
     this = shown(path, len(path))
     return f"For a new, empty cluster, first remove the directory of each manager; this one has {this}"
 
 
 @attrs.define(eq=False)
 class Registrar:
-    """The answers of one manager. The `async` methods wait for answers of the replica, which always come."""
+    """One manager's request handlers. The `async` methods wait for the replica, which always responds."""
 
     _replica: Replica
     _fsm: ClusterFSM
     _member: Member
     _settings: Settings | None
-    """From the command line, as the next one and the last one; None on a machine that has joined."""
+    """From the command line, like `_ports` and `_directory`; None on a machine that joined later."""
     _ports: tuple[int, ...]
-    """The managers' p2p ports by their numbers."""
+    """The managers' p2p ports by replica number."""
     _first: Callable[[], Configuration]
-    """Returns the first configuration of the managers."""
-    _who_answers: WhoAnswers
+    """A function that returns the managers' first configuration."""
+    _probe: Probe
     _require_level: Callable[[int, str], Awaitable[None]]
-    """That of the managers' GroupLevel."""
+    """The managers' `GroupLevel.require`."""
     _directory: Path
     _changed: Callable[[], None] = lambda: None
     """Called when a machine has joined or left."""
     _own_address: Address | None = None
-    """The address of this manager for clients, if the servers of its machine have the same."""
+    """This manager's client address, if it shares one with the servers on its machine."""
     _found: dict[tuple[int, Place], Address] = attrs.field(init=False, factory=dict)
-    """By epoch: servers that answer at their addresses in --servers, but not at those in the map of that epoch."""
+    """By epoch: servers that respond at their --servers address, but not at their address in that epoch's map."""
     _p2p_ports: dict[Place, int] = attrs.field(init=False, factory=dict)
-    """The ports for peers of the servers that have registered at this manager."""
+    """The p2p ports of the servers that have registered with this manager."""
 
     def partition_map(self) -> PartitionMap:
         """Return the partition map. Raises Busy until every server has registered."""
-        machine = self._founded()
-        waiting = machine.waiting_message()
+        state = self._founded()
+        waiting = state.waiting_message()
         if waiting is not None:
             raise Busy(waiting)
         addresses = self.addresses()
-        if machine.level < SINCE[Move] and self._settings is not None:
-            # Only the leading manager finds out whether servers have moved since the founding.
+        if state.level < SINCE[Move] and self._settings is not None:
+            # Only the leader discovers whether servers have moved since bootstrap.
             for place, given in self._settings.addresses.items():
                 if given != addresses[place]:
-                    raise Busy(
-                        f"{machine.name_of(*place)} does not answer yet at its new address, {show_address(given)}"
-                    )
-        return machine.partition_map(addresses)
+                    raise Busy(f"{state.name_of(*place)} does not answer yet at its new address, {show_address(given)}")
+        return state.partition_map(addresses)
 
     def addresses(self) -> dict[Place, Address]:
-        """Return the addresses for clients of all servers, and of the managers that have moved."""
+        """Return the client addresses of all servers, and of the managers that have moved."""
         return self._fsm.addresses | self._found_now()
 
     def moved_managers(self) -> list[Address]:
-        """Return the addresses of the managers that have moved since the founding, as far as this one knows."""
+        """Return the locally known addresses of the managers that have moved since bootstrap."""
         return [address for (partition, _), address in self._fsm.addresses.items() if partition == MANAGERS]
 
-    async def register(self, claim: RegisterRequest) -> bytes:
-        """Register a server if it is not registered yet, and return the fields of the answer.
+    async def register(self, request: RegisterRequest) -> bytes:
+        """Register a server idempotently, and return the response fields.
 
         Raises Rejected, NotLeader, Busy, Interrupted.
         """
-        await self._released()
-        machine, register = self._founded(), claim.register
-        if claim.cluster and claim.cluster != machine.cluster:
+        await self._read_barrier()
+        state, register = self._founded(), request.register
+        if request.cluster and request.cluster != state.cluster:
             raise Rejected(
-                f"this server's directory belongs to cluster {shown(claim.cluster.encode())}; these managers are those "
-                f"of cluster {machine.cluster}: see its --backer and its --managers"
+                f"this server's directory belongs to cluster {shown(request.cluster.encode())}; these managers "
+                f"belong to cluster {state.cluster}: see its --backer and its --managers"
             )
-        machine.check_disk(register.disk)
+        state.check_disk(register.disk)
         place = partition, _ = register.partition, register.replica
-        is_told = not register.ports and bool(claim.p2p_port)  # the managers tell it where its peers are
-        if partition in machine.first_configurations:  # the group has begun, and its ports may change
-            known = machine.slots.get(place)
-            if known is not None and (is_told or len(known.ports) == len(register.ports)):
+        learns_peers = not register.ports and bool(request.p2p_port)  # it learns its peers' addresses from the managers
+        if partition in state.first_configurations:  # once the group has started, its ports may change
+            known = state.slots.get(place)
+            if known is not None and (learns_peers or len(known.ports) == len(register.ports)):
                 register = attrs.evolve(register, ports=known.ports)
-        elif is_told and claim.p2p_port == claim.api_port and machine.group_size(partition) > 1:
-            ports = [port for (group, _), (_, port) in sorted(machine.addresses.items()) if group == partition]
+        elif learns_peers and request.p2p_port == request.api_port and state.group_size(partition) > 1:
+            ports = [port for (group, _), (_, port) in sorted(state.addresses.items()) if group == partition]
             register = attrs.evolve(register, ports=tuple(ports))
-        machine.check_server(register)
-        if partition not in machine.first_configurations:
-            await self._check_address(place, claim.api_port)
+        state.check_server(register)
+        if partition not in state.first_configurations:
+            await self._check_address(place, request.api_port)
         try:
-            slot = machine.slot_after(register, has_data=bool(claim.cluster))
+            slot = state.slot_after(register, has_data=bool(request.cluster))
         except Rejected as refusal:
-            if claim.cluster:
+            if request.cluster:
                 raise
-            if claim.register.ports and machine.group_size(partition) == machine.settings.rf:
-                machine.check_peers(claim.register, machine.settings.rf)  # then no disk should be given up
+            if request.register.ports and state.group_size(partition) == state.settings.rf:
+                # If --peers is wrong, do not advise replacing a disk
+                state.check_peers(request.register, state.settings.rf)
             raise Rejected(f"{refusal}. {new_cluster_advice(self._directory)}") from None
-        await self._take(slot, register)
-        self._p2p_ports[place] = claim.p2p_port
-        if claim.ready is not None:
-            await self._change_votes(partition, claim.ready, claim.silent)
-        machine.check_disk(register.disk)  # it may have been removed meanwhile
-        first = machine.first_configurations.get(partition)
+        await self._propose_if_changed(slot, register)
+        self._p2p_ports[place] = request.p2p_port
+        if request.ready is not None:
+            await self._adjust_voters(partition, request.ready, request.silent)
+        state.check_disk(register.disk)  # it may have been removed in the meantime
+        first = state.first_configurations.get(partition)
         fields = codec.fields(
-            cluster=machine.cluster,
-            epoch=machine.epoch,
-            ownership=machine.ownership_of(partition),
-            wanted=machine.wanted(partition),
-            left=machine.numbers_left(partition) or None,
+            cluster=state.cluster,
+            epoch=state.epoch,
+            ownership=state.ownership_of(partition),
+            wanted=state.wanted(partition),
+            left=state.numbers_left(partition) or None,
             first=first,
             addresses=show_nodes(self._addresses_for(place)),
         )
         if first is None:
             return fields
-        published = machine.addresses[place]
+        published = state.addresses[place]
         given = published if self._settings is None else self._settings.addresses.get(place, published)
-        if claim.address is not None and machine.level >= SINCE[Join]:
-            if partition == 0 and claim.address != published:
-                await self._follow_machine(place, claim.address)
+        if request.address is not None and state.level >= SINCE[Join]:
+            if partition == 0 and request.address != published:
+                await self._follow_machine(place, request.address)
         elif given != published:
             await self._follow_options(place, given)
-        return fields + await self._missed(place) if claim.leads else fields
+        return fields + await self._reachability_fields(place) if request.leads else fields
 
-    async def _change_votes(self, partition: int, ready: Configuration, silent: Collection[Member]) -> None:
-        """Change the votes of a group if they should change, given what its leader has said."""
-        machine = self._fsm
+    async def _adjust_voters(self, partition: int, ready: Configuration, silent: Collection[Member]) -> None:
+        """Promote or demote a group's replicas as needed, based on its leader's report."""
+        state = self._fsm
         try:
-            for voter in sorted(ready.voters):  # it may have died before it could tell this itself
-                other = machine.slots.get((partition, voter.replica))
+            for voter in sorted(ready.voters):  # a new voter may have died before reporting its own promotion
+                other = state.slots.get((partition, voter.replica))
                 if other is not None and other.is_catching_up and other.disk == voter.disk:
                     await self._propose(Register(partition, *voter, other.ports, has_vote=True))
-            change = machine.to_change(partition, ready.learners, silent)
+            change = state.to_change(partition, ready.learners, silent)
             if change is not None:
                 await self._propose(change)
         except Rejected:
-            pass  # The slots have changed meanwhile. That is no fault of this leader, which will register again.
+            pass  # The slots changed concurrently. The leader is not at fault, and will register again.
 
     def _addresses_for(self, place: Place) -> dict[str, Address]:
-        """Return where a server finds the other replicas of its group, and the managers that have moved."""
-        machine, found = self._fsm, {}
+        """Return the addresses of a server's peers, and of the managers that have moved."""
+        state, found = self._fsm, {}
         for other, (host, port) in self.addresses().items():
-            if other[0] == place[0] and other != place and other in machine.slots:
-                ports = machine.slots[other].ports  # none if it has one port for everything
+            if other[0] == place[0] and other != place and other in state.slots:
+                ports = state.slots[other].ports  # empty if it serves everything on one port
                 port = self._p2p_ports.get(other) or (ports[other[1]] if ports else port)
             elif other[0] != MANAGERS:
                 continue
-            found[machine.name_of(*other)] = host, port
+            found[state.name_of(*other)] = host, port
         return found
 
     async def _follow_options(self, place: Place, given: Address) -> None:
-        """Publish the address that is `given` for a server in this manager's --servers, if it answers only there.
+        """Publish the address `given` for a server in this manager's --servers, if the server responds only there.
 
-        So clients find a cluster again that was started with new addresses for all machines.
+        This lets clients find a cluster that was restarted with new addresses for all machines.
         """
-        machine = self._fsm
-        if await self._who_answers(given) != place or await self._is_at(place, machine.addresses[place]):
-            self._found.pop((machine.epoch, place), None)
+        state = self._fsm
+        if await self._probe(given) != place or await self._is_at(place, state.addresses[place]):
+            self._found.pop((state.epoch, place), None)
             return
-        self._found[machine.epoch, place] = given
+        self._found[state.epoch, place] = given
         move = Move(tuple((*each, address) for each, address in self._found_now().items()))
-        if machine.level >= SINCE[Move]:
+        if state.level >= SINCE[Move]:
             try:
-                machine.check_move(move)
-            except Rejected:  # If two servers have exchanged their addresses, they move when both are found.
+                state.check_move(move)
+            except Rejected:  # Two servers that have swapped addresses move together, once both are found.
                 return
             await self._propose(move)
 
     async def _follow_machine(self, place: Place, address: Address) -> None:
-        """Publish the address with which a machine was started, for all of its nodes, if it answers only there."""
-        machine = self._fsm
-        before = machine.addresses[place]
-        if await self._who_answers(address) == place and not await self._is_at(place, before):
-            nodes = [other for other, at in sorted(machine.addresses.items()) if at == before and other[1] == place[1]]
-            if nodes:  # or else it was removed, or has moved meanwhile
+        """Publish a machine's configured address for all of its nodes, if it responds only there."""
+        state = self._fsm
+        before = state.addresses[place]
+        if await self._probe(address) == place and not await self._is_at(place, before):
+            nodes = [other for other, at in sorted(state.addresses.items()) if at == before and other[1] == place[1]]
+            if nodes:  # otherwise it was removed or moved in the meantime
                 move = Move(tuple((*node, address) for node in nodes))
-                machine.check_move(move)
+                state.check_move(move)
                 await self._propose(move)
 
     def _found_now(self) -> dict[Place, Address]:
         return {place: address for (epoch, place), address in self._found.items() if epoch == self._fsm.epoch}
 
     async def _is_at(self, place: Place, address: Address) -> bool:
-        """Return whether a node answers at this address. A slow node counts: a move would only add to its load.
+        """Return whether a node responds at this address. A slow node counts, since a move would only add to its load.
 
-        At the address of a whole machine, its first server answers.
+        At a machine's shared address, its first server responds.
         """
-        found, known = await self._who_answers(address), self._fsm.addresses
+        found, known = await self._probe(address), self._fsm.addresses
         return found in (place, SLOW) or (found == (0, place[1]) and known.get((0, place[1])) == known.get(place))
 
-    async def _missed(self, place: Place) -> bytes:
-        """If a leader does not answer at its address, return the fields that say so and name the replicas that do."""
+    async def _reachability_fields(self, place: Place) -> bytes:
+        """If a leader is unreachable at its address, return fields that report this and list the reachable replicas."""
         addresses = self.addresses()
         if await self._is_at(place, addresses[place]):
             return b""
         others = [other for other in addresses if other[0] == place[0] and other != place]
-        asked = [(other, self._who_answers(addresses[other])) for other in others]
-        found = [other[1] for other, answer in asked if await answer == other]
+        probes = [(other, self._probe(addresses[other])) for other in others]
+        found = [other[1] for other, answer in probes if await answer == other]
         return codec.fields(missed=show_address(addresses[place]), found=tuple(found))
 
     async def move(self, text: str) -> None:
-        """Change the addresses of nodes for clients. `text` has NODE=HOST:PORT for each, separated by commas.
+        """Change nodes' client addresses. `text` is a comma-separated list of NODE=HOST:PORT.
 
         Raises InvalidArgument, Rejected, NotLeader, Busy, Interrupted.
         """
         await self._require_level(SINCE[Move], "changing an address")
         addresses = parse_nodes(text)
-        await self._released()
-        machine = self._founded()
+        await self._read_barrier()
+        state = self._founded()
         move = Move(tuple((*self._place_of(name), address) for name, address in addresses.items()))
         if len({(partition, replica) for partition, replica, _ in move.addresses}) < text.count(",") + 1:
             raise InvalidArgument("a node is named twice")
-        machine.check_move(move)
-        asked = [self._who_answers(address) for address in addresses.values()]
-        for (name, address), answer in zip(addresses.items(), asked, strict=True):
+        state.check_move(move)
+        probes = [self._probe(address) for address in addresses.values()]
+        for (name, address), answer in zip(addresses.items(), probes, strict=True):
             found = await answer
             if found != self._place_of(name):
-                there = found if isinstance(found, str) else f"{machine.name_of(*found)} answers there"
+                there = found if isinstance(found, str) else f"{state.name_of(*found)} answers there"
                 raise Rejected(f"{name} does not answer at {show_address(address)}: {there}. Start it there first")
-        known = machine.addresses
+        known = state.addresses
         if any(known.get((partition, replica)) != address for partition, replica, address in move.addresses):
             await self._propose(move)
 
     def _place_of(self, name: str) -> Place:
-        """Return the place of a node. Raises InvalidArgument for the name of a group with several replicas."""
+        """Return a node's place. Raises InvalidArgument if the name denotes a group with several replicas."""
         node = parse_node(name)
         partition = MANAGERS if node.partition is None else node.partition
         size = self._fsm.group_size(partition)
@@ -328,76 +327,76 @@ class Registrar:
         return partition, node.replica or 0
 
     async def join(self, join: Join, check: Callable[[str], None]) -> bytes:
-        """Let a machine join, and return the fields of the answer. Its port accepts connections, but does not answer.
+        """Add a machine, and return the response fields. Its port must accept connections, but does not respond yet.
 
-        `check` gets the name that its manager will have, and raises Rejected if the machine's certificate does not fit.
-        Raises Rejected, NotLeader, Busy, Interrupted.
+        `check` receives the future name of its manager, and raises Rejected if the machine's certificate does not
+        match. Raises Rejected, NotLeader, Busy, Interrupted.
         """
         await self._require_level(SINCE[Join], "adding a machine")
-        await self._released()
-        machine = self._founded()
-        for place, address in machine.addresses.items():
+        await self._read_barrier()
+        state = self._founded()
+        for place, address in state.addresses.items():
             if address[0] in WILDCARDS or (is_loopback(address[0]) and not is_loopback(join.address[0])):
                 raise Rejected(
-                    f"other machines cannot find {machine.name_of(*place)} at {show_address(address)}: start it there "
+                    f"other machines cannot find {state.name_of(*place)} at {show_address(address)}: start it there "
                     "with the address of its machine first, such as `madkv start kv0:3777`"
                 )
-        number = machine.number_for(join)
+        number = state.number_for(join)
         check(f"m.{number}")
-        if machine.number_of(join.disk) is None or machine.addresses[MANAGERS, number] != join.address:
-            found = await self._who_answers(join.address)
+        if state.number_of(join.disk) is None or state.addresses[MANAGERS, number] != join.address:
+            found = await self._probe(join.address)
             if found != SLOW:
-                there = found if isinstance(found, str) else f"{machine.name_of(*found)} answers there"
+                there = found if isinstance(found, str) else f"{state.name_of(*found)} answers there"
                 raise Rejected(f"m.{self._member.replica} cannot reach it at {show_address(join.address)}: {there}")
             here = MANAGERS, self._member.replica
-            if self._own_address is not None and here not in machine.addresses:
+            if self._own_address is not None and here not in state.addresses:
                 await self._propose(Move(((*here, self._own_address),)))
             await self._propose(join)
         self._changed()
         return codec.fields(
-            cluster=machine.cluster,
-            replica=machine.number_of(join.disk),
-            partitions=machine.settings.partitions,
-            first=machine.first_configurations[MANAGERS],
+            cluster=state.cluster,
+            replica=state.number_of(join.disk),
+            partitions=state.settings.partitions,
+            first=state.first_configurations[MANAGERS],
         )
 
     async def remove(self, remove: Remove) -> None:
-        """Let a machine leave. Raises Rejected, NotLeader, Busy, Interrupted."""
+        """Remove a machine. Raises Rejected, NotLeader, Busy, Interrupted."""
         await self._require_level(SINCE[Remove], "removing a machine")
-        await self._released()
+        await self._read_barrier()
         self._founded()
         await self._propose(remove)
         self._changed()
 
     async def replace_disk(self, name: str) -> None:
-        """Give up a node's disk. Raises InvalidArgument, Rejected, NotLeader, Busy, Interrupted."""
+        """Retire a node's disk. Raises InvalidArgument, Rejected, NotLeader, Busy, Interrupted."""
         parse_node(name)
-        await self._released()
+        await self._read_barrier()
         self._founded()
         await self._propose(Vacate(*self._place_of(name)))
 
-    async def introduce(self, claim: IntroduceRequest) -> IntroduceResponse:
-        """Answer a manager on an empty directory with the group's first configuration, if it may join.
+    async def introduce(self, request: IntroduceRequest) -> IntroduceResponse:
+        """Return the group's first configuration to a manager with an empty directory, if it may join.
 
         Raises Rejected, NotLeader, Busy, Interrupted.
         """
-        machine, member, here = self._fsm, claim.member, self._member.replica
+        state, member, here = self._fsm, request.member, self._member.replica
         first = self._first()
-        founded = machine.founded
+        founded = state.founded
         settings = self._settings if founded is None else founded.settings
         if settings is None:
             raise Busy(f"m.{here} is catching up")
-        claim.check(here, self._ports, settings, may_have_moved=founded is not None)
+        request.check(here, self._ports, settings, may_have_moved=founded is not None)
         answer = IntroduceResponse(self._member, Configuration(frozenset()), first)
         if founded is None:
             if member in first.voters:
-                return answer  # the others have decided while it was away
+                return answer  # the others decided while it was down
             raise Busy(f"m.{here} is about to found the cluster")
-        if machine.slots[MANAGERS, member.replica] in (Slot(member.disk), Slot(member.disk, is_catching_up=True)):
+        if state.slots[MANAGERS, member.replica] in (Slot(member.disk), Slot(member.disk, is_catching_up=True)):
             return answer
-        await self._released()
+        await self._read_barrier()
         fill = FillManager(*member)
-        await self._take(machine.slot_after(fill), fill)
+        await self._propose_if_changed(state.slot_after(fill), fill)
         return answer
 
     def _founded(self) -> ClusterFSM:
@@ -406,23 +405,23 @@ class Registrar:
         return self._fsm
 
     async def _check_address(self, place: Place, port: int) -> None:
-        """Raise Rejected if --servers has another port for a server, or a wrong order when it registers first."""
-        machine = self._fsm
-        addresses = (self._settings or machine.settings).addresses  # they may have changed since the founding
+        """Raise Rejected if --servers lists another port for a server or, on first registration, is misordered."""
+        state = self._fsm
+        addresses = (self._settings or state.settings).addresses  # they may have changed since bootstrap
         address = addresses[place]
         if address[1] != port:
-            name = machine.name_of(*place)
+            name = state.name_of(*place)
             raise Rejected(f"{name} has --api-port {port}; the managers' --servers says {show_address(address)}")
-        if place not in machine.slots:
-            await check_order(machine, addresses, place, self._who_answers)
+        if place not in state.slots:
+            await check_order(state, addresses, place, self._probe)
 
-    async def _take(self, slot: Slot, operation: Register | FillManager) -> None:
+    async def _propose_if_changed(self, slot: Slot, operation: Register | FillManager) -> None:
         """Propose an operation if it would change the slot."""
         if self._fsm.slots.get((operation.partition, operation.replica)) != slot:
             await self._propose(operation)
 
-    async def _released(self) -> None:
-        """Wait until the state includes everything that was committed before this call."""
+    async def _read_barrier(self) -> None:
+        """Wait until the state reflects everything that was committed before this call."""
         await result_of(self._replica.read, b"")
 
     async def _propose(self, operation: Operation) -> None:

@@ -1,4 +1,4 @@
-"""The AMP service on a manager's port, for clients, servers and operators. `registrar` makes the answers."""
+"""The AMP service on a manager's port, for clients, servers and operators. It delegates requests to `registrar`."""
 
 from collections.abc import Callable
 from functools import partial
@@ -39,15 +39,15 @@ class ManagerProtocol(RPCServerProtocol):
         return blob(b"map", self._registrar.partition_map().encode())
 
     async def _register(self, box: Box) -> bytes:
-        claim = RegisterRequest.read(box)
-        partition, replica = claim.register.partition, claim.register.replica
-        # The certificate of an only replica may have either name.
+        request = RegisterRequest.read(box)
+        partition, replica = request.register.partition, request.register.replica
+        # A sole replica's certificate may carry either name.
         names = [f"s{partition}.{replica}", *([f"s{partition}"] if replica == 0 else [])]
         self._check("registration", check_claim, *names)
-        return await self._registrar.register(claim)
+        return await self._registrar.register(request)
 
     def _check(self, what: str, check: Callable[..., None], *nodes: str) -> None:
-        """Check that the certificate fits these nodes. Log a refusal."""
+        """Verify that the certificate matches these nodes, and log a refusal."""
         try:
             check(self.certified, *nodes)
         except Rejected as refusal:
@@ -86,7 +86,7 @@ def _disk_in(box: Box) -> bytes:
 
 
 class ManagerFactory(RPCServerFactory):
-    """The service of one manager: its registrar, and all connections."""
+    """One manager's service: its registrar and its connections."""
 
     kind = "manager"
     connection = ManagerProtocol
@@ -96,9 +96,9 @@ class ManagerFactory(RPCServerFactory):
         super().__init__(clock, node, b"", status)
         self.times = {name: Histogram() for name in ("get_map", "register", "replace_disk", "move", "join", "remove")}
         self.registrar: Registrar | None = None
-        """None until the managers have found each other."""
+        """None until the managers have bootstrapped."""
 
     def hello_fields(self) -> bytes:
-        """Return the new addresses of managers that have moved: servers and clients were started with the old ones."""
+        """Return the new addresses of moved managers, since servers and clients were configured with the old ones."""
         moved = [] if self.registrar is None else self.registrar.moved_managers()
         return field(b"managers", ",".join(map(show_address, moved)).encode()) if moved else b""

@@ -1,4 +1,4 @@
-"""A slot: what the managers know of the disk of one replica."""
+"""A slot: the managers' record of one replica's disk."""
 
 import struct
 
@@ -16,17 +16,17 @@ class Slot:
 
     disk: bytes
     ports: tuple[int, ...] = ()
-    """The p2p ports of its group by replica number, as the options of this replica have them."""
+    """The group's p2p ports by replica number, as configured on this replica."""
     is_vacant: bool = False
-    """Whether the disk was given up, and no other has registered yet."""
+    """Whether the disk was retired and no replacement has registered yet."""
     is_catching_up: bool = False
-    """Whether the disk should have a vote in its group and has none yet."""
+    """Whether the disk should be a voter but has not been promoted yet."""
     is_standby: bool = False
-    """Whether the replica should have no vote. The row of any other slot is as at level 1."""
+    """Whether the replica should remain a learner. All other slots keep the level 1 row format."""
 
     @property
     def state(self) -> str:
-        """Return the state in a word or two, for `madkv status`."""
+        """Return a short state label for `madkv status`."""
         if self.is_vacant:
             return "vacant"
         return "catching up" if self.is_catching_up else "standby" if self.is_standby else "registered"

@@ -1,9 +1,9 @@
-"""`twistd madkv-manager`: options, and the process of one manager.
+"""`twistd madkv-manager`: the manager's options and node.
 
-On an empty directory, a manager first finds the others (`introduction`), and creates its store with the configuration
-that they agree on. Otherwise it takes part in its group at once. The leader founds the cluster with the settings of its
-command line. From then on, every manager compares its own settings with those. The leader also changes the managers'
-configuration if a disk was replaced.
+With an empty directory, a manager first discovers its peers (`bootstrap`), and creates its store with the configuration
+that they agree on. Otherwise it rejoins its group immediately. The leader initialises the cluster with its command-line
+settings, and from then on every manager checks its own settings against those. The leader also reconfigures the
+managers' group when a disk is replaced.
 """
 
 from typing import Any
@@ -39,13 +39,14 @@ from madkv.storage.overlay import OverlaidPairs
 from madkv.wire import codec
 from madkv.wire.boxes import Box
 
-LOOK_SECONDS = 0.3
-"""The pause between two checks of the settings and of the managers' configuration, while these may change."""
-QUIET_LOOK_SECONDS = 3.0
-"""The same while the cluster is founded and the managers' group has the members that it should have."""
-WHO_SECONDS_MAX = 0.5
-"""How long a server may take to accept a connection, and then to identify itself. The registration of another server
-waits for that."""
+POLL_SECONDS = 0.3
+"""The reconciliation interval while the settings or the managers' configuration may still change."""
+QUIET_POLL_SECONDS = 3.0
+"""The interval once the cluster is bootstrapped and the managers' group has its target configuration."""
+PROBE_SECONDS_MAX = 0.5
+"""How long a probed server may take to accept a connection, and again to identify itself. Another server's registration
+waits for the probe.
+"""
 
 
 class Options(NodeOptions):
@@ -55,18 +56,18 @@ class Options(NodeOptions):
 
     synopsis = "[options]"
     longdesc = (
-        "A manager of a MadKV cluster: servers register with it, and clients ask it where keys are. With --replica it "
-        "is one of several, which need each other at their first start; later a majority of them is enough. "
+        "A MadKV cluster manager: servers register with it, and clients fetch the partition map from it. With "
+        "--replica it is one of several, all of which are needed to bootstrap; afterwards a majority is enough. "
         "--server-rf, --splits and the number of --servers cannot change after the first start."
     )
     optParameters = [
         ["servers", "s", None, "HOST:PORT of each server, as clients reach them, separated by commas: the replicas of "
                                "partition 0 in the order of their numbers, then those of partition 1, and so on."],
-        ["server-rf", "f", "1", "How many replicas each partition has: 1, 3, 5, 7 or 9."],
-        ["splits", None, None, "Keys at which partitions 1, 2, ... begin, separated by commas; by default, each gets "
-                               "an equal part of each family of common keys."],
+        ["server-rf", "f", "1", "Replicas per partition: 1, 3, 5, 7 or 9."],
+        ["splits", None, None, "Keys at which partitions 1, 2, ... start, separated by commas; by default each gets "
+                               "an equal share of each family of common keys."],
         ["man-port", "m", "3666", "Port for servers and clients."],
-        ["replica", "r", None, "Number of this manager, counted from 0; leave it out if it is the only one."],
+        ["replica", "r", None, "This manager's number, starting at 0; omit it for a single manager."],
         ["p2p-port", None, None, "Port for the other managers, if it is not --man-port."],
         ["peers", None, "none", "HOST:P2P_PORT of the managers in the order of their numbers, with or without this "
                                 "one, or none."],
@@ -74,7 +75,7 @@ class Options(NodeOptions):
     ]  # fmt: skip
 
     def postOptions(self) -> None:
-        """Check all values, so that a mistake leads to one line."""
+        """Validate all values, so that a usage error is reported in one line."""
         super().postOptions()
         for name, what in (("servers", "where the servers are"), ("backer", "where to keep the data")):
             if not self[name]:
@@ -99,52 +100,58 @@ class Manager(Node):
     _service: ManagerFactory
 
     def __init__(self, setup: Setup, settings: Settings | None, reactor: Any, joins: bytes | None = None) -> None:
-        """Prepare the manager. On a machine that has joined a cluster, `settings` are None.
+        """Prepare the manager. `settings` is None on a machine that joined an existing cluster.
 
-        With an empty directory, it then `joins` the managers with this first configuration, which is encoded.
+        If its directory is empty, it then joins the managers whose encoded first configuration is `joins`.
         """
         service = ManagerFactory(reactor, setup.node.encode(), self._status)
         super().__init__(setup, service, reactor, self._introduce)
         self._settings = settings
         self._fsm = ClusterFSM()
-        self._introduction: Bootstrap | None = None
+        self._bootstrap: Bootstrap | None = None
         self._joins = joins
         self._has_warned = False  # about addresses in --servers that differ from the cluster's
-        self._next_look: IDelayedCall | None = None
+        self._next_reconcile: IDelayedCall | None = None
 
-    # --- Life ---------------------------------------------------------------------------------------------------------
+    # --- Lifecycle ----------------------------------------------------------------------------------------------------
 
     def startService(self) -> None:
-        """Start the node. On an empty directory, begin to look for the other managers."""
+        """Start the node. With an empty directory, start bootstrapping."""
         super().startService()
         if self._directory.is_new and self._joins is not None:
             self._decided(Configuration.decode(self._joins))
         elif self._directory.is_new:
             assert self._settings is not None
             member = Member(self.setup.number, self._directory.identity.disk)
-            introduction = self._introduction = Bootstrap(
-                self.reactor, member, self._settings, self.setup.ports, self._ask, self._decided, self._refused
+            bootstrap = self._bootstrap = Bootstrap(
+                self.reactor,
+                member,
+                self._settings,
+                self.setup.ports,
+                self._send_introduce,
+                self._decided,
+                self._refused,
             )
-            introduction.start()
+            bootstrap.start()
 
     async def close(self) -> None:
-        """Stop all tasks of this manager, then close the node."""
-        if self._introduction is not None:
-            self._introduction.stop()
-        if self._next_look is not None and self._next_look.active():
-            self._next_look.cancel()
+        """Stop this manager's background tasks, then close the node."""
+        if self._bootstrap is not None:
+            self._bootstrap.stop()
+        if self._next_reconcile is not None and self._next_reconcile.active():
+            self._next_reconcile.cancel()
         await super().close()
 
     def known_addresses(self) -> tuple[tuple[str, ...], tuple[str, ...]]:
-        """Return the addresses of the servers. They know the managers' addresses for clients; a manager does not."""
+        """Return the servers' addresses. Servers know the managers' client addresses, but a manager does not."""
         return (), () if self._settings is None else tuple(map(show_address, self._settings.servers))
 
     def create_fsm(self, pairs: OverlaidPairs) -> FSM:
-        """Return the state of the cluster, which has no pairs."""
+        """Return the cluster state machine, which stores no key-value pairs."""
         return self._fsm
 
     def attach(self, host: ReplicaHost) -> None:
-        """Answer calls with this replica, and begin the regular checks."""
+        """Serve requests from this replica, and start periodic reconciliation."""
         self._service.transfer_leader, self._service.raise_level = host.transfer_leader, host.level.raise_to
         self._service.registrar = Registrar(
             host.replica,
@@ -153,16 +160,16 @@ class Manager(Node):
             self._settings,
             self.setup.ports,
             self._first,
-            self._who_answers,
+            self._probe,
             host.level.require,
             self.setup.backer,
-            self._look_again,
+            self._reconcile_soon,
             self._settings.servers[0] if self._settings and self.client_factory is None else None,
         )
-        self._next_look = self.reactor.callLater(0, self._look)
+        self._next_reconcile = self.reactor.callLater(0, self._reconcile)
 
     def _decided(self, first: Configuration) -> None:
-        self._introduction = None
+        self._bootstrap = None
         self._join(cluster_id(first), first)
 
     def _refused(self, why: str) -> None:
@@ -171,27 +178,27 @@ class Manager(Node):
     def _first(self) -> Configuration:
         """Return the managers' first configuration.
 
-        Before the founding, that is the one at the beginning of the log: it cannot have changed until then.
+        Until `Found` is applied, this is the configuration at the start of the log, which cannot have changed yet.
         """
         assert self._host is not None
         return self._fsm.first_configurations.get(MANAGERS) or self._host.storage.configurations[0][1]
 
-    def _who_answers(self, address: Address) -> Deferred[Place | str]:
-        """Return which node answers at an address, as `order.WhoAnswers` describes it."""
+    def _probe(self, address: Address) -> Deferred[Place | str]:
+        """Identify the node at an address; see `address_order.Probe`."""
         accepted: list[Address] = []
-        asked = Deferred.fromCoroutine(self._node_at(address, accepted))
-        return asked.addTimeout(
-            2 * WHO_SECONDS_MAX, self.reactor, lambda result, seconds: SLOW if accepted else "no answer in time"
+        probe = Deferred.fromCoroutine(self._node_at(address, accepted))
+        return probe.addTimeout(
+            2 * PROBE_SECONDS_MAX, self.reactor, lambda result, seconds: SLOW if accepted else "no answer in time"
         )
 
     async def _node_at(self, address: Address, accepted: list[Address]) -> Place | str:
-        """Return the same, without a limit for TLS. Add the address to `accepted` when there is a connection."""
+        """Probe without bounding the TLS handshake. Append the address to `accepted` once connected."""
 
         def build() -> RPCClientProtocol:
             accepted.append(address)
-            return RPCClientProtocol(self.reactor, WHO_SECONDS_MAX)
+            return RPCClientProtocol(self.reactor, PROBE_SECONDS_MAX)
 
-        endpoint = endpoint_to(address, self.reactor, WHO_SECONDS_MAX)
+        endpoint = endpoint_to(address, self.reactor, PROBE_SECONDS_MAX)
         if self.tls is not None:
             endpoint = self.tls.connecting(endpoint, self.reactor, address)
         try:
@@ -212,63 +219,60 @@ class Manager(Node):
             return f"{shown(hello[b'node'])} of another cluster answers there"
         return MANAGERS if node.partition is None else node.partition, node.replica or 0
 
-    # --- The first start ----------------------------------------------------------------------------------------------
+    # --- Bootstrap ----------------------------------------------------------------------------------------------------
 
-    def _ask(self, peer: int, claim: IntroduceRequest) -> Deferred[IntroduceResponse]:
-        return Deferred.fromCoroutine(self._ask_at(peer, self.setup.peers[peer], claim))
+    def _send_introduce(self, peer: int, request: IntroduceRequest) -> Deferred[IntroduceResponse]:
+        return Deferred.fromCoroutine(self._send_introduce_to(peer, self.setup.peers[peer], request))
 
-    async def _ask_at(self, peer: int, address: Address, claim: IntroduceRequest) -> IntroduceResponse:
+    async def _send_introduce_to(self, peer: int, address: Address, request: IntroduceRequest) -> IntroduceResponse:
         endpoint = endpoint_to(address, self.reactor, CONNECT_SECONDS_MAX)
         if self.tls is not None:
             endpoint = self.tls.connecting(endpoint, self.reactor, address, f"{self.setup.group}.{peer}")
         connection = await connect(endpoint, lambda: RPCClientProtocol(self.reactor))
         try:
-            return IntroduceResponse.read(await connection.call(codec.INTRODUCE, claim.fields()))
+            return IntroduceResponse.read(await connection.call(codec.INTRODUCE, request.fields()))
         except UnknownCommand:
             raise MadKVError(f"{show_address(address)} is not the p2p port of a manager; see --peers") from None
         finally:
             connection.abort()
 
     async def _introduce(self, box: Box) -> bytes:
-        claim = IntroduceRequest.read(box)
-        if self._introduction is not None:
-            return self._introduction.answer(claim).fields()
+        request = IntroduceRequest.read(box)
+        if self._bootstrap is not None:
+            return self._bootstrap.respond(request).fields()
         registrar = self._service.registrar
         assert registrar is not None
-        return (await registrar.introduce(claim)).fields()
+        return (await registrar.introduce(request)).fields()
 
-    # --- Regular checks -----------------------------------------------------------------------------------------------
+    # --- Reconciliation -----------------------------------------------------------------------------------------------
 
     def leadership_changed(self) -> None:
-        """Run the checks soon, but not within the replica's current step."""
-        if self._next_look is not None and self._next_look.active():
-            self._next_look.reset(0)
+        """Reconcile soon, but outside the replica's current step."""
+        if self._next_reconcile is not None and self._next_reconcile.active():
+            self._next_reconcile.reset(0)
 
-    def _look_again(self) -> None:
-        """Run the checks soon, also those of an only manager, which have ended."""
-        if self._next_look is not None and self._next_look.active():
-            self._next_look.cancel()
-        self._next_look = self.reactor.callLater(0, self._look)
+    def _reconcile_soon(self) -> None:
+        """Reconcile soon, even on a sole manager that has stopped reconciling."""
+        if self._next_reconcile is not None and self._next_reconcile.active():
+            self._next_reconcile.cancel()
+        self._next_reconcile = self.reactor.callLater(0, self._reconcile)
 
-    def _look(self) -> None:
-        """Check this manager's settings.
-
-        As the leader, also found the cluster and update the managers' configuration.
-        """
-        host, settings, machine = self._host, self._settings, self._fsm
+    def _reconcile(self) -> None:
+        """Check this manager's settings. As the leader, also initialise the cluster and reconfigure the managers."""
+        host, settings, state = self._host, self._settings, self._fsm
         assert host is not None
         managers, known = len(self.setup.ports), len(self._first().voters)
-        self._next_look = self.reactor.callLater(
-            LOOK_SECONDS if machine.founded is None else QUIET_LOOK_SECONDS, self._look
+        self._next_reconcile = self.reactor.callLater(
+            POLL_SECONDS if state.founded is None else QUIET_POLL_SECONDS, self._reconcile
         )
         here = MANAGERS, host.member.replica
-        others = {place: at for place, at in machine.addresses.items() if place[0] == MANAGERS and place != here}
+        others = {place: at for place, at in state.addresses.items() if place[0] == MANAGERS and place != here}
         managers_known = {f"m.{number}": address for (_, number), address in others.items()}
-        self.learn(managers_known, machine.numbers_left(MANAGERS))
+        self.learn(managers_known, state.numbers_left(MANAGERS))
         if managers != known and settings is not None:
             self._refused(f"this manager was started with --peers for {managers} managers, not {known} as at first")
-        if machine.founded is not None and settings is not None:
-            difference = settings.difference(machine.settings, may_have_moved=True)
+        if state.founded is not None and settings is not None:
+            difference = settings.difference(state.settings, may_have_moved=True)
             if difference is None:
                 self._warn_of_other_addresses(settings)
             else:
@@ -276,27 +280,27 @@ class Manager(Node):
                     f"this manager was started with {difference} as at the founding of the cluster. "
                     + new_cluster_advice(self.setup.backer)
                 )
-        if host.leads:  # A new leader may not have applied all committed entries yet: the read waits for them.
+        if host.leads:  # A new leader may not have applied all committed entries yet; the read waits for them.
             host.replica.read(b"", self._update_cluster)
 
     def _warn_of_other_addresses(self, settings: Settings) -> None:
-        """Log one line if an address in --servers differs from the one that clients get."""
+        """Log once if an address in --servers differs from the one published to clients."""
         if self._has_warned:
             return
-        machine = self._fsm
+        state = self._fsm
         for place, given in settings.addresses.items():
-            if machine.addresses.get(place, given) != given:
+            if state.addresses.get(place, given) != given:
                 self._has_warned = True
                 line = (
                     "--servers has {given} for {node}, but the cluster knows it at {known}. Clients get the new "
                     "address once {node} answers there"
                 )
-                known, node = show_address(machine.addresses[place]), machine.name_of(*place)
+                known, node = show_address(state.addresses[place]), state.name_of(*place)
                 self.log.info(line, given=show_address(given), node=node, known=known)
                 return
 
     def _update_cluster(self, released: Any) -> None:
-        """Found the cluster. Later, take one step towards the configuration that the managers' group should have."""
+        """Propose `Found` or, after that, take one step towards the managers' target configuration."""
         host, settings = self._host, self._settings
         assert host is not None
         if isinstance(released, MadKVError):
@@ -306,12 +310,12 @@ class Manager(Node):
                 self._propose(Found(settings, self._first(), initial_ranges(settings.partitions, settings.splits)))
             return
         core, wanted = host.replica.core, self._fsm.wanted(MANAGERS)
-        if self._next_look is not None and self._next_look.active():
+        if self._next_reconcile is not None and self._next_reconcile.active():
             is_odd, may_grow = len(wanted.voters) % 2 == 1, len(wanted.learners) > 1 and len(wanted.voters) < VOTERS_MAX
             if core.configuration != wanted or may_grow or not is_odd:
-                self._next_look.reset(LOOK_SECONDS)
+                self._next_reconcile.reset(POLL_SECONDS)
             elif len(wanted.members) == 1:
-                self._next_look.cancel()  # Nothing changes for an only manager until a machine joins.
+                self._next_reconcile.cancel()  # Nothing changes for a sole manager until a machine joins.
         if self._reconfigure_towards(wanted, self._fsm.numbers_left(MANAGERS)):
             return
         if core.commit_index >= core.last_configuration_index:
@@ -325,35 +329,35 @@ class Manager(Node):
                 self._propose(change)
 
     def _propose(self, operation: Operation) -> None:
-        """Propose an operation and ignore its outcome: the next check proposes it again if it is still needed."""
+        """Propose an operation and ignore its outcome: the next reconciliation retries it if it is still needed."""
         assert self._host is not None
         self._host.replica.propose(operation, lambda outcome: None)
 
     # --- Status -------------------------------------------------------------------------------------------------------
 
     def _status(self) -> dict[str, Any]:
-        machine, host = self._fsm, self._host
+        state, host = self._fsm, self._host
         facts: dict[str, Any] = {"role": "starting", "cluster": self._service.cluster.decode()}
         if host is not None:
             facts |= host.status()
-        if machine.founded is None:
+        if state.founded is None:
             return facts | {"waiting": "for the other managers" if host is None else "for the cluster to be founded"}
         registrar = self._service.registrar
-        settings, addresses = machine.settings, machine.addresses if registrar is None else registrar.addresses()
-        facts |= {"epoch": machine.epoch, "server_rf": settings.rf, "waiting": machine.waiting_message() or ""}
-        if machine.former:
-            facts["former"] = sorted(machine.former)
+        settings, addresses = state.settings, state.addresses if registrar is None else registrar.addresses()
+        facts |= {"epoch": state.epoch, "server_rf": settings.rf, "waiting": state.waiting_message() or ""}
+        if state.former:
+            facts["former"] = sorted(state.former)
         facts["nodes"] = {
-            machine.name_of(partition, replica): {
+            state.name_of(partition, replica): {
                 "disk": slot.disk.hex(),
                 "state": slot.state,
                 "address": show_address(address) if (address := addresses.get((partition, replica))) else "",
             }
-            for (partition, replica), slot in sorted(machine.slots.items())
+            for (partition, replica), slot in sorted(state.slots.items())
         }
         return facts
 
 
 def makeService(options: Options) -> IService:
-    """Return the process of the manager that the options describe. It opens no file or port yet."""
+    """Return the manager process that the options describe, without opening any file or port."""
     return daemon(Manager(options["setup"], options["settings"], installed_reactor()), options)

@@ -1,8 +1,8 @@
-"""The reactor of our daemons on Linux: Twisted's for epoll, with less work for each event.
+"""The daemons' reactor on Linux: Twisted's epoll reactor with less overhead per event.
 
-It leaves out what the daemons do not use. Twisted sets up a log context around each event, which takes about as long as
-handling a small message, and looks at its timers twice in each round. And a call at the end of the current round, or
-from another thread, needs no timed call here, see `soon`.
+It omits what the daemons do not use. Twisted sets up a log context around each event, which costs about as much as
+handling a small message, and checks its timers twice per iteration. Also, a call at the end of the current iteration or
+from another thread needs no DelayedCall here: see `soon`.
 """
 
 import os
@@ -20,21 +20,21 @@ from twisted.logger import Logger
 
 from twisted import version
 
-ROUND_SECONDS = 0.02
-"""A round handles events of sockets for about this long. Then it is the turn of timers, such as those of heartbeats."""
+ITERATION_SECONDS = 0.02
+"""Roughly how long one iteration handles socket events before timers, such as heartbeats, get to run."""
 WAIT_SECONDS_MAX = 3600.0
-"""The longest wait for events. epoll refuses more than 24 days."""
+"""The longest poll timeout. epoll rejects more than 24 days."""
 TWISTED_MAX = 26, 10
-"""The latest release of Twisted with which DaemonReactor was tested."""
+"""The latest Twisted release that DaemonReactor was tested with."""
 PRIVATE = (
     *("_cancellations", "_disconnectSelectable", "_doReadOrWrite", "_justStopped", "_newTimedCalls"),
     *("_pendingTimedCalls", "_poller", "_selectables", "_started"),
 )
-"""The private names of Twisted that DaemonReactor uses. Another release may lack them, or give them another meaning."""
+"""The private Twisted names that DaemonReactor uses. Another release may drop them or change their meaning."""
 
 
 class Waker:
-    """Ends the reactor's wait for events when another thread or a signal handler has a call for it."""
+    """An eventfd that interrupts the poll when another thread or a signal handler schedules a call."""
 
     def __init__(self) -> None:
         self._counter = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
@@ -44,12 +44,12 @@ class Waker:
         return self._counter
 
     def wakeUp(self) -> None:
-        """Start a round now."""
+        """Wake the reactor."""
         os.eventfd_write(self._counter, 1)
 
     def doRead(self) -> None:
-        """Be ready for the next `wakeUp`."""
-        with suppress(BlockingIOError):  # another round, within this one, has read it
+        """Reset the counter for the next `wakeUp`."""
+        with suppress(BlockingIOError):  # a nested iteration has already read it
             os.eventfd_read(self._counter)
 
     def logPrefix(self) -> str:
@@ -62,33 +62,35 @@ class Waker:
 
 
 class DaemonReactor(EPollReactor):
-    """Handles the events of all sockets in each round, then the calls that were passed to `soon`."""
+    """A reactor whose iterations handle all socket events, then the calls passed to `soon`."""
 
     log = Logger()
 
     def __init__(self) -> None:
         self._soon: deque[Callable[[], object]] = deque()
         self.soon = self._soon.append
-        """Schedules a call after the current socket events. A call that it schedules in turn runs a round later."""
+        """Schedule a call after the current socket events. Calls that it schedules run in the next iteration."""
         self._may_sleep = False
-        """Whether the reactor may be waiting for events, and needs to be woken for a call from another thread."""
-        self._left: dict[int, int] = {}  # descriptors with events that a round had no time for, and their places
+        """Whether the reactor may be blocked in poll, so that a call from another thread must wake it."""
+        self._backlog: dict[
+            int, int
+        ] = {}  # ready descriptors that the last iteration had no time for, with their ranks
         super().__init__()
 
     def _wakerFactory(self) -> Any:
         return Waker()
 
-    # Twisted uses the system's clock: if that is set back by an hour, no timer fires for an hour.
+    # Twisted uses the wall clock: if that is set back by an hour, no timer fires for an hour.
     seconds = staticmethod(time.monotonic)
 
     def callFromThread(self, f: Callable[..., object], *args: object, **kwargs: object) -> None:
-        """Do the same as `soon` from another thread, or from a signal handler."""
+        """Schedule a call like `soon`, from another thread or a signal handler."""
         self.soon(partial(f, *args, **kwargs))
         if self._may_sleep:
             self.wakeUp()
 
     def mainLoop(self) -> None:
-        """Run rounds until the reactor has stopped. Look at the timers only if one is new or due."""
+        """Iterate until the reactor stops. Process timers only when one is new or due."""
         while self._started:
             try:
                 self.runUntilCurrent()
@@ -105,18 +107,18 @@ class DaemonReactor(EPollReactor):
                     if timeout <= 0:
                         break
             except BaseException:
-                self.log.failure("a round failed unexpectedly")
+                self.log.failure("a reactor iteration failed unexpectedly")
 
     def _drop_cancelled(self) -> None:
-        """Remove cancelled timers that would be next, so that they do not wake the process."""
+        """Pop cancelled timers off the top of the heap, so that they do not wake the process."""
         timers = self._pendingTimedCalls
         while timers and timers[0].cancelled:
             heappop(timers)
             self._cancellations -= 1
 
     def doPoll(self, timeout: float | None) -> None:
-        """Run one round: wait for events, for `timeout` seconds at most, and handle them."""
-        self._may_sleep = True  # before it looks for calls, so that none from another thread is missed
+        """Run one iteration: poll for at most `timeout` seconds, and handle the events."""
+        self._may_sleep = True  # set before checking for calls, so that none from another thread is missed
         if self._soon:
             timeout = 0
         elif timeout is None:
@@ -127,17 +129,17 @@ class DaemonReactor(EPollReactor):
         except InterruptedError:
             return
         self._may_sleep = False
-        if self._left:
-            events.sort(key=self._place)
-            self._left.clear()
-        ends = time.monotonic() + ROUND_SECONDS
+        if self._backlog:
+            events.sort(key=self._rank)
+            self._backlog.clear()
+        deadline = time.monotonic() + ITERATION_SECONDS
         for number, (descriptor, event) in enumerate(events):
-            if number and time.monotonic() > ends:
-                self._left = {descriptor: place for place, (descriptor, _) in enumerate(events[number:])}
+            if number and time.monotonic() > deadline:
+                self._backlog = {descriptor: rank for rank, (descriptor, _) in enumerate(events[number:])}
                 break
             selectable = selectables.get(descriptor)
             if selectable is None:
-                continue  # closed in this very round
+                continue  # closed earlier in this iteration
             if event == EPOLLIN:
                 try:
                     why = selectable.doRead()
@@ -157,23 +159,26 @@ class DaemonReactor(EPollReactor):
 
     doIteration = doPoll
 
-    def _place(self, event: tuple[int, int]) -> int:
-        """Return the place of an event after a round that had no time for all: first the one that has waited longest,
-        so that each gets its turn; then other replicas, without which a leader loses its role; then the rest."""
+    def _rank(self, event: tuple[int, int]) -> int:
+        """Return an event's rank after an iteration that ran out of time.
+
+        The longest-waiting descriptor goes first, so that none starves. Peer connections follow, since a leader that
+        neglects them is deposed, and then the rest.
+        """
         descriptor = event[0]
-        place = self._left.get(descriptor, len(self._left))
+        rank = self._backlog.get(descriptor, len(self._backlog))
         is_urgent = getattr(self._selectables.get(descriptor), "is_urgent", False)
-        return 1 if is_urgent and place else 2 * place
+        return 1 if is_urgent and rank else 2 * rank
 
 
 def epoll_reactor() -> EPollReactor:
-    """Return a DaemonReactor if it fits this release of Twisted. Otherwise return Twisted's own reactor."""
+    """Return a DaemonReactor if it is compatible with this Twisted release, or else Twisted's own reactor."""
     if (version.major, version.minor) <= TWISTED_MAX:
         reactor = DaemonReactor()
         if all(hasattr(reactor, name) for name in PRIVATE):
             return reactor
     DaemonReactor.log.warn(
-        "this version of MadKV was not made for Twisted {version}: it works, but takes some percent more CPU",
+        "this version of MadKV is not tuned for Twisted {version}: it works, but uses a few percent more CPU",
         version=version.short(),
     )
     return EPollReactor()

@@ -1,6 +1,6 @@
-"""The log of a daemon: its lowest level, and its format, which is text or a JSON object in each line.
+"""Daemon logging: the minimum level, and the format, which is text or one JSON object per line.
 
-By default Twisted logs text of every level to stdout. An observer of this module takes its place if `--log-level` or
+By default Twisted logs text at every level to stdout. This module's observer replaces it if `--log-level` or
 `--log-format` is given, or if twistd's `--logfile` names a file, which other programs may rotate.
 """
 
@@ -37,20 +37,20 @@ FORMATS = ("text", "json")
 LEVEL, FORMAT = "info", "text"
 """The defaults."""
 OPTIONS = [
-    ["log-level", None, LEVEL, f"The lowest level that is logged: {', '.join(LEVELS)}."],
-    ["log-format", None, FORMAT, "The format of the log: text, or json for an object in each line."],
+    ["log-level", None, LEVEL, f"Minimum log level: {', '.join(LEVELS)}."],
+    ["log-format", None, FORMAT, "Log format: text, or json for one object per line."],
 ]
-"""Options of both daemons."""
+"""The logging options of both daemons."""
 FILE = "twistd.log"
-"""The default log file of a twistd in the background."""
+"""The default log file of a daemonised twistd."""
 
 _log = Logger()
 _json_node: str | None = None
-"""The node that logs JSON in this process; None for text. Like twistd's, there is one log for a process."""
+"""The node name for JSON logs, or None for text. It is global because, as in twistd, a process has one log."""
 
 
 def check_log_options(options: usage.Options) -> None:
-    """Raise UsageError for a value that is unknown, or an option that does not go with twistd's own."""
+    """Raise UsageError for an unknown value, or for an option that conflicts with twistd's own."""
     for name, known in (("log-level", LEVELS), ("log-format", FORMATS)):
         if options[name] not in known:
             raise usage.UsageError(f"--{name}: {options[name]!r} is not one of {', '.join(known)}")
@@ -68,13 +68,13 @@ def check_log_options(options: usage.Options) -> None:
             with open(path, "ab"):
                 pass
             if is_new:
-                os.remove(path)  # the options may have other mistakes
+                os.remove(path)  # other options may still turn out to be invalid
         except OSError as error:
             raise usage.UsageError(f"cannot log to {path}, see twistd's --logfile: {reason(error, path)}") from None
 
 
 def observer_of(options: usage.Options, node: str) -> ILogObserver | None:
-    """Return the observer for the log of a node; None if twistd's own observer does what the options say."""
+    """Return a node's log observer, or None if twistd's default observer satisfies the options."""
     global _json_node
     _json_node = node if options["log-format"] == "json" else None
     twistd = _twistd(options)
@@ -88,7 +88,7 @@ def observer_of(options: usage.Options, node: str) -> ILogObserver | None:
 
 
 def observe(application: Any, observer: ILogObserver | None) -> None:
-    """Make twistd's application use the observer, if there is one."""
+    """Install the observer, if any, in twistd's application."""
     if observer is not None:
         application.setComponent(ILogObserver, observer)
         if _json_node is not None:
@@ -96,20 +96,21 @@ def observe(application: Any, observer: ILogObserver | None) -> None:
 
 
 def _log_exception(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
-    """Log an exception that ends the process as one event. Python would write a traceback of many lines."""
+    """Log a fatal exception as one event, instead of Python's multi-line traceback."""
     _log.failure("an exception ends the process: {why}", Failure(error, kind, trace), why=str(error))
 
 
 def json_observer(out: IO[str], node: str) -> FileLogObserver:
-    """Return an observer that writes each event as `line_of` formats it."""
+    """Return an observer that formats each event with `line_of`."""
     return FileLogObserver(out, lambda event: line_of(event, node))
 
 
 def line_of(event: LogEvent, node: str) -> str:
-    """Return an event as a line with a JSON object: `time` (ISO 8601, UTC), `level`, `node`, `source` (the class that
-    logs), `message` (the whole text), `fields` (the values in the message) and, for a failure, `traceback`."""
+    """Format an event as a line of JSON: `time` (ISO 8601, UTC), `level`, `node`, `source` (the logging class),
+    `message` (the full text), `fields` (the message's values) and, for a failure, `traceback`.
+    """
     time, level, failure = event.get("log_time"), event.get("log_level"), event.get("log_failure")
-    facts: dict[str, Any] = {
+    record: dict[str, Any] = {
         "time": None if time is None else datetime.fromtimestamp(time, UTC).isoformat(timespec="milliseconds"),
         "level": LEVEL if level is None else level.name,
         "node": node,
@@ -117,14 +118,14 @@ def line_of(event: LogEvent, node: str) -> str:
         "message": formatEvent(event),
     }
     if fields := _fields(event):
-        facts["fields"] = fields
+        record["fields"] = fields
     if failure is not None:
-        facts["traceback"] = failure.getTraceback()
-    return json.dumps(facts) + "\n"
+        record["traceback"] = failure.getTraceback()
+    return json.dumps(record) + "\n"
 
 
 def last_line(program: str, why: str) -> str:
-    """Return the line on stderr with which a process ends, in the format of its log."""
+    """Return the message that an exiting process prints on stderr, in the log's format."""
     if _json_node is None:
         return f"{program}: {why}"
     event = {"log_time": time.time(), "log_level": LogLevel.critical, "log_namespace": program}
@@ -132,7 +133,7 @@ def last_line(program: str, why: str) -> str:
 
 
 def _fields(event: LogEvent) -> dict[str, Any]:
-    """Return the values in an event's message. Those of Twisted's older events only repeat the message."""
+    """Return an event's structured values. In Twisted's legacy events they only repeat the message."""
     if event.get("log_namespace") == "log_legacy":
         return {}
     return {
@@ -147,39 +148,39 @@ def _is_default(options: usage.Options) -> bool:
 
 
 def _twistd(options: usage.Options) -> Mapping[str, Any]:
-    """Return twistd's own options, which come before the daemon's name; none if another program runs it."""
+    """Return twistd's own options, which precede the daemon's name. They are empty under any other launcher."""
     parent: Mapping[str, Any] | None = options.parent
     return {} if parent is None else parent
 
 
 def _file_of(twistd: Mapping[str, Any]) -> str | None:
-    """Return the path of the file to which twistd would log; None for stdout."""
+    """Return the path of twistd's log file, or None for stdout."""
     path: str = twistd.get("logfile") or ""
     return None if not twistd or (twistd.get("nodaemon") and path in ("", "-")) else path or FILE
 
 
 class LogFile:
-    """A log file that other programs may truncate or move away at any time, as logrotate does."""
+    """A log file that other programs, such as logrotate, may truncate or rename at any time."""
 
     def __init__(self, path: str) -> None:
-        """Open the file, or create it. Raises OSError."""
+        """Open or create the file. Raises OSError."""
         self._path = os.path.abspath(path)  # twistd may change the working directory
         self._lock = threading.Lock()
         self._file = open(self._path, "ab", 0)  # noqa: SIM115
 
     def write(self, text: str) -> None:
-        """Append text. If the file was moved away, begin a new one."""
+        """Append text, reopening the path if the file was renamed."""
         with self._lock:
-            self._follow()
+            self._reopen_if_moved()
             self._file.write(text.encode(errors="backslashreplace"))
 
     def flush(self) -> None:
-        """Do nothing, since there is no buffer. Observers call this."""
+        """Do nothing: the file is unbuffered, but observers call this."""
 
     def rotate(self) -> None:
-        """Begin a new file. The present one gets the suffix `.1`, `.1` becomes `.2`, and so on."""
+        """Start a new file. The current one gets the suffix `.1`, `.1` becomes `.2`, and so on."""
         with self._lock:
-            if self._follow():
+            if self._reopen_if_moved():
                 return  # another program has just rotated the file
             names = [self._path, f"{self._path}.1"]
             while os.path.exists(names[-1]):
@@ -188,11 +189,11 @@ class LogFile:
                 for number in reversed(range(len(names) - 1)):
                     os.rename(names[number], names[number + 1])
             except OSError:
-                return  # the directory belongs to another user; the log goes on in the same file
-            self._follow()
+                return  # the directory belongs to another user, so keep logging to the same file
+            self._reopen_if_moved()
 
-    def _follow(self) -> bool:
-        """Open the file again if another one, or none, has its path. Return whether that was so."""
+    def _reopen_if_moved(self) -> bool:
+        """Reopen the path if it no longer refers to the open file. Return whether it was reopened."""
         opened = os.fstat(self._file.fileno())
         try:
             if os.path.samestat(opened, os.stat(self._path)):
@@ -203,7 +204,7 @@ class LogFile:
         try:
             file = open(self._path, "ab", 0)  # noqa: SIM115
         except OSError:
-            return False  # the lines are still in the old file
+            return False  # keep logging to the old file
         self._file.close()
         self._file = file
         if is_new:
@@ -212,7 +213,7 @@ class LogFile:
 
 
 def _rotated_by_signal(file: LogFile) -> LogFile:
-    """Return the file, which SIGUSR1 rotates from now on, as it does those of twistd itself."""
+    """Make SIGUSR1 rotate the file, as it does for twistd's own logs, and return the file."""
 
     def rotate(number: int, frame: object) -> None:
         from twisted.internet import reactor

@@ -1,7 +1,7 @@
-"""A node of any kind: how it starts, runs and ends. Managers and servers add what runs next to the replica.
+"""The lifecycle of a node. Managers and servers subclass it to add the services that run alongside the replica.
 
-A node opens its directory and its ports. If the directory has a store, the replica starts at once. On an empty
-directory it waits for the group's `first` configuration, on which all stores of the group must agree.
+A node opens its directory and its ports. If the directory contains a store, the replica starts immediately. With an
+empty directory, the node waits for the group's `first` configuration, on which all of the group's stores must agree.
 """
 
 import errno
@@ -49,73 +49,73 @@ if TYPE_CHECKING:  # at run time, OpenSSL is imported only with TLS
     from madkv.rpc.tls import Credentials
 
 ALL_ROLES = frozenset(ROLES)
-EVERYWHERE = "0.0.0.0"
-EVERYWHERE_ON_IPV6 = "::"
+ANY_IPV4 = "0.0.0.0"
+ANY_IPV6 = "::"
 LISTEN_BACKLOG = 1024
 NO_MEMBERS = Configuration(frozenset())
-"""Takes the place of the first configuration if the store knows it."""
+"""A placeholder for the first configuration when the store already has one."""
 SILENT_TICKS = 2 * IDLE_HEARTBEAT_TICKS
-"""A learner that has not answered for so long gets no vote. A second voter is needed for each write from then on."""
+"""A learner that has been unresponsive for this long is not promoted: every later write would need a second voter."""
 LEADER_TRANSFER_SECONDS_MAX = 1.5
-"""How long a leader waits for another one to take over."""
+"""How long a leader waits for a leadership transfer to complete."""
 
 
 @attrs.frozen
 class Dependencies:
-    """The parts of a replica that touch the outside world."""
+    """A replica's I/O and other injected dependencies."""
 
     storage: Any
-    """A DurableStorage, or its equivalent in memory."""
+    """A DurableStorage, or its in-memory equivalent."""
     pairs: Any
-    """OverlaidPairs on it, or the MemoryStore."""
+    """OverlaidPairs on top of it, or the MemoryStore."""
     disk: Disk
     draw: Callable[[int], int]
     tuning: Tuning
     links: Callable[..., Any] = PeerLinks
-    """Makes the PeerLinks."""
+    """The PeerLinks factory."""
     close_disk: Callable[[], Deferred[None]] = lambda: succeed(None)
 
 
-def _out_of_step(draw: Callable[[int], int]) -> Tuning:
-    """Return the usual tuning, with slightly different limits for each replica on how many writes wait for a flush.
+def _jittered_tuning(draw: Callable[[int], int]) -> Tuning:
+    """Return the default tuning with per-replica jitter on the flush thresholds.
 
-    Flushing applied writes to the tables takes a tenth of a second or more, and the log has to wait. If all replicas
-    did it at the same index, the whole group would wait.
+    Flushing applied writes to the tables takes 100 ms or more and blocks the log. If all replicas flushed at the same
+    index, the whole group would stall.
     """
     percent = 75 + draw(51)
-    usual = Tuning()
+    default = Tuning()
     return attrs.evolve(
-        usual,
-        flush_writes=usual.flush_writes * percent // 100,
-        flush_bytes=usual.flush_bytes * percent // 100,
-        flush_rows=usual.flush_rows * percent // 100,
-        replay_bytes=usual.replay_bytes * percent // 100,
+        default,
+        flush_writes=default.flush_writes * percent // 100,
+        flush_bytes=default.flush_bytes * percent // 100,
+        flush_rows=default.flush_rows * percent // 100,
+        replay_bytes=default.replay_bytes * percent // 100,
     )
 
 
 class ReplicaHost:
-    """The running replica of a node. It keeps its store open until `stop`."""
+    """A node's running replica. Its store stays open until `stop`."""
 
     log = Logger()
 
-    def __init__(self, node: "Node", identity: Identity, parts: Dependencies) -> None:
-        """Prepare the replica on the disk of this identity. Raises MadKVError."""
+    def __init__(self, node: "Node", identity: Identity, dependencies: Dependencies) -> None:
+        """Prepare the replica for this disk identity. Raises MadKVError."""
         setup, failed = node.setup, node.process.fail
         reactor = self._reactor = node.reactor
         group = self.group = setup.group
         self._cluster = identity.cluster
-        self._change_heard = node.leadership_changed
+        self._on_leader_change = node.leadership_changed
         self._waiting_for_change: list[Deferred[None]] = []
         self._leader_changed = reactor.seconds()
         line = "group {group} has had no leader for {seconds:.0f} s, as far as this replica knows"
-        self._without_leader = RepeatingWarning(reactor, self.log, line, group=group)
+        self._leaderless_warning = RepeatingWarning(reactor, self.log, line, group=group)
         self._transfers = ThrottledLog(reactor, self.log)
         self.member = Member(setup.number, identity.disk)
-        self.storage = parts.storage
-        self.pairs = parts.pairs
-        self.fsm = node.create_fsm(parts.pairs)
-        self._close_disk = parts.close_disk
-        self.links = parts.links(
+        self.storage = dependencies.storage
+        self.pairs = dependencies.pairs
+        self.fsm = node.create_fsm(dependencies.pairs)
+        self._close_disk = dependencies.close_disk
+        self.links = dependencies.links(
             reactor,
             identity.cluster,
             group,
@@ -132,12 +132,12 @@ class ReplicaHost:
             self.member,
             self.storage,
             self.pairs,
-            parts.disk,
+            dependencies.disk,
             reactor,
             self.links.send,
-            parts.draw,
+            dependencies.draw,
             failed,
-            parts.tuning,
+            dependencies.tuning,
             machine=self.fsm,
             leadership_changed=self._leadership_changed,
             members_changed=node.members_changed,
@@ -150,33 +150,33 @@ class ReplicaHost:
         for member in self.replica.core.configuration.members:
             self.links.expect(member.replica)
         self.links.start()
-        self._without_leader.begin()
+        self._leaderless_warning.start()
         self.replica.start()
 
     async def stop(self) -> None:
-        """Transfer the leadership if another replica can take it. Then stop, close all connections and the store."""
+        """Transfer leadership if possible, then stop the replica and close its connections and store."""
         if self.replica.transfer_leadership():
             await self._until(lambda: not self.leads)
         self.replica.stop()
-        self._without_leader.end()
+        self._leaderless_warning.stop()
         await self.links.stop()
         await self._close_disk()
         self.storage.close()
 
-    async def _until(self, holds: Callable[[], bool]) -> None:
-        """Wait until `holds` is true after a change of the leader, or for HAND_OVER_SECONDS_MAX."""
-        ends = self._reactor.seconds() + LEADER_TRANSFER_SECONDS_MAX
-        while not holds() and (seconds_left := ends - self._reactor.seconds()) > 0:
+    async def _until(self, predicate: Callable[[], bool]) -> None:
+        """Wait until `predicate` holds after a leader change, for at most LEADER_TRANSFER_SECONDS_MAX."""
+        deadline = self._reactor.seconds() + LEADER_TRANSFER_SECONDS_MAX
+        while not predicate() and (seconds_left := deadline - self._reactor.seconds()) > 0:
             change: Deferred[None] = Deferred()
             self._waiting_for_change.append(change)
             change.addTimeout(seconds_left, self._reactor, lambda result, seconds: None)
             await change
 
     async def transfer_leader(self, number: int) -> int:
-        """Transfer the leadership to the replica of that number. Return the term in which it leads.
+        """Transfer leadership to the given replica, and return its term.
 
-        Raises NotLeader if this replica does not lead. Raises Rejected, with one line, if the other one has no vote,
-        does not answer, is behind by more than TRANSFER_LAG_ENTRIES_MAX, or does not take over in time.
+        Raises NotLeader if this replica is not the leader. Raises Rejected if the target is not a voter, is
+        unresponsive, lags by more than TRANSFER_LAG_ENTRIES_MAX, or does not take over in time.
         """
         replica, group, core = self.replica, self.group, self.replica.core
         if not self.leads:
@@ -205,11 +205,11 @@ class ReplicaHost:
 
     @property
     def leads(self) -> bool:
-        """Return whether this replica leads its group, as far as it knows."""
+        """Return whether this replica believes that it is the leader."""
         return self.replica.leads
 
     def status(self) -> dict[str, Any]:
-        """Return the state of the replica for Status. Numbers are log indexes, bytes or seconds."""
+        """Return the replica's state for the Status response. Numbers are log indexes, bytes or seconds."""
         core = self.replica.core
         return {
             "group": self.group,
@@ -239,10 +239,10 @@ class ReplicaHost:
         core = self.replica.core
         self._leader_changed = self._reactor.seconds()
         if core.leader is None:
-            self._without_leader.begin()
+            self._leaderless_warning.start()
         else:
-            self._without_leader.end()
-        if core.leader is not None and self._cluster:  # a server in memory always leads
+            self._leaderless_warning.stop()
+        if core.leader is not None and self._cluster:  # an in-memory server is always the leader
             self.log.info(
                 "replica {leader} leads group {group} in term {term}{here}",
                 leader=core.leader.replica,
@@ -252,42 +252,41 @@ class ReplicaHost:
             )
         waiting, self._waiting_for_change = self._waiting_for_change, []
         for change in waiting:
-            if not change.called:  # its time-out may have fired it already
+            if not change.called:  # its timeout may already have fired it
                 change.callback(None)
-        self._change_heard()
+        self._on_leader_change()
 
 
 class Node(Service):
-    """Base of all nodes. Subclasses provide the state machine, and start and stop what runs next to the replica."""
+    """The base class of all nodes. Subclasses provide the state machine and manage their own services."""
 
     log = Logger()
     process: Process
-    """Where it runs. It ends the process if it cannot continue."""
+    """The enclosing process, which the node terminates if it cannot continue."""
 
     def __init__(
         self, setup: Setup, service: RPCServerFactory, reactor: Any, introduce: Introduce | None = None
     ) -> None:
-        """Prepare the node. `service` answers on its port, and `introduce` answers Introduce on the p2p port."""
+        """Prepare the node. `service` serves the client port, and `introduce` handles Introduce on the p2p port."""
         self.setup = setup
         self.display_name = setup.node
-        """Its name in messages."""
+        """The node's name in messages."""
         self.reactor = reactor
         self.tls: Credentials | None = None
         self._service = service
         self.client_factory: Any = service
-        """What answers on the port for clients: the service, or a Door to several. None if another node has that
-        Door."""
+        """The client port's factory: the service, or a Mux over several. None if another node owns that Mux."""
         self.peer_service = PeerFactory(reactor, introduce, setup.node)
         self._ports: list[IListeningPort] = []
         self._is_warned = False
         self._directory: Any = None
-        """A Directory or its equivalent in memory; None before the start."""
+        """A Directory or its in-memory equivalent; None until the node starts."""
         self.address_cache = AddressCache()
         self.arguments = ""
-        """The addresses of other nodes in the arguments of this one."""
+        """The addresses of other nodes on this node's command line."""
         self._host: ReplicaHost | None = None
-        self._targets: dict[Member, tuple[int, int]] = {}  # of learners: (term, index), see `_has_caught_up`
-        self._wanted = NO_MEMBERS  # the members that this node has last approached
+        self._targets: dict[Member, tuple[int, int]] = {}  # (term, index) per learner; see `_has_caught_up`
+        self._wanted = NO_MEMBERS  # the latest target configuration
         self._left: Collection[int] = ()
 
     # --- For subclasses -----------------------------------------------------------------------------------------------
@@ -297,29 +296,29 @@ class Node(Service):
         raise AssertionError("subclasses return their state machine")
 
     def attach(self, host: ReplicaHost) -> None:
-        """Use the replica, which is about to start."""
+        """Wire up the replica, which is about to start."""
         raise AssertionError("subclasses use their replica")
 
     def leadership_changed(self) -> None:
-        """Handle a change or loss of the group's leader. This is called within the replica's step."""
+        """Handle a change or loss of the group's leader. This runs inside the replica's step."""
 
     def known_addresses(self) -> tuple[tuple[str, ...], tuple[str, ...]]:
-        """Return the addresses of the managers and of the servers, as far as this node knows them without asking."""
+        """Return the locally known addresses of the managers and of the servers."""
         return (), ()
 
     async def close(self) -> None:
-        """Transfer the leadership, and close the store, the ports and every connection."""
+        """Transfer leadership, and close the store, the ports and every connection."""
         if self._host is not None:
             await self._host.stop()
         elif self._directory is not None:
             self._directory.close()
-        # In the same turn of the reactor: the answer to a Status would otherwise read a closed store.
+        # In the same reactor iteration, or a Status request could read the closed store.
         closing = [maybeDeferred(port.stopListening) for port in self._ports]
         self._service.close_connections()
         for port_closed in closing:
             await port_closed
 
-    # Servers in memory and simulations replace these.
+    # In-memory servers and simulations override these.
 
     def open_directory(self) -> Any:
         """Open and lock the directory. Raises MadKVError."""
@@ -331,9 +330,9 @@ class Node(Service):
         draw = random.SystemRandom().randrange
         storage = DurableStorage(self._directory, first)
         close_disk = partial(deferToThread, disk.close)
-        return Dependencies(storage, OverlaidPairs(storage), disk, draw, _out_of_step(draw), close_disk=close_disk)
+        return Dependencies(storage, OverlaidPairs(storage), disk, draw, _jittered_tuning(draw), close_disk=close_disk)
 
-    # --- Life ---------------------------------------------------------------------------------------------------------
+    # --- Lifecycle ----------------------------------------------------------------------------------------------------
 
     def startService(self) -> None:
         """Open the directory and the ports. Start the replica if there is a store."""
@@ -351,7 +350,7 @@ class Node(Service):
             self._start_replica(NO_MEMBERS)
 
     def stopService(self) -> Deferred[None]:
-        """Close everything, in STOP_SECONDS_MAX at most."""
+        """Shut down within STOP_SECONDS_MAX."""
         super().stopService()
         closing: Deferred[None] = Deferred.fromCoroutine(self.close())
         closing.addTimeout(STOP_SECONDS_MAX, self.reactor, self._give_up_closing)
@@ -362,20 +361,20 @@ class Node(Service):
         self.log.warn("the shutdown was not complete after {seconds:g} seconds", seconds=seconds)
 
     def inside(self) -> NodeInternals:
-        """Return the parts of this node that exist by now."""
+        """Return the components of this node that exist so far."""
         if (host := self._host) is None:
             return NodeInternals(self._service, None, None, None, *self.known_addresses())
         return NodeInternals(self._service, host.replica, host.storage, host.links, *self.known_addresses())
 
     def learn(self, addresses: Mapping[str, Address], left: Collection[int] = ()) -> None:
-        """Note where other nodes may be, by their names. Those of this node's group count as its members from now on.
+        """Record candidate addresses of other nodes, by name. Nodes of our own group are treated as peers from now on.
 
-        When the node begins, the addresses are on disk when this returns, except those of peers that were found
-        elsewhere. Later a thread writes them. `left` has the numbers of machines that have left: forget them as soon as
-        they are no members any more.
+        During start-up the addresses are durable on return, except for peers already cached at another address. Later a
+        thread writes them. `left` lists the numbers of removed machines, which are forgotten once they are no longer
+        members.
         """
         peers = {name: address for name, address in addresses.items() if name.startswith(f"{self.setup.group}.")}
-        self.address_cache.note(
+        self.address_cache.record(
             {name: addresses[name] for name in addresses if name not in peers or name not in self.address_cache}
         )
         if self._host is not None:
@@ -387,7 +386,7 @@ class Node(Service):
                 self.address_cache.forget(f"{self.setup.group}.{number}", f"m.{number}")
 
     def _join(self, cluster: str, first: Configuration) -> None:
-        """Join a cluster with the empty directory, and start the replica."""
+        """Join a cluster with an empty directory, and start the replica."""
         assert self._directory.is_new
         try:
             self._directory.join(cluster)
@@ -406,27 +405,27 @@ class Node(Service):
             host.start()
             self.address_cache.run = lambda write: self.reactor.callInThread(
                 write
-            )  # a slow disk must not hold up the replica
-        except Exception as error:  # of any kind: a node without its replica is useless
+            )  # a slow disk must not block the replica
+        except Exception as error:  # any error is fatal: a node is useless without its replica
             self.process.fail(error)
 
     # --- Ports --------------------------------------------------------------------------------------------------------
 
     def open_ports(self) -> None:
-        """Listen for clients and for the other replicas."""
+        """Listen for clients and peers."""
         setup = self.setup
         if self.client_factory is not None:
             self._listen_on(setup.port, self.client_factory)
-        if setup.p2p_port not in (None, setup.port):  # a Door leads to both services
+        if setup.p2p_port not in (None, setup.port):  # otherwise a Mux serves both
             self._listen_on(setup.p2p_port, self.peer_service, roles_of([name_of(setup.node)]))
         where = f" of {setup.bind}" if setup.bind else ""
         self.log.info("{node} serves on port {port}{where}", node=setup.node, port=setup.port, where=where)
 
     def listen(self, address: Address, factory: Any, roles: frozenset[str] | None = ALL_ROLES) -> IListeningPort:
-        """Listen at `address`, or end the process with one line.
+        """Listen at `address`, or exit with a one-line error.
 
-        With TLS, the port accepts only certificates of these `roles`. None stands for a port that never uses TLS, as
-        the operator knows who opens it.
+        With TLS, the port accepts only certificates with these `roles`. None marks a port that never uses TLS, which
+        the operator has opened knowingly.
         """
         host, port = address
         if roles is None:
@@ -440,7 +439,7 @@ class Node(Service):
             listening: IListeningPort = self.reactor.listenTCP(port, factory, LISTEN_BACKLOG, host)
         except CannotListenError as error:
             if is_in_background():
-                raise  # in the background, twistd reports the error to the process that started it, and exits with 1
+                raise  # a daemonised twistd reports the error to its parent process, and exits with 1
             why: Any = error.socketError
             holder = f" by {holder_of_port(port)}" if why.errno == errno.EADDRINUSE else ""
             self.process.refuse(f"cannot listen on {show_address(address)}: {why.strerror}{holder}")
@@ -456,15 +455,15 @@ class Node(Service):
             )
 
     def _listen_on(self, port: int, factory: Any, roles: frozenset[str] = ALL_ROLES) -> None:
-        """Listen on the address of --bind, or else on all IPv4 addresses, and all IPv6 ones if the system has IPv6."""
-        listening: Any = self.listen((self.setup.bind or EVERYWHERE, port), factory, roles)
+        """Listen on the --bind address, or else on all IPv4 addresses and, if available, all IPv6 addresses."""
+        listening: Any = self.listen((self.setup.bind or ANY_IPV4, port), factory, roles)
         self._ports.append(listening)
         if self.setup.bind or not IReactorSocket.providedBy(self.reactor):
             return
-        # IPv6 gets its own socket. One for both would show IPv4 addresses as ::ffff:192.0.2.5, and not all systems
-        # support it.
+        # IPv6 gets its own socket. A dual-stack socket would report IPv4 addresses as ::ffff:192.0.2.5, and is not
+        # available on every system.
         try:
-            also = socket.create_server((EVERYWHERE_ON_IPV6, port), family=socket.AF_INET6, backlog=LISTEN_BACKLOG)
+            ipv6_socket = socket.create_server((ANY_IPV6, port), family=socket.AF_INET6, backlog=LISTEN_BACKLOG)
         except OSError as error:
             if error.errno == errno.EADDRINUSE:
                 self.log.warn(
@@ -473,70 +472,70 @@ class Node(Service):
                     port=port,
                 )
             return
-        with also:
-            also.setblocking(False)
-            self._ports.append(self.reactor.adoptStreamPort(also.fileno(), socket.AF_INET6, listening.factory))
+        with ipv6_socket:
+            ipv6_socket.setblocking(False)
+            self._ports.append(self.reactor.adoptStreamPort(ipv6_socket.fileno(), socket.AF_INET6, listening.factory))
 
-    # --- Members of the group -----------------------------------------------------------------------------------------
+    # --- Membership changes -------------------------------------------------------------------------------------------
 
     def _reconfigure_towards(self, wanted: Configuration, left: Collection[int]) -> bool:
-        """As the leader, make the next change of members towards the wanted disks. Return whether there was one.
+        """As the leader, propose the next membership change towards `wanted`. Return whether there was one.
 
-        `left` has the numbers of machines that have left.
+        `left` lists the numbers of removed machines.
         """
         assert self._host is not None
         self._wanted, self._left = wanted, left
         replica = self._host.replica
         core = replica.core
         if core.leading is not None and core.member in core.configuration.voters & wanted.learners:
-            # It gives back its vote. The next leader takes over first, so that no call waits for an election.
-            heirs = sorted(core.configuration.voters & wanted.voters)  # Some may be dead.
-            heir = next((voter for voter in heirs if self._has_caught_up(core, voter)), None)
-            if heir is None or core.leading.successor is not None:
+            # This replica is being demoted. Transfer leadership first, so that no request waits for an election.
+            candidates = sorted(core.configuration.voters & wanted.voters)  # Some may be down.
+            successor = next((voter for voter in candidates if self._has_caught_up(core, voter)), None)
+            if successor is None or core.leading.successor is not None:
                 return False
-            return replica.transfer_leadership(heir)
+            return replica.transfer_leadership(successor)
         step = next_step(core.configuration, wanted, lambda member: self._has_caught_up(core, member), left)
         if step is not None:
             replica.change_members(step)
         return step is not None
 
     def members_changed(self) -> None:
-        """Make the next change of members at once: a group may have an even number of votes now."""
+        """Propose the next membership change immediately, since the group may now have an even number of voters."""
         self._reconfigure_towards(self._wanted, self._left)
 
     def _member_readiness(self) -> dict[str, Configuration]:
-        """As the leader, return what the managers need to know of the members. Return nothing as a follower.
+        """Return the leader's membership report for the managers. A follower returns nothing.
 
-        `ready` has the voters, and as learners, the standbys that have caught up. There are no voters while their
-        configuration is not committed. `silent` has the standbys that do not answer.
+        `ready` lists the voters and, as learners, the standbys that have caught up. It lists no voters while the
+        configuration is uncommitted. `silent` lists the unresponsive standbys.
         """
         if self._host is None or not self._host.leads:
             return {}
         core = self._host.replica.core
         standbys = sorted(self._wanted.learners & core.configuration.learners)
         voters = core.configuration.voters if core.commit_index >= core.last_configuration_index else frozenset()
-        able = frozenset(each for each in standbys if self._has_caught_up(core, each))
+        caught_up = frozenset(each for each in standbys if self._has_caught_up(core, each))
         silent = frozenset(each for each in standbys if _is_silent(core, each))
-        return {"ready": Configuration(voters, able), "silent": Configuration(frozenset(), silent)}
+        return {"ready": Configuration(voters, caught_up), "silent": Configuration(frozenset(), silent)}
 
     def _has_caught_up(self, core: RaftCore, learner: Member) -> bool:
-        """Return whether a learner answers, and has all entries that were committed at the last look.
+        """Return whether a learner is responsive and has every entry that was committed at the previous check.
 
-        This follows the rounds in section 4.2.1 of the Raft dissertation. To require all entries that are committed now
-        would be too strict: under steady writes a learner is always a little behind.
+        This follows the rounds in section 4.2.1 of the Raft dissertation. Requiring the current commit index would be
+        too strict: under sustained writes a learner always lags slightly.
         """
         progress = core.progress.get(learner)
         if progress is None or _is_silent(core, learner):
             return False
         term, target = self._targets.get(learner, (0, 0))
         if term == core.term and progress.match_index >= target:
-            # It may have been away since then.
+            # It may have been down since then.
             return core.commit_index - progress.match_index <= TRANSFER_LAG_ENTRIES_MAX
         self._targets[learner] = core.term, core.commit_index
         return progress.match_index >= core.commit_index
 
 
 def _is_silent(core: RaftCore, member: Member) -> bool:
-    """Return whether the leader has not heard from another member lately."""
+    """Return whether the leader has not heard from a member recently."""
     progress = core.progress.get(member)
     return progress is not None and core.ticks - progress.heard_tick > SILENT_TICKS

@@ -1,4 +1,4 @@
-"""The options that both daemons have, and what they say of the node. A mistake leads to one line."""
+"""The command-line options that both daemons share, and the node setup that they describe."""
 
 import os
 import sys
@@ -21,79 +21,76 @@ from madkv.tls import OPTIONS as TLS_OPTIONS
 from madkv.tls import TLSFiles, tls_files
 
 COMMON_OPTIONS = [
-    ["bind", None, None, "IP address for all ports except that of --http; by default every address of this machine, "
+    ["bind", None, None, "IP address to listen on, except for --http; by default all local addresses, "
                          "IPv4 and IPv6."],
-    ["backer", "b", None, "Directory for the durable data; created if it is missing."],
+    ["backer", "b", None, "Data directory; created if missing."],
     ["tls-ca", None, None, "PEM file with the trusted CA; all connections then use TLS."],
-    ["tls-cert", None, None, "PEM file with the certificate of this node."],
-    ["tls-key", None, None, "PEM file with the key of that certificate."],
+    ["tls-cert", None, None, "PEM file with this node's certificate."],
+    ["tls-key", None, None, "PEM file with the certificate's private key."],
     OPTION,
     *OPTIONS,
 ]  # fmt: skip
-"""The last options of both daemons. Environment variables can set those for TLS, too: MADKV_TLS_CA and so on."""
+"""Listed after each daemon's own options. The TLS options can also be set through MADKV_TLS_CA and so on."""
 
 
 @attrs.frozen
 class Setup:
-    """A node's place in its group, its ports and its directory."""
+    """A node's position in its group, its ports and its directory."""
 
     partition: int
     """MANAGERS for a manager."""
     replica: int | None
-    """Its number in the group, counted from 0. None for an only replica, which has the name of its group."""
+    """The zero-based replica number. None for a sole replica, which is named after its group."""
     port: int
-    """The port for clients, and of a manager also for servers and operators."""
+    """The client port. On a manager it also serves servers and operators."""
     p2p_port: int | None = None
-    """The port for the other replicas, which may be the same; None for a server in memory."""
+    """The peer port, which may equal `port`; None for an in-memory server."""
     peers: dict[int, Address] = attrs.field(factory=dict)
-    """The other replicas' addresses for their peers by number. A server may learn them from the managers instead."""
+    """The other replicas' peer addresses by number. A server may learn them from the managers instead."""
     backer: Path = Path()
-    """The directory. A server in memory does not use it."""
+    """The data directory, unused by an in-memory server."""
     bind: str = ""
-    """The one address on which its ports listen; empty: all."""
+    """The address to listen on; empty for all."""
     address: str | None = None
-    """The address for clients of all nodes of its machine. None if they have different ones."""
+    """The client address shared by all nodes on this machine; None if each has its own."""
     new_disk: bytes = b""
-    """The id for an empty directory; empty: a random one."""
+    """The disk id for an empty directory; empty for a random one."""
 
     @property
     def group(self) -> str:
-        """Return the name of its group."""
+        """Return the group's name."""
         return group_name(self.partition)
 
     @property
     def node(self) -> str:
-        """Return its name."""
+        """Return the node's name."""
         return self.group if self.replica is None else f"{self.group}.{self.replica}"
 
     @property
     def number(self) -> int:
-        """Return its number in the group."""
+        """Return the replica number."""
         return self.replica or 0
 
     @property
     def ports(self) -> tuple[int, ...]:
-        """Return the group's p2p ports by their numbers."""
+        """Return the group's p2p ports, ordered by replica number."""
         every = {number: port for number, (_, port) in self.peers.items()} | {self.number: self.p2p_port or 0}
         return tuple(every[number] for number in sorted(every))
 
 
 class NodeOptions(usage.Options):
-    """Base of the daemons' options. twistd itself would print its whole help before the line about a mistake."""
+    """The base class of the daemons' options. It reports usage errors in one line, without twistd's full help."""
 
     program = ""
-    """The name of the program, which begins that line."""
+    """The program name that prefixes that line."""
 
     def parseArgs(self, *words: str) -> None:
-        """Refuse arguments that are not options."""
+        """Reject positional arguments."""
         if words:
             raise usage.UsageError(f"{words[0]!r} is not an option: options begin with --")
 
     def parseOptions(self, options: Any = None) -> None:
-        """Parse the command line.
-
-        After a mistake, end the process if twistd has called this, or else raise UsageError.
-        """
+        """Parse the command line. On a usage error, exit if running under twistd, and raise UsageError otherwise."""
         try:
             super().parseOptions(options)
         except usage.UsageError as error:
@@ -102,7 +99,7 @@ class NodeOptions(usage.Options):
             sys.exit(f"{self.program}: {error} (see --help)")
 
     def postOptions(self) -> None:
-        """Check the options of every node, and replace their values: `tls` are TLSFiles or None, `http` an address."""
+        """Validate and convert the common options: `tls` becomes TLSFiles or None, and `http` an address."""
         try:
             ca, certificate, key = (self[name] for name in TLS_OPTIONS)
             files = tls_files(ca, certificate, key, os.environ)
@@ -110,21 +107,21 @@ class NodeOptions(usage.Options):
             raise usage.UsageError(str(error)) from None
         if files is not None:
             paths = zip(TLS_OPTIONS, (files.ca, files.certificate, files.key), strict=True)
-            files = TLSFiles(*(str(_whole_path(name, path)) for name, path in paths))
+            files = TLSFiles(*(str(_absolute_path(name, path)) for name, path in paths))
         self["tls"] = files
         check_log_options(self)
         with usage_errors("http"):
             self["http"] = None if self["http"] is None else read_http(self["http"])
 
     def number(self, name: str, least: int, most: int) -> int:
-        """Return the value of an option that is an integer in this range."""
+        """Return an option's value as an integer in this range."""
         text = self[name]
         if not (text.isascii() and text.isdigit() and len(text) <= 9 and least <= int(text) <= most):
             raise usage.UsageError(f"--{name}: {text!r} is not an integer from {least} to {most}")
         return int(text)
 
     def setup(self, partition: int, port_name: str) -> Setup:
-        """Return what the options say of a node with a directory. `port_name` is the option for its port."""
+        """Return the setup of a node with a data directory. `port_name` is the option for its client port."""
         port = self.number(port_name, 1, 65_535)
         replica = None if self["replica"] is None else self.number("replica", 0, REPLICAS_MAX - 1)
         p2p_port = port if self["p2p-port"] is None else self.number("p2p-port", 1, 65_535)
@@ -138,7 +135,7 @@ class NodeOptions(usage.Options):
             if self[name] != self.defaults[name] and replica is None:
                 raise usage.UsageError(f"--{name} goes with --replica")
         if len(peers) > 1 and len(peers) % 2 and (replica or 0) < len(peers):
-            # Groups are odd, so this is the whole one.
+            # Group sizes are odd, so the list includes this replica.
             own = peers.pop(replica or 0)
             if own[1] != p2p_port:
                 where = show_address(own)
@@ -148,7 +145,7 @@ class NodeOptions(usage.Options):
             raise usage.UsageError(f"--replica {replica} of {len(peers) + 1} {what}: they count from 0")
         others = [number for number in range(len(peers) + 1) if number != (replica or 0)] if peers else []
         by_number = dict(zip(others, peers, strict=True))
-        return Setup(partition, replica, port, p2p_port, by_number, _whole_path("backer", self["backer"]), bind)
+        return Setup(partition, replica, port, p2p_port, by_number, _absolute_path("backer", self["backer"]), bind)
 
 
 @contextmanager
@@ -160,7 +157,7 @@ def usage_errors(option: str) -> Iterator[None]:
         raise usage.UsageError(f"--{option}: {error}") from None
 
 
-def _whole_path(option: str, path: str) -> Path:
+def _absolute_path(option: str, path: str) -> Path:
     """Return the absolute path, since a daemon may change its working directory."""
     try:
         return Path(path).absolute()

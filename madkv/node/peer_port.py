@@ -1,6 +1,6 @@
-"""The p2p port: it accepts connections of the group's other replicas, and of managers that introduce themselves.
+"""The p2p port: accepts connections from the group's other replicas, and from bootstrapping managers.
 
-peers.py describes PeerHello, and which of two replicas is wrong if they contradict each other.
+peers.py describes the PeerHello handshake, and which replica is at fault when two disagree.
 """
 
 from collections.abc import Awaitable, Callable
@@ -44,12 +44,11 @@ from madkv.wire.codec import take_bytes, take_integer, take_ports
 from madkv.wire.peer import decode
 
 Introduce = Callable[[Box], Awaitable[bytes]]
-"""Gets the box of an Introduce call. Returns the encoded fields of the answer, or raises a MadKVError, which the caller
-gets as the answer."""
+"""The handler for Introduce. It returns the response's encoded fields, or raises a MadKVError to respond with."""
 
 
 class PeerProtocol(BoxProtocol):
-    """A connection on which a peer sends its messages, or a manager introduces itself."""
+    """An incoming connection that carries a peer's Raft messages or a manager's Introduce requests."""
 
     box_bytes_max = UNIDENTIFIED_BOX_BYTES_MAX
 
@@ -58,31 +57,31 @@ class PeerProtocol(BoxProtocol):
         self._factory = factory
         self._links: PeerLinks | None = None
         self._sender: Member | None = None
-        self._stranger: IDelayedCall | None = None
+        self._hello_timeout: IDelayedCall | None = None
 
     def connectionMade(self) -> None:
         """Register the connection. It must identify itself within UNIDENTIFIED_SECONDS_MAX."""
         super().connectionMade()
-        self._factory.joined(self)
-        self._stranger = self._clock.callLater(UNIDENTIFIED_SECONDS_MAX, self._still_a_stranger)
+        self._factory.register(self)
+        self._hello_timeout = self._clock.callLater(UNIDENTIFIED_SECONDS_MAX, self._hello_timed_out)
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        """Forget the connection."""
+        """Unregister the connection."""
         super().connectionLost(reason)
-        self._factory.left(self)
-        self._no_stranger()
+        self._factory.unregister(self)
+        self._cancel_hello_timeout()
         if self._links is not None and self._sender is not None and self._links.incoming.get(self._sender) is self:
-            self._links.parted(self._sender)
+            self._links.peer_disconnected(self._sender)
 
     def log_closed(self, line: str) -> None:
-        """Log why the connection was closed. Frequent lines are left out."""
-        self._factory.closings.emit(line)
+        """Log why the connection was closed, subject to throttling."""
+        self._factory.close_log.emit(line)
 
     def box_received(self, box: Box) -> None:
-        """Handle a message of Raft or a call."""
+        """Handle a Raft message or a request."""
         command = box.get(COMMAND)
         if command != codec.RAFT:
-            self._answer(command, box)
+            self._handle_request(command, box)
             return
         links = self._links
         if links is None:
@@ -94,12 +93,10 @@ class PeerProtocol(BoxProtocol):
         message = decode(data or b"")
         if message.sender != self._sender:
             raise ProtocolError(f"{self._sender} has sent a message in the name of {message.sender}")
-        if (
-            message.to == links.member and not links.is_stopped
-        ):  # A late message may be for an earlier disk of this node.
+        if message.to == links.member and not links.is_stopped:  # A late message may be for this node's previous disk.
             links.receive(message)
 
-    def _answer(self, command: bytes | None, box: Box) -> None:
+    def _handle_request(self, command: bytes | None, box: Box) -> None:
         tag = box.get(ASK)
         if command is None or tag is None:
             raise ProtocolError("a box is not a call")
@@ -138,15 +135,15 @@ class PeerProtocol(BoxProtocol):
                 raise InvalidArgument(f"a disk id has {DISK_ID_BYTES} bytes; this one has {len(disk)}")
         except MadKVError as error:
             if not isinstance(error, Busy):
-                factory.tell_refused(self.peer, str(error))
+                factory.log_refused(self.peer, str(error))
             self.send(codec.answer_error(tag, error))
             self.finish()
             return
-        self._no_stranger()
-        factory.met(self)
+        self._cancel_hello_timeout()
+        factory.identified(self)
         self.box_bytes_max = PEER_BOX_BYTES_MAX
-        descriptor: Any = getattr(self.transport, "transport", self.transport)  # with TLS, the transport below it
-        descriptor.is_urgent = True  # DaemonReactor reads this
+        descriptor: Any = getattr(self.transport, "transport", self.transport)  # unwrap a TLS transport
+        descriptor.is_urgent = True  # DaemonReactor prioritises it
         self._links = links
         self._sender = Member(replica, disk)
         former = links.incoming.pop(self._sender, None)
@@ -155,48 +152,48 @@ class PeerProtocol(BoxProtocol):
             former.drop("its replica has opened another one")
         theirs = [member for member in links.incoming if member.replica == replica]
         if len(theirs) > MEMBER_CONNECTIONS_MAX:
-            links.parted(theirs[0]).drop("its replica has opened others, on other disks")
-        self.send(codec.answer(tag, links.answer_fields()))
+            links.peer_disconnected(theirs[0]).drop("its replica has opened others, on other disks")
+        self.send(codec.answer(tag, links.hello_response()))
         host = getattr(self.transport.getPeer(), "host", "")
-        links.met(self._sender, (host, port) if host else None)
+        links.peer_connected(self._sender, (host, port) if host else None)
 
-    def _still_a_stranger(self) -> None:
-        self._stranger = None
+    def _hello_timed_out(self) -> None:
+        self._hello_timeout = None
         self.drop(f"no PeerHello for {UNIDENTIFIED_SECONDS_MAX:g} seconds")
 
-    def _no_stranger(self) -> None:
-        if self._stranger is not None:
-            self._stranger.cancel()
-            self._stranger = None
+    def _cancel_hello_timeout(self) -> None:
+        if self._hello_timeout is not None:
+            self._hello_timeout.cancel()
+            self._hello_timeout = None
 
     # --- Introduce --------------------------------------------------------------------------------------------------
 
     async def _introduce(self, tag: bytes, box: Box) -> None:
-        """Answer one call at a time: the answer may have to wait for the group."""
+        """Handle one request at a time, since the response may have to wait for the group."""
         factory = self._factory
         assert factory.introduce is not None
-        if self._stranger is not None:
-            self._stranger.reset(UNIDENTIFIED_SECONDS_MAX)
+        if self._hello_timeout is not None:
+            self._hello_timeout.reset(UNIDENTIFIED_SECONDS_MAX)
         self.hold()
         try:
             try:
                 if self.certified is not None:
                     check_claim(self.certified, f"m.{take_integer(box, b'replica')}")
             except Rejected as refusal:
-                factory.tell_refused(self.peer, str(refusal))
+                factory.log_refused(self.peer, str(refusal))
                 raise
             answer = codec.answer(tag, await factory.introduce(box))
         except MadKVError as error:
             answer = codec.answer_error(tag, error)
         except Exception:
-            self.log.failure("an introduction failed unexpectedly")
+            self.log.failure("an Introduce request failed unexpectedly")
             answer = codec.answer_error(tag, InternalError("the manager failed: see its log"))
         self.send(answer)
         self.release()
 
 
 def _check_hello(links: PeerLinks, box: Box, certified: frozenset[str] | None) -> tuple[int, int]:
-    """Return the replica number and the p2p port of the sender of a PeerHello.
+    """Validate a PeerHello, and return the sender's replica number and p2p port.
 
     Raises Rejected, VersionMismatch or InvalidArgument if the sender does not belong to this group.
     """
@@ -222,29 +219,29 @@ def _check_hello(links: PeerLinks, box: Box, certified: frozenset[str] | None) -
 
 
 class PeerFactory(Factory):
-    """Accepts connections on the p2p port. When the port is closed, so are its connections."""
+    """The p2p port's factory. Closing the port also closes its connections."""
 
     noisy = False
     log = Logger()
 
     def __init__(self, reactor: Any, introduce: Introduce | None = None, node: str = "a node") -> None:
-        """Answer PeerHello with Busy until `attach`.
+        """Prepare the factory, which responds to PeerHello with Busy until `attach`.
 
-        `introduce` answers Introduce, which a manager sends at its first start; servers have none. `node` is the name
-        that a client gets if it connects to this port by mistake.
+        `introduce` handles a bootstrapping manager's Introduce, and is None on servers. `node` is the name reported to
+        a client that connects to this port by mistake.
         """
         self._reactor = reactor
         self.node = node
         self.introduce = introduce
         self.links: PeerLinks | None = None
         self.connections: dict[PeerProtocol, None] = {}  # ordered, so that simulations are deterministic
-        self._strangers: dict[PeerProtocol, None] = {}  # connections that have not identified themselves, oldest first
+        self._unidentified: dict[PeerProtocol, None] = {}  # no PeerHello yet; oldest first
         self._refusals = DeduplicatedLog(reactor, self.log, PEER_REFUSALS_KEPT)
-        self.closings = ThrottledLog(reactor, self.log)
-        """Logs why connections were closed. Other programs may open many."""
+        self.close_log = ThrottledLog(reactor, self.log)
+        """The log of closed connections, throttled because other programs may open many."""
 
     def attach(self, links: PeerLinks) -> None:
-        """Accept peers for this replica from now on."""
+        """Start accepting peers for this replica."""
         assert self.links is None
         self.links = links
 
@@ -252,33 +249,33 @@ class PeerFactory(Factory):
         """Return a protocol for a connection."""
         return PeerProtocol(self, self._reactor)
 
-    def joined(self, protocol: PeerProtocol) -> None:
-        """Register a connection that has not identified itself yet. If there are too many of these, close the oldest.
+    def register(self, protocol: PeerProtocol) -> None:
+        """Register an unidentified connection. If there are too many, close the oldest.
 
-        A replica identifies itself at once, so clients that connect and send nothing cannot keep it out.
+        A replica identifies itself immediately, so clients that connect and send nothing cannot lock it out.
         """
         self.connections[protocol] = None
-        if len(self._strangers) >= UNIDENTIFIED_MAX:
-            oldest = next(iter(self._strangers))
-            del self._strangers[oldest]
-            self.closings.emit(f"closed the connection of {oldest.peer}: too many connections have not sent PeerHello")
+        if len(self._unidentified) >= UNIDENTIFIED_MAX:
+            oldest = next(iter(self._unidentified))
+            del self._unidentified[oldest]
+            self.close_log.emit(f"closed the connection of {oldest.peer}: too many connections have not sent PeerHello")
             oldest.abandon()
-        self._strangers[protocol] = None
+        self._unidentified[protocol] = None
 
-    def met(self, protocol: PeerProtocol) -> None:
-        """Note that a connection has identified itself."""
-        self._strangers.pop(protocol, None)
+    def identified(self, protocol: PeerProtocol) -> None:
+        """Record that a connection has identified itself."""
+        self._unidentified.pop(protocol, None)
 
-    def left(self, protocol: PeerProtocol) -> None:
-        """Forget a connection that was closed."""
+    def unregister(self, protocol: PeerProtocol) -> None:
+        """Unregister a closed connection."""
         self.connections.pop(protocol, None)
-        self._strangers.pop(protocol, None)
+        self._unidentified.pop(protocol, None)
 
     def stopFactory(self) -> None:
         """Close all connections when the port is closed."""
         for protocol in list(self.connections):
             protocol.transport.abortConnection()
 
-    def tell_refused(self, peer: str, why: str) -> None:
-        """Log a refusal, unless one for the same reason was logged before."""
+    def log_refused(self, peer: str, why: str) -> None:
+        """Log a refusal, once per reason."""
         self._refusals.emit(why, f"refused a connection of {peer}: {why}")

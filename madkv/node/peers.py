@@ -1,32 +1,29 @@
-"""Connections between the replicas of a group. They carry Raft's messages, which have no answers.
+"""The Raft transport: one-way message streams between the replicas of a group.
 
-Each replica opens one connection to every other one and sends on it. It receives on the connections that the others
-open. A connection begins with PeerHello. If its cluster, group or replica number is wrong, the answer is one line that
-says why, and the connection is closed. `Raft` boxes follow, without answers. A message that cannot be sent now is
-dropped, because Raft repeats it if it is needed.
+Each replica sends on the connection that it opens to each peer, and receives on the connections that its peers open. A
+connection starts with PeerHello. If the cluster, group or replica number is wrong, the receiver responds with a
+one-line reason and closes it. Otherwise `Raft` boxes follow, without responses. A message that cannot be sent
+immediately is dropped, since Raft retransmits what it needs.
 
-An idle group has heartbeats and their answers on its connections. If the other machine does not acknowledge them in
-time (`silence`), the connection ends. New attempts follow, a second apart. So a peer that was cut off is found about a
-second after it can be reached again, or at once if it connects first. A peer that runs but reads nothing, such as a
-stopped process, keeps its connections: it would not answer on new ones either. If only the other side has lost a
-connection, it is replaced when the other side connects again.
+Even an idle group exchanges heartbeats. If the remote host does not acknowledge them in time (`rpc.keepalive`), the
+connection is closed and retried every second. A partitioned peer is therefore reconnected about a second after it
+becomes reachable, or immediately if it connects first. A peer that is up but not reading, such as a stopped process,
+keeps its connections: it would not respond on new ones either. A half-open connection is replaced when the other side
+reconnects.
 
-A replica looks for a peer at these addresses, and PeerHello shows whether it is there:
+A replica tries these addresses for a peer, and PeerHello confirms its identity:
 
-1. the one in its options, if they have one;
-2. where the peer is since it has last connected to this replica: at the host from which it connected, on the port that
-   its PeerHello names;
-3. where it was found last, also before a restart (`address_cache`), and where the managers or other peers say that it
-   is.
+1. the configured address, if any;
+2. the host that the peer last connected from, with the port named in its PeerHello;
+3. its last confirmed address, which survives restarts (`address_cache`), and those reported by managers or other peers.
 
-A replica that was off while machines joined has them neither in its options nor in its log, and one of them may lead.
-So the answer to PeerHello says where the other replicas are, and the machines connect to it. It answers them as
-*guests*: each gets a link of its own, which lasts as long as its connection. A replica is a guest, too, if the link to
-its number leads to another disk, such as one that was given up and is running again.
+A replica that was down while machines joined has them neither in its options nor in its log, and one of them may be the
+leader. So the PeerHello response lists the other replicas' addresses, which lets the new machines connect to it. It
+treats these non-members as *guests*: each gets its own link, which lasts as long as its incoming connection. A replica
+is also a guest if the link for its number reaches a different disk, such as a replaced disk that is running again.
 
-If two replicas contradict each other, one of them has wrong options. If no peer has accepted a replica yet and a
-majority of its group contradicts it, that replica is wrong and ends. Any other replica logs the difference and tries
-again.
+If two replicas disagree, one of them is misconfigured. A replica that no peer has accepted yet and that a majority of
+its group rejects is at fault, and exits. Any other replica logs the mismatch and retries.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -63,7 +60,7 @@ from madkv.wire.peer import Encoder
 if TYPE_CHECKING:  # at run time, OpenSSL is imported only with TLS
     from madkv.rpc.tls import Credentials
 
-_OVERHEAD_BYTES = 64 * 1024  # for a message, one operation or record in it, and the fields that carry it
+_OVERHEAD_BYTES = 64 * 1024  # for a message, one operation or record in it, and the framing
 assert ENTRY_BYTES_MAX <= BOX_BYTES_MAX, "an entry is at most as long as a client's message"
 assert DEFAULT_BOUNDS.append_bytes + BOX_BYTES_MAX + _OVERHEAD_BYTES <= PEER_BOX_BYTES_MAX
 assert CHUNK_BYTES + KEY_BYTES_MAX + VALUE_BYTES_MAX + _OVERHEAD_BYTES <= PEER_BOX_BYTES_MAX
@@ -75,7 +72,7 @@ _END = b"\0\0"
 
 @attrs.define(eq=False, slots=False)
 class PeerLinks:
-    """One replica's connections with the other replicas of its group. `start` it, and `stop` it once."""
+    """One replica's connections to and from its peers. Call `start` and `stop` once each."""
 
     log = Logger()
 
@@ -84,53 +81,55 @@ class PeerLinks:
     group: str
     member: Member
     _port: int
-    """Its p2p port."""
+    """This replica's p2p port."""
     _addresses: dict[int, Address]
-    """The addresses of the others by number, as far as the options have them."""
+    """The configured peer addresses by replica number."""
     receive: Callable[[Message], None]
-    """Gets every message to this member, in the order of each connection."""
-    _misfit: Callable[[str], None]
-    """Gets one line if this replica has wrong options."""
+    """The callback for messages to this member, which are ordered per connection."""
+    _on_misconfigured: Callable[[str], None]
+    """The callback, with a one-line reason, for when this replica is misconfigured."""
     _tls: "Credentials | None" = None
     level: Callable[[], int] = lambda: 1
-    """Returns the format level of the group."""
+    """A function that returns the group's format level."""
     address_cache: AddressCache = attrs.field(factory=AddressCache)
 
     def __attrs_post_init__(self) -> None:
         assert self.member.replica not in self._addresses
-        self.was_taken = False
+        self.was_accepted = False
         """Whether a peer has accepted this replica."""
         self._is_started = False
-        self._disagreeing: set[int] = set()
+        self._rejected_by: set[int] = set()
         self.incoming: dict[Member, BoxProtocol] = {}
-        """Connections that others have opened, after their PeerHello."""
+        """Incoming connections that have completed PeerHello."""
         self.on_event: Callable[[str, int], None] = lambda what, replica: None
-        """Called with `lost` when the connection to a peer has ended, and with `back` when there is a new one."""
+        """Called with `lost` when the connection to a peer closes, and with `back` when it is re-established."""
         self.hello_fields: Callable[[], bytes] = lambda: b""
-        """Returns further fields for the answer to PeerHello."""
-        self.on_hello: Callable[[Box], object] = lambda answer: None
-        """Gets each answer of a peer to PeerHello."""
+        """A hook that returns additional fields for the PeerHello response."""
+        self.on_hello: Callable[[Box], object] = lambda response: None
+        """Called with each PeerHello response from a peer."""
         self.source = ""
-        """The local IP address of its connections, at which the others find it; empty if the system chooses."""
+        """The source IP address of outgoing connections, which peers connect back to; empty to let the system
+        choose.
+        """
         self.dropped = 0
-        """Messages that were not sent because too many bytes waited for the same peer."""
+        """The number of messages dropped because a peer's send buffer was full."""
         self.is_stopped = False
         self._encoder = Encoder()
         self._links: dict[int, Link] = {}
         self._guests: dict[Member, Link] = {}
-        self._seen_at: dict[Member, Address] = {}  # where those listen that have connected
-        self._left: set[int] = set()  # peers that have not heard of it yet may still name these
+        self._seen_at: dict[Member, Address] = {}  # the listening addresses of connected peers
+        self._left: set[int] = set()  # removed replicas, which lagging peers may still advertise
         for replica in self._addresses:
             self.expect(replica)
 
     def start(self) -> None:
-        """Connect to the others, and again whenever a connection is lost."""
+        """Connect to the peers, and reconnect whenever a connection is lost."""
         self._is_started = True
         for link in self._links.values():
             link.start()
 
     def expect(self, replica: int, address: Address | None = None) -> None:
-        """Note that the group has this replica, and where it may be."""
+        """Add a replica to the set of peers, optionally with a candidate address."""
         self._left.discard(replica)
         link = self._links.get(replica)
         if link is None and replica != self.member.replica:
@@ -139,33 +138,35 @@ class PeerLinks:
             if self._is_started and not self.is_stopped:
                 link.start()
         if link is not None and address is not None:
-            link.told(address)
+            link.add_hint(address)
 
     def forget(self, replica: int) -> None:
-        """Connect no more to a replica that has left the group."""
+        """Stop connecting to a replica that has left the group."""
         self._left.add(replica)
         link = self._links.pop(replica, None)
         if link is not None:
             link.stop()
 
-    def answer_fields(self) -> bytes:
-        """Encode the answer to PeerHello. If machines can join the group, it says where the other replicas may be."""
+    def hello_response(self) -> bytes:
+        """Encode the PeerHello response. If machines can join the group, it lists the other replicas' addresses."""
         fields = field(b"disk", self.member.disk)
-        # After a restart, the level is known only when the log has been applied again.
+        # After a restart, the level is unknown until the log has been replayed.
         if self.level() < SINCE[Join] and self._links.keys() <= self._addresses.keys():
             return fields
-        told = [f"{replica}={show_address(each)}" for replica, link in self._links.items() for each in link.addresses]
-        return fields + field(b"addresses", ",".join(told).encode()) + self.hello_fields()
+        entries = [
+            f"{replica}={show_address(each)}" for replica, link in self._links.items() for each in link.addresses
+        ]
+        return fields + field(b"addresses", ",".join(entries).encode()) + self.hello_fields()
 
-    def heard(self, answer: Box, teller: str) -> None:
-        """Note what a peer on the host `teller` has answered to PeerHello."""
-        for replica, (host, port) in _addresses_in(answer):
+    def hello_response_received(self, response: Box, peer_host: str) -> None:
+        """Process a PeerHello response from a peer on `peer_host`."""
+        for replica, (host, port) in _addresses_in(response):
             if replica != self.member.replica and replica not in self._left:
-                address = teller if is_loopback(host) and not is_loopback(teller) else host, port
+                address = peer_host if is_loopback(host) and not is_loopback(peer_host) else host, port
                 self.expect(replica, address)
                 if self.name_of(replica) not in self.address_cache:
-                    self.address_cache.note({self.name_of(replica): address})
-        self.on_hello(answer)
+                    self.address_cache.record({self.name_of(replica): address})
+        self.on_hello(response)
 
     @property
     def replicas(self) -> frozenset[int]:
@@ -174,13 +175,13 @@ class PeerLinks:
 
     @property
     def ports(self) -> tuple[int, ...]:
-        """Return the p2p ports of the group by replica number, as PeerHello has them. Only its own has to be right."""
+        """Return the group's p2p ports by replica number, for PeerHello. Only our own must be accurate."""
         ports = {replica: port for replica, (_, port) in self._addresses.items()}
         ports[self.member.replica] = self._port
         return tuple(ports.get(replica, self._port) for replica in range(max((*self._links, self.member.replica)) + 1))
 
     def send(self, messages: Sequence[Message]) -> None:
-        """Send messages, those to one peer together. They may never arrive."""
+        """Send messages, batched per peer. Delivery is not guaranteed."""
         boxes: dict[OutgoingProtocol, list[bytes]] = {}
         waiting: dict[OutgoingProtocol, int] = {}  # unsent bytes, including these boxes
         for message in messages:
@@ -193,24 +194,24 @@ class PeerLinks:
                     continue
             if protocol not in boxes:
                 boxes[protocol], waiting[protocol] = [], protocol.unsent_bytes
-            # A piece of a snapshot is repeated until it is answered: over a slow link, copies of it would only pile up.
-            is_piece = isinstance(message, SnapshotChunk)
-            if not protocol.unsent_bytes if is_piece else waiting[protocol] <= PEER_BUFFER_BYTES_MAX:
+            # A snapshot chunk is retransmitted until acknowledged, so copies would only pile up on a slow link.
+            is_chunk = isinstance(message, SnapshotChunk)
+            if not protocol.unsent_bytes if is_chunk else waiting[protocol] <= PEER_BUFFER_BYTES_MAX:
                 box = b"".join((_RAFT, blob(b"message", self._encoder.encode(message)), _END))
                 boxes[protocol].append(box)
                 waiting[protocol] += len(box)
             else:
                 self.dropped += 1
-        for protocol, theirs in boxes.items():
-            if theirs:
-                protocol.send(theirs[0] if len(theirs) == 1 else b"".join(theirs))
-            if protocol.watch is not None:
-                protocol.watch.sent()
+        for protocol, batch in boxes.items():
+            if batch:
+                protocol.send(batch[0] if len(batch) == 1 else b"".join(batch))
+            if protocol.detector is not None:
+                protocol.detector.sent()
 
-    def _guest(self, member: Member, usual: Link | None) -> OutgoingProtocol | None:
-        """Return the connection to a guest; None while there is none. `usual` is the link to its number."""
+    def _guest(self, member: Member, regular: Link | None) -> OutgoingProtocol | None:
+        """Return the connection to a guest, or None if there is none yet. `regular` is the link for its number."""
         link = self._guests.get(member)
-        is_guest = usual is None or usual.disk not in (None, member.disk)
+        is_guest = regular is None or regular.disk not in (None, member.disk)
         if link is None and is_guest and member in self._seen_at and not self.is_stopped:
             link = Link(self, self._reactor, member.replica, None, self._seen_at[member], self._tls, member.disk)
             self._guests[member] = link
@@ -218,11 +219,11 @@ class PeerLinks:
         return None if link is None else link.protocol
 
     def known_level(self, replica: int) -> Deferred[int]:
-        """Ask a peer for the highest format level that it knows. Fails with a MadKVError if it does not answer."""
+        """Query a peer's highest supported format level. Fails with a MadKVError if the peer does not respond."""
         return Deferred.fromCoroutine(self._links[replica].known_level())
 
     def stop(self) -> Deferred[None]:
-        """Close every connection. Fires when the connections that it opened have sent their data and are closed."""
+        """Close every connection. The Deferred fires once the outgoing ones are flushed and closed."""
         self.is_stopped = True
         for protocol in list(self.incoming.values()):
             protocol.transport.abortConnection()
@@ -231,55 +232,55 @@ class PeerLinks:
 
     @property
     def connected(self) -> dict[int, bool]:
-        """Return for each peer, by replica number, whether it has accepted a connection that is open now."""
+        """Return, by replica number, whether each peer has an open, accepted connection from us."""
         return {replica: link.protocol is not None for replica, link in self._links.items()}
 
-    def met(self, member: Member, address: Address | None) -> None:
-        """Connect to a peer now, because it has just connected: votes should not wait after a restart of all.
+    def peer_connected(self, member: Member, address: Address | None) -> None:
+        """Connect back to a peer immediately, so that an election after a full restart does not wait for backoff.
 
-        It listens at this address, if that is known, and may have moved since this replica was started.
+        `address`, if known, is where the peer listens. It may have moved since this replica started.
         """
         if address is not None:
             self._seen_at[member] = address
-        if member in self._guests and self._guests[member].is_over:
-            self._end_visit(member)
+        if member in self._guests and self._guests[member].is_stopped:
+            self._close_guest_link(member)
         for link in filter(None, (self._links.get(member.replica), self._guests.get(member))):
-            link.hurry(address)
+            link.reconnect_now(address)
 
-    def parted(self, member: Member) -> BoxProtocol:
-        """Forget the connection that a peer has opened, and return it."""
+    def peer_disconnected(self, member: Member) -> BoxProtocol:
+        """Unregister a peer's incoming connection, and return it."""
         self._seen_at.pop(member, None)
-        self._end_visit(member)
+        self._close_guest_link(member)
         return self.incoming.pop(member)
 
-    def taken(self, link: Link, by: Member) -> None:
-        """Note that a peer has accepted this replica on this link."""
-        self.was_taken = True
-        self._disagreeing.clear()
+    def peer_accepted(self, link: Link, by: Member) -> None:
+        """Record that a peer has accepted this replica on this link."""
+        self.was_accepted = True
+        self._rejected_by.clear()
         if link is self._links.get(by.replica):
-            self._end_visit(by)  # The peer keeps only one connection of each replica.
+            self._close_guest_link(by)  # The peer keeps only one connection per replica.
 
-    def _end_visit(self, member: Member) -> None:
+    def _close_guest_link(self, member: Member) -> None:
         link = self._guests.pop(member, None)
         if link is not None:
             link.stop()
 
-    def disagreed(self, replica: int, why: str) -> None:
-        """Note that a peer and this replica contradict each other."""
-        if not self.was_taken and not self.is_stopped:
-            self._disagreeing.add(replica)
-            if len(self._disagreeing) > (len(self._links) + 1) // 2:
-                self._misfit(why)
+    def peer_rejected(self, replica: int, why: str) -> None:
+        """Record that a peer has rejected this replica as misconfigured."""
+        if not self.was_accepted and not self.is_stopped:
+            self._rejected_by.add(replica)
+            if len(self._rejected_by) > (len(self._links) + 1) // 2:
+                self._on_misconfigured(why)
 
     def name_of(self, replica: int) -> str:
-        """Return the name of a replica of this group."""
+        """Return the name of a replica in this group."""
         return f"{self.group}.{replica}"
 
 
-def _addresses_in(answer: Box) -> Iterator[tuple[int, Address]]:
-    """Yield the numbers and addresses in an answer to PeerHello. They are only hints, so skip malformed ones."""
+def _addresses_in(response: Box) -> Iterator[tuple[int, Address]]:
+    """Yield the numbers and addresses in a PeerHello response. They are only hints, so skip malformed ones."""
     numbers = {str(replica): replica for replica in range(REPLICAS_MAX)}
-    for each in answer.get(b"addresses", b"").decode(errors="replace").split(",")[: REPLICAS_MAX * HINTS_MAX]:
+    for each in response.get(b"addresses", b"").decode(errors="replace").split(",")[: REPLICAS_MAX * HINTS_MAX]:
         number, _, where = each.partition("=")
         with suppress(KeyError, InvalidArgument):
             yield numbers[number], parse_address(where)

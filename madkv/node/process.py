@@ -1,12 +1,12 @@
-"""The process in which nodes run: its signals, log, certificate and limits, and how it ends.
+"""The process that hosts nodes: signals, logging, certificates, resource limits and shutdown.
 
-A process ends in one of these ways:
+A process exits in one of these ways:
 
-* After SIGTERM or Ctrl-C, it shuts down within STOP_SECONDS_MAX and exits with status 0.
-* After its machine was removed from the cluster, it prints one line, shuts down in the same way, and `status` is 3.
-* If its options or its directory are wrong, it prints one line on stderr and exits with status 1. Nothing has changed.
-* After a failure, such as a failed commit, it prints one line and exits with status 1 at once. It sends nothing more,
-  neither to clients nor to peers, since its state may be wrong.
+* On SIGTERM or Ctrl-C, it shuts down within STOP_SECONDS_MAX and exits with status 0.
+* If its machine is removed from the cluster, it prints one line, shuts down in the same way, and `status` is 3.
+* If its options or directory are invalid, it prints one line on stderr and exits with status 1, having changed nothing.
+* On a fatal error, such as a failed commit, it prints one line and exits immediately with status 1. It sends nothing
+  more to clients or peers, since its state may be corrupt.
 """
 
 import logging
@@ -38,15 +38,15 @@ if TYPE_CHECKING:
     from madkv.rpc.tls import Credentials  # at run time, OpenSSL is imported only with TLS
 
 STOP_SECONDS_MAX = 4.0
-"""How long a shutdown may take. After that the process exits: everything that was acknowledged is on disk."""
+"""The shutdown timeout. The process then exits regardless, which is safe: every acknowledged write is durable."""
 EXIT_FAILED = 1
 EXIT_REMOVED = 3
 OPEN_MAX = 10_240
-"""The number of open files that macOS allows to every process."""
+"""The open-file limit that macOS grants every process."""
 
 
 class _ToDaemonLog(logging.Handler):
-    """Passes on log records of modules that do not use Twisted, such as those of the store."""
+    """A handler that forwards standard-library log records, such as the storage layer's, to Twisted's log."""
 
     def emit(self, record: logging.LogRecord) -> None:
         """Log one record."""
@@ -58,7 +58,7 @@ _TO_DAEMON_LOG = _ToDaemonLog(logging.WARNING)
 
 
 class Process(MultiService):
-    """What a process has once, whichever nodes run in it. It starts them in their order, and all end together."""
+    """The state that a process's nodes share. It starts them in order, and they shut down together."""
 
     log = Logger()
 
@@ -69,9 +69,9 @@ class Process(MultiService):
         tls_files: TLSFiles | None = None,
         observer: ILogObserver | None = None,
     ) -> None:
-        """Prepare the process of these nodes. It opens no file or port yet.
+        """Prepare a process for these nodes, without opening any file or port.
 
-        `program` begins the line with which it ends. `observer` is for the log of twistd's application.
+        `program` prefixes the exit message. `observer` is the log observer for twistd's application.
         """
         super().__init__()
         self.reactor = nodes[0].reactor
@@ -80,16 +80,16 @@ class Process(MultiService):
         self.tls: Credentials | None = None
         """The credentials for all connections, set before the nodes start; None without TLS."""
         self.enrol_factory: Factory | None = None
-        """Answers those whose certificate no CA has issued: see `Credentials.enrol_factory`."""
+        """The enrolment service: see `Credentials.enrol_factory`."""
         self.sign: Callable[[], object] = lambda: None
-        """Makes the certificate that `reload_certificates` reads, if this process does that itself."""
+        """A hook that issues the certificate for `reload_certificates` to read, if this process signs its own."""
         self.connections_max = CONNECTIONS_MAX if self.tls_files is None else TLS_CONNECTIONS_MAX
-        """The limit of connections of clients. It is reduced if the system allows fewer open files."""
+        """The client connection limit, reduced if the system allows too few open files."""
         self.nodes = nodes
         self._observer = observer
-        self._is_ending = False
+        self._is_stopping = False
         self.status = 0
-        """The exit status after a shutdown in order."""
+        """The exit status after a graceful shutdown."""
         for node in nodes:
             node.process = self
             node.setServiceParent(self)
@@ -97,22 +97,22 @@ class Process(MultiService):
     # --- Failures ---------------------------------------------------------------------------------------------------
 
     def refuse(self, why: str) -> NoReturn:
-        """End the process before it has begun to work. Only a node that starts may call this."""
-        self._complain(why)
+        """Abort start-up. Only a starting node may call this."""
+        self._print_fatal(why)
         raise SystemExit(EXIT_FAILED)
 
     def fail(self, error: Exception) -> None:
-        """End the process at once with one line and status 1. It sends nothing more to clients or peers.
+        """Exit immediately with one line and status 1, sending nothing more to clients or peers.
 
-        Acknowledged writes are safe, but a replica whose state may be wrong must not answer any more. An exception that
-        is not a MadKVError is a bug, so its traceback is logged, too.
+        Acknowledged writes are safe, but a replica whose state may be corrupt must stop responding. Any exception other
+        than a MadKVError is a bug, so its traceback is also logged.
         """
         if isinstance(error, MadKVError):
-            self._complain(str(error))
+            self._print_fatal(str(error))
         else:
-            self.log.failure("an unexpected failure ends the process", Failure(error))
-            self._complain(f"{self._display_name} cannot continue: {type(error).__name__}: {error}")
-        # Do not stop the reactor: it would first send what is waiting on connections, and make calls that are due.
+            self.log.failure("exiting after an unexpected failure", Failure(error))
+            self._print_fatal(f"{self._display_name} cannot continue: {type(error).__name__}: {error}")
+        # Do not stop the reactor: it would first flush connections and run calls that are due.
         for stream in (sys.__stdout__, sys.__stderr__):
             if stream is not None:
                 try:
@@ -121,10 +121,10 @@ class Process(MultiService):
                     pass
         os._exit(EXIT_FAILED)
 
-    def _complain(self, why: str) -> None:
-        """Print one line on stderr in the foreground, or log it in the background.
+    def _print_fatal(self, why: str) -> None:
+        """Print one line on stderr, or log it if daemonised.
 
-        `sys.stderr` would not do: twistd has replaced it by its log, which would put a date before the line.
+        `sys.stderr` will not do: twistd redirects it to the log, which would prefix a timestamp.
         """
         try:
             if is_in_background():
@@ -135,29 +135,29 @@ class Process(MultiService):
             pass
 
     def leave(self, why: str) -> None:
-        """Shut down, with one line, because the cluster does not count on this machine any more."""
-        if self.running and not self._is_ending:
-            self._is_ending = True
-            self._complain(why)
+        """Print one line and shut down, because this machine no longer belongs to the cluster."""
+        if self.running and not self._is_stopping:
+            self._is_stopping = True
+            self._print_fatal(why)
             self.status = EXIT_REMOVED
-            _end_soon(self.status)
+            _arm_exit_timer(self.status)
             self.reactor.stop()
 
     # --- For twistd -------------------------------------------------------------------------------------------------
 
     def setServiceParent(self, parent: Any) -> None:
-        """Give twistd's application the observer of the log."""
+        """Install the log observer in twistd's application."""
         observe(parent, self._observer)
         super().setServiceParent(parent)
 
     def startService(self) -> None:
         """Prepare the process, then start the nodes and the HTTP port."""
-        # DaemonReactor uses this clock anyway; other reactors use one that can be set back.
+        # DaemonReactor already uses this clock; other reactors use one that can jump backwards.
         assert not self.reactor.getDelayedCalls()
         self.reactor.seconds = time.monotonic
         logging.getLogger("madkv").addHandler(_TO_DAEMON_LOG)
         self._fit_into_file_limit()
-        self._take_signals()
+        self._handle_signals()
         self._read_certificates()
         super().startService()
 
@@ -178,13 +178,13 @@ class Process(MultiService):
             self._warn_of_expiry()
 
     def reload_certificates(self) -> None:
-        """Use new certificates for new connections. Existing connections do not change."""
+        """Reload the certificates for new connections. Existing connections are unaffected."""
         assert self.tls is not None
         try:
             self.sign()
             self.tls.reload()
         except (MadKVError, OSError) as error:
-            self.log.error("cannot reload the certificates, and uses the old ones: {why}", why=str(error))
+            self.log.error("cannot reload the certificates, keeping the old ones: {why}", why=str(error))
         else:
             self.log.info("reloaded the certificates")
             self._warn_of_expiry()
@@ -197,7 +197,9 @@ class Process(MultiService):
             )
 
     def _fit_into_file_limit(self) -> None:
-        """Raise the limit of open files. If it is still too low, accept fewer connections: each one needs a file."""
+        """Raise the open-file limit. If it is still too low, accept fewer connections, since each needs a
+        descriptor.
+        """
         usual = self.connections_max
         files = raise_file_limit(usual + FILES_RESERVED)
         if files == resource.RLIM_INFINITY or files >= usual + FILES_RESERVED:
@@ -214,12 +216,12 @@ class Process(MultiService):
             usual=usual,
         )
 
-    def _take_signals(self) -> None:
-        """Shut down after SIGTERM or SIGINT, and exit with status 0; twistd itself would end by the signal.
+    def _handle_signals(self) -> None:
+        """Shut down on SIGTERM or SIGINT with status 0, whereas twistd would die from the signal.
 
-        A separate thread waits for signals and does nothing else. Python runs signal handlers on the main thread, which
-        may hang in the store. If SIGINT was ignored when the process began, it stays ignored: the process then runs in
-        the background of a script. With TLS, SIGHUP reloads the certificates.
+        A dedicated thread waits for signals, because Python runs handlers on the main thread, which may be stuck in the
+        store. If SIGINT was ignored at start-up it stays ignored, since the process is then a script's background job.
+        With TLS, SIGHUP reloads the certificates.
         """
         numbers = {signal.SIGTERM, signal.SIGINT}
         if self.tls_files is not None:
@@ -233,24 +235,24 @@ class Process(MultiService):
         while True:
             number = signal.sigwait(numbers)
             if number not in numbers:
-                continue  # macOS may return without a signal, for example when a stopped process is continued
+                continue  # macOS may return spuriously, for example when a stopped process is resumed
             if number == signal.SIGHUP:
                 self.reactor.callFromThread(self.reload_certificates)
                 continue
-            _end_soon(0)
-            self.reactor.callFromThread(self._end)
+            _arm_exit_timer(0)
+            self.reactor.callFromThread(self._shut_down)
 
-    def _end(self) -> None:
-        if self.running and not self._is_ending:  # a second signal changes nothing
-            self._is_ending = True
+    def _shut_down(self) -> None:
+        if self.running and not self._is_stopping:  # a second signal has no effect
+            self._is_stopping = True
             self.log.info("shutting down after a signal")
             self.reactor.stop()
 
 
-def _end_soon(status: int) -> None:
-    """End the process when it has had the time to shut down.
+def _arm_exit_timer(status: int) -> None:
+    """Force an exit once the shutdown timeout has passed.
 
-    The reactor waits for its threads at the end. One may hang with a disk, or with the lookup of a name.
+    The reactor joins its threads when it stops, and one may be stuck on disk I/O or name resolution.
     """
     last_resort = threading.Timer(STOP_SECONDS_MAX + 0.5, os._exit, [status])
     last_resort.daemon = True
@@ -258,7 +260,7 @@ def _end_soon(status: int) -> None:
 
 
 def daemon(node: "Node", options: NodeOptions) -> Process:
-    """Return the process of a single node under twistd, as its options say."""
+    """Return the process for a single node under twistd."""
     setup = node.setup
     if setup.port == setup.p2p_port:
         group = setup.group.encode()
@@ -272,10 +274,10 @@ def daemon(node: "Node", options: NodeOptions) -> Process:
 
 
 def raise_file_limit(wanted: int) -> int:
-    """Raise this process's limit of open files as far as the system allows, and return it.
+    """Raise this process's open-file limit as far as the system allows, and return it.
 
-    macOS reports an infinite maximum, but refuses that value. There the limit becomes `wanted`, or OPEN_MAX if that is
-    refused, too.
+    macOS reports an infinite hard limit but rejects that value. There the limit becomes `wanted` or, failing that,
+    OPEN_MAX.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     possible = (wanted, OPEN_MAX) if hard == resource.RLIM_INFINITY else (hard,)
@@ -291,5 +293,5 @@ def raise_file_limit(wanted: int) -> int:
 
 
 def is_in_background() -> bool:
-    """Return whether twistd has put this process into the background."""
+    """Return whether twistd has daemonised this process."""
     return os.fstat(2).st_rdev == os.stat(os.devnull).st_rdev

@@ -1,4 +1,4 @@
-"""Selects the Twisted reactor of the daemons."""
+"""Selection of the daemons' Twisted reactor."""
 
 import gc
 import select
@@ -9,11 +9,11 @@ from typing import Any
 
 
 @contextmanager
-def _openssl_held_out() -> Iterator[None]:
+def _openssl_hidden() -> Iterator[None]:
     """Hide OpenSSL from imports.
 
-    Twisted imports OpenSSL if it is installed. That takes a fifth of a daemon's start, and makes each write to a socket
-    check first whether the socket has switched to TLS. Our sockets never do: madkv/rpc/tls.py works above a plain
+    Twisted imports OpenSSL if it is installed. That accounts for a fifth of a daemon's start-up time, and makes every
+    socket write check whether the socket has switched to TLS. Ours never do: madkv/rpc/tls.py layers TLS over a plain
     connection, and imports what it needs.
     """
     if "OpenSSL" in sys.modules:
@@ -26,18 +26,18 @@ def _openssl_held_out() -> Iterator[None]:
         del sys.modules["OpenSSL"]
 
 
-with _openssl_held_out():
+with _openssl_hidden():
     import twisted.internet.posixbase  # noqa: F401
 
 
 def installed_reactor() -> Any:
-    """Return the reactor of this process. If none is installed yet, install the best one for this system.
+    """Return this process's reactor, first installing the best one for this system if there is none.
 
-    On Linux, which has epoll, that is DaemonReactor if it fits Twisted. Elsewhere it is Twisted's reactor for `poll`:
-    its default for macOS uses `select`, which handles no more than 1,024 open files.
+    On Linux that is DaemonReactor, if it is compatible with Twisted. Elsewhere it is Twisted's `poll` reactor: the
+    macOS default uses `select`, which is limited to 1,024 descriptors.
     """
     if "twisted.internet.reactor" not in sys.modules:
-        gc.freeze()  # All modules are loaded. No collection has to look at them again, and the process ends sooner.
+        gc.freeze()  # All modules are loaded. Collections can skip them, and the process exits sooner.
         if hasattr(select, "epoll"):
             from twisted.internet.main import installReactor
 

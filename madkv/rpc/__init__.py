@@ -1,1 +1,4 @@
-"""Connections under Twisted."""
+"""The RPC transport on Twisted: framing, TLS, admission control and backpressure. Encodings live in `madkv.wire`.
+
+Start with `protocol`, the base of every connection, then `server` and `client`.
+"""

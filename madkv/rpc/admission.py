@@ -1,12 +1,11 @@
-"""Decides which connections a port accepts and which it closes, so that their number and memory stay limited.
+"""Admission control: bounds the number of connections on a port and the memory that they hold.
 
-A connection *holds* memory for data that is not dealt with yet: a partial box, boxes that wait to be handled, and
-answers that the client does not read. A client that calls and reads its answers holds nothing between its calls. So no
-timer or counter is needed for each call. Connections report what they hold, and every SWEEP_SECONDS a sweep looks for
-those that are silent or do not read.
+A connection *holds* memory for buffered data: a partial box, queued boxes, and responses that the client has not read.
+A well-behaved client holds nothing between requests, so no per-request timer or counter is needed. Connections report
+their usage, and a sweep every SWEEP_SECONDS closes the ones that are silent or do not read.
 
-If all connections together hold too much, those are closed first that have held something for longest without progress.
-If there are too many connections, the host that has most of them loses idle ones to others.
+Over the memory limit, the connections that have gone longest without progress are closed first. At the connection
+limit, idle connections are evicted from the host that has the most.
 """
 
 from collections import Counter
@@ -37,72 +36,76 @@ if TYPE_CHECKING:
 
 
 @attrs.define(eq=False)
-class _Seen:
-    """What the sweeps know about one connection."""
+class _Activity:
+    """The activity that sweeps have observed on one connection."""
 
     host: str
-    heard: float
+    received_at: float
     read: float
-    """The times of the last sweeps that found that it had sent something, and that it reads its answers."""
-    is_known: bool = False
+    """The times of the last sweeps that saw it send data and read its responses, respectively."""
+    has_sent: bool = False
     """Whether it has ever sent anything."""
     read_bytes: int | None = None
 
 
 class Admission:
-    """The connections of one port."""
+    """Admission control for one port."""
 
     log = Logger()
 
     def __init__(self, clock: IReactorTime, connections_max: int, bytes_max: int = BUFFERED_BYTES_MAX) -> None:
         self._clock = clock
         self.connections_max = connections_max
-        """The limit. It may be lowered before the port is opened."""
+        """The connection limit. It may be lowered before the port opens."""
         self._bytes_max = bytes_max
         self.busy = 0
-        """The number of connections with more boxes than their last slice of time was enough for."""
-        self._seen: dict[BoxProtocol, _Seen] = {}
+        """The number of connections that used up their last time slice with boxes still queued."""
+        self._activity: dict[BoxProtocol, _Activity] = {}
         self._hosts = Counter[str]()
-        """The number of connections of each host."""
-        self._most = ""
-        """The host that had most connections at the last search."""
+        """Connection count per host."""
+        self._top_host = ""
+        """The host with the most connections at the last search."""
         self._idle: list[BoxProtocol] = []
-        """Idle connections of that host. The last one has been idle for longest."""
+        """Its idle connections, longest idle last."""
         self._next_search = 0.0
         self._held: dict[BoxProtocol, int] = {}
-        """The bytes that connections reported last. Those that have made no progress for longest come first."""
+        """The last reported usage per connection, longest stalled first."""
         self.held_bytes = 0
-        self._next_part = 0.0  # when the time for the parts of long boxes that have arrived so far is over
+        self._paced_until = 0.0  # when the bandwidth budget for the long-box fragments received so far is paid off
         self._next_sweep: IDelayedCall | None = None
         self._refusals = ThrottledLog(clock, self.log)
-        self.closings = ThrottledLog(clock, self.log)
-        """Logs why connections were closed. A client that sends garbage may open many."""
+        self.close_log = ThrottledLog(clock, self.log)
+        """The log of closed connections, throttled because a client that sends garbage may open many."""
 
     @property
     def count(self) -> int:
         """Return the number of connections."""
-        return len(self._seen)
+        return len(self._activity)
 
     def admits(self, host: str) -> bool:
-        """Return whether a new connection from this host is accepted. Log a line if it is not."""
-        if len(self._seen) < self.connections_max or self._makes_room(host):
+        """Return whether to accept a new connection from this host, and log a refusal."""
+        if len(self._activity) < self.connections_max or self._evict_idle(host):
             return True
         self._refusals.emit(f"refused a connection: there are {self.connections_max:,} already, which is the limit")
         return False
 
-    def _makes_room(self, host: str) -> bool:
-        """Close an idle connection of the host that has most, if that is this host or has more than twice as many.
+    def _evict_idle(self, host: str) -> bool:
+        """Evict an idle connection from the top host, if that is `host` or has more than twice as many connections.
 
-        Otherwise a host could open all connections within seconds, and keep all other hosts out by sending something on
-        each once an hour.
+        Otherwise one host could take every connection within seconds, and lock all others out by sending a byte on each
+        once an hour.
         """
         now = self._clock.seconds()
         if now >= self._next_search:
             self._next_search = now + EVICT_SCAN_SECONDS
-            [(self._most, _)] = self._hosts.most_common(1)
-            idle = [each for each, seen in self._seen.items() if seen.host == self._most and self._is_idle(each, now)]
-            self._idle = nsmallest(EVICT_BATCH_MAX, idle, key=lambda each: self._seen[each].heard)[::-1]
-        while self._idle and (host == self._most or self._hosts[self._most] > 2 * self._hosts[host]):
+            [(self._top_host, _)] = self._hosts.most_common(1)
+            idle = [
+                each
+                for each, activity in self._activity.items()
+                if activity.host == self._top_host and self._is_idle(each, now)
+            ]
+            self._idle = nsmallest(EVICT_BATCH_MAX, idle, key=lambda each: self._activity[each].received_at)[::-1]
+        while self._idle and (host == self._top_host or self._hosts[self._top_host] > 2 * self._hosts[host]):
             connection = self._idle.pop()
             if self._is_idle(connection, now):
                 self._close(connection, "there are too many, its host has most, and it has been idle for longest")
@@ -110,93 +113,95 @@ class Admission:
         return False
 
     def _is_idle(self, connection: "BoxProtocol", now: float) -> bool:
-        seen = self._seen.get(connection)
+        activity = self._activity.get(connection)
         return (
-            seen is not None
-            and now - seen.heard >= EVICT_IDLE_SECONDS
-            and not (connection.was_heard or connection in self._held or connection.has_calls)
+            activity is not None
+            and now - activity.received_at >= EVICT_IDLE_SECONDS
+            and not (connection.has_received or connection in self._held or connection.has_requests)
         )
 
-    def joined(self, connection: "BoxProtocol") -> None:
+    def register(self, connection: "BoxProtocol") -> None:
         """Register an open connection."""
         now = self._clock.seconds()
-        self._seen[connection] = _Seen(connection.host, now, now)
+        self._activity[connection] = _Activity(connection.host, now, now)
         self._hosts[connection.host] += 1
         if self._next_sweep is None:
             self._next_sweep = self._clock.callLater(SWEEP_SECONDS, self._sweep)
 
-    def left(self, connection: "BoxProtocol") -> None:
-        """Forget a connection that was closed."""
+    def unregister(self, connection: "BoxProtocol") -> None:
+        """Unregister a closed connection."""
         self._forget(connection)
-        self.holds_nothing(connection)
-        if not self._seen and self._next_sweep is not None:
+        self.clear_held(connection)
+        if not self._activity and self._next_sweep is not None:
             self._next_sweep.cancel()
             self._next_sweep = None
 
     # --- Memory -----------------------------------------------------------------------------------------------------
 
-    def holds(self, connection: "BoxProtocol", held_bytes: int, *, got_on: bool) -> None:
-        """Note how much a connection holds now. `got_on` says whether it has completed a box since the last report."""
-        before = self._held.pop(connection, 0) if got_on else self._held.get(connection, 0)
+    def report_held(self, connection: "BoxProtocol", held_bytes: int, *, progressed: bool) -> None:
+        """Record a connection's current usage. `progressed` is whether it completed a box since its last report."""
+        before = self._held.pop(connection, 0) if progressed else self._held.get(connection, 0)
         self._held[connection] = held_bytes
         self.held_bytes += held_bytes - before
         if self.held_bytes > self._bytes_max:
             self._shed()
 
-    def holds_nothing(self, connection: "BoxProtocol") -> None:
-        """Note that a connection holds nothing any more."""
+    def clear_held(self, connection: "BoxProtocol") -> None:
+        """Record that a connection's buffers are empty."""
         self.held_bytes -= self._held.pop(connection, 0)
 
     def pace(self, size_bytes: int) -> float:
-        """Return for how many seconds to read nothing more from a connection that has sent a part of a long box.
+        """Return how many seconds to pause a connection that has just sent a fragment of a long box.
 
-        If only a few connections hold something, return 0: they are slowed down enough by the handling of their boxes.
+        Return 0 if only a few connections have buffered data: handling their boxes throttles them enough.
         """
         if len(self._held) <= UNTHROTTLED_CONNECTIONS_MAX:
             return 0.0
         now = self._clock.seconds()
-        self._next_part = max(self._next_part, now) + size_bytes / LONG_BOX_BYTES_PER_SECOND
-        return self._next_part - LONG_BOX_BURST_SECONDS - now
+        self._paced_until = max(self._paced_until, now) + size_bytes / LONG_BOX_BYTES_PER_SECOND
+        return self._paced_until - LONG_BOX_BURST_SECONDS - now
 
     def _shed(self) -> None:
-        # Connections may hold less than they have reported.
+        # Reports may be stale and too high.
         self._held = {connection: held for connection in self._held if (held := connection.held_bytes)}
         self.held_bytes = sum(self._held.values())
         if self.held_bytes <= self._bytes_max:
             return
-        # Free an eighth more than necessary, or the next byte would start this again.
+        # Free an extra eighth, or the next byte would trigger shedding again.
         for connection in list(self._held):
             if self.held_bytes * 8 <= self._bytes_max * 7:
                 break
-            self.holds_nothing(connection)
+            self.clear_held(connection)
             self._close(
                 connection, "unfinished data of all connections took too much memory, and its data was the oldest"
             )
 
-    def _close(self, connection: "BoxProtocol", why: str) -> None:
-        self.closings.emit(f"closed the connection of {connection.peer}: {why}")
+    def _close(self, connection: "BoxProtocol", reason: str) -> None:
+        self.close_log.emit(f"closed the connection of {connection.peer}: {reason}")
         connection.abandon()
         self._forget(connection)
 
     def _forget(self, connection: "BoxProtocol") -> None:
-        seen = self._seen.pop(connection, None)
-        if seen is not None:
-            self._hosts[seen.host] -= 1
-            if not self._hosts[seen.host]:
-                del self._hosts[seen.host]
+        activity = self._activity.pop(connection, None)
+        if activity is not None:
+            self._hosts[activity.host] -= 1
+            if not self._hosts[activity.host]:
+                del self._hosts[activity.host]
 
-    # --- Silence ----------------------------------------------------------------------------------------------------
+    # --- Idle timeouts ----------------------------------------------------------------------------------------------
 
     def _sweep(self) -> None:
         self._next_sweep = self._clock.callLater(SWEEP_SECONDS, self._sweep)
         now = self._clock.seconds()
-        for connection, seen in list(self._seen.items()):
-            if connection.was_heard:
-                connection.was_heard, seen.is_known, seen.heard = False, True, now
+        for connection, activity in list(self._activity.items()):
+            if connection.has_received:
+                connection.has_received, activity.has_sent, activity.received_at = False, True, now
             read_bytes = connection.read_bytes
-            if read_bytes is None or read_bytes != seen.read_bytes:
-                seen.read_bytes, seen.read = read_bytes, now
-            if now - seen.read >= UNREAD_SECONDS_MAX:
+            if read_bytes is None or read_bytes != activity.read_bytes:
+                activity.read_bytes, activity.read = read_bytes, now
+            if now - activity.read >= UNREAD_SECONDS_MAX:
                 self._close(connection, f"it has read none of its answers for {UNREAD_SECONDS_MAX:g} seconds")
-            elif now - seen.heard >= (seconds := IDLE_SECONDS_MAX if seen.is_known else HANDSHAKE_SECONDS_MAX):
+            elif now - activity.received_at >= (
+                seconds := IDLE_SECONDS_MAX if activity.has_sent else HANDSHAKE_SECONDS_MAX
+            ):
                 self._close(connection, f"it has sent nothing for {seconds:g} seconds")

@@ -1,12 +1,12 @@
-"""Counts and limits the calls in flight, both of each connection and of all connections to a node.
+"""Backpressure: limits the requests in flight, per connection and per node.
 
-Large calls must not slow down the small calls of other clients. A small call shares its commit with the writes that
-arrive at the same time. Together with a write of 1 MiB, a commit takes dozens of times as long. So one client that
-sends only large writes could slow down all others that much.
+Large requests must not slow down other clients' small ones. A small request shares its commit with concurrent writes,
+and a commit that includes a 1 MiB write takes dozens of times as long. A single client that sends only large writes
+could slow down everyone else by that factor.
 
-Therefore, while other connections have small calls in flight, only one large call runs at a time, and a pause follows
-it. The pause is as long as the call took, times the number of those small calls, but at most times
-LARGE_PAUSE_FACTOR_MAX. Without calls from others, large calls do not wait.
+So while other connections have small requests in flight, large requests run one at a time, each followed by a cooldown.
+The cooldown is the request's duration times the number of those small requests, with the factor capped at
+LARGE_PAUSE_FACTOR_MAX. Without competing traffic, large requests are not delayed.
 """
 
 from typing import TYPE_CHECKING
@@ -29,89 +29,90 @@ if TYPE_CHECKING:
 
 
 class Throttled(Exception):
-    """A large call has to wait. When its turn comes, the connection is released, and the call begins again."""
+    """A large request must wait. When it is admitted, the connection is released and the request is dispatched
+    again.
+    """
 
 
 class LargeRequestThrottle:
-    """The large calls of all connections to one node."""
+    """The throttle for large requests across all connections to one node."""
 
     def __init__(self, clock: IReactorTime) -> None:
         self._clock = clock
         self.in_flight = 0
-        self._began = 0.0  # when the first of the large calls in flight began
-        self._others = 0  # the highest number of others' small calls that was seen since then
-        self._rests_until = 0.0
-        self._waiting: dict[BoxProtocol, None] = {}  # in order
+        self._started_at = 0.0  # when the first of the large requests in flight started
+        self._others = 0  # the peak number of other connections' small requests since then
+        self._cooldown_until = 0.0
+        self._waiting: dict[BoxProtocol, None] = {}  # FIFO
         self._refusals = 0
         self._next: IDelayedCall | None = None
 
     def begin(self, connection: "BoxProtocol", others: int) -> None:
-        """Count a large call. `others` is the number of other connections' small calls.
-
-        Raises NotNow if the call has to wait.
-        """
+        """Admit a large request, or raise Throttled. `others` is the number of other connections' small requests."""
         now = self._clock.seconds()
         is_first = not self._waiting or next(iter(self._waiting)) is connection
-        if now < self._rests_until or not is_first or (self.in_flight and others):
+        if now < self._cooldown_until or not is_first or (self.in_flight and others):
             self._waiting[connection] = None
             self._refusals += 1
-            self._arrange()
+            self._schedule()
             raise Throttled
         self._waiting.pop(connection, None)
         if not self.in_flight:
-            self._began, self._others = now, 0
+            self._started_at, self._others = now, 0
         self.in_flight += 1
         self._others = max(self._others, others)
 
     def end(self, others: int) -> None:
-        """Note that a large call has ended, and begin the pause."""
+        """Record that a large request has finished, and start the cooldown."""
         self.in_flight -= 1
         self._others = max(self._others, others)
         if not self.in_flight:
             now = self._clock.seconds()
-            rest = (now - self._began) * min(self._others, LARGE_PAUSE_FACTOR_MAX)
-            self._rests_until = now + min(rest, LARGE_PAUSE_SECONDS_MAX)
-            self._arrange()
+            cooldown = (now - self._started_at) * min(self._others, LARGE_PAUSE_FACTOR_MAX)
+            self._cooldown_until = now + min(cooldown, LARGE_PAUSE_SECONDS_MAX)
+            self._schedule()
 
     def leave(self, connection: "BoxProtocol") -> None:
-        """Forget a connection that was closed."""
+        """Remove a closed connection from the queue."""
         self._waiting.pop(connection, None)
         if not self._waiting and self._next is not None:
             self._next.cancel()
             self._next = None
 
-    def _arrange(self) -> None:
+    def _schedule(self) -> None:
         if self._waiting and not self.in_flight and self._next is None:
-            seconds = max(0.0, self._rests_until - self._clock.seconds())
-            self._next = self._clock.callLater(seconds, self._let_in)
+            seconds = max(0.0, self._cooldown_until - self._clock.seconds())
+            self._next = self._clock.callLater(seconds, self._admit_waiting)
 
-    def _let_in(self) -> None:
+    def _admit_waiting(self) -> None:
         self._next = None
         for connection in list(self._waiting):
             refusals = self._refusals
             connection.release()
             if next(iter(self._waiting), None) is connection:
                 if self._refusals > refusals:
-                    break  # it tried and was refused again, so the others have to wait, too
-                del self._waiting[connection]  # it is held for another reason, and will call `begin` again later
-        self._arrange()
+                    break  # it retried and was throttled again, so the rest must wait too
+                del self._waiting[connection]  # it is held for another reason, and will retry `begin` later
+        self._schedule()
 
 
 class InFlightRequests:
-    """The calls of all connections to one node that have begun and not ended."""
+    """The requests in flight across all connections to one node."""
 
     def __init__(self, clock: IReactorTime, kind: str) -> None:
-        """Begin without calls. `kind` is the kind of node, for messages."""
+        """Start with no requests. `kind` names the node type in error messages."""
         self.kind = kind
         self.count = 0
         self.size_bytes = 0
         self.parked = 0
-        """The number of calls that wait only for their own client to read earlier answers. They delay no others."""
+        """The number of requests that only wait for their own client to read earlier responses. They delay no one
+        else.
+        """
         self.large = LargeRequestThrottle(clock)
 
 
 class Quota:
-    """The calls in flight on one connection. When it has reached its share, it is held until some have ended."""
+    """One connection's requests in flight. A connection that reaches its quota is held until some of them finish."""
 
     __slots__ = ("_all", "_connection", "_large", "_parked", "_size_bytes", "count")
 
@@ -121,7 +122,7 @@ class Quota:
         self.count = self._size_bytes = self._large = self._parked = 0
 
     def begin(self, size_bytes: int, calls: int = 1) -> None:
-        """Count a call, or several that came together. Raises NotNow, and Busy if too many are in flight in all."""
+        """Admit a request or a batch. Raises Throttled, or Busy if the node has too many requests in flight."""
         in_flight = self._all
         calls_left = CALLS_MAX - in_flight.count - calls
         bytes_left = CALL_BYTES_MAX - in_flight.size_bytes - size_bytes
@@ -138,7 +139,7 @@ class Quota:
             self._connection.hold()
 
     def end(self, size_bytes: int, calls: int = 1) -> None:
-        """Stop counting calls that were answered, or never will be."""
+        """Release the quota of requests that have completed or were abandoned."""
         in_flight = self._all
         if size_bytes >= LARGE_CALL_BYTES:
             in_flight.large.end(self._others)
@@ -155,22 +156,24 @@ class Quota:
             self._connection.release()
 
     def park(self) -> None:
-        """Note that one of the calls makes no progress until `unpark`."""
+        """Mark one request as parked: it makes no progress until `unpark`."""
         self._parked += 1
         self._all.parked += 1
 
     def unpark(self) -> None:
-        """Note that all calls make progress again."""
+        """Mark all parked requests as running again."""
         self._all.parked -= self._parked
         self._parked = 0
 
     def leave(self) -> None:
-        """Stop waiting for large calls when the connection is closed. Each call in flight still ends by itself."""
+        """Dequeue a closed connection from the throttle. Its requests in flight still release their quota
+        individually.
+        """
         self._all.large.leave(self._connection)
 
     @property
     def _others(self) -> int:
-        """Return the number of other connections' calls that are neither large nor parked."""
+        """Return the number of other connections' requests that are neither large nor parked."""
         in_flight = self._all
         parked = in_flight.parked - self._parked
         return in_flight.count - self.count - parked - (in_flight.large.in_flight - self._large)

@@ -1,4 +1,4 @@
-"""The calling side of a connection under Twisted."""
+"""The client side of an RPC connection."""
 
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.error import ConnectionLost
@@ -12,14 +12,14 @@ from madkv.wire.pending_calls import Caller
 
 
 class CallLost(ConnectionLost):
-    """The connection ended while a call waited for its answer. It is unknown whether the call was executed."""
+    """The connection closed with a request outstanding. The request may or may not have been executed."""
 
     def __str__(self) -> str:
         return str(self.args[0])
 
 
 class RPCClientProtocol(BoxProtocol, Caller):
-    """One connection to a node. The answers to its calls are Deferreds."""
+    """One connection to a node. Responses are delivered as Deferreds."""
 
     waiter = Deferred
     succeed = staticmethod(Deferred.callback)
@@ -35,45 +35,45 @@ class RPCClientProtocol(BoxProtocol, Caller):
         self._later = lambda seconds, do: clock.callLater(seconds, do).cancel
         self._why_dropped = ""
         self.closed: Deferred[None] = Deferred()
-        """Fires when the connection is closed and every call that waited has failed."""
+        """Fires once the connection is closed and all pending requests have failed."""
 
     def fileno(self) -> int | None:
-        """Return the socket's file descriptor; None if it has none, as in tests."""
+        """Return the socket's file descriptor, or None if there is no socket, as in tests."""
         find = getattr(self.transport, "fileno", None)
         return None if find is None else find()
 
     def drop(self, why: str) -> None:
-        """Close the connection now; every call that waits fails with this reason."""
+        """Abort the connection, and fail all pending requests with this reason."""
         self._why_dropped = why
         super().drop(why)
 
     def log_closed(self, line: str) -> None:
-        """Log nothing: the client itself reports a failure, once for all attempts."""
+        """Log nothing: the client reports one failure for all of its attempts."""
 
     def abort(self) -> Deferred[None]:
-        """Close the connection now; fires when it is closed and every call that waited has failed."""
+        """Abort the connection. The Deferred fires once it is closed and all pending requests have failed."""
         if not self.open:
             return succeed(None)
         self.transport.abortConnection()
         return self.closed
 
     def pauseProducing(self) -> None:
-        """Ignore the request to pause: answers are read even if many calls are still waiting to be sent.
+        """Keep reading responses even when the send buffer is full.
 
-        A server does not read calls while its answers are not read. If this side paused, too, large calls with large
-        answers would block both sides for ever.
+        A server stops reading requests while its responses go unread. If the client paused too, large requests with
+        large responses would deadlock.
         """
 
     def resumeProducing(self) -> None:
         """Do nothing, since nothing was paused."""
 
     def dataReceived(self, data: bytes) -> None:
-        """Note that the other side is alive, and handle the data."""
+        """Record that the peer is alive, and handle the data."""
         self._last_heard = self._now()
         super().dataReceived(data)
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        """Fail every call that waits."""
+        """Fail all pending requests."""
         super().connectionLost(reason)
         self.fail_all(self._why_dropped or why_lost(reason))
         self.closed.callback(None)

@@ -25,8 +25,8 @@ def endpoint_to(
 ) -> Any:
     """Return an endpoint that connects to an address within `seconds`.
 
-    If a host name has several addresses, they are tried one after the other, `attempt_seconds` apart. `source` is the
-    local IP address, which is used if it has the same IP version. If it is empty, the system chooses.
+    If a host name resolves to several addresses, attempts are staggered by `attempt_seconds`. `source` is the local IP
+    address to bind, used only if its IP version matches. If it is empty, the system chooses.
     """
     host, port = address
     if isIPAddress(host):
@@ -46,7 +46,7 @@ def connect(endpoint: Any, build: Callable[[], P]) -> Deferred[P]:
 
 @implementer(IStreamClientEndpoint)
 class _IPEndpoint:
-    """Connects to an IP address. Unlike Twisted's endpoints, it puts no wrapper between connection and protocol."""
+    """An endpoint for an IP address. Unlike Twisted's, it puts no wrapper between the transport and the protocol."""
 
     def __init__(self, address: IPv4Address | IPv6Address, reactor: Any, seconds: float, source: str) -> None:
         self._address = address
@@ -60,13 +60,13 @@ class _IPEndpoint:
         connecting: Deferred[Any] = creator.connectTCP(
             self._address.host, self._address.port, timeout=self._seconds, bindAddress=self._source
         )
-        return connecting.addErrback(_plain)
+        return connecting.addErrback(_one_line)
 
 
-def _plain(failure: Failure) -> Failure:
-    """Return a failure to connect whose message is one line.
+def _one_line(failure: Failure) -> Failure:
+    """Return a connection failure with a one-line message.
 
-    If the peer closes the connection while it is being made, Twisted puts a traceback into the message.
+    If the peer closes the connection during setup, Twisted embeds a traceback in the message.
     """
     reason = failure.value.args[0] if type(failure.value) is ConnectError else None
     return (
@@ -76,10 +76,10 @@ def _plain(failure: Failure) -> Failure:
 
 @implementer(IStreamClientEndpoint)
 class _NameEndpoint:
-    """Connects to the first address of a host name that answers.
+    """An endpoint for a host name, which uses the first of its addresses that accepts.
 
-    Twisted's HostnameEndpoint does the same, but refuses names with `_` or `--`, which IDNA 2008 forbids and container
-    networks use. It also imports OpenSSL, which takes a fifth of a daemon's start.
+    Twisted's HostnameEndpoint does the same, but rejects names with `_` or `--`, which IDNA 2008 forbids and container
+    networks use. It also imports OpenSSL, which accounts for a fifth of a daemon's start-up time.
     """
 
     def __init__(self, address: Address, reactor: Any, seconds: float, attempt_seconds: float, source: str) -> None:
@@ -90,9 +90,9 @@ class _NameEndpoint:
         self._source = source
 
     def connect(self, protocolFactory: IProtocolFactory) -> Deferred[Any]:
-        """Connect. The Deferred may fail with DNSLookupError, or with the ConnectError of the first address.
+        """Connect. The Deferred may fail with DNSLookupError, or with the first address's ConnectError.
 
-        The system puts addresses last that it cannot use, such as those of IPv6 on machines without it.
+        The resolver sorts unusable addresses last, such as IPv6 addresses on a host without IPv6.
         """
         return Deferred.fromCoroutine(self._connect(protocolFactory))
 
@@ -121,7 +121,7 @@ class _NameEndpoint:
 
 @implementer(IResolutionReceiver)
 class _Addresses:
-    """Collects the addresses of a name."""
+    """A receiver that collects the addresses of a name."""
 
     def __init__(self) -> None:
         self._found: list[Any] = []
@@ -132,7 +132,7 @@ class _Addresses:
         """Do nothing: the lookup cannot be cancelled."""
 
     def addressResolved(self, address: IAddress) -> None:
-        """Keep an address."""
+        """Collect an address."""
         self._found.append(address)
 
     def resolutionComplete(self) -> None:

@@ -1,4 +1,4 @@
-"""Limits log lines that other machines could cause in any number, and warnings about what passes by itself."""
+"""Log throttling, for messages that remote hosts can trigger at will and for transient failures."""
 
 from collections import deque
 from collections.abc import Hashable
@@ -10,110 +10,110 @@ from twisted.logger import Logger
 from madkv.limits import LEADERLESS_LOG_SECONDS, LOG_THROTTLE_SECONDS, TRANSIENT_SECONDS_MAX
 
 REASONS_KEPT = 4
-"""The attempts to reach one node may fail for different reasons in turn."""
+"""How many recent messages are remembered per key: attempts to reach a node may fail for alternating reasons."""
 
 
 class ThrottledLog:
-    """Logs at most one line in LOG_THROTTLE_SECONDS, with the number of lines that were left out before it."""
+    """A log that emits at most one line per LOG_THROTTLE_SECONDS, with a count of the lines suppressed before it."""
 
     def __init__(self, clock: IReactorTime, log: Logger) -> None:
         self._clock = clock
         self._log = log
         self._next = 0.0
-        self._left_out = 0
+        self._suppressed = 0
 
     def emit(self, line: str) -> None:
-        """Log the line now, or count it."""
+        """Log the line, or count it as suppressed."""
         now = self._clock.seconds()
         if now < self._next:
-            self._left_out += 1
+            self._suppressed += 1
             return
-        more = f" ({self._left_out:,} more since the last such line)" if self._left_out else ""
-        self._next, self._left_out = now + LOG_THROTTLE_SECONDS, 0
+        more = f" ({self._suppressed:,} more since the last such line)" if self._suppressed else ""
+        self._next, self._suppressed = now + LOG_THROTTLE_SECONDS, 0
         self._log.info("{line}{more}", line=line, more=more)
 
 
 class DeduplicatedLog:
-    """Logs each line once, as a warning.
+    """A log that emits one warning per key.
 
-    It remembers the `kept` latest. When it has had that many, further new lines are limited as by SeldomLine, since the
-    other side may invent a new one each time.
+    It remembers the last `kept` keys. Once that many are stored, new ones go through a ThrottledLog, since the remote
+    side could produce a new key every time.
     """
 
     def __init__(self, clock: IReactorTime, log: Logger, kept: int) -> None:
         self._log = log
-        self._said: deque[Hashable] = deque(maxlen=kept)
-        self._seldom = ThrottledLog(clock, log)
+        self._logged: deque[Hashable] = deque(maxlen=kept)
+        self._throttled = ThrottledLog(clock, log)
 
-    def emit(self, what: Hashable, line: str) -> None:
-        """Log the line, unless one about the same `what` is remembered."""
-        if what in self._said:
+    def emit(self, key: Hashable, line: str) -> None:
+        """Log the line, unless `key` was logged recently."""
+        if key in self._logged:
             return
-        if len(self._said) == self._said.maxlen:
-            self._seldom.emit(line)
+        if len(self._logged) == self._logged.maxlen:
+            self._throttled.emit(line)
         else:
             self._log.warn("{line}", line=line)
-        self._said.append(what)
+        self._logged.append(key)
 
 
 class TransientFailureLog:
-    """Logs faults that usually pass by themselves, such as a peer that restarts.
+    """A log for failures that are usually transient, such as a restarting peer.
 
-    They are information at first, and warnings when there has been one or another for TRANSIENT_SECONDS_MAX.
+    They are logged at level info, and escalate to warnings once failures have persisted for TRANSIENT_SECONDS_MAX.
     """
 
     def __init__(self, clock: IReactorTime, log: Logger) -> None:
         self._clock = clock
         self._log = log
         self._since: float | None = None
-        self._said: dict[Hashable, deque[tuple[str, bool]]] = {}
+        self._logged: dict[Hashable, deque[tuple[str, bool]]] = {}
 
-    def emit(self, what: Hashable, line: str) -> None:
-        """Log the line, unless it is among the last ones about the same `what` and has not become a warning since."""
+    def emit(self, key: Hashable, line: str) -> None:
+        """Log the line, unless it was logged recently for the same `key` and at the same level."""
         now = self._clock.seconds()
         if self._since is None:
             self._since = now
-        is_lasting = now - self._since >= TRANSIENT_SECONDS_MAX
-        said = self._said.setdefault(what, deque(maxlen=REASONS_KEPT))
-        if (line, is_lasting) not in said:
-            said.append((line, is_lasting))
-            (self._log.warn if is_lasting else self._log.info)("{line}", line=line)
+        is_persistent = now - self._since >= TRANSIENT_SECONDS_MAX
+        logged = self._logged.setdefault(key, deque(maxlen=REASONS_KEPT))
+        if (line, is_persistent) not in logged:
+            logged.append((line, is_persistent))
+            (self._log.warn if is_persistent else self._log.info)("{line}", line=line)
 
-    def forget(self, what: Hashable) -> None:
-        """Log the next line about `what` in any case."""
-        self._said.pop(what, None)
+    def forget(self, key: Hashable) -> None:
+        """Reset deduplication for `key`."""
+        self._logged.pop(key, None)
 
     def recovered(self) -> bool:
-        """Note that everything works. Return whether there was trouble before."""
-        had_trouble, self._since = self._since is not None, None
-        self._said.clear()
-        return had_trouble
+        """Record a recovery. Return whether there had been a failure."""
+        had_failed, self._since = self._since is not None, None
+        self._logged.clear()
+        return had_failed
 
 
 class RepeatingWarning:
-    """Logs a warning while something lasts: after LEADERLESS_LOG_SECONDS, and then whenever that time has doubled."""
+    """A warning that repeats while a condition persists: after LEADERLESS_LOG_SECONDS, then at doubling intervals."""
 
-    def __init__(self, clock: IReactorTime, log: Logger, line: str, **facts: Any) -> None:
-        """`line` may contain `{seconds}`, the time since the beginning, and the other `facts`."""
+    def __init__(self, clock: IReactorTime, log: Logger, line: str, **fields: Any) -> None:
+        """`line` may refer to `{seconds}`, the time since `start`, and to `fields`."""
         self._clock = clock
         self._log = log
         self._line = line
-        self._facts = facts
+        self._fields = fields
         self._next: IDelayedCall | None = None
 
-    def begin(self) -> None:
-        """Count the time from now on."""
-        self.end()
+    def start(self) -> None:
+        """Start or restart the timer."""
+        self.stop()
         self._wait(LEADERLESS_LOG_SECONDS, LEADERLESS_LOG_SECONDS)
 
-    def end(self) -> None:
-        """Log nothing more."""
+    def stop(self) -> None:
+        """Stop warning."""
         if self._next is not None and self._next.active():
             self._next.cancel()
 
     def _wait(self, pause: float, seconds: float) -> None:
-        self._next = self._clock.callLater(pause, self._say, seconds)
+        self._next = self._clock.callLater(pause, self._warn, seconds)
 
-    def _say(self, seconds: float) -> None:
-        self._log.warn(self._line, seconds=seconds, **self._facts)
+    def _warn(self, seconds: float) -> None:
+        self._log.warn(self._line, seconds=seconds, **self._fields)
         self._wait(seconds, 2 * seconds)

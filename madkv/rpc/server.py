@@ -1,6 +1,6 @@
-"""The side of a connection that answers calls: dispatch, handshake and failures.
+"""The server side of an RPC connection: dispatch, handshake and error responses.
 
-Servers and managers share this module. Each adds its own commands.
+Servers and managers share this module, and each adds its own commands.
 """
 
 import json
@@ -33,13 +33,13 @@ if TYPE_CHECKING:  # at run time, OpenSSL is imported only with TLS
     from madkv.rpc.tls import Credentials
 
 Handler = Callable[[Box], Coroutine[Deferred[Any], Any, bytes]]
-"""Returns the fields of the answer to a call, or raises the error to answer with."""
+"""A coroutine function that returns a response's encoded fields, or raises the error to respond with."""
 
 
 class RPCServerProtocol(BoxProtocol):
     """One client's connection. Subclasses add their commands to `_responders`.
 
-    A responder gets the tag and the box of a call. It answers, now or later, or raises an error.
+    A responder takes a request's tag and box. It responds, immediately or later, or raises an error.
     """
 
     log = Logger()
@@ -49,7 +49,7 @@ class RPCServerProtocol(BoxProtocol):
         self._service = service
         self._quota = Quota(service.in_flight, self)
         self.accepts_pushes = False
-        """Whether the client accepts messages that answer no call."""
+        """Whether the client accepts unsolicited messages."""
         self._responders: dict[bytes, Callable[[bytes, Box], None]] = {
             codec.HELLO: self._hello,
             codec.STATUS: self._status,
@@ -58,8 +58,8 @@ class RPCServerProtocol(BoxProtocol):
         }
 
     @property
-    def has_calls(self) -> bool:
-        """Return whether a call is in flight."""
+    def has_requests(self) -> bool:
+        """Return whether a request is in flight."""
         return self._quota.count > 0
 
     def connectionMade(self) -> None:
@@ -68,13 +68,13 @@ class RPCServerProtocol(BoxProtocol):
         self._service.connections[self] = None
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        """Forget the connection."""
+        """Unregister the connection."""
         super().connectionLost(reason)
         self._service.connections.pop(self, None)
         self._quota.leave()
 
     def box_received(self, box: Box) -> None:
-        """Dispatch one call."""
+        """Dispatch one request."""
         command = box.get(COMMAND)
         if command is None:
             raise ProtocolError("a box is not a command")
@@ -94,7 +94,7 @@ class RPCServerProtocol(BoxProtocol):
             self._respond(tag, self._error_response(tag, error))
 
     def _respond(self, tag: bytes, box: bytes) -> None:
-        if tag:  # a call without a tag gets no answer
+        if tag:  # an untagged request expects no response
             self.send(box)
 
     def _error_response(self, tag: bytes, error: Exception) -> bytes:
@@ -129,33 +129,33 @@ class RPCServerProtocol(BoxProtocol):
     async def _raise_level(self, box: Box) -> bytes:
         return codec.integer(b"level", await self._service.raise_level(take_integer(box, b"level")))
 
-    # --- Calls whose answer takes time ------------------------------------------------------------------------------
+    # --- Asynchronous requests --------------------------------------------------------------------------------------
 
-    def _start(self, answer_to: Handler, times: Histogram | None, tag: bytes, box: Box) -> None:
-        """Answer a call when its coroutine has finished.
+    def _start(self, handler: Handler, times: Histogram | None, tag: bytes, box: Box) -> None:
+        """Run a handler, and respond when it finishes.
 
-        Count it as in flight until then, and add its time to `times`.
+        The request counts as in flight until then, and its latency is recorded in `times`.
         """
         self._quota.begin(0)
-        Deferred.fromCoroutine(self._finish(answer_to, times, tag, box)).addErrback(
+        Deferred.fromCoroutine(self._finish(handler, times, tag, box)).addErrback(
             lambda failure: self.log.failure("an answer failed unexpectedly", failure)
         )
 
-    def _start_for_operator(self, answer_to: Handler, times: Histogram | None, tag: bytes, box: Box) -> None:
-        """Answer a call that only operators may make. For others, log a line and raise Rejected."""
+    def _start_for_operator(self, handler: Handler, times: Histogram | None, tag: bytes, box: Box) -> None:
+        """Start an operator-only request. For any other client, log the refusal and raise Rejected."""
         try:
             check_operator(self.certified, box[COMMAND].decode())
         except Rejected as refusal:
             self._service.refusals.emit(str(refusal), f"refused a call of {self.peer}: {refusal}")
             raise
-        self._start(answer_to, times, tag, box)
+        self._start(handler, times, tag, box)
 
-    async def _finish(self, answer_to: Handler, times: Histogram | None, tag: bytes, box: Box) -> None:
-        began = self._clock.seconds()
+    async def _finish(self, handler: Handler, times: Histogram | None, tag: bytes, box: Box) -> None:
+        started_at = self._clock.seconds()
         try:
-            answer = codec.answer(tag, await answer_to(box))
+            answer = codec.answer(tag, await handler(box))
             if times is not None:
-                times.add(self._clock.seconds() - began)
+                times.add(self._clock.seconds() - started_at)
         except Exception as error:
             answer = self._error_response(tag, error)
         finally:
@@ -164,21 +164,21 @@ class RPCServerProtocol(BoxProtocol):
 
 
 class RPCServerFactory(Factory):
-    """All connections to one node, and the calls that are in flight on them."""
+    """A node's RPC service: its connections and their requests in flight."""
 
     log = Logger()
     noisy = False
     kind: str
-    """The kind of node, `server` or `manager`, for messages."""
+    """The node type, `server` or `manager`, for error messages."""
     role: bytes
-    """Its role in the answer to Hello."""
+    """The role reported in the Hello response."""
     connection: type[RPCServerProtocol]
-    """The class of its connections."""
+    """The protocol class."""
     takes_writes = False
-    """Whether it supports the command Write."""
+    """Whether it supports the Write command."""
 
     def __init__(self, clock: IReactorTime, node: bytes, boot: bytes, status: Callable[[], dict[str, Any]]) -> None:
-        """Prepare the service of `node`. `status` returns values for Status, which must fit into JSON."""
+        """Prepare the service of `node`. `status` returns JSON-serialisable values for the Status response."""
         self._clock = clock
         self.node = node
         self.boot = boot
@@ -188,53 +188,53 @@ class RPCServerFactory(Factory):
         self.admission = Admission(clock, CONNECTIONS_MAX)
         self.in_flight = InFlightRequests(clock, self.kind)
         self.refusals = DeduplicatedLog(clock, self.log, PEER_REFUSALS_KEPT)
-        """Logs calls that a client's certificate does not permit."""
-        self.transfer_leader: Callable[[int], Coroutine[Deferred[Any], Any, int]] = self._is_alone
-        """Transfers the leadership of the node's group to the replica of that number, and returns the new term."""
-        self.raise_level: Callable[[int], Coroutine[Deferred[Any], Any, int]] = self._is_alone
-        """Raises the format level of the node's group, and returns the level that it has then."""
+        """The log of requests that a client's certificate does not authorise."""
+        self.transfer_leader: Callable[[int], Coroutine[Deferred[Any], Any, int]] = self._no_group_yet
+        """A hook that transfers the group's leadership to the given replica, and returns the new term."""
+        self.raise_level: Callable[[int], Coroutine[Deferred[Any], Any, int]] = self._no_group_yet
+        """A hook that raises the group's format level, and returns the resulting level."""
         self.http = ""
-        """The address of the node's status page; empty without one."""
+        """The address of the node's status page, or empty."""
         self.credentials: Credentials | None = None
         """The node's certificate and key; None without TLS."""
         self.is_exposed = False
-        """Whether the node accepts connections from other machines without TLS."""
+        """Whether the node accepts remote connections without TLS."""
         self.connections: dict[RPCServerProtocol, None] = {}  # ordered, so that simulations are deterministic
         self.times: dict[str, Histogram] = {}
-        """The times of calls that succeeded, by command."""
+        """Latencies of successful requests, by command."""
         self.errors: Counter[str] = Counter()
-        """The number of calls that were answered with an error, by the name of the error."""
-        self._began = 0.0
+        """Counts of error responses, by error name."""
+        self._started_at = 0.0
 
     def buildProtocol(self, addr: IAddress | None) -> Protocol | None:
-        """Return a protocol for a connection; None, which closes it, if there are too many."""
+        """Return a protocol, or None to refuse the connection if the limit is reached."""
         return self.connection(self, self._clock) if self.admission.admits(getattr(addr, "host", "")) else None
 
-    async def _is_alone(self, number: int) -> int:
+    async def _no_group_yet(self, number: int) -> int:
         raise Busy(f"this {self.kind} is not part of a group yet")
 
     def hello_fields(self) -> bytes:
-        """Return additional encoded fields for the answer to Hello."""
+        """Return additional encoded fields for the Hello response."""
         return b""
 
     def startFactory(self) -> None:
-        """Start to count the uptime when the port opens. Before that, the process may still replace the clock."""
-        self._began = self._clock.seconds()
+        """Start the uptime clock when the port opens. Until then the process may still replace the reactor's clock."""
+        self._started_at = self._clock.seconds()
 
     def counted(self) -> dict[str, Any]:
-        """Return the counts for Status."""
+        """Return the service's counters for the Status response."""
         return {
             **({} if self.credentials is None else self.credentials.facts()),
             **({"exposed": True} if self.is_exposed else {}),
             **({"http": self.http} if self.http else {}),
             "known_level": LATEST,
-            "uptime": round(self._clock.seconds() - self._began, 3),
+            "uptime": round(self._clock.seconds() - self._started_at, 3),
             "connections": len(self.connections),
             "in_flight": self.in_flight.count,
             "calls": {name: times.counts.copy() for name, times in self.times.items()},
         }
 
     def close_connections(self) -> None:
-        """Close all connections at once, also those with calls in flight."""
+        """Abort all connections, including those with requests in flight."""
         for connection in list(self.connections):
             connection.abandon()

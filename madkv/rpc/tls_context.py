@@ -1,4 +1,4 @@
-"""Reads this side's PEM files, and checks the other side's certificate. For the daemons and the Deferred client."""
+"""Loading of PEM files and verification of remote certificates, for the daemons and the Twisted client."""
 
 import socket
 from collections.abc import Sequence
@@ -41,21 +41,21 @@ from madkv.tls import (
 
 _HANDSHAKE_BYTES_MAX = 1 << 20
 _REFUSALS = (ValueError, TypeError, UnsupportedAlgorithm, SSL.Error, crypto.Error)
-"""What `cryptography` and pyOpenSSL raise for keys and certificates that they cannot use."""
+"""The exceptions that `cryptography` and pyOpenSSL raise for unusable keys and certificates."""
 
 
 @attrs.frozen
-class Wanted:
-    """What the certificate of the other side must contain."""
+class ExpectedPeer:
+    """The identity that the remote certificate must prove."""
 
     roles: frozenset[str]
     node: str = ""
-    """The only node that it may name; empty if there are several."""
+    """The node that it must name, or empty for any node."""
     host: str = ""
-    """The host that this side connected to; empty if the other side connected."""
+    """The host that was dialled, or empty for an incoming connection."""
 
     def fault(self, alternatives: list[tuple[int, bytes]]) -> str:
-        """Return what is wrong with a certificate of the CA that has these alternative names; empty for nothing."""
+        """Return why a CA-issued certificate with these alternative names is unacceptable, or "" if it is valid."""
         names = identities_among(texts(alternatives, URI))
         if fault := role_mismatch(names, self.roles):
             return fault
@@ -63,16 +63,16 @@ class Wanted:
             return f"its certificate belongs to {holder(names)}, not to {holder([name_of(self.node)])}"
         if self.host:
             is_ip = isIPAddress(self.host) or isIPv6Address(self.host)
-            wanted = IPAddress_ID(self.host) if is_ip else DNS_ID(self.host.encode("idna").decode())
+            identity = IPAddress_ID(self.host) if is_ip else DNS_ID(self.host.encode("idna").decode())
             try:
-                verify_service_identity(_patterns(alternatives), [wanted], [])
+                verify_service_identity(_patterns(alternatives), [identity], [])
             except (VerificationError, CertificateError):
                 return f"its certificate, of {holder(names)}, is not for the address {self.host}"
         return ""
 
 
 def _patterns(alternatives: list[tuple[int, bytes]]) -> list[CertificatePattern]:
-    """Return the addresses in a certificate. An entry that is not one, such as the DNS name `*`, matches nothing."""
+    """Return a certificate's host patterns. An invalid entry, such as the DNS name `*`, matches nothing."""
     found: list[CertificatePattern] = []
     for kind, name in alternatives:
         with suppress(CertificateError):
@@ -84,7 +84,7 @@ def _patterns(alternatives: list[tuple[int, bytes]]) -> list[CertificatePattern]
 
 
 def read_context(files: TLSFiles, nodes: Sequence[str]) -> tuple[SSL.Context, list[x509.Certificate]]:
-    """Return the context for new connections, and the certificates that must not expire."""
+    """Return the context for new connections, and the certificates whose expiry matters."""
     authorities = _certificates("tls-ca", files.ca)
     chain: list[Any] = _certificates("tls-cert", files.certificate)
     try:
@@ -96,7 +96,7 @@ def read_context(files: TLSFiles, nodes: Sequence[str]) -> tuple[SSL.Context, li
         raise InvalidArgument(
             f"--tls-cert: {files.certificate} is a certificate of {holder(names)}, not of {holder(needed)}"
         )
-    # (Twisted declares pyOpenSSL's own types here, which pyOpenSSL has deprecated.)
+    # Twisted's annotations use pyOpenSSL's own types here, which pyOpenSSL has deprecated.
     key: Any = _private_key(files.key)
     try:
         options = CertificateOptions(
@@ -116,14 +116,14 @@ def read_context(files: TLSFiles, nodes: Sequence[str]) -> tuple[SSL.Context, li
         raise InvalidArgument(f"--tls-cert, --tls-key: OpenSSL refuses {files.certificate}: {why}") from None
     store = context.get_cert_store()
     assert store is not None
-    store.set_flags(crypto.X509StoreFlags.PARTIAL_CHAIN)  # a subordinate CA is trusted without the CA above it
+    store.set_flags(crypto.X509StoreFlags.PARTIAL_CHAIN)  # trust an intermediate CA without its root
     return context, _accepted_chain(context, files) if nodes else chain
 
 
 def _accepted_chain(context: SSL.Context, files: TLSFiles) -> list[x509.Certificate]:
-    """Connect this node to itself, in memory, and return the certificates from its own up to that of the CA.
+    """Run an in-memory handshake with ourselves, and return the verified chain from the leaf to the CA.
 
-    Raises InvalidArgument for a certificate or a key that every other node would refuse.
+    Raises InvalidArgument for a certificate or key that every other node would reject.
     """
     faults: list[int] = []
 
@@ -153,9 +153,9 @@ def _accepted_chain(context: SSL.Context, files: TLSFiles) -> list[x509.Certific
 
 
 def fetch_last_certificate(address: Address, files: TLSFiles) -> x509.Certificate:
-    """Return the last certificate that the node at an address shows, usually that of its CA, without any check.
+    """Return the last certificate in the chain of the node at an address, usually its CA's, without verifying it.
 
-    Nothing is sent but the certificate of this side. Raises OSError and TLSError.
+    Only our own certificate is sent. Raises OSError and TLSError.
     """
     context = SSL.Context(SSL.TLS_METHOD)
     context.set_min_proto_version(SSL.TLS1_3_VERSION)
@@ -177,12 +177,12 @@ def fetch_last_certificate(address: Address, files: TLSFiles) -> x509.Certificat
             connection.bio_write(received)
         sock.sendall(connection.bio_read(_HANDSHAKE_BYTES_MAX))
     chain = connection.get_peer_cert_chain()
-    assert chain, "TLS requires a certificate of the side that accepts connections"
+    assert chain, "a TLS server always presents a certificate"
     return chain[-1].to_cryptography()
 
 
 def reason_of(error: BaseException) -> str:
-    """Return in a few words why `cryptography` or OpenSSL refuses a key or a certificate."""
+    """Return a short reason why `cryptography` or OpenSSL rejected a key or certificate."""
     queue = error.args[0] if error.args else ""
     return str(queue[-1][2] if isinstance(queue, list) and queue else error).partition("\n")[0]
 

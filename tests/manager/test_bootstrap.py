@@ -1,4 +1,4 @@
-"""Managers find each other at their first start, whatever the order in which they come, go and come back."""
+"""Managers agree on a first configuration, whatever the order in which they start, crash and restart."""
 
 from collections.abc import Callable
 from typing import Any
@@ -11,7 +11,7 @@ from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.errors import Busy, InvalidArgument, MadKVError, NotLeader, ProtocolError, Rejected
-from madkv.manager.bootstrap import QUERY_TIMEOUT_SECONDS, Bootstrap, IntroduceRequest, IntroduceResponse
+from madkv.manager.bootstrap import POLL_SECONDS, Bootstrap, IntroduceRequest, IntroduceResponse
 from madkv.manager.placement import cluster_id
 from madkv.raft.configuration import Configuration, Member
 from madkv.settings import Settings
@@ -30,7 +30,7 @@ def group(*disks: int) -> Configuration:
 
 
 class Manager:
-    """One manager as others see it: down, empty and asking, or with its first configuration on its disk."""
+    """A simulated manager: down, bootstrapping, or with its first configuration on disk."""
 
     def __init__(self, world: "World", replica: int, disk_number: int, its_settings: Settings, count: int) -> None:
         self.world = world
@@ -38,12 +38,12 @@ class Manager:
         self.disk_number = disk_number
         self.settings = its_settings
         self.ports = tuple(range(1, count + 1))
-        self.introduction: Bootstrap | None = None
+        self.bootstrap: Bootstrap | None = None
         self.first: Configuration | None = None
         self.failed: list[str] = []
         self.is_up = False
         self.is_vacant = False
-        """Whether its group has given up the disk of replica 1."""
+        """Whether its group has retired the disk of replica 1."""
 
     @property
     def member(self) -> Member:
@@ -53,64 +53,64 @@ class Manager:
         assert not self.is_up
         self.is_up = True
         if self.first is None:
-            self.introduction = Bootstrap(
+            self.bootstrap = Bootstrap(
                 self.world.clock, self.member, self.settings, self.ports, self.ask, self.decided, self.fail
             )
-            self.introduction.start()
+            self.bootstrap.start()
 
     def crash(self) -> None:
-        """What was told to nobody and is not on disk is gone; the disk id stays."""
+        """Lose all volatile state. The disk id survives."""
         self.is_up = False
-        if self.introduction is not None:
-            self.introduction.stop()
-            self.introduction = None
+        if self.bootstrap is not None:
+            self.bootstrap.stop()
+            self.bootstrap = None
 
     def wipe(self) -> None:
         self.crash()
         self.first = None
         self.disk_number += 10
 
-    def ask(self, peer: int, claim: IntroduceRequest) -> Deferred[IntroduceResponse]:
-        return self.world.deliver(peer, claim)
+    def ask(self, peer: int, request: IntroduceRequest) -> Deferred[IntroduceResponse]:
+        return self.world.deliver(peer, request)
 
     def decided(self, first: Configuration) -> None:
         assert self.first is None
         self.first = first
-        self.introduction = None
+        self.bootstrap = None
 
     def fail(self, why: str) -> None:
         self.failed.append(why)
         self.crash()
 
-    def answer(self, claim: IntroduceRequest) -> IntroduceResponse:
-        if self.introduction is not None:
-            return self.introduction.answer(claim)
+    def answer(self, request: IntroduceRequest) -> IntroduceResponse:
+        if self.bootstrap is not None:
+            return self.bootstrap.respond(request)
         assert self.first is not None
-        if claim.member in self.first.voters or self.is_vacant:
+        if request.member in self.first.voters or self.is_vacant:
             return IntroduceResponse(self.member, Configuration(frozenset()), self.first)
         raise Rejected("m.1 is registered on another disk")
 
 
 class World:
-    """Managers, and a network that takes its time."""
+    """Managers on a network with latency."""
 
     def __init__(self, count: int = 3, seconds: Callable[[], float] = lambda: 0.0) -> None:
         self.clock = Clock()
         self.seconds = seconds
         self.managers = {replica: Manager(self, replica, replica, SETTINGS, count) for replica in range(count)}
 
-    def deliver(self, peer: int, claim: IntroduceRequest) -> Deferred[IntroduceResponse]:
+    def deliver(self, peer: int, request: IntroduceRequest) -> Deferred[IntroduceResponse]:
         there, back = self.seconds(), self.seconds()
         if not there and not back:
             try:
-                return succeed(self.answer_of(peer, claim))
+                return succeed(self.answer_of(peer, request))
             except (MadKVError, ConnectionRefusedError, ConnectionLost) as error:
                 return fail(error)
         answered: Deferred[IntroduceResponse] = Deferred()
 
         def arrives() -> None:
             try:
-                answer = self.answer_of(peer, claim)
+                answer = self.answer_of(peer, request)
             except (MadKVError, ConnectionRefusedError, ConnectionLost) as error:
                 self.clock.callLater(back, give, error)
             else:
@@ -123,11 +123,11 @@ class World:
         self.clock.callLater(there, arrives)
         return answered
 
-    def answer_of(self, peer: int, claim: IntroduceRequest) -> IntroduceResponse:
+    def answer_of(self, peer: int, request: IntroduceRequest) -> IntroduceResponse:
         manager = self.managers[peer]
         if not manager.is_up:
             raise ConnectionRefusedError
-        answer = manager.answer(claim)
+        answer = manager.answer(request)
         if not manager.is_up:
             raise ConnectionLost
         return answer
@@ -149,25 +149,25 @@ class World:
             manager.crash()
 
 
-class IntroductionTest(SynchronousTestCase):
+class BootstrapTest(SynchronousTestCase):
     def world(self, count: int = 3) -> World:
         world = World(count)
         self.addCleanup(self.assertEqual, world.clock.getDelayedCalls(), [])
         self.addCleanup(world.stop)
         return world
 
-    def test_an_only_manager_needs_nobody(self) -> None:
+    def test_a_sole_manager_decides_immediately(self) -> None:
         world = self.world(1)
         world.start(0)
         self.assertEqual(world.first_configurations, [group(0)])
 
-    def test_all_of_them_come_to_the_same(self) -> None:
+    def test_all_managers_agree(self) -> None:
         world = self.world()
         world.start(2, 0, 1)
         world.run()
         self.assertEqual(world.first_configurations, [group(0, 1, 2)] * 3)
 
-    def test_one_is_minutes_late(self) -> None:
+    def test_bootstrap_waits_for_a_late_manager(self) -> None:
         world = self.world()
         world.start(0, 1)
         world.run(300)
@@ -176,8 +176,8 @@ class IntroductionTest(SynchronousTestCase):
         world.run()
         self.assertEqual(world.first_configurations, [group(0, 1, 2)] * 3)
 
-    def test_a_crash_before_the_others_have_come(self) -> None:
-        """It comes back with its disk id, and is as good as before."""
+    def test_a_crash_before_the_decision_is_tolerated(self) -> None:
+        """The manager restarts with the same disk id, and bootstrap completes."""
         world = self.world()
         world.start(0, 1)
         world.run()
@@ -189,19 +189,21 @@ class IntroductionTest(SynchronousTestCase):
         world.run()
         self.assertEqual(world.first_configurations, [group(0, 1, 2)] * 3)
 
-    def test_a_crash_when_one_has_decided(self) -> None:
-        """The others open their stores; this one had not yet, and hears how its group began."""
+    def test_a_crash_after_the_decision_is_tolerated(self) -> None:
+        """The others opened their stores before this manager did, so it learns the first configuration from them."""
         world = self.world()
         world.start(0, 1, 2)
         world.run()
         late = world.managers[2]
         late.crash()
-        late.first = None  # as if the crash had come before its store was on disk
+        late.first = None  # as if it had crashed before its store was durable
         late.start()
         self.assertEqual(late.first, group(0, 1, 2))
 
-    def test_to_have_heard_from_all_is_not_enough(self) -> None:
-        """0 has heard from all; 1 lost its disk before 2 had heard from it: both must not begin a group each."""
+    def test_a_response_from_every_peer_is_not_enough(self) -> None:
+        """Manager 0 has heard from everyone, but 1 loses its disk before 2 hears from it. There must be only one
+        group.
+        """
         world = self.world()
         world.start(0, 1)
         world.run()
@@ -213,74 +215,74 @@ class IntroductionTest(SynchronousTestCase):
         world.run()
         self.assertEqual(world.first_configurations, [group(0, 11, 2)] * 3)
 
-    def test_a_blank_disk_that_nobody_has_given_up(self) -> None:
+    def test_an_empty_disk_is_rejected_without_a_vacancy(self) -> None:
         world = self.world()
         world.start(0, 1, 2)
         world.run()
-        blank = world.managers[1]
-        blank.wipe()
-        blank.start()
-        self.assertEqual(blank.failed, ["m.1 is registered on another disk"])
-        self.assertIsNone(blank.first)
+        empty = world.managers[1]
+        empty.wipe()
+        empty.start()
+        self.assertEqual(empty.failed, ["m.1 is registered on another disk"])
+        self.assertIsNone(empty.first)
 
-    def test_a_blank_disk_in_the_place_of_one_that_was_given_up(self) -> None:
-        """It begins with how its group began, in which it is not: it has no vote until it is given one."""
+    def test_an_empty_disk_replaces_a_retired_one(self) -> None:
+        """It starts from a first configuration that excludes it, so it cannot vote until it is promoted."""
         world = self.world()
         world.start(0, 1, 2)
         world.run()
-        blank = world.managers[1]
-        blank.wipe()
+        empty = world.managers[1]
+        empty.wipe()
         for replica in (0, 2):
             world.managers[replica].is_vacant = True
-        blank.start()
-        self.assertEqual(blank.first, group(0, 1, 2))
-        self.assertEqual(blank.failed, [])
+        empty.start()
+        self.assertEqual(empty.first, group(0, 1, 2))
+        self.assertEqual(empty.failed, [])
 
-    def introduction(
+    def bootstrap(
         self, clock: Clock, replica: int, ask: Any, decided: Callable[[Configuration], object], ports: Any = (1, 2)
     ) -> Bootstrap:
         return Bootstrap(clock, Member(replica, disk(replica)), SETTINGS, ports, ask, decided, self.fail)
 
-    def test_peers_that_cannot_say_yet_are_asked_again(self) -> None:
+    def test_transient_errors_are_retried(self) -> None:
         for error in (NotLeader("no leader is known"), Busy("about to found the cluster"), ProtocolError("what?")):
             answers: list[Deferred[IntroduceResponse]] = [
                 fail(error),
                 succeed(IntroduceResponse(Member(0, disk(0)), group(), group(0, 1, 2))),
             ]
             clock, decided = Clock(), list[Configuration]()
-            me = self.introduction(clock, 1, lambda *_, them=answers: them.pop(0), decided.append)
+            me = self.bootstrap(clock, 1, lambda *_, them=answers: them.pop(0), decided.append)
             me.start()
             self.assertEqual(decided, [])
-            clock.advance(QUERY_TIMEOUT_SECONDS)
+            clock.advance(POLL_SECONDS)
             self.assertEqual(decided, [group(0, 1, 2)])
             self.assertEqual(clock.getDelayedCalls(), [])
 
-    def test_it_asks_once_at_a_time(self) -> None:
+    def test_one_request_is_outstanding_per_peer(self) -> None:
         clock, asked = Clock(), list[int]()
 
-        def ask(peer: int, claim: IntroduceRequest) -> Deferred[IntroduceResponse]:
+        def ask(peer: int, request: IntroduceRequest) -> Deferred[IntroduceResponse]:
             asked.append(peer)
             return Deferred()
 
-        me = self.introduction(clock, 0, ask, self.fail, (1, 2, 3))
+        me = self.bootstrap(clock, 0, ask, self.fail, (1, 2, 3))
         me.start()
         clock.advance(60)
         self.assertEqual(asked, [1, 2])
         me.stop()
         self.assertEqual(clock.getDelayedCalls(), [])
 
-    def test_what_is_a_bug_is_told(self) -> None:
+    def test_unexpected_errors_are_logged(self) -> None:
         clock = Clock()
-        me = self.introduction(clock, 0, lambda peer, claim: fail(ZeroDivisionError()), self.fail)
+        me = self.bootstrap(clock, 0, lambda peer, request: fail(ZeroDivisionError()), self.fail)
         me.start()
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
-        clock.advance(QUERY_TIMEOUT_SECONDS)
+        clock.advance(POLL_SECONDS)
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
         me.stop()
 
 
 class SettingsTest(SynchronousTestCase):
-    """Two that do not belong together: the one that was started last ends, and the other waits on."""
+    """When two managers conflict, the one that started later exits and the other keeps waiting."""
 
     def two(self, first: int, second: int) -> World:
         world = World(3)
@@ -292,13 +294,13 @@ class SettingsTest(SynchronousTestCase):
         world.run()
         return world
 
-    def test_the_one_that_asks_is_the_last(self) -> None:
+    def test_the_later_manager_exits_as_requester(self) -> None:
         world = self.two(0, 1)
         self.assertEqual(world.managers[1].failed, ["m.1 was started with 1 --servers, not 2 as on m.0"])
         self.assertEqual(world.managers[0].failed, [])
         self.assertTrue(world.managers[0].is_up)
 
-    def test_the_one_that_is_asked_is_the_last(self) -> None:
+    def test_the_later_manager_exits_as_responder(self) -> None:
         world = World(2)
         self.addCleanup(world.stop)
         old, new = world.managers.values()
@@ -306,10 +308,10 @@ class SettingsTest(SynchronousTestCase):
         old.start()
         world.run()
         new.is_up = True
-        new.introduction = Bootstrap(
-            world.clock, new.member, OTHER, (1, 2), lambda peer, claim: Deferred(), new.decided, new.fail
+        new.bootstrap = Bootstrap(
+            world.clock, new.member, OTHER, (1, 2), lambda peer, request: Deferred(), new.decided, new.fail
         )
-        new.introduction.start()
+        new.bootstrap.start()
         world.run()
         self.assertEqual(
             new.failed,
@@ -321,19 +323,19 @@ class SettingsTest(SynchronousTestCase):
         world.run()
         self.assertEqual(world.first_configurations, [group(0, 1)] * 2)
 
-    def test_another_number_of_managers(self) -> None:
+    def test_a_different_manager_count_is_rejected(self) -> None:
         world = World(3)
         self.addCleanup(world.stop)
         world.start(0)
         world.run()
-        claim = IntroduceRequest(Member(1, disk(1)), (1, 2, 3, 4, 5), 0, SETTINGS)
-        error = self.assertRaises(Rejected, world.managers[0].answer, claim)
+        request = IntroduceRequest(Member(1, disk(1)), (1, 2, 3, 4, 5), 0, SETTINGS)
+        error = self.assertRaises(Rejected, world.managers[0].answer, request)
         self.assertEqual(str(error), "m.1 has --peers for 5 managers, m.0 for 3")
-        claim = IntroduceRequest(Member(3, disk(1)), (1, 2, 3), 0, SETTINGS)
-        error = self.assertRaises(Rejected, world.managers[0].answer, claim)
+        request = IntroduceRequest(Member(3, disk(1)), (1, 2, 3), 0, SETTINGS)
+        error = self.assertRaises(Rejected, world.managers[0].answer, request)
         self.assertEqual(str(error), "m.3 is not one of 3 managers: they count from 0")
 
-    def test_numbers_that_no_manager_has_leave_nothing_behind(self) -> None:
+    def test_invalid_replica_numbers_leave_no_state(self) -> None:
         world = World(3)
         self.addCleanup(world.stop)
         world.start(0)
@@ -341,11 +343,11 @@ class SettingsTest(SynchronousTestCase):
             self.assertRaises(
                 Rejected, world.managers[0].answer, IntroduceRequest(Member(number, disk(1)), (1, 2, 3), 0, SETTINGS)
             )
-        introduction = world.managers[0].introduction
-        assert introduction is not None
-        self.assertLessEqual(introduction._trouble._said.keys(), {1, 2})
+        bootstrap = world.managers[0].bootstrap
+        assert bootstrap is not None
+        self.assertLessEqual(bootstrap._failures._logged.keys(), {1, 2})
 
-    def test_another_port(self) -> None:
+    def test_a_different_port_is_rejected(self) -> None:
         world = World(3)
         self.addCleanup(world.stop)
         world.start(0)
@@ -357,7 +359,7 @@ class SettingsTest(SynchronousTestCase):
         self.assertEqual(world.managers[1].failed, [line])
         self.assertTrue(world.managers[0].is_up)
 
-    def test_two_with_the_same_number(self) -> None:
+    def test_a_duplicate_replica_number_is_rejected(self) -> None:
         world = World(3)
         self.addCleanup(world.stop)
         world.start(0)
@@ -367,7 +369,7 @@ class SettingsTest(SynchronousTestCase):
         )
         self.assertEqual(str(error), "m.0 exists already: two managers have the same --replica")
 
-    def test_peers_in_another_order(self) -> None:
+    def test_misordered_peers_are_rejected(self) -> None:
         failed: list[str] = []
         answer = IntroduceResponse(Member(2, disk(2)), group())
         me = Bootstrap(
@@ -375,7 +377,7 @@ class SettingsTest(SynchronousTestCase):
             Member(0, disk(0)),
             SETTINGS,
             (1, 2, 3),
-            lambda peer, claim: succeed(answer),
+            lambda peer, request: succeed(answer),
             self.fail,
             failed.append,
         )
@@ -384,17 +386,17 @@ class SettingsTest(SynchronousTestCase):
 
 
 class AgreementTest(SynchronousTestCase):
-    """Whatever happens on the way, no two managers begin with different groups; once all is well, all begin."""
+    """Safety: no two managers decide on different groups. Liveness: once faults stop, all of them decide."""
 
     @settings(max_examples=40)
     @given(st.randoms(use_true_random=False), st.sampled_from([2, 3, 5]))
-    def test_crashes_restarts_and_lost_disks(self, random: object, count: int) -> None:
+    def test_agreement_under_crashes_restarts_and_lost_disks(self, random: object, count: int) -> None:
         chance: Callable[[], float] = random.random  # type: ignore[attr-defined]
         world = World(count, lambda: chance() * 0.6)
         begun: set[Configuration] = set()
         for _ in range(60):
             manager = world.managers[int(chance() * count)]
-            if manager.first is None:  # whose store is there is no matter of this any more
+            if manager.first is None:  # a manager with a store has finished bootstrapping
                 if not manager.is_up:
                     manager.start()
                 elif chance() < 0.3:
@@ -412,7 +414,7 @@ class AgreementTest(SynchronousTestCase):
         self.assertEqual(len(begun), 1)
         (first,) = begun
         for manager in world.managers.values():
-            # A disk that was lost after the others had decided on it is refused: it is to be given up first.
+            # A disk that was wiped after the others decided is rejected, since the old one must be retired first.
             self.assertEqual(manager.first is None, bool(manager.failed))
             self.assertEqual(manager.first is None, manager.member not in first.voters)
         world.stop()
@@ -424,9 +426,9 @@ class WireTest(SynchronousTestCase):
         parse_boxes(fields + b"\0\0", boxes)
         return boxes[0]
 
-    def test_they_travel(self) -> None:
-        claim = IntroduceRequest(Member(1, disk(1)), (1, 2, 3), 1234, SETTINGS)
-        self.assertEqual(IntroduceRequest.read(self.box(claim.fields())), claim)
+    def test_request_and_response_round_trip(self) -> None:
+        request = IntroduceRequest(Member(1, disk(1)), (1, 2, 3), 1234, SETTINGS)
+        self.assertEqual(IntroduceRequest.read(self.box(request.fields())), request)
         for answer in (
             IntroduceResponse(Member(1, disk(1)), group(0, 1)),
             IntroduceResponse(Member(1, disk(1)), group(), group(0, 1, 2)),
@@ -435,7 +437,7 @@ class WireTest(SynchronousTestCase):
             self.assertEqual(IntroduceResponse.read(box), answer)
             self.assertEqual(box[b"cluster"], cluster_id(answer.first).encode() if answer.first else b"")
 
-    def test_garbage(self) -> None:
+    def test_malformed_fields_are_rejected(self) -> None:
         good = self.box(IntroduceRequest(Member(1, disk(1)), (1, 2, 3), 1234, SETTINGS).fields())
         for name in good:
             for wrong in (None, b"\xff"):

@@ -1,4 +1,4 @@
-"""The first cut: keys as programs choose them are spread over the partitions."""
+"""The initial ranges spread commonly used keys across the partitions."""
 
 from collections import Counter
 from collections.abc import Iterable
@@ -74,14 +74,14 @@ def map_of(partitions: int, splits: tuple[bytes, ...] = ()) -> PartitionMap:
 
 
 def shares(partitions: int, keys: Iterable[str]) -> list[float]:
-    """How much of the keys each partition owns, where 1 is an equal share."""
+    """Return each partition's share of the keys, where 1 is an equal share."""
     found = map_of(partitions)
     counts = Counter(found.partition_of(key.encode()) for key in keys)
     return [counts[partition] * partitions / counts.total() for partition in range(partitions)]
 
 
 @pytest.mark.parametrize("keys", FAMILIES.values(), ids=FAMILIES)
-def test_usual_keys_are_spread(keys: list[str]) -> None:
+def test_common_keys_are_spread_evenly(keys: list[str]) -> None:
     for partitions in range(2, 6):
         assert all(0.7 < share < 1.4 for share in shares(partitions, keys)), partitions
     for partitions in (8, 12):
@@ -97,8 +97,8 @@ def test_five_keys_reach_as_many_partitions_as_they_can(partitions: int) -> None
 
 @pytest.mark.parametrize("partitions", [3, 5])
 @pytest.mark.parametrize("workload", ["a", "d"])
-def test_ycsb_keeps_no_partition_much_busier_than_others(partitions: int, workload: str) -> None:
-    """By keys that are loaded, and by the calls of a run: one of its keys is called far more often than others."""
+def test_ycsb_load_is_balanced(partitions: int, workload: str) -> None:
+    """Balance is checked for the loaded keys and for a run's requests, in which one key is far hotter than the rest."""
     found = map_of(partitions)
     core = CoreWorkload(read_properties(workload_text(workload)), seed=1)
     loaded, called = [0] * partitions, [0] * partitions
@@ -112,7 +112,7 @@ def test_ycsb_keeps_no_partition_much_busier_than_others(partitions: int, worklo
 
 
 def test_a_scan_touches_few_ranges() -> None:
-    """Each range of another partition costs a request."""
+    """Each range on another partition costs a request."""
     found = map_of(3)
     assert len(found.starts) == 45
     for start, end, pieces in (
@@ -126,21 +126,21 @@ def test_a_scan_touches_few_ranges() -> None:
         assert len(found.pieces(start, end)) == pieces, (start, end)
 
 
-def test_around_a_family_its_neighbours_go_on() -> None:
+def test_keys_on_both_sides_of_a_family_have_the_same_owner() -> None:
     found = map_of(10)
-    assert all(a != b for a, b in pairwise(found.owners)), "neighbours of one owner are one range"
+    assert all(a != b for a, b in pairwise(found.owners)), "adjacent ranges with the same owner are merged"
     assert found.partition_of(b"usertable_use") == found.partition_of(b"usertable_uses") == found.partition_of(b"us")
     assert found.partition_of(b"kex") == found.partition_of(b"key") == found.partition_of(b"keys")
 
 
-def test_splits_that_were_given() -> None:
+def test_explicit_splits_are_used() -> None:
     assert initial_ranges(3, (b"g", b"p")) == ((b"", 0), (b"g", 1), (b"p", 2))
     assert initial_ranges(1) == ((b"", 0),)
 
 
 @pytest.mark.parametrize("partitions", [2, 3, 8, PARTITIONS_MAX])
-def test_keys_that_docs_coordination_names_are_of_one_partition(partitions: int) -> None:
-    """Transactions need that: no cut lies within a word's keys, or within those of a numbered thing."""
+def test_documented_prefixes_lie_in_one_partition(partitions: int) -> None:
+    """Single-partition transactions rely on this: no boundary falls within a word's or a numbered entity's prefix."""
     starts = [start for start, _ in initial_ranges(partitions)]
     for prefix in (b"shop/", b"web/", b"account/", b"user:17/", b"user:170/", b"17/", b"key017/"):
         assert not [start for start in starts if start.startswith(prefix)]

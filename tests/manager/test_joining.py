@@ -1,4 +1,4 @@
-"""Machines that join: their numbers, their slots in all groups, and who gets votes."""
+"""Joining machines: their numbers, their slots in every group, and promotion to voter."""
 
 from typing import Any
 
@@ -24,7 +24,7 @@ class GrowingTestCase(SynchronousTestCase):
     """A cluster that machines join."""
 
     def begin(self, **shape: Any) -> None:
-        """A founded cluster, on whose machines `kv1`, `kv2` and so on will join."""
+        """Bootstrap a cluster for the machines `kv1`, `kv2` and so on to join."""
         self.group = Machine(**shape)
         self.group.apply(RaiseLevel(4))
         for partition in range(self.group.settings.partitions):
@@ -49,7 +49,7 @@ class GrowingTestCase(SynchronousTestCase):
         return why
 
     def appoint(self, *numbers: int) -> None:
-        """Both have caught up, and the managers find out that they have votes."""
+        """Promote these caught-up standbys, and report their promotion to the managers."""
         for partition in self.groups:
             ready = [Member(number, disk(f"kv{number}")) for number in numbers]
             appoint = self.group.machine.to_change(partition, ready)
@@ -67,7 +67,7 @@ class GrowingTestCase(SynchronousTestCase):
 
 
 class JoiningTest(GrowingTestCase):
-    def test_it_is_a_standby_in_all_groups(self) -> None:
+    def test_a_new_machine_is_a_standby_in_every_group(self) -> None:
         self.join(1)
         machine = self.group.machine
         for partition in self.groups:
@@ -87,7 +87,7 @@ class JoiningTest(GrowingTestCase):
         self.assertEqual((self.group.machine.epoch, self.group.machine.addresses[1, 1]), (4, at(7)))
         self.assertIn("s0.2 is at 10.0.0.2:3777 on another disk", self.refusal(Join(disk("kv1"), at(2))))
 
-    def test_votes_stay_odd(self) -> None:
+    def test_the_number_of_voters_stays_odd(self) -> None:
         self.join(1)
         machine, one = self.group.machine, Member(1, disk("kv1"))
         self.assertIsNone(machine.to_change(0, [one]))
@@ -111,7 +111,7 @@ class JoiningTest(GrowingTestCase):
         for numbers in ((0, 1), (1, 2), (1, 1, 0)):
             self.assertIn("is not a standby", self.refusal(Appoint(0, numbers)))
 
-    def test_they_are_appointed_once_at_a_time(self) -> None:
+    def test_standbys_are_appointed_one_pair_at_a_time(self) -> None:
         self.join(1, 2, 3, 4)
         ready = [Member(number, disk(f"kv{number}")) for number in range(1, 5)]
         machine = self.group.machine
@@ -122,7 +122,7 @@ class JoiningTest(GrowingTestCase):
         self.vote(1, 2)
         self.assertEqual(machine.to_change(1, ready), Appoint(1, (3, 4)))
 
-    def test_a_lost_machine_makes_room_for_another(self) -> None:
+    def test_a_new_machine_replaces_a_lost_voter(self) -> None:
         self.join(1, 2)
         self.appoint(1, 2)
         why = self.refusal(Join(disk("new"), at(1)))
@@ -136,10 +136,10 @@ class JoiningTest(GrowingTestCase):
         machine = self.group.machine
         self.assertEqual(machine.number_of(disk("new")), 1)
         for partition in self.groups:
-            self.assertIn(Member(1, disk("new")), machine.wanted(partition).voters, "it gets the vote of the lost one")
+            self.assertIn(Member(1, disk("new")), machine.wanted(partition).voters, "it replaces the lost voter")
             self.assertTrue(machine.slots[partition, 1].is_catching_up)
 
-    def test_a_standby_that_is_lost(self) -> None:
+    def test_a_lost_standby_is_replaced_by_a_standby(self) -> None:
         self.join(1)
         self.assertIn("has no other replica to get its data from", self.refusal(Vacate(0, 0)))
         for partition in self.groups:
@@ -148,15 +148,15 @@ class JoiningTest(GrowingTestCase):
         self.assertTrue(self.group.machine.slots[0, 1].is_standby)
         self.assertEqual(self.group.machine.addresses[0, 1], at(2))
 
-    def test_one_of_two_is_lost_before_it_votes(self) -> None:
-        """The other one cannot get its vote alone, and must not prevent the replacement."""
+    def test_a_standby_lost_during_promotion_can_be_replaced(self) -> None:
+        """The other cannot be promoted alone, and must not block the replacement."""
         self.join(1, 2)
         self.group.apply(Appoint(0, (1, 2)))
         self.assertIsNone(self.group.apply(Vacate(0, 2)))
         self.assertIn("s0.2 has no new disk yet", self.refusal(Vacate(0, 1)))
 
     def test_a_cluster_of_daemons_grows(self) -> None:
-        """Its groups have different sizes. A free number in one of them is that of another replica for clients."""
+        """Its groups differ in size. For clients, an unused number maps to another replica."""
         self.begin(rf=3, partitions=1, manager_count=1)
         self.join(3)
         machine = self.group.machine
@@ -179,8 +179,8 @@ class JoiningTest(GrowingTestCase):
         self.assertEqual(self.group.rows, before)
 
 
-class JoinCallTest(SynchronousTestCase):
-    """What a manager answers to a machine."""
+class JoinRequestTest(SynchronousTestCase):
+    """A manager's responses to a joining machine."""
 
     def setUp(self) -> None:
         self.manager = Manager(Settings(1, (at(0),)), Configuration(frozenset([ME])))
@@ -205,7 +205,7 @@ class JoinCallTest(SynchronousTestCase):
             self.assertEqual(answer[b"cluster"].decode(), self.manager.machine.cluster)
             self.assertEqual(Configuration.decode(answer[b"first"]), Configuration(frozenset([ME])))
 
-    def test_it_must_be_found_at_its_address(self) -> None:
+    def test_a_joining_machine_must_be_reachable(self) -> None:
         self.assertEqual(self.refusal(3), "m.0 cannot reach it at 10.0.0.3:3777: nobody is there")
         self.manager.answering[at(3)] = 0, 0
         self.assertEqual(self.refusal(3), "m.0 cannot reach it at 10.0.0.3:3777: s0 answers there")
@@ -213,12 +213,12 @@ class JoinCallTest(SynchronousTestCase):
         self.assertIn("has 16 bytes", self.refusal(1, "a name of more than 16 bytes"))
         self.assertEqual(self.manager.machine.epoch, 1)
 
-    def test_a_store_for_one_machine_has_to_be_found_by_others_first(self) -> None:
+    def test_a_store_with_a_local_address_cannot_be_joined(self) -> None:
         for host in ("127.0.0.1", "0.0.0.0"):
             self.manager.apply(Move(((0, 0, (host, 3777)),)))
             self.assertIn(f"other machines cannot find s0 at {host}:3777: start it there", self.refusal(1))
 
-    def test_votes_follow_when_the_leader_says_who_is_ready(self) -> None:
+    def test_standbys_are_promoted_once_the_leader_reports_them_ready(self) -> None:
         self.join(1)
         self.join(2)
         members = [Member(number, disk(f"kv{number}")) for number in (1, 2)]

@@ -1,4 +1,4 @@
-"""The managers' state: what is accepted, what is refused and in which words, and which partition owns which keys."""
+"""The managers' state machine: accepted and rejected operations, error messages, and key ownership."""
 
 from itertools import permutations
 from typing import Any
@@ -33,7 +33,7 @@ def managers(count: int) -> Configuration:
 
 
 class Machine:
-    """A ClusterMachine with its log: after every operation its rows must give the same state again."""
+    """A ClusterFSM that checks after every operation that its rows restore the same state."""
 
     def __init__(self, rf: int = 3, partitions: int = 2, manager_count: int = 3) -> None:
         self.machine = ClusterFSM()
@@ -69,7 +69,7 @@ class Machine:
 
 
 class MovesTest(SynchronousTestCase):
-    def test_each_raises_the_epoch(self) -> None:
+    def test_each_move_increments_the_epoch(self) -> None:
         group = Machine()
         group.register_all(0)
         new, first = ("10.0.0.5", 4777), group.settings.addresses[0, 1]
@@ -81,7 +81,7 @@ class MovesTest(SynchronousTestCase):
         self.assertEqual(found.replicas[0], [("10.0.0.6", 4777), new, group.settings.addresses[0, 2]])
         self.assertEqual((found.epoch, group.machine.ownership_of(0).epoch), (5, 5))
 
-    def test_what_is_refused_changes_nothing(self) -> None:
+    def test_a_rejected_move_changes_nothing(self) -> None:
         group = Machine()
         group.register_all(0)
         taken = group.settings.addresses[0, 0]
@@ -96,23 +96,23 @@ class MovesTest(SynchronousTestCase):
 
 
 class FoundingTest(SynchronousTestCase):
-    def test_nothing_goes_before_it(self) -> None:
+    def test_operations_before_found_are_rejected(self) -> None:
         machine = ClusterFSM()
         for index, operation in enumerate((Register(0, 0, disk("a"), ()), Vacate(0, 0), FillManager(0, disk("a"))), 1):
             self.assertIsInstance(machine.apply(index, 0, operation), Rejected)
         self.assertIsNone(machine.founded)
         self.assertEqual(machine.epoch, 0)
 
-    def test_it_happens_once(self) -> None:
+    def test_found_takes_effect_once(self) -> None:
         group = Machine()
         other = Found(group.settings, managers(1), initial_ranges(2))
-        self.assertIsNone(group.apply(other))  # the same settings: whoever proposes them again may go on
+        self.assertIsNone(group.apply(other))  # proposing the same settings again is idempotent
         self.assertEqual(group.machine.founded, group.found)
         different = Found(Settings(1, addresses(2)), managers(3), initial_ranges(2))
         self.assertEqual(group.refused(group.apply(different)), "this cluster was founded with --server-rf 3, not 1")
         self.assertEqual(group.machine.founded, group.found)
 
-    def test_managers_are_there_from_the_beginning(self) -> None:
+    def test_found_registers_the_managers(self) -> None:
         group = Machine()
         self.assertEqual(group.machine.wanted(MANAGERS), managers(3))
         self.assertEqual(group.machine.first_configurations, {MANAGERS: managers(3)})
@@ -124,7 +124,7 @@ class FoundingTest(SynchronousTestCase):
 
 
 class RegistrationTest(SynchronousTestCase):
-    def test_the_first_configuration_stands_once_all_have_registered(self) -> None:
+    def test_the_first_configuration_is_fixed_once_all_have_registered(self) -> None:
         group = Machine()
         for replica in (2, 0):
             self.assertIsNone(group.register(0, replica))
@@ -135,14 +135,14 @@ class RegistrationTest(SynchronousTestCase):
         self.assertEqual(group.machine.wanted(0), first)
         self.assertNotIn(1, group.machine.first_configurations)
 
-    def test_again_changes_nothing(self) -> None:
+    def test_registration_is_idempotent(self) -> None:
         group = Machine()
         group.register_all(0)
         rows = dict(group.rows)
         self.assertIsNone(group.register(0, 1))
         self.assertEqual(group.rows, rows)
 
-    def test_a_number_that_is_not_there(self) -> None:
+    def test_an_unknown_partition_or_replica_is_rejected(self) -> None:
         group = Machine()
         self.assertEqual(
             group.refused(group.register(2, 0)),
@@ -150,31 +150,31 @@ class RegistrationTest(SynchronousTestCase):
         )
         self.assertEqual(group.refused(group.register(1, 3)), "there is no replica 3: the managers' --server-rf is 3")
 
-    def test_a_group_of_another_size(self) -> None:
+    def test_a_different_group_size_is_rejected(self) -> None:
         line = "s0.1 has --peers for 5 replicas; the managers' --server-rf is 3"
         group = Machine()
         self.assertEqual(group.refused(group.register(0, 1, ports=(1, 2, 3, 4, 5))), line)
         self.assertNotIn((0, 1), group.machine.slots)
 
-    def test_ports_that_do_not_fit_together(self) -> None:
+    def test_conflicting_ports_are_rejected(self) -> None:
         group = Machine()
         self.assertIsNone(group.register(0, 0))
         self.assertEqual(
             group.refused(group.register(0, 1, ports=(3700, 3811, 3702))),
             "s0.1 was started with --p2p-port 3811, s0.0 was registered with port 3701 for s0.1 in --peers",
         )
-        # The other partition has ports of its own.
+        # The other partition has its own ports.
         self.assertIsNone(group.register(1, 0, ports=(1, 2, 3)))
 
-    def test_a_mistake_about_ports_can_be_mended(self) -> None:
-        """The one that was there first had them wrong: it is not held to what it said itself."""
+    def test_wrong_ports_can_be_corrected(self) -> None:
+        """The first server to register had them wrong, and is not bound by its own earlier registration."""
         group = Machine()
         self.assertIsNone(group.register(0, 0, ports=(1, 2, 3)))
         self.assertIsInstance(group.register(0, 1), Rejected)
         self.assertIsNone(group.register(0, 0))
         self.assertIsNone(group.register(0, 1))
 
-    def test_another_disk(self) -> None:
+    def test_another_disk_is_rejected(self) -> None:
         group = Machine()
         group.register_all(0)
         self.assertEqual(
@@ -184,7 +184,7 @@ class RegistrationTest(SynchronousTestCase):
         )
         self.assertEqual(group.machine.slots[0, 1].disk, disk("0.1"))
 
-    def test_another_disk_in_a_group_of_one(self) -> None:
+    def test_another_disk_for_a_sole_replica_is_rejected(self) -> None:
         group = Machine(rf=1)
         group.register_all(0)
         self.assertEqual(
@@ -192,7 +192,7 @@ class RegistrationTest(SynchronousTestCase):
             "s0 is registered on another disk, which has all of its data: start it on the directory it had",
         )
 
-    def test_who_is_missing(self) -> None:
+    def test_missing_servers_are_listed(self) -> None:
         group = Machine()
         group.register_all(0)
         group.register(1, 1)
@@ -202,9 +202,9 @@ class RegistrationTest(SynchronousTestCase):
         group.register(1, 2)
         self.assertIsNone(group.machine.waiting_message())
         group.apply(Vacate(1, 2))
-        self.assertEqual(group.machine.missing(), [], "it was there")
+        self.assertEqual(group.machine.missing(), [], "it has registered before")
 
-    def test_many_are_missing(self) -> None:
+    def test_a_long_list_of_missing_servers_is_abbreviated(self) -> None:
         line = Machine(rf=1, partitions=50).machine.waiting_message()
         self.assertEqual(line, "waiting for s0, s1, s2, s3, s4, s5, s6, s7 and 42 more (0 of 50 registered)")
 
@@ -217,7 +217,7 @@ class ReplacementTest(SynchronousTestCase):
     def refusal(self, partition: int, replica: int) -> str:
         return self.group.refused(self.group.apply(Vacate(partition, replica)))
 
-    def test_from_disk_to_disk(self) -> None:
+    def test_a_slot_passes_from_the_old_disk_to_the_new(self) -> None:
         group, machine = self.group, self.group.machine
         first = machine.first_configurations[0]
         self.assertIsNone(group.apply(Vacate(0, 1)))
@@ -232,30 +232,30 @@ class ReplacementTest(SynchronousTestCase):
         self.assertIsInstance(group.register(0, 1), Rejected, "the old one")
         self.assertIsNone(group.register(0, 1, "new", has_vote=True))
         self.assertEqual(machine.slots[0, 1], Slot(disk("new"), group.ports))
-        # Back to catching up it does not go: a server that starts does not know yet that it has a vote.
+        # It does not revert to catching up: a restarting server does not yet know that it is a voter.
         self.assertIsNone(group.register(0, 1, "new"))
         self.assertEqual(machine.slots[0, 1], Slot(disk("new"), group.ports))
         self.assertEqual(machine.first_configurations[0], first)
 
-    def test_one_at_a_time(self) -> None:
+    def test_one_disk_per_group_is_replaced_at_a_time(self) -> None:
         group = self.group
         self.assertIsNone(group.apply(Vacate(0, 1)))
         self.assertEqual(self.refusal(0, 2), "replace one disk of a group at a time: s0.1 has no new disk yet")
-        self.assertIsNone(group.apply(Vacate(0, 1)), "again is no error")
+        self.assertIsNone(group.apply(Vacate(0, 1)), "it is idempotent")
         self.assertIsNone(group.register(0, 1, "new"))
         self.assertEqual(self.refusal(0, 2), "replace one disk of a group at a time: s0.1 is still catching up")
         self.assertIsNone(group.register(0, 1, "new", has_vote=True))
         self.assertIsNone(group.apply(Vacate(0, 2)))
 
-    def test_a_disk_that_is_lost_while_it_catches_up(self) -> None:
+    def test_a_disk_lost_while_catching_up_can_be_replaced(self) -> None:
         group = self.group
         for name in ("new", "newer"):
             self.assertIsNone(group.apply(Vacate(0, 1)))
             self.assertIsNone(group.register(0, 1, name))
         self.assertEqual(group.machine.slots[0, 1].disk, disk("newer"))
 
-    def test_a_disk_that_was_replaced_earlier(self) -> None:
-        """Its log ends before that, so it takes itself for a voter; nobody else does."""
+    def test_a_previously_replaced_disk_is_rejected(self) -> None:
+        """Its log stops before the replacement, so it alone believes that it is a voter."""
         group = self.group
         for name, why in (
             ("new", "the disk of s0.1 was given up by replace-disk"),
@@ -271,8 +271,8 @@ class ReplacementTest(SynchronousTestCase):
         for partition in (0, 1, MANAGERS):
             self.assertIsNone(self.group.apply(Vacate(partition, 1)))
 
-    def test_before_the_group_has_begun(self) -> None:
-        """Nothing is on that disk yet, so the next one is as good, and belongs to the first configuration."""
+    def test_a_disk_can_be_replaced_before_the_group_starts(self) -> None:
+        """The disk holds no data yet, so its replacement is equivalent and joins the first configuration."""
         group = self.group
         group.register(1, 0)
         group.register(1, 1)
@@ -282,7 +282,7 @@ class ReplacementTest(SynchronousTestCase):
         self.assertIsNone(group.register(1, 2))
         self.assertIn(Member(1, disk("new")), group.machine.first_configurations[1].voters)
 
-    def test_what_cannot_be_replaced(self) -> None:
+    def test_unknown_unregistered_and_sole_replicas_cannot_be_replaced(self) -> None:
         self.assertEqual(self.refusal(1, 1), "s1.1 has never registered: it needs no replacement, just start it")
         for partition, replica in ((2, 0), (0, 3), (MANAGERS, 3)):
             self.assertEqual(self.refusal(partition, replica), "this cluster has no such node")
@@ -294,7 +294,7 @@ class ReplacementTest(SynchronousTestCase):
                 f"{name} has no other replica to get its data from: its disk cannot be replaced",
             )
 
-    def test_a_manager(self) -> None:
+    def test_a_manager_disk_can_be_replaced(self) -> None:
         group, machine = self.group, self.group.machine
         self.assertIn("m.1 is registered on another disk", group.refused(group.apply(FillManager(1, disk("n")))))
         self.assertIsNone(group.apply(Vacate(MANAGERS, 1)))
@@ -304,18 +304,18 @@ class ReplacementTest(SynchronousTestCase):
         self.assertIsNone(group.apply(FillManager(1, disk("n"), has_vote=True)))
         self.assertIsNone(group.apply(Vacate(MANAGERS, 2)))
         self.assertIn("there is no manager 3", group.refused(group.apply(FillManager(3, disk("n")))))
-        self.assertEqual(machine.cluster, cluster_id(managers(3)), "it keeps its name")
+        self.assertEqual(machine.cluster, cluster_id(managers(3)), "the cluster id is unchanged")
 
 
 class RowsTest(SynchronousTestCase):
-    def test_what_is_none(self) -> None:
+    def test_malformed_rows_are_rejected(self) -> None:
         group = Machine()
         good = dict(group.rows)
         for key, row in ((b"x", b""), (b"s", b""), (b"f", good[TIME_KEY]), (b"s\0\0\0\0", b"x"), (b"c\0\0", b"x")):
             self.assertRaises(ValueError, ClusterFSM().restore, {**good, key: row}.items(), 1)
 
-    def test_an_order_that_others_share(self) -> None:
-        """Whatever the order in which servers register, the state is the same."""
+    def test_registration_order_does_not_matter(self) -> None:
+        """The state is the same for every registration order."""
         states = []
         for order in permutations(range(3)):
             group = Machine(partitions=1)
@@ -324,7 +324,7 @@ class RowsTest(SynchronousTestCase):
             states.append(group.rows)
         self.assertTrue(all(rows == states[0] for rows in states))
 
-    def test_entries_follow_each_other(self) -> None:
+    def test_entries_must_be_consecutive(self) -> None:
         group = Machine()
         self.assertRaises(AssertionError, group.machine.skip, 3)
         self.assertIsNone(group.machine.misplaced(b"any key"))
@@ -335,7 +335,7 @@ class RowsTest(SynchronousTestCase):
 
 @given(st.integers(1, PARTITIONS_MAX), st.data())
 @settings(max_examples=50)
-def test_ownerships_are_the_map(partitions: int, data: st.DataObject) -> None:
+def test_ownership_matches_the_partition_map(partitions: int, data: st.DataObject) -> None:
     group = Machine(rf=1, partitions=partitions)
     found = group.machine.partition_map()
     assert (found.epoch, found.cluster) == (1, cluster_id(managers(3)))
@@ -346,8 +346,8 @@ def test_ownerships_are_the_map(partitions: int, data: st.DataObject) -> None:
     assert group.machine.ownership_of(0).epoch == 1
 
 
-def test_a_cluster_keeps_the_cut_that_it_was_founded_with() -> None:
-    """Another version of MadKV may have made it."""
+def test_a_cluster_keeps_its_initial_ranges() -> None:
+    """Another version of MadKV may have computed them."""
     group = Machine(partitions=2)
     cut = ((b"", 1), (b"old", 0))
     founded = ClusterFSM()
@@ -361,13 +361,13 @@ def test_a_cluster_keeps_the_cut_that_it_was_founded_with() -> None:
 # --- Names ------------------------------------------------------------------------------------------------------------
 
 
-def test_names_of_nodes() -> None:
+def test_a_sole_replica_is_named_after_its_group() -> None:
     group = Machine(rf=1, manager_count=1)
     assert (group.machine.name_of(1, 0), group.machine.name_of(MANAGERS, 0)) == ("s1", "m")
 
 
 class SlotTest(SynchronousTestCase):
-    def test_there_is_one_way_to_write_it(self) -> None:
+    def test_the_encoding_is_canonical(self) -> None:
         row = Slot(disk("d"), (1, 2), True, False).encode()
         self.assertEqual(Slot.decode(row), Slot(disk("d"), (1, 2), True, False))
         for wrong in (row[:16] + b"\2" + row[17:], row[:17] + b"\xff" + row[18:], row[:-1], row + b"x", b""):

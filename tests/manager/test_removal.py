@@ -1,4 +1,4 @@
-"""Machines that leave: their slots, their numbers, their disks, and who gets or gives back a vote."""
+"""Removing machines: their slots, numbers and disks, and the resulting promotions and demotions."""
 
 from madkv.addresses import Address
 from madkv.errors import Busy, Removed
@@ -28,7 +28,7 @@ from tools.fixtures.managers import ME, Manager
 
 class RemovalTest(GrowingTestCase):
     def setUp(self) -> None:
-        """Three machines with votes. The first one has founded the cluster."""
+        """Set up three voting machines, the first of which bootstrapped the cluster."""
         super().setUp()
         self.assertIsNone(self.group.apply(Move(((0, 0, at(0)), (1, 0, at(0)), (MANAGERS, 0, at(0))))))
         self.join(1, 2)
@@ -41,7 +41,7 @@ class RemovalTest(GrowingTestCase):
         return [self.group.machine.votes(partition) for partition in self.groups]
 
     def change(self, *ready: int, silent: tuple[int, ...] = ()) -> Appoint | Dismiss | None:
-        """What the managers do about the votes of partition 1. They do the same in the other groups."""
+        """Apply the next voter change in every group, and return the one for partition 1."""
         members = [[Member(number, disk(f"kv{number}")) for number in numbers] for numbers in (ready, silent)]
         changes = [self.group.machine.to_change(partition, *members) for partition in self.groups]
         for change in changes:
@@ -62,7 +62,7 @@ class RemovalTest(GrowingTestCase):
         self.remove(2)
         self.assertEqual(self.group.rows, rows, "a repeated call changes nothing")
 
-    def test_votes_become_odd_again(self) -> None:
+    def test_the_number_of_voters_becomes_odd_again(self) -> None:
         self.remove(2)
         self.assertEqual(self.change(), Dismiss(1, 1))
         self.assertEqual(self.votes(), [1, 1, 1])
@@ -72,25 +72,25 @@ class RemovalTest(GrowingTestCase):
         self.remove(1)
         self.assertEqual(self.group.machine.partition_map().replicas[0], [at(0), at(0), at(0)])
 
-    def test_the_founder_leaves(self) -> None:
+    def test_the_first_machine_can_leave(self) -> None:
         self.assertIsNone(self.group.apply(Remove(disk("0.0"))))
         self.assertEqual(self.change(), Dismiss(1, 2))
         self.assertEqual(self.group.machine.partition_map().replicas[0], [at(1), at(1), at(2)])
 
-    def test_a_standby_gets_the_vote(self) -> None:
+    def test_a_standby_replaces_the_removed_voter(self) -> None:
         self.join(3)
         self.remove(2)
         self.assertIsNone(self.change(), "it has not caught up")
         self.assertEqual(self.change(3), Appoint(1, (3,)))
         self.assertEqual(self.votes(), [3, 3, 3])
 
-    def test_no_vote_waits_for_a_dead_standby(self) -> None:
+    def test_a_dead_standby_does_not_block_demotion(self) -> None:
         self.join(3)
         self.remove(2)
         self.assertEqual(self.change(silent=(3,)), Dismiss(1, 1))
         self.assertEqual(self.votes(), [1, 1, 1])
 
-    def test_a_machine_that_died_before_it_got_its_vote_keeps_no_other_here(self) -> None:
+    def test_a_machine_that_died_before_promotion_blocks_no_removal(self) -> None:
         self.join(3, 4)
         for partition in self.groups:
             self.assertIsNone(self.group.apply(Appoint(partition, (3, 4))))
@@ -100,7 +100,7 @@ class RemovalTest(GrowingTestCase):
         self.remove(3)
         self.assertEqual(self.change(), Dismiss(1, 1))
 
-    def test_one_vote_changes_at_a_time(self) -> None:
+    def test_one_voter_changes_at_a_time(self) -> None:
         self.remove(2)
         self.assertIsInstance(self.group.apply(Remove(disk("kv1"))), Busy)
         self.change()
@@ -108,11 +108,11 @@ class RemovalTest(GrowingTestCase):
         for partition in self.groups:
             self.assertIsNone(self.group.apply(Appoint(partition, (1, 2))))
         self.assertIsInstance(self.group.apply(Remove(disk("0.0"))), Busy)
-        self.assertIsNone(self.group.apply(Remove(disk("new"))), "it was about to get its vote, and has failed")
+        self.assertIsNone(self.group.apply(Remove(disk("new"))), "it failed just before its promotion")
         self.assertEqual(self.change(), Dismiss(1, 1))
         self.assertEqual(self.votes(), [1, 1, 1])
 
-    def test_a_machine_fails_while_it_joins(self) -> None:
+    def test_removing_a_standby_leaves_the_voters_unchanged(self) -> None:
         self.join(3)
         self.remove(3)
         self.assertEqual(self.votes(), [3, 3, 3])
@@ -123,7 +123,7 @@ class RemovalTest(GrowingTestCase):
         self.assertIn("group s1 has lost another disk", self.refusal(Remove(disk("kv2"))))
         self.remove(1)
 
-    def test_the_number_is_free_and_the_disk_is_not(self) -> None:
+    def test_the_number_is_reused_but_the_disk_is_banned(self) -> None:
         self.remove(1)
         self.assertIsInstance(self.group.apply(Join(disk("kv1"), at(1))), Removed)
         self.assertIsNone(self.group.apply(Join(disk("new"), at(7))))
@@ -131,8 +131,8 @@ class RemovalTest(GrowingTestCase):
         self.assertEqual(self.group.machine.numbers_left(0), ())
         self.assertIsInstance(self.group.apply(Join(disk("kv1"), at(1))), Removed)
 
-    def test_a_machine_goes_on_alone(self) -> None:
-        """It is a new cluster, which no machine of the former one can join on its disk."""
+    def test_a_machine_can_force_a_new_cluster(self) -> None:
+        """The result is a new cluster, which no machine of the old one can join with its disk."""
         machine, before = self.group.machine, self.group.machine.cluster
         for _ in range(2):
             self.assertIsNone(self.group.apply(GoAlone(1, disk("alone"))))
@@ -147,12 +147,12 @@ class RemovalTest(GrowingTestCase):
         self.assertIsNone(self.group.apply(Join(disk("new"), at(0))))
         self.assertEqual(machine.number_of(disk("new")), 0)
 
-    def test_an_unknown_disk(self) -> None:
+    def test_an_unknown_disk_is_rejected(self) -> None:
         self.assertIn("no such machine", self.refusal(Remove(disk("other"))))
 
 
-class RemoveCallTest(GrowingTestCase):
-    """What a manager answers to operators and to servers."""
+class RemoveRequestTest(GrowingTestCase):
+    """A manager's responses to operators and servers."""
 
     def setUp(self) -> None:
         self.manager = Manager(Settings(1, (at(0),)), Configuration(frozenset([ME])))
@@ -184,15 +184,15 @@ class RemoveCallTest(GrowingTestCase):
         self.assertEqual(answer[b"_error_description"].decode(), line)
         self.assertEqual(self.register(1)[b"left"], b"2")
 
-    def test_the_last_vote_stays(self) -> None:
+    def test_the_last_voter_cannot_be_removed(self) -> None:
         machine = self.manager.machine
         answer = self.call(codec.REMOVE, disk=machine.slots[0, 0].disk)
         self.assertIn(b"s0.0 has the only vote of its group", answer[b"_error_description"])
         self.assertIn(b"has 16 bytes", self.call(codec.REMOVE, disk="short")[b"_error_description"])
         self.assertEqual(len(machine.slots), 6)
 
-    def test_a_machine_that_died_with_its_new_vote_stops_no_removal(self) -> None:
-        """It could not tell the managers itself that it had got the vote."""
+    def test_a_machine_that_died_after_promotion_blocks_no_removal(self) -> None:
+        """It could not report its own promotion to the managers."""
         for partition in (0, MANAGERS):
             self.manager.apply(Appoint(partition, (1, 2)))
         for number in (1, 2):
@@ -204,7 +204,7 @@ class RemoveCallTest(GrowingTestCase):
         self.register(2, ready=Configuration(voters).encode())
         self.assertNotIn(b"_error_code", self.call(codec.REMOVE, disk=first))
 
-    def test_a_leader_without_standbys_gives_back_a_vote(self) -> None:
+    def test_a_group_without_live_standbys_demotes_a_voter(self) -> None:
         self.manager.apply(Appoint(0, (1, 2)))
         for number in (1, 2):
             self.manager.apply(Register(0, number, disk(f"kv{number}"), (), True))
@@ -219,8 +219,8 @@ class RemoveCallTest(GrowingTestCase):
             self.assertEqual(len(wanted.voters), votes, said)
         self.assertEqual({each.replica for each in wanted.voters}, {0})
 
-    def test_a_leader_that_knows_an_older_state_is_accepted(self) -> None:
-        """It has not learnt yet that the disk of a standby was given up."""
+    def test_a_leader_with_a_stale_report_is_accepted(self) -> None:
+        """It has not yet learnt that a standby's disk was retired."""
         voters = frozenset(Member(number, disk(f"kv{number}")) for number in (1, 2))
         ready = Configuration(voters, frozenset((Member(3, disk("kv3")),)))
         for operation in (Appoint(0, (1, 2)), Join(disk("kv3"), at(3)), Remove(disk("kv2")), Vacate(0, 3)):

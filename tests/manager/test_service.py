@@ -1,4 +1,4 @@
-"""A manager's port: what servers, clients, operators and other managers get, and in which words they are refused."""
+"""A manager's port: responses and error messages for servers, clients, operators and other managers."""
 
 import json
 import os
@@ -21,7 +21,7 @@ from madkv.manager.bootstrap import IntroduceRequest, IntroduceResponse
 from madkv.manager.placement import cluster_id
 from madkv.manager.registrar import new_cluster_advice
 from madkv.manager.service import ManagerFactory
-from madkv.manager.tap import WHO_SECONDS_MAX
+from madkv.manager.tap import PROBE_SECONDS_MAX
 from madkv.manager.tap import Manager as ManagerNode
 from madkv.node.options import Setup
 from madkv.partitions import MANAGERS, PartitionMap
@@ -35,7 +35,7 @@ from madkv.wire.boxes import Box, field, join_blob
 from tools.fixtures.connections import Client
 from tools.fixtures.managers import MANAGERS_OF_THREE, ME, PORTS, SETTINGS, Manager, register_fields
 
-ANEW = "For a new, empty cluster, first remove the directory of each manager; this one has /data/m"
+NEW_CLUSTER_ADVICE = "For a new, empty cluster, first remove the directory of each manager; this one has /data/m"
 ALONE = Settings(1, (("127.0.0.1", 3777), ("127.0.0.1", 3778)))
 
 
@@ -44,7 +44,7 @@ class RegisterTest(SynchronousTestCase):
         self.assertEqual(box.get(b"_error_code"), code, box)
         return box[b"_error_description"].decode()
 
-    def test_a_group_comes_together(self) -> None:
+    def test_a_group_forms_once_all_replicas_register(self) -> None:
         manager = Manager().found()
         for replica in range(3):
             box = manager.register(0, replica)
@@ -65,22 +65,22 @@ class RegisterTest(SynchronousTestCase):
             self.assertNotIn(b"_error", manager.register(0, 1, cluster=manager.machine.cluster))
         self.assertEqual(manager.replica.core.log.last_index, before)
 
-    def test_ports_may_change_once_a_group_has_begun(self) -> None:
+    def test_ports_may_change_once_a_group_has_started(self) -> None:
         manager = Manager().found()
         manager.register_all(0)
         before = manager.replica.core.log.last_index
         for other in ({"p2p_port": 9}, {"peers": "h:3702,h:3700"}, {"api_port": 9}):
             self.assertNotIn(b"_error", manager.register(0, 1, cluster=manager.machine.cluster, **other))
-        self.assertEqual(manager.replica.core.log.last_index, before, "they are of the first start")
+        self.assertEqual(manager.replica.core.log.last_index, before, "only the first start's ports are stored")
 
-    def test_what_does_not_fit(self) -> None:
+    def test_inconsistent_registrations_are_rejected(self) -> None:
         manager = Manager().found()
         manager.register_all(0)
         self.assertNotIn(b"_error", manager.register(1, 0))
         cluster = manager.machine.cluster
         for partition, replica, other, line in (
             (0, 1, {"cluster": "0123456789abcdef"}, "this server's directory belongs to cluster 0123456789abcdef; "
-             f"these managers are those of cluster {cluster}: see its --backer and its --managers"),
+             f"these managers belong to cluster {cluster}: see its --backer and its --managers"),
             (2, 0, {}, "there is no partition 2: the managers' --servers are 6 with --server-rf 3, so partitions go "
              "from 0 to 1"),
             (1, 3, {"peers": "a:1,b:2"}, "there is no replica 3: the managers' --server-rf is 3"),
@@ -93,14 +93,14 @@ class RegisterTest(SynchronousTestCase):
             (1, 1, {"peers": "h:3702,h:3700"}, "s1.1 was started with port 3702 for s1.0 in --peers, s1.0 was "
              "registered with --p2p-port 3710"),
             (0, 1, {"disk": b"x" * 16}, "s0.1 is registered on another disk. If that disk is lost for good: "
-             f"`madkv replace-disk s0.1 --managers …`, then start this again. {ANEW}"),
+             f"`madkv replace-disk s0.1 --managers …`, then start this again. {NEW_CLUSTER_ADVICE}"),
         ):  # fmt: skip
             before = manager.replica.core.log.last_index
             self.assertEqual(self.refused(manager.register(partition, replica, **other)), line)
-            self.assertEqual(manager.replica.core.log.last_index, before, "a refusal is not worth an entry")
+            self.assertEqual(manager.replica.core.log.last_index, before, "a rejection appends no entry")
 
-    def test_managers_that_got_other_addresses_of_servers_before_these_began(self) -> None:
-        """As after the first start of a store that was killed at once: the next one may be at another port."""
+    def test_server_addresses_may_change_before_first_registration(self) -> None:
+        """This happens if a store is killed right after its first start, and restarted on another port."""
         manager = Manager(Settings(1, (("127.0.0.1", 4000),)), Configuration(frozenset((ME,))))
         manager.settings = Settings(1, (("127.0.0.1", 3777),))
         manager.found()
@@ -109,12 +109,12 @@ class RegisterTest(SynchronousTestCase):
         self.assertEqual(manager.registrar.addresses(), {(0, 0): ("127.0.0.1", 4000)})
 
     def mixed_up(self, *order: int) -> Manager:
-        """A cluster whose partition 0 answers in another order than --servers has."""
+        """Return a cluster whose partition 0 responds in a different order than --servers lists."""
         manager = Manager().found()
         manager.answering = {SETTINGS.addresses[0, at]: (0, replica) for at, replica in enumerate(order)}
         return manager
 
-    def test_servers_in_another_order(self) -> None:
+    def test_misordered_servers_are_rejected(self) -> None:
         for order, line in (
             ((0, 2, 1), "the managers' --servers has 127.0.0.1:3778 for s0.1, but s0.2 answers there"),
             ((1, 2, 0), "the managers' --servers has 127.0.0.1:3777 for s0.0, but s0.1 answers there"),
@@ -123,24 +123,24 @@ class RegisterTest(SynchronousTestCase):
             refused = self.refused(manager.register(0, next(at for at, each in enumerate(order) if at != each)))
             self.assertEqual(refused, f"{line}: correct the order of --servers and begin anew")
 
-    def test_the_last_of_those_that_are_mixed_up_finds_it_out(self) -> None:
+    def test_the_last_misordered_server_detects_the_error(self) -> None:
         manager = self.mixed_up(1, 2, 0)
         addresses = list(manager.answering)
-        last = manager.answering.pop(addresses[2])  # s0.0 has not been started yet
+        last = manager.answering.pop(addresses[2])  # s0.0 has not started yet
         self.assertNotIn(b"_error", manager.register(0, 1))
         manager.answering[addresses[2]] = last
         self.assertIn("but s0.1 answers there", self.refused(manager.register(0, 0)))
-        self.assertNotIn(b"_error", manager.register(0, 1), "one that is registered is not asked about again")
+        self.assertNotIn(b"_error", manager.register(0, 1), "a registered server is not probed again")
 
-    def test_what_managers_see_from_behind_nat_refuses_nobody(self) -> None:
-        """One server answers at all addresses, or at another one's alone."""
+    def test_nat_does_not_cause_rejections(self) -> None:
+        """One server responds at every address, or only one responds at another's address."""
         for order in ((0, 0, 0), (1, 1, 1)):
             self.mixed_up(*order).register_all(0)
         manager = self.mixed_up(0, 1, 2)
         manager.answering = {SETTINGS.addresses[0, 0]: (0, 2), SETTINGS.addresses[0, 1]: (7, 7)}
         manager.register_all(0)
 
-    def test_a_disk_that_was_replaced_is_no_reason_to_give_up_the_one_in_its_place(self) -> None:
+    def test_a_replaced_disk_does_not_prompt_retiring_its_replacement(self) -> None:
         manager = Manager().found()
         manager.register_all(0)
         cluster = manager.machine.cluster
@@ -153,16 +153,17 @@ class RegisterTest(SynchronousTestCase):
         self.assertNotIn(b"_error", manager.register(0, 1, disk=b"x" * 16))
         self.assertNotIn(b"_error", manager.register(0, 1, disk=b"x" * 16, cluster=cluster))
 
-    def test_a_server_of_project_2(self) -> None:
+    def test_an_unreplicated_server_registers(self) -> None:
         manager = Manager(ALONE, Configuration(frozenset((ME,)))).found()
         box = manager.register(1, 0, p2p_port=0)
         self.assertEqual(len(Configuration.decode(box[b"first"]).voters), 1)
         self.assertEqual(
             self.refused(manager.register(1, 0, p2p_port=0, disk=b"x" * 16)),
-            f"s1 is registered on another disk, which has all of its data: start it on the directory it had. {ANEW}",
+            "s1 is registered on another disk, which has all of its data: start it on the directory it had. "
+            + NEW_CLUSTER_ADVICE,
         )
 
-    def test_arguments_that_are_none(self) -> None:
+    def test_invalid_arguments_are_rejected(self) -> None:
         manager = Manager().found()
         for name in ("cluster", "partition", "replica", "disk", "api_port", "p2p_port", "peers", "rf"):
             self.assertEqual(
@@ -177,11 +178,11 @@ class RegisterTest(SynchronousTestCase):
             self.refused(manager.register(0, 0, **other), b"INVALID_ARGUMENT")
         self.assertEqual(manager.machine.missing(), ["s0.0", "s0.1", "s0.2", "s1.0", "s1.1", "s1.2"])
         self.assertIn("cluster 'a\\nb';", self.refused(manager.register(0, 0, cluster="a\nb")))
-        # Numbers that no entry could hold.
+        # Numbers too large for a log entry.
         self.assertIn("no partition", self.refused(manager.register(0, 0, partition=2**63 - 1)))
         self.assertIn("no replica", self.refused(manager.register(0, 0, replica=2**63 - 1)))
 
-    def test_the_declared_command_is_this_one(self) -> None:
+    def test_the_amp_declaration_matches_the_handler(self) -> None:
         manager = Manager().found()
         manager.register_all(0)
         values = {
@@ -196,13 +197,13 @@ class RegisterTest(SynchronousTestCase):
         self.assertEqual(Configuration.decode(answer["first"]), manager.machine.first_configurations[0])
 
 
-def test_a_message_names_a_directory_of_any_bytes() -> None:
+def test_a_non_utf8_directory_can_appear_in_a_message() -> None:
     line = new_cluster_advice(Path(os.fsdecode(b"/data/f\xfcr")))
     assert rb"this one has /data/f\xfcr" in codec.answer_error(b"1", Rejected(line))
 
 
 class AddressesTest(SynchronousTestCase):
-    """Where clients look for nodes: the map says it, and follows those that have moved."""
+    """Client addresses: the partition map publishes them, and follows nodes that move."""
 
     new = ("10.0.0.5", 4777)
 
@@ -215,7 +216,7 @@ class AddressesTest(SynchronousTestCase):
         return manager
 
     def moved(self, manager: Manager, nodes: str) -> str:
-        """Move nodes; the refusal, or nothing."""
+        """Move nodes, and return the error message or ""."""
         return manager.client.call(codec.MOVE, field(b"nodes", nodes.encode())).get(b"_error_description", b"").decode()
 
     def map(self, manager: Manager) -> PartitionMap:
@@ -230,13 +231,13 @@ class AddressesTest(SynchronousTestCase):
         self.assertIn("s0.2 answers there", self.moved(manager, "s0.1=10.0.0.5:4777"))
         self.assertEqual(self.map(manager).epoch, 1)
         manager.answering[self.new] = 0, 1
-        for _ in range(2):  # the second time nothing is left to do
+        for _ in range(2):  # the second move is a no-op
             self.assertEqual(self.moved(manager, "s0.1=10.0.0.5:4777"), "")
             self.assertEqual(self.map(manager).epoch, 2)
             self.assertEqual(self.map(manager).replicas[0], [SETTINGS.servers[0], self.new, SETTINGS.servers[2]])
         self.assertEqual(manager.register(0, 1)[b"epoch"], b"2")
 
-    def test_two_that_have_exchanged_their_addresses_move_together(self) -> None:
+    def test_servers_that_swap_addresses_move_together(self) -> None:
         manager = self.manager()
         one, other, *_ = SETTINGS.servers
         manager.answering |= {one: (0, 1), other: (0, 0)}
@@ -252,7 +253,7 @@ class AddressesTest(SynchronousTestCase):
         self.assertEqual(self.moved(manager, "m.1=10.0.0.5:4777"), "")
         self.assertEqual(codec.take_managers(manager.client.call(codec.HELLO, hello)), [self.new])
 
-    def test_what_is_no_move(self) -> None:
+    def test_invalid_moves_are_rejected(self) -> None:
         manager = self.manager()
         for nodes, line in (
             ("s0=10.0.0.5:1", "s0 has 3 replicas: name one of them, such as s0.1"),
@@ -266,14 +267,14 @@ class AddressesTest(SynchronousTestCase):
         self.assertEqual(self.moved(self.manager(1), "s0.1=a:1"), "changing an address needs format level 2")
 
     def restarted(self, level: int) -> Manager:
-        """A cluster whose machines all have new addresses, and managers that were started with these."""
+        """Return a cluster restarted with new addresses for all machines, which the managers have in --servers."""
         manager = self.manager(level)
         elsewhere = tuple(("10.0.0.5", port) for _, port in SETTINGS.servers)
         manager.registrar._settings = attrs.evolve(SETTINGS, servers=elsewhere)
         manager.answering = {address: (at // 3, at % 3) for at, address in enumerate(elsewhere)}
         return manager
 
-    def test_the_map_follows_the_options_to_where_the_servers_are(self) -> None:
+    def test_the_map_follows_new_addresses_in_servers(self) -> None:
         manager = self.restarted(2)
         manager.register_all(0, 1)
         self.assertEqual({host for group in self.map(manager).replicas for host, _ in group}, {"10.0.0.5"})
@@ -284,7 +285,7 @@ class AddressesTest(SynchronousTestCase):
     def test_options_that_are_wrong_or_old_change_nothing(self) -> None:
         manager = self.restarted(2)
         manager.answering |= {address: place for place, address in manager.machine.addresses.items()}
-        manager.register_all(0, 1)  # they are at both addresses
+        manager.register_all(0, 1)  # they respond at both addresses
         manager.answering = {address: place for place, address in manager.machine.addresses.items()}
         manager.register_all(0, 1)
         self.assertEqual(manager.machine.epoch, 1)
@@ -301,7 +302,7 @@ class AddressesTest(SynchronousTestCase):
         manager.register_all(0)
         self.assertEqual(manager.machine.addresses[1, 2], ("10.0.0.5", 3782))
 
-    def test_a_leader_that_clients_do_not_find_hears_who_may_lead(self) -> None:
+    def test_an_unreachable_leader_learns_which_replicas_are_reachable(self) -> None:
         manager = self.manager()
         self.assertNotIn(b"missed", manager.register(0, 1, leads=True))
         del manager.answering[SETTINGS.servers[1]]
@@ -311,36 +312,36 @@ class AddressesTest(SynchronousTestCase):
         manager.answering.clear()
         self.assertEqual(manager.register(0, 1, leads=True)[b"found"], b"")
         manager.answering[SETTINGS.servers[1]] = SLOW
-        self.assertNotIn(b"missed", manager.register(0, 1, leads=True), "it has much to do, and is there")
+        self.assertNotIn(b"missed", manager.register(0, 1, leads=True), "a slow node counts as reachable")
 
 
-class WhoAnswersTest(SynchronousTestCase):
-    def test_a_slow_node_is_not_taken_for_one_that_is_gone(self) -> None:
+class ProbeTest(SynchronousTestCase):
+    def test_a_slow_node_is_not_mistaken_for_a_dead_one(self) -> None:
         reactor = MemoryReactorClock()
         manager = ManagerNode(Setup(MANAGERS, None, 3666), SETTINGS, reactor)
         for error in (TimeoutError(), ConnectionRefusedError()):
-            answer = manager._who_answers(SETTINGS.servers[0])
+            answer = manager._probe(SETTINGS.servers[0])
             reactor.tcpClients[-1][2].clientConnectionFailed(None, Failure(error))
             reactor.advance(0)
             self.assertNotEqual(self.successResultOf(answer), SLOW)
-        answer = manager._who_answers(SETTINGS.servers[0])
+        answer = manager._probe(SETTINGS.servers[0])
         protocol: Any = reactor.tcpClients[-1][2].buildProtocol(None)
         protocol.makeConnection(StringTransport())
         reactor.advance(0)
         self.assertNoResult(answer)
-        reactor.pump([WHO_SECONDS_MAX, 0.1])
+        reactor.pump([PROBE_SECONDS_MAX, 0.1])
         protocol.connectionLost(Failure(ConnectionDone()))
         self.assertEqual(self.successResultOf(answer), SLOW)
         self.assertEqual(reactor.getDelayedCalls(), [])
 
 
-class AskTest(SynchronousTestCase):
-    def test_peers_with_the_ports_for_clients(self) -> None:
+class SendIntroduceTest(SynchronousTestCase):
+    def test_a_client_port_in_peers_is_diagnosed(self) -> None:
         reactor = MemoryReactorClock()
         peers = {1: ("127.0.0.1", 3667), 2: ("127.0.0.1", 3668)}
         manager = ManagerNode(Setup(MANAGERS, 0, 3666, 3606, peers), SETTINGS, reactor)
         reactor.listenTCP(3667, ManagerFactory(reactor, b"m.1", dict))
-        asked = manager._ask(1, IntroduceRequest(ME, PORTS, 0, SETTINGS))
+        asked = manager._send_introduce(1, IntroduceRequest(ME, PORTS, 0, SETTINGS))
         pump = ConnectionCompleter(reactor).succeedOnce(greet=False)
         assert pump is not None
         pump.flush()
@@ -348,7 +349,7 @@ class AskTest(SynchronousTestCase):
         self.assertEqual(str(error), "127.0.0.1:3667 is not the p2p port of a manager; see --peers")
 
 
-class OtherCallsTest(SynchronousTestCase):
+class OtherRequestsTest(SynchronousTestCase):
     def call(self, manager: Manager, command: bytes, fields: bytes = b"") -> tuple[bytes, str]:
         box = manager.client.call(command, fields)
         return box.get(b"_error_code", b""), box.get(b"_error_description", b"").decode()
@@ -367,7 +368,7 @@ class OtherCallsTest(SynchronousTestCase):
         code, _ = self.call(manager, codec.HELLO, codec.integer(b"version", 99))
         self.assertEqual(code, b"VERSION_MISMATCH")
 
-    def test_the_map(self) -> None:
+    def test_the_map_is_served_once_all_servers_register(self) -> None:
         manager = Manager()
         self.assertEqual(self.call(manager, codec.GET_MAP), (b"BUSY", "the managers are about to found the cluster"))
         manager.found()
@@ -380,7 +381,7 @@ class OtherCallsTest(SynchronousTestCase):
         self.assertEqual(found, manager.machine.partition_map())
         self.assertEqual(found.replicas[1][2], ("127.0.0.1", 3782))
 
-    def test_before_the_managers_have_found_each_other(self) -> None:
+    def test_requests_are_busy_during_bootstrap(self) -> None:
         manager = Manager()
         manager.factory.registrar = None
         for command, fields in (
@@ -404,11 +405,11 @@ class OtherCallsTest(SynchronousTestCase):
         self.assertFalse(manager.machine.slots[0, 1].is_catching_up)
         self.assertEqual(self.replace(manager, "m.2"), (b"", ""))
 
-    def test_with_tls_some_calls_are_for_operators(self) -> None:
+    def test_with_tls_some_requests_require_an_operator(self) -> None:
         lines: list[str] = []
         manager = Manager().found()
         manager.register_all(0, 1)
-        self.patch(manager.factory.refusals, "say", lambda what, line: lines.append(f"{what}: {line}"))
+        self.patch(manager.factory.refusals, "emit", lambda what, line: lines.append(f"{what}: {line}"))
 
         async def transfer(replica: int) -> int:
             return 7
@@ -441,7 +442,7 @@ class OtherCallsTest(SynchronousTestCase):
         self.assertNotIn(b"_error", operator.call(codec.REPLACE_DISK, field(b"node", b"s0.1")))
         self.assertTrue(manager.machine.slots[0, 1].is_vacant)
 
-    def test_nodes_that_are_none(self) -> None:
+    def test_invalid_node_names_are_rejected(self) -> None:
         manager = Manager().found()
         for node, code in (("x", b"INVALID_ARGUMENT"), ("\udcff", b"INVALID_ARGUMENT"), ("s7.0", b"REFUSED")):
             self.assertEqual(self.replace(manager, node)[0], code)
@@ -459,7 +460,7 @@ class OtherCallsTest(SynchronousTestCase):
         facts = json.loads(join_blob(box, b"status") or b"")
         self.assertEqual((facts["node"], facts["term"]), ("m.0", 1))
 
-    def test_what_is_no_call(self) -> None:
+    def test_unknown_commands_and_non_requests_are_rejected(self) -> None:
         manager = Manager()
         for command in (b"StartTLS", b"Get", codec.INTRODUCE):
             self.assertEqual(self.call(manager, command)[0], b"UNHANDLED")
@@ -468,7 +469,7 @@ class OtherCallsTest(SynchronousTestCase):
 
 
 class FollowerReplica:
-    """One that does not lead."""
+    """A replica that is not the leader."""
 
     def propose(self, operation: Operation, answered: Callback) -> None:
         answered(NotLeader("this replica does not lead its group; leader: 2", 2))
@@ -478,7 +479,7 @@ class FollowerReplica:
 
 
 class SilentReplica:
-    """One that does not come to an answer, and then to this one."""
+    """A replica that withholds its responses until the test releases them."""
 
     def __init__(self) -> None:
         self.waiting: list[Callable[[Any], None]] = []
@@ -502,23 +503,23 @@ class OtherReplicasTest(SynchronousTestCase):
         manager.factory.registrar = manager.registrar_of(replica)
         return manager
 
-    def test_a_follower_says_who_leads(self) -> None:
+    def test_a_follower_redirects_to_the_leader(self) -> None:
         manager = self.manager(FollowerReplica())
         for box in (
             manager.register(0, 1),
-            manager.register(0, 1, disk=b"x" * 16),  # also what it would have to refuse: its state may be old
+            manager.register(0, 1, disk=b"x" * 16),  # even a request that it would reject, since its state may be stale
             manager.client.call(codec.REPLACE_DISK, field(b"node", b"s0.1")),
         ):
             self.assertEqual((box[b"_error_code"], box[b"leader"]), (b"NOT_LEADER", b"2"))
         self.assertIn(b"map", manager.client.call(codec.GET_MAP))
 
-    def test_a_failure_is_one_call_s(self) -> None:
+    def test_a_failure_affects_only_its_own_request(self) -> None:
         manager = self.manager(BrokenReplica())
         self.assertEqual(manager.register(0, 1)[b"_error_code"], b"INTERNAL_ERROR")
         self.assertEqual(len(self.flushLoggedErrors(RuntimeError)), 1)
         self.assertIn(b"map", manager.client.call(codec.GET_MAP))
 
-    def test_calls_in_flight_are_bounded(self) -> None:
+    def test_requests_in_flight_are_bounded(self) -> None:
         replica = SilentReplica()
         manager = self.manager(replica)
         fields = register_fields(SETTINGS, 0, 1)
@@ -531,7 +532,7 @@ class OtherReplicasTest(SynchronousTestCase):
         self.assertEqual(manager.client.transport.producerState, "producing")
         self.assertEqual(len(manager.client.answers()), CALLS_PER_CONNECTION_MAX)
 
-    def test_a_client_that_has_gone_is_no_matter(self) -> None:
+    def test_responding_to_a_disconnected_client_is_harmless(self) -> None:
         replica = SilentReplica()
         manager = self.manager(replica)
         manager.client.send(codec.REGISTER, register_fields(SETTINGS, 0, 1))
@@ -541,7 +542,7 @@ class OtherReplicasTest(SynchronousTestCase):
 
 
 class IntroduceTest(SynchronousTestCase):
-    """What a manager that has a group says to one on an empty directory."""
+    """A running manager's responses to a manager with an empty directory."""
 
     def introduce(self, manager: Manager, member: Member, **other: Any) -> IntroduceResponse | MadKVError:
         registrar, settings = other.get("registrar", manager.registrar), other.get("settings", SETTINGS)
@@ -556,20 +557,20 @@ class IntroduceTest(SynchronousTestCase):
         assert isinstance(error, MadKVError), result
         return error
 
-    def assert_taken(self, answer: IntroduceResponse | MadKVError) -> None:
+    def assert_accepted(self, answer: IntroduceResponse | MadKVError) -> None:
         self.assertEqual(answer, IntroduceResponse(ME, Configuration(frozenset()), MANAGERS_OF_THREE))
 
-    def test_one_of_the_first(self) -> None:
-        """It was away when the others decided; before the founding too."""
+    def test_a_member_of_the_first_configuration_is_accepted(self) -> None:
+        """It was down when the others decided. This also works before Found is applied."""
         manager = Manager()
-        self.assert_taken(self.introduce(manager, Member(2, b"o" * 16)))
-        self.assert_taken(self.introduce(manager.found(), Member(2, b"o" * 16)))
+        self.assert_accepted(self.introduce(manager, Member(2, b"o" * 16)))
+        self.assert_accepted(self.introduce(manager.found(), Member(2, b"o" * 16)))
 
-    def test_another_disk_without_a_vacancy(self) -> None:
+    def test_another_disk_is_rejected_without_a_vacancy(self) -> None:
         manager = Manager()
-        blank = Member(2, b"x" * 16)
-        self.assertEqual(str(self.introduce(manager, blank)), "m.0 is about to found the cluster")
-        refusal = self.introduce(manager.found(), blank)
+        empty = Member(2, b"x" * 16)
+        self.assertEqual(str(self.introduce(manager, empty)), "m.0 is about to found the cluster")
+        refusal = self.introduce(manager.found(), empty)
         self.assertEqual(
             (getattr(refusal, "code", None), str(refusal)),
             (
@@ -579,21 +580,21 @@ class IntroduceTest(SynchronousTestCase):
             ),
         )
 
-    def test_another_disk_for_a_vacancy(self) -> None:
+    def test_another_disk_fills_a_vacancy(self) -> None:
         manager = Manager().found()
         manager.client.call(codec.REPLACE_DISK, field(b"node", b"m.2"))
         follower = manager.registrar_of(FollowerReplica())
-        blank = Member(2, b"x" * 16)
-        self.assertIsInstance(self.introduce(manager, blank, registrar=follower), NotLeader)
+        empty = Member(2, b"x" * 16)
+        self.assertIsInstance(self.introduce(manager, empty, registrar=follower), NotLeader)
         self.assertIn("given up", str(self.introduce(manager, Member(2, b"o" * 16))))
-        self.assert_taken(self.introduce(manager, blank))
+        self.assert_accepted(self.introduce(manager, empty))
         self.assertTrue(manager.machine.slots[MANAGERS, 2].is_catching_up)
-        # From now on every manager knows it, also when it asks again.
-        self.assert_taken(self.introduce(manager, blank, registrar=follower))
+        # From now on any manager accepts its retries.
+        self.assert_accepted(self.introduce(manager, empty, registrar=follower))
         self.assertIsNone(manager.apply(FillManager(2, b"x" * 16, has_vote=True)))
-        self.assert_taken(self.introduce(manager, blank, registrar=follower))
+        self.assert_accepted(self.introduce(manager, empty, registrar=follower))
 
-    def test_what_does_not_fit(self) -> None:
+    def test_conflicting_options_are_rejected(self) -> None:
         manager = Manager().found()
         member = Member(2, b"o" * 16)
         for other, line in (
@@ -603,7 +604,7 @@ class IntroduceTest(SynchronousTestCase):
             self.assertEqual(str(self.introduce(manager, member, **other)), line)
         elsewhere = attrs.evolve(SETTINGS, servers=tuple(("10.0.0.5", port) for _, port in SETTINGS.servers))
         for moved in ({"ports": (1, 9, 3)}, {"settings": elsewhere}):
-            self.assert_taken(self.introduce(manager, member, **moved))
+            self.assert_accepted(self.introduce(manager, member, **moved))
         self.assertEqual(
             str(self.introduce(manager, Member(7, b"o" * 16))), "m.7 is not one of 3 managers: they count from 0"
         )

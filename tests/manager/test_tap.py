@@ -1,4 +1,4 @@
-"""`twistd madkv-manager`: its options, and managers as processes."""
+"""`twistd madkv-manager`: option parsing, and managers as real processes."""
 
 import json
 import os
@@ -44,7 +44,7 @@ def parsed(*arguments: str) -> Any:
     return SimpleNamespace(**options)
 
 
-def test_an_only_manager() -> None:
+def test_options_of_a_sole_manager() -> None:
     given = parsed(*NEEDED)
     setup = given.setup
     assert (setup.node, setup.port, setup.p2p_port, setup.peers) == ("m", 3666, 3666, {})
@@ -52,7 +52,7 @@ def test_an_only_manager() -> None:
     assert setup.backer == Path("d").absolute()
 
 
-def test_one_of_three() -> None:
+def test_options_of_a_replicated_manager() -> None:
     given = parsed(*THREE, "--server-rf", "3", "--man-port", "7")
     assert (given.setup.node, given.setup.port, given.setup.p2p_port) == ("m.1", 7, 5)
     assert given.setup.peers == {0: ("a", 1), 2: ("b", 2)}
@@ -60,7 +60,7 @@ def test_one_of_three() -> None:
 
 
 def test_all_managers_can_have_the_same_peers() -> None:
-    """Each finds itself in the whole list, since the others alone are an even number."""
+    """An odd-sized list must include the manager itself, since its peers are an even number."""
     for replica in range(3):
         setup = parsed(*NEEDED, "--replica", str(replica), "--peers", "a:3666,b:3666,c:3666").setup
         assert (setup.number, setup.port, setup.p2p_port) == (replica, 3666, 3666)
@@ -93,7 +93,7 @@ def test_splits() -> None:
         ([*NEEDED, "--splits", ","], "--splits: a split key has 1 to 511 bytes"),
     ],
 )
-def test_a_mistake_is_one_line(arguments: list[str], line: str) -> None:
+def test_a_usage_error_is_one_line(arguments: list[str], line: str) -> None:
     with pytest.raises(usage.UsageError) as caught:
         parsed(*arguments)
     assert str(caught.value) == line
@@ -111,7 +111,7 @@ def test_every_option_is_documented() -> None:
 
 
 class Cluster:
-    """Managers as processes, each on a directory of its own, and nobody else."""
+    """Manager processes, each with its own directory, and no servers."""
 
     def __init__(self, directory: Path, stack: ExitStack, managers: int = 3, rf: int = 3) -> None:
         self.directory = directory
@@ -148,7 +148,7 @@ class Cluster:
         return ",".join(f"127.0.0.1:{port}" for port in self.ports[: self.count])
 
     def call(self, replica: int, command: bytes, fields: bytes = b"") -> Box:
-        """One call of one manager. Raises the error in its answer, OSError when there is none."""
+        """Send one request to one manager. Raises the response's error, or OSError if there is no response."""
         return ask(f"127.0.0.1:{self.ports[replica]}", command, fields, seconds_max=5)
 
     def status(self, replica: int) -> dict[str, Any]:
@@ -157,7 +157,7 @@ class Cluster:
         return found
 
     def leader(self) -> int:
-        """The one that leads, once the cluster is founded on all that run."""
+        """Return the leader, once every running manager has applied Found."""
 
         def found() -> int | None:
             states = {replica: self.status(replica) for replica, each in self.processes.items() if each.is_running}
@@ -168,7 +168,7 @@ class Cluster:
         return until(found)
 
     def register_all(self) -> None:
-        """As all servers do."""
+        """Register every server."""
         for partition in range(2):
             for replica in range(self.rf):
                 fields = register_fields(self.settings, partition, replica)
@@ -179,8 +179,8 @@ class Cluster:
 
 
 def until(found: Callable[[], Any]) -> Any:
-    """What `found` gives once it gives something, and no error that another try may cure."""
-    ends = time.monotonic() + SECONDS_MAX
+    """Poll `found` until it returns a result, retrying transient errors."""
+    deadline = time.monotonic() + SECONDS_MAX
     while True:
         problem: Exception | None = None
         try:
@@ -189,8 +189,8 @@ def until(found: Callable[[], Any]) -> Any:
                 return result
         except (OSError, MadKVError) as error:
             problem = error
-        assert time.monotonic() < ends, problem
-        time.sleep(0.05)  # between two looks; the deadline is above
+        assert time.monotonic() < deadline, problem
+        time.sleep(0.05)  # poll interval
 
 
 @pytest.fixture
@@ -199,14 +199,14 @@ def stack() -> Iterator[ExitStack]:
         yield stack
 
 
-def test_an_only_manager_keeps_what_it_was_told(tmp_path: Path, stack: ExitStack) -> None:
+def test_a_sole_manager_keeps_its_state_across_a_crash(tmp_path: Path, stack: ExitStack) -> None:
     cluster = Cluster(tmp_path, stack, managers=1, rf=1)
     cluster.start(0)
     cluster.register_all()
     found = PartitionMap.decode(join_blob(cluster.call(0, codec.GET_MAP), b"map") or b"")
     assert found.replicas == [[("127.0.0.1", 3777)], [("127.0.0.1", 3778)]]
     cluster.kill(0)
-    # Another node does not take its directory.
+    # A different node refuses to use its directory.
     process = cluster.start(0, "--replica", "0", "--p2p-port", str(free_ports(1)[0]))
     assert process.wait(SECONDS_MAX) == 1
     assert "belongs to node m of cluster" in process.output
@@ -233,7 +233,7 @@ run()
 """
 
 
-MANAGER_THAT_HANGS_AS_IT_BEGINS = """
+MANAGER_THAT_HANGS_AT_START = """
 import ctypes
 import os
 import sys
@@ -243,7 +243,7 @@ libc, mutex = ctypes.CDLL(None), ctypes.create_string_buffer(64)
 def hanging(fd):
     libc.pthread_mutex_lock(mutex)
     print("the disk hangs", file=sys.__stderr__, flush=True)
-    libc.pthread_mutex_lock(mutex)  # waits for itself, in C, where Python runs no handlers of signals
+    libc.pthread_mutex_lock(mutex)  # deadlocks in C, where Python runs no signal handlers
 os.fsync = hanging
 sys.argv = ["twistd", "-n", "--pidfile=", "madkv-manager", *sys.argv[1:]]
 run()
@@ -252,10 +252,10 @@ run()
 
 @pytest.mark.parametrize(
     ("script", "number"),
-    [(MANAGER_WHOSE_DISK_HANGS, signal.SIGTERM), (MANAGER_THAT_HANGS_AS_IT_BEGINS, signal.SIGINT)],
+    [(MANAGER_WHOSE_DISK_HANGS, signal.SIGTERM), (MANAGER_THAT_HANGS_AT_START, signal.SIGINT)],
 )
-def test_it_ends_whatever_its_disk_does(tmp_path: Path, script: str, number: int) -> None:
-    """A thread that waits for a disk cannot be ended, and must not be waited for, be it the main one."""
+def test_a_manager_exits_even_if_its_disk_hangs(tmp_path: Path, script: str, number: int) -> None:
+    """A thread that is stuck on disk I/O cannot be stopped and must not be joined, even if it is the main thread."""
     port, server = free_ports(2)
     options = ["--man-port", str(port), "--servers", f"127.0.0.1:{server}", "--backer", str(tmp_path / "m")]
     with Process([sys.executable, "-c", script, *options]) as manager:
@@ -264,9 +264,9 @@ def test_it_ends_whatever_its_disk_does(tmp_path: Path, script: str, number: int
         assert manager.wait() == 0
 
 
-def test_three_managers_found_a_cluster(tmp_path: Path, stack: ExitStack, server: Any) -> None:
+def test_three_managers_bootstrap_a_cluster(tmp_path: Path, stack: ExitStack, server: Any) -> None:
     cluster = Cluster(tmp_path, stack)
-    # One comes, goes, and comes back before the last one is there.
+    # One manager starts, crashes and restarts before bootstrap completes.
     cluster.start(0)
     cluster.start(1).wait_for("m.0: found, and its directory is empty, too")
     cluster.kill(1)
@@ -275,19 +275,19 @@ def test_three_managers_found_a_cluster(tmp_path: Path, stack: ExitStack, server
     cluster.register_all()
     names = {cluster.status(replica)["cluster"] for replica in range(3)}
     assert len(names) == 1
-    # An address that is not a manager's is passed over with a line, also when only the managers' leader can answer.
+    # A non-manager address is skipped with a message, even when only the managers' leader can respond.
     done = madkv("replace-disk", "s7.0", "--managers", f"{server.address},{cluster.managers}")
     assert done.returncode == 1
     *others, last = done.stderr.splitlines()
     assert last == "madkv replace-disk: this cluster has no such node"
     assert all(line.startswith(f"trying other nodes: {server.address} is a server") for line in others), others
-    # The leader dies; the others go on.
+    # The leader dies, and the others continue.
     cluster.kill(cluster.leader())
-    found = until(lambda: cluster.call(cluster.leader(), codec.GET_MAP))  # it may have to hear first what it holds
+    found = until(lambda: cluster.call(cluster.leader(), codec.GET_MAP))  # it may have to apply its log first
     assert PartitionMap.decode(join_blob(found, b"map") or b"").cluster in names
 
 
-def test_the_one_that_was_started_last_with_other_settings_ends(tmp_path: Path, stack: ExitStack) -> None:
+def test_the_later_manager_with_different_settings_exits(tmp_path: Path, stack: ExitStack) -> None:
     cluster = Cluster(tmp_path, stack)
     first = cluster.start(0)
     first.wait_for("waiting for it")
@@ -299,7 +299,7 @@ def test_the_one_that_was_started_last_with_other_settings_ends(tmp_path: Path, 
     cluster.start(2)
     cluster.leader()
     assert first.is_running
-    # The settings are the cluster's for good.
+    # The settings are permanent.
     cluster.kill(2)
     again = cluster.start(2, "--splits", "m")
     assert again.wait(SECONDS_MAX) == 1
@@ -309,7 +309,7 @@ def test_the_one_that_was_started_last_with_other_settings_ends(tmp_path: Path, 
     )
 
 
-def test_a_port_in_use(tmp_path: Path, stack: ExitStack) -> None:
+def test_a_port_in_use_is_reported(tmp_path: Path, stack: ExitStack) -> None:
     cluster = Cluster(tmp_path, stack, managers=1, rf=1)
     with socket.socket() as taken:
         taken.bind(("0.0.0.0", 0))
@@ -344,10 +344,10 @@ def test_replacing_needs_a_manager(tmp_path: Path, stack: ExitStack, server: Any
 
 
 @pytest.mark.parametrize("error", [None, Interrupted("the leadership was lost"), InternalError("the manager failed")])
-def test_an_answer_that_is_lost_is_not_asked_for_again(error: MadKVError | None) -> None:
-    """Asked again, the managers might give up the disk that has come by then. An answer may also say that it is lost.
+def test_replace_disk_is_not_retried_after_a_lost_response(error: MadKVError | None) -> None:
+    """A retry could retire the replacement disk. An error response can also mean that the outcome is unknown.
 
-    A manager that leads proposes to give the disk up, and loses the leadership: the next leader may commit that.
+    For example, the leader proposes Vacate and is deposed, and the next leader commits it.
     """
     fields = codec.integer(b"version", codec.PROTOCOL_VERSION) + field(b"boot", b"b")
     fields += field(b"role", b"manager") + field(b"node", b"m") + field(b"cluster", b"c")

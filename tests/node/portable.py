@@ -1,8 +1,8 @@
-"""`twistd` in a process that lacks what only Linux has, and limits open files as macOS does.
+"""Run `twistd` without Linux-only APIs, and with macOS's open-file limits.
 
     python -m tests.node.portable -n madkv-server --listen 127.0.0.1:0
 
-It stands for macOS as far as Linux can: the names are missing from Python's modules before anything else is imported.
+This approximates macOS on Linux by deleting names from Python's modules before anything else is imported.
 """
 
 import fcntl
@@ -33,8 +33,8 @@ MISSING: dict[Any, tuple[str, ...]] = {
 }
 
 
-def leave_out() -> None:
-    """Remove the names, and let this process have files as macOS does."""
+def emulate_macos() -> None:
+    """Delete the Linux-only names, and emulate macOS's open-file limits."""
     for module, names in MISSING.items():
         for name in names:
             if hasattr(module, name):
@@ -57,7 +57,7 @@ def leave_out() -> None:
 
 
 if __name__ == "__main__":
-    leave_out()
+    emulate_macos()
     from twisted.scripts.twistd import run
 
     sys.argv[0] = "twistd"

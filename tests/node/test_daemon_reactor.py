@@ -1,4 +1,4 @@
-"""The reactor of our daemons: what it does in a round, and in which order."""
+"""The daemons' reactor: the work done in one iteration, and its order."""
 
 import re
 import socket
@@ -17,7 +17,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 
 if sys.platform != "linux":
-    pytest.skip("epoll is Linux's", allow_module_level=True)
+    pytest.skip("epoll requires Linux", allow_module_level=True)
 
 from madkv.client.blocking import BlockingClient
 from madkv.node import epoll as daemon_reactor
@@ -29,7 +29,7 @@ SECONDS_MAX = 10.0
 
 @implementer(IReadDescriptor)
 class Reader:
-    """Something with bytes to read, until they are read."""
+    """A descriptor that stays readable until its bytes are consumed."""
 
     def __init__(self, case: "DaemonReactorTest", what: str, error: Exception | None = None) -> None:
         self._socket, self._other = socket.socketpair()
@@ -42,7 +42,7 @@ class Reader:
         case.addCleanup(case.reactor.removeReader, self)
 
     def again(self) -> None:
-        """Have one more byte to read."""
+        """Make one more byte readable."""
         self._other.send(b"x")
 
     def fileno(self) -> int:
@@ -63,7 +63,7 @@ class Reader:
 
 class DaemonReactorTest(SynchronousTestCase):
     def setUp(self) -> None:
-        self.patch(daemon_reactor, "ROUND_SECONDS", SECONDS_MAX)  # also on a busy machine, a round has time for all
+        self.patch(daemon_reactor, "ITERATION_SECONDS", SECONDS_MAX)  # never run out of time, even under load
         self.reactor: Any = DaemonReactor()
         self.done: list[str] = []
         self.addCleanup(self._close)
@@ -74,8 +74,8 @@ class DaemonReactorTest(SynchronousTestCase):
             waker.connectionLost(None)
         self.reactor._poller.close()
 
-    def test_what_is_wanted_soon_comes_after_the_sockets(self) -> None:
-        """So that all that came by them can be done together."""
+    def test_soon_runs_after_socket_events(self) -> None:
+        """This lets it batch everything that arrived on them."""
         self.reactor.soon(lambda: self.done.append("soon"))
         Reader(self, "one")
         Reader(self, "other")
@@ -83,9 +83,9 @@ class DaemonReactorTest(SynchronousTestCase):
         self.assertEqual(sorted(self.done[:2]), ["one", "other"])
         self.assertEqual(self.done[2:], ["soon"])
 
-    def test_timers_have_their_turn_before_all_sockets_had_theirs(self) -> None:
-        """Heartbeats are due however many clients have something to say; and none of these is passed over."""
-        self.patch(daemon_reactor, "ROUND_SECONDS", 0.0)
+    def test_timers_run_between_socket_events_under_load(self) -> None:
+        """Heartbeats must go out however many clients are active, and no client may starve."""
+        self.patch(daemon_reactor, "ITERATION_SECONDS", 0.0)
         readers = [Reader(self, what) for what in "abcd"]
         for number in range(1, 9):
             self.reactor.callLater(0, self.done.append, "timer")
@@ -100,7 +100,7 @@ class DaemonReactorTest(SynchronousTestCase):
         waits: list[float] = []
 
         def poll(seconds: float) -> None:
-            """Cancel the first timer while the reactor waits, and end the second time."""
+            """Cancel the first timer during the first poll, and stop the reactor during the second."""
             waits.append(seconds)
             if first.active():
                 first.cancel()
@@ -116,17 +116,17 @@ class DaemonReactorTest(SynchronousTestCase):
         self.assertEqual([round(seconds, -2) for seconds in waits], [1000, 3000])
         third.cancel()
 
-    def test_other_replicas_wait_for_no_client(self) -> None:
-        self.patch(daemon_reactor, "ROUND_SECONDS", 0.0)
+    def test_peer_connections_have_priority_over_clients(self) -> None:
+        self.patch(daemon_reactor, "ITERATION_SECONDS", 0.0)
         readers = {what: Reader(self, what) for what in "abcd"}
         readers["d"].is_urgent = True
         self.reactor.doIteration(0)
-        self.patch(daemon_reactor, "ROUND_SECONDS", SECONDS_MAX)
+        self.patch(daemon_reactor, "ITERATION_SECONDS", SECONDS_MAX)
         self.reactor.doIteration(0)
         self.assertEqual(self.done, ["a", "b", "d", "c"])
 
-    def test_nobody_waits_for_other_replicas_for_ever(self) -> None:
-        self.patch(daemon_reactor, "ROUND_SECONDS", 0.0)
+    def test_peer_connections_do_not_starve_clients(self) -> None:
+        self.patch(daemon_reactor, "ITERATION_SECONDS", 0.0)
         for what in "ab":
             Reader(self, what)
         urgent = [Reader(self, what) for what in "xy"]
@@ -138,15 +138,15 @@ class DaemonReactorTest(SynchronousTestCase):
                 reader.again()
         self.assertLessEqual({"a", "b"}, set(self.done))
 
-    def test_it_does_not_wait_then(self) -> None:
+    def test_a_pending_soon_call_prevents_blocking(self) -> None:
         self.reactor.soon(lambda: self.done.append("soon"))
         began = time.monotonic()
         self.reactor.doIteration(None)
         self.assertLess(time.monotonic() - began, SECONDS_MAX)
         self.assertEqual(self.done, ["soon"])
 
-    def test_what_is_wanted_meanwhile_is_a_round_later(self) -> None:
-        """Others on this reactor have their turn first."""
+    def test_a_nested_soon_call_runs_in_the_next_iteration(self) -> None:
+        """Other users of the reactor run first."""
 
         def again() -> None:
             self.done.append("once")
@@ -159,7 +159,7 @@ class DaemonReactorTest(SynchronousTestCase):
         self.reactor.doIteration(0)
         self.assertEqual(self.done, ["once", "one", "twice"])
 
-    def test_a_call_that_fails_costs_no_other(self) -> None:
+    def test_a_failing_call_does_not_affect_the_others(self) -> None:
         def fail() -> None:
             raise RuntimeError("on purpose")
 
@@ -169,7 +169,7 @@ class DaemonReactorTest(SynchronousTestCase):
         self.assertEqual(self.done, ["soon"])
         self.assertEqual(len(self.flushLoggedErrors(RuntimeError)), 1)
 
-    def test_a_reader_that_fails_is_let_go_of_alone(self) -> None:
+    def test_only_the_failing_reader_is_disconnected(self) -> None:
         bad, good = Reader(self, "bad", RuntimeError("on purpose")), Reader(self, "good")
         self.reactor.doIteration(0)
         self.assertEqual(sorted(self.done), ["bad", "bad is lost: on purpose", "good"])
@@ -177,7 +177,7 @@ class DaemonReactorTest(SynchronousTestCase):
         self.assertIn(good, self.reactor.getReaders())
         self.assertNotIn(bad, self.reactor.getReaders())
 
-    def test_a_thread_wakes_it(self) -> None:
+    def test_a_call_from_a_thread_wakes_the_reactor(self) -> None:
         thread = threading.Thread(target=self.reactor.callFromThread, args=(self.done.append, "from the thread"))
         self.reactor.callWhenRunning(thread.start)
         self.reactor.startRunning(installSignalHandlers=False)
@@ -189,7 +189,7 @@ class DaemonReactorTest(SynchronousTestCase):
         self.assertLess(time.monotonic() - began, SECONDS_MAX)
         self.assertEqual(self.done, ["from the thread"])
 
-    def test_a_thread_need_not_wake_it_while_it_works(self) -> None:
+    def test_a_running_reactor_is_not_woken(self) -> None:
         def work() -> None:
             thread = threading.Thread(target=self.reactor.callFromThread, args=(self.done.append, "from the thread"))
             thread.start()
@@ -203,7 +203,7 @@ class DaemonReactorTest(SynchronousTestCase):
         self.assertLess(time.monotonic() - began, SECONDS_MAX)
         self.assertEqual(self.done, ["from the thread"])
 
-    def test_its_loop_notices_timers_that_an_event_moves_or_begins(self) -> None:
+    def test_the_loop_notices_timers_that_an_event_resets_or_adds(self) -> None:
         reactor, began = self.reactor, time.monotonic()
 
         def moved() -> None:
@@ -220,12 +220,12 @@ class DaemonReactorTest(SynchronousTestCase):
         self.assertLess(time.monotonic() - began, SECONDS_MAX)
         self.assertEqual(self.done, ["moved", "begun"])
 
-    def test_its_clock_is_the_one_that_nobody_sets(self) -> None:
+    def test_the_clock_is_monotonic(self) -> None:
         self.assertIs(self.reactor.seconds, time.monotonic)
 
 
 def test_a_daemon_without_tls_loads_no_openssl() -> None:
-    """Twisted would load it, where it is installed: a fifth of a daemon's start."""
+    """Twisted would import it if installed, at a fifth of a daemon's start-up time."""
     script = (
         "import sys, madkv.server.tap, madkv.manager.tap; print(*sys.modules);"
         "from madkv.node.reactor import installed_reactor; installed_reactor();"
@@ -238,7 +238,7 @@ def test_a_daemon_without_tls_loads_no_openssl() -> None:
     assert available == "OpenSSL.SSL"
 
 
-def test_every_private_name_of_twisted_is_looked_for() -> None:
+def test_every_private_twisted_name_in_use_is_checked() -> None:
     used = set(re.findall(r"\bself\.(_\w+)", Path(daemon_reactor.__file__).read_text()))
     assert {name for name in used if hasattr(EPollReactor(), name)} == set(daemon_reactor.PRIVATE)
 
@@ -247,7 +247,7 @@ OTHER_TWISTED = """
 import importlib.util, sys
 from pathlib import Path
 
-# As if the name were another one in this release of Twisted.
+# Simulate a Twisted release that has renamed this attribute.
 package, module, name = "twisted.internet", {module!r}, {name!r}
 spec = importlib.util.find_spec(f"{{package}}.{{module}}")
 other = importlib.util.module_from_spec(spec)
@@ -268,7 +268,7 @@ run()
     ("module", "name", "years"),
     [("base", "_newTimedCalls", 0), ("epollreactor", "_selectables", 0), ("base", "_topHandler", 1)],
 )
-def test_a_daemon_serves_with_a_twisted_that_it_does_not_know(module: str, name: str, years: int) -> None:
+def test_a_daemon_falls_back_on_an_unknown_twisted_release(module: str, name: str, years: int) -> None:
     script = OTHER_TWISTED.format(module=module, name=name, years=years)
     with Process([sys.executable, "-c", script]) as server:
         address = server.wait_for(r"serving clients on (\S+)")[1]
@@ -277,4 +277,4 @@ def test_a_daemon_serves_with_a_twisted_that_it_does_not_know(module: str, name:
             assert client.get(b"k") == b"v"
         assert server.stop() == 0
         assert "reactor class: twisted.internet.epollreactor.EPollReactor" in server.output
-        assert "was not made for Twisted" in server.output
+        assert "is not tuned for Twisted" in server.output

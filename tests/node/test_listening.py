@@ -1,4 +1,4 @@
-"""On which addresses the nodes of a cluster listen, and options of a server that have no effect."""
+"""The addresses that nodes listen on, and server options that have no effect."""
 
 import errno
 import os
@@ -31,8 +31,8 @@ reactor: Any = installed
 CLUSTER = ["--managers", "h:1", "--backer", "d"]
 
 
-def reached(port: int) -> list[str]:
-    """On which loopback addresses something listens on a port."""
+def listening_hosts(port: int) -> list[str]:
+    """Return the loopback addresses on which a port accepts connections."""
     found = []
     for host in ("127.0.0.1", "::1"):
         try:
@@ -55,7 +55,7 @@ def test_a_node_listens_everywhere_or_on_one_address(
     words += ["--backer", str(tmp_path / "m"), "--man-port", str(man_port), "--replica=0", "--p2p-port", str(p2p_port)]
     with Process([*words, *bind]) as manager:
         manager.wait_for(rf"m\.0 serves on port {man_port}{where}$")
-        assert reached(man_port) == reached(p2p_port) == hosts
+        assert listening_hosts(man_port) == listening_hosts(p2p_port) == hosts
         said = ask_status(show_address((hosts[0], man_port)))
         assert isinstance(said, dict) and said.get("exposed", False) == is_warned
         assert manager.stop() == 0
@@ -89,14 +89,14 @@ async def test_without_ipv6_a_node_listens_on_ipv4(tmp_path: Path, monkeypatch: 
     monkeypatch.setattr(node.socket, "create_server", refuse)
     try:
         assert [port.getHost().host for port in listening.listen()] == ["0.0.0.0"]
-        assert reached(listening.port) == ["127.0.0.1"]
+        assert listening_hosts(listening.port) == ["127.0.0.1"]
     finally:
         await listening.close()
 
 
 @pytest.fixture
 def warnings() -> Iterator[list[str]]:
-    """What nodes warn of."""
+    """Collect logged warnings."""
     said: list[str] = []
 
     def observe(event: Any) -> None:
@@ -109,7 +109,7 @@ def warnings() -> Iterator[list[str]]:
 
 
 @pytest_twisted.ensureDeferred
-async def test_a_port_that_another_process_has_on_ipv6(tmp_path: Path, warnings: list[str]) -> None:
+async def test_a_port_in_use_on_ipv6_only_warns(tmp_path: Path, warnings: list[str]) -> None:
     listening = Listening(tmp_path)
     with socket.create_server(("::", listening.port), family=socket.AF_INET6):
         try:
@@ -138,7 +138,7 @@ async def test_a_port_that_another_process_has_on_ipv6(tmp_path: Path, warnings:
         ),
     ],
 )
-def test_options_without_effect_are_named(words: list[str], line: str) -> None:
+def test_ignored_options_are_reported(words: list[str], line: str) -> None:
     options = Options()
     options.parseOptions(words)
     assert options["ignored"] == line
@@ -149,7 +149,7 @@ def test_options_without_effect_are_named(words: list[str], line: str) -> None:
     [(Options, CLUSTER), (ManagerOptions, ["--servers", "h:1", "--backer", "d"])],
     ids=["server", "manager"],
 )
-def test_one_address_to_listen_on(options: Any, words: list[str]) -> None:
+def test_bind_requires_an_ip_address(options: Any, words: list[str]) -> None:
     with pytest.raises(usage.UsageError, match="--bind: 'localhost' is not an IP address, such as "):
         options().parseOptions([*words, "--bind", "localhost"])
     parsed = options()
@@ -157,6 +157,6 @@ def test_one_address_to_listen_on(options: Any, words: list[str]) -> None:
     assert parsed["setup"].bind == "::1"
 
 
-def test_a_server_in_memory_has_no_bind() -> None:
+def test_an_in_memory_server_rejects_bind() -> None:
     with pytest.raises(usage.UsageError, match="--bind goes with --managers"):
         Options().parseOptions(["--bind", "::1"])

@@ -1,4 +1,4 @@
-"""What daemons log, by `--log-level` and `--log-format`: real processes, and the form of a line."""
+"""Daemon logging with `--log-level` and `--log-format`: real processes, log rotation and the JSON format."""
 
 import getpass
 import grp
@@ -32,14 +32,14 @@ SECONDS_MAX = 60.0
 
 
 def daemon(*options: str, twistd: tuple[str, ...] = ()) -> list[str]:
-    """A server in memory on a free port, with these options of it and of twistd."""
+    """Return the command for an in-memory server on a free port, with these server and twistd options."""
     command = server_command("--listen", "127.0.0.1:0", *options)
     at = command.index("madkv-server")
     return [*command[:at], *twistd, *command[at:]]
 
 
 def logged(*options: str, twistd: tuple[str, ...] = (), port: int = 0) -> list[str]:
-    """All lines on stdout of a server that is asked to end as soon as it listens."""
+    """Return the stdout lines of a server that is stopped as soon as it listens."""
     with Process(daemon(*options, twistd=twistd)) as server:
         server.wait_for("serving clients on")
         assert server.stop() == 0
@@ -48,7 +48,7 @@ def logged(*options: str, twistd: tuple[str, ...] = (), port: int = 0) -> list[s
 
 
 def accepts(address: str) -> bool:
-    """Whether a process listens there."""
+    """Return whether the address accepts connections."""
     host, port = address.rsplit(":", 1)
     with socket.socket() as connection:
         return connection.connect_ex((host, int(port))) == 0
@@ -62,7 +62,7 @@ def refused(*command: str, environment: dict[str, str] | None = None) -> str:
     return done.stderr + done.stdout
 
 
-def test_json_is_an_object_in_each_line() -> None:
+def test_json_has_one_object_per_line() -> None:
     objects = [json.loads(line) for line in logged("--log-format", "json")]
     for each in objects:
         assert each["level"] == "info" and each["node"] == "s0"
@@ -73,8 +73,8 @@ def test_json_is_an_object_in_each_line() -> None:
     assert objects[-1]["message"] == "Server Shut Down." and "fields" not in objects[-1]
 
 
-def test_the_last_line_is_an_object_too(tmp_path: Path) -> None:
-    """A set-up that does not fit, on stderr as ever; and an exception at the start, in one event."""
+def test_the_exit_message_is_json_too(tmp_path: Path) -> None:
+    """A setup error still goes to stderr, and a start-up exception is logged as one event."""
     with closing(socket.create_server(("127.0.0.1", 0))) as taken:
         address = f"127.0.0.1:{taken.getsockname()[1]}"
         done = subprocess.run(
@@ -93,7 +93,7 @@ def test_the_last_line_is_an_object_too(tmp_path: Path) -> None:
         "import sys\n"
         "if any(word.startswith('madkv-') for word in sys.orig_argv):\n"
         "    from madkv.node import process\n"
-        "    process.Process._take_signals = lambda self: 1 // 0\n"
+        "    process.Process._handle_signals = lambda self: 1 // 0\n"
     )
     lines = refused(*daemon("--log-format", "json"), environment={"PYTHONPATH": f"{tmp_path}:{ROOT}"}).splitlines()
     last = json.loads(lines[-1])
@@ -104,8 +104,8 @@ def test_the_last_line_is_an_object_too(tmp_path: Path) -> None:
     assert "in startService" in last["traceback"] and all(json.loads(line)["node"] == "s0" for line in lines)
 
 
-def test_text_from_a_level_on(tmp_path: Path) -> None:
-    """Into a file, as twistd's own `--logfile` names it."""
+def test_log_level_filters_lower_levels(tmp_path: Path) -> None:
+    """The log goes to the file named by twistd's `--logfile`."""
     log, address = tmp_path / "log", free_address()
     words = ("--listen", address, "--log-level", "warn", "--log-format", "json")
     with Process(daemon(*words, twistd=("--logfile", str(log)))) as server:
@@ -127,7 +127,7 @@ def wait_until_serving(server: Process, log: Path) -> None:
         try:
             if "serving clients on" in log.read_text():
                 return
-        except FileNotFoundError:  # the daemon may still be checking its options
+        except FileNotFoundError:  # the daemon may still be validating its options
             pass
         time.sleep(LOOK_SECONDS)
 
@@ -142,7 +142,7 @@ def move(log: Path) -> None:
 
 
 def logrotate(log: Path) -> None:
-    """As contrib/logrotate has it."""
+    """Rotate with the rules in contrib/logrotate."""
     need("logrotate")
     text = (ROOT / "contrib" / "logrotate" / "madkv").read_text()
     group = grp.getgrgid(os.getgid()).gr_name
@@ -173,7 +173,7 @@ def test_another_program_rotates_the_log(tmp_path: Path, rotate: Any, words: tup
 
 
 def test_a_signal_rotates_the_log(tmp_path: Path) -> None:
-    """As twistd's own log files."""
+    """This matches twistd's own log files."""
     log = tmp_path / "kv.log"
     with Process(daemon(twistd=("--logfile", str(log)))) as server:
         wait_until_serving(server, log)
@@ -209,7 +209,7 @@ def test_rotated_logs_are_numbered(tmp_path: Path) -> None:
     }
 
 
-def test_a_log_goes_on_in_the_old_file_if_there_cannot_be_a_new_one(tmp_path: Path) -> None:
+def test_logging_continues_in_the_old_file_if_reopening_fails(tmp_path: Path) -> None:
     (tmp_path / "logs").mkdir()
     log = LogFile(str(tmp_path / "logs" / "log"))
     (tmp_path / "logs").rename(tmp_path / "moved")
@@ -222,8 +222,8 @@ def test_a_log_goes_on_in_the_old_file_if_there_cannot_be_a_new_one(tmp_path: Pa
     assert contents(tmp_path / "logs") == {"log": "a third\n"}
 
 
-def test_a_cluster_that_is_well_logs_no_warnings(tmp_path: Path) -> None:
-    """From its first start to its end. Then one node is started alone: it has no leader, and logs that."""
+def test_a_healthy_cluster_logs_no_warnings(tmp_path: Path) -> None:
+    """This holds from bootstrap to shutdown. A node that is then started alone warns that it has no leader."""
     with Cluster.local(tmp_path, 1, 3, 1) as cluster:
         assert cluster.terminate(*cluster.shape.nodes())
         logs = [cluster.log(node).read_text() for node in cluster.shape.nodes()]
@@ -236,7 +236,7 @@ def test_a_cluster_that_is_well_logs_no_warnings(tmp_path: Path) -> None:
         )
 
 
-def test_what_is_wrong_is_a_warning(tmp_path: Path) -> None:
+def test_level_warn_shows_warnings_but_not_info(tmp_path: Path) -> None:
     words = (
         "--managers",
         "127.0.0.1:1",
@@ -274,7 +274,9 @@ def _free_port() -> int:
         (("--log-format", "json"), "--log-level and --log-format do not go with twistd's --syslog"),
     ],
 )
-def test_words_that_make_no_sense(options: Any, needed: tuple[str, ...], words: tuple[str, ...], why: str) -> None:
+def test_invalid_log_options_are_rejected(
+    options: Any, needed: tuple[str, ...], words: tuple[str, ...], why: str
+) -> None:
     daemon = options()
     daemon.parent = {"syslog": True}  # as after `twistd --syslog`
     with pytest.raises(SystemExit) as ended:
@@ -283,8 +285,8 @@ def test_words_that_make_no_sense(options: Any, needed: tuple[str, ...], words: 
 
 
 @pytest.mark.parametrize("words", [(), ("--log-format", "json")])
-def test_a_file_that_cannot_be_written(tmp_path: Path, words: tuple[str, ...]) -> None:
-    """Twistd itself would end with a traceback."""
+def test_an_unwritable_log_file_is_a_usage_error(tmp_path: Path, words: tuple[str, ...]) -> None:
+    """twistd itself would exit with a traceback."""
     for twistd, why in (
         ({"nodaemon": True, "logfile": str(tmp_path / "no" / "log")}, "No such file or directory"),
         ({"nodaemon": False, "logfile": str(tmp_path)}, "Is a directory"),
@@ -297,7 +299,7 @@ def test_a_file_that_cannot_be_written(tmp_path: Path, words: tuple[str, ...]) -
         assert ended.value.code == f"madkv-server: {line} (see --help)"
 
 
-def test_a_service_that_another_program_runs_makes_no_log_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_embedded_service_creates_no_log_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     daemon = ServerOptions()
     daemon.parseOptions([])
@@ -305,7 +307,7 @@ def test_a_service_that_another_program_runs_makes_no_log_file(tmp_path: Path, m
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_file_that_can_be_written_is_not_made_yet(tmp_path: Path) -> None:
+def test_option_parsing_leaves_no_log_file(tmp_path: Path) -> None:
     daemon = ServerOptions()
     daemon.parent = {"nodaemon": False, "logfile": str(tmp_path / "log")}
     daemon.parseOptions([])
@@ -313,17 +315,17 @@ def test_a_file_that_can_be_written_is_not_made_yet(tmp_path: Path) -> None:
 
 
 class Events:
-    """A logger whose events are kept."""
+    """A logger that records its events."""
 
     def __init__(self) -> None:
         self.events: list[Any] = []
         self.log = Logger("madkv.here", observer=self.events.append)
 
 
-def test_the_form_of_a_line() -> None:
-    heard = Events()
-    heard.log.warn("no connection to {peer}: {why}", peer="s0.1", why=OSError("gone\nfor good"), port=7, ratio=0.5)
-    (event,) = heard.events
+def test_a_json_line_has_the_documented_fields() -> None:
+    captured = Events()
+    captured.log.warn("no connection to {peer}: {why}", peer="s0.1", why=OSError("gone\nfor good"), port=7, ratio=0.5)
+    (event,) = captured.events
     line = line_of(event, "s0.0")
     assert line.count("\n") == 1 and line.endswith("}\n")
     facts = json.loads(line)
@@ -338,17 +340,17 @@ def test_the_form_of_a_line() -> None:
 
 
 def test_a_failure_has_its_traceback() -> None:
-    heard = Events()
+    captured = Events()
     try:
-        raise RuntimeError("a mistake")
+        raise RuntimeError("a bug")
     except RuntimeError:
-        heard.log.failure("what was not foreseen", Failure())
-    facts = json.loads(line_of(heard.events[0], "m.1"))
-    assert (facts["level"], facts["message"]) == ("critical", "what was not foreseen")
-    assert "RuntimeError: a mistake" in facts["traceback"] and "fields" not in facts
+        captured.log.failure("an unexpected failure", Failure())
+    facts = json.loads(line_of(captured.events[0], "m.1"))
+    assert (facts["level"], facts["message"]) == ("critical", "an unexpected failure")
+    assert "RuntimeError: a bug" in facts["traceback"] and "fields" not in facts
 
 
-def test_an_event_that_cannot_be_formatted_is_a_line_all_the_same() -> None:
+def test_an_unformattable_event_still_produces_a_line() -> None:
     out = StringIO()
     observe = json_observer(out, "s0")
     observe({"log_format": "{nothing.there}", "log_level": LogLevel.info, "nothing": object()})

@@ -1,4 +1,4 @@
-"""What a leading node makes of what its group should be."""
+"""How a leader moves its group towards the target configuration."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -24,7 +24,7 @@ A, B, NEW = (Member(number, bytes([number]) * 16) for number in range(3))
 
 
 class Leading:
-    """A server that leads a group with a learner, as far as the question of its vote goes."""
+    """A leading server with one learner, stubbed down to what promotion needs."""
 
     def __init__(self) -> None:
         self.progress = Progress(next_index=1)
@@ -47,50 +47,50 @@ class Leading:
         self.server._reachability = SimpleNamespace(answered=lambda missed, found: None)
         self.server._registration = SimpleNamespace(hurry=False)
 
-    def look(self, committed: int, matched: int) -> bool:
-        """As each registration does; whether the learner gets its vote now."""
+    def check(self, committed: int, matched: int) -> bool:
+        """Run the check that follows each registration, and return whether the learner was promoted."""
         self.core.commit_index, self.progress.match_index = committed, matched
         self.server._update_group()
         return bool(self.steps)
 
 
-def test_a_learner_that_follows_closely_gets_its_vote_while_calls_keep_coming() -> None:
+def test_a_learner_that_keeps_up_is_promoted_under_load() -> None:
     leading = Leading()
-    assert not leading.look(2000, 1998)
-    assert leading.server._registration.hurry, "one look should follow the other soon"
-    assert leading.look(2300, 2298)
+    assert not leading.check(2000, 1998)
+    assert leading.server._registration.hurry, "the next check should follow soon"
+    assert leading.check(2300, 2298)
     assert leading.steps == [Configuration(frozenset((A, B, NEW)))]
 
 
-def test_one_that_holds_everything_gets_it_at_once() -> None:
-    assert Leading().look(2000, 2000)
+def test_a_learner_with_the_whole_log_is_promoted_immediately() -> None:
+    assert Leading().check(2000, 2000)
 
 
-def test_one_that_falls_behind_does_not() -> None:
+def test_a_learner_that_falls_behind_is_not_promoted() -> None:
     leading = Leading()
-    assert not any(leading.look(1000 * number, 400 * number) for number in range(1, 10))
+    assert not any(leading.check(1000 * number, 400 * number) for number in range(1, 10))
 
 
-def test_one_that_has_been_silent_since_it_caught_up_does_not() -> None:
+def test_a_learner_silent_since_catching_up_is_not_promoted() -> None:
     leading = Leading()
-    assert not leading.look(2000, 1998)
+    assert not leading.check(2000, 1998)
     leading.core.ticks = SILENT_TICKS + 1
-    assert not leading.look(2000, 2000)
+    assert not leading.check(2000, 2000)
     leading.progress.heard_tick = 1
-    assert not leading.look(4000, 2000), "it answers, and lacks too much by now"
-    assert leading.look(4000, 3990)
+    assert not leading.check(4000, 2000), "it responds again, but now lags too far"
+    assert leading.check(4000, 3990)
 
 
-def test_what_another_leadership_knew_does_not_count() -> None:
+def test_catch_up_targets_from_an_earlier_term_are_ignored() -> None:
     leading = Leading()
-    assert not leading.look(2000, 100)
+    assert not leading.check(2000, 100)
     leading.core.term = 2
-    assert not leading.look(5000, 2500)
-    assert leading.look(5100, 5000)
+    assert not leading.check(5000, 2500)
+    assert leading.check(5100, 5000)
 
 
-def test_a_leader_whose_disk_was_given_up_lets_another_one_lead() -> None:
-    """It may have been silent when the operator gave up the disk. The managers do not tell it who has replaced it."""
+def test_a_leader_with_a_retired_disk_transfers_leadership() -> None:
+    """It may have been unreachable when the operator retired its disk. The managers do not name its replacement."""
     server, gave_way = Leading().server, []
     server._is_known = True
     server._host.links = SimpleNamespace(replicas={2, 0})
@@ -104,8 +104,8 @@ def test_a_leader_whose_disk_was_given_up_lets_another_one_lead() -> None:
     assert gave_way == [(0, 2)]
 
 
-def test_a_server_knows_where_its_peers_are_before_it_can_vote(tmp_path: Path) -> None:
-    """Otherwise it could be a voter that finds nobody after a crash, while no manager answers."""
+def test_a_server_persists_peer_addresses_before_it_can_vote(tmp_path: Path) -> None:
+    """Otherwise it could be a voter that cannot find its peers after a crash while no manager is available."""
     server: Any = ClusteredServer(Setup(0, 0, 3777, 3777), [("a", 3666)], Clock())
     server.address_cache = AddressCache(tmp_path)
     server._directory = SimpleNamespace(is_new=True, identity=SimpleNamespace(disk=A.disk))
@@ -118,8 +118,8 @@ def test_a_server_knows_where_its_peers_are_before_it_can_vote(tmp_path: Path) -
     assert stored == [peers]
 
 
-def test_a_manager_changes_nothing_by_a_state_that_it_has_not_caught_up_with() -> None:
-    """What it has seen to, such as a disk that was replaced, may wait to be applied when it comes to lead."""
+def test_a_manager_does_not_reconfigure_from_stale_state() -> None:
+    """A new leader may not yet have applied earlier decisions, such as a disk replacement."""
     read: list[Callable[[object], None]] = []
     steps: list[Configuration] = []
     machine = SimpleNamespace(
@@ -138,7 +138,7 @@ def test_a_manager_changes_nothing_by_a_state_that_it_has_not_caught_up_with() -
     manager._has_warned = True
     machine.settings, machine.addresses = None, {}
     manager.learn = lambda addresses, left: None
-    manager._look()
+    manager._reconcile()
     assert (len(read), steps) == (1, [])
     read[0](NotLeader("another one leads by now"))
     assert steps == []

@@ -1,4 +1,4 @@
-"""Connections from other replicas: who is let in, and what is dropped."""
+"""Incoming peer connections: which are accepted, and which are refused or closed."""
 
 from typing import Any
 
@@ -28,19 +28,19 @@ from tools.fixtures.peers import CLUSTER, LogCase, heartbeat, hello_fields, memb
 
 
 class IncomingTest(LogCase):
-    """What a replica does with those who connect to it."""
+    """The accepting side of a replica's p2p port."""
 
     def setUp(self) -> None:
         super().setUp()
         self.clock = MemoryReactorClock()
         self.received: list[Message] = []
         self.introduced: list[Box] = []
-        self.introduction: Any = field(b"replica", b"0")
+        self.introduce_result: Any = field(b"replica", b"0")
         self.factory = PeerFactory(self.clock, self._introduce)
         addresses: dict[int, Address] = {1: ("127.0.0.1", 1001), 2: ("127.0.0.1", 1002)}
-        self.misfits: list[str] = []
+        self.misconfigurations: list[str] = []
         self.links = PeerLinks(
-            self.clock, CLUSTER, "s0", member(0), 1000, addresses, self.received.append, self.misfits.append
+            self.clock, CLUSTER, "s0", member(0), 1000, addresses, self.received.append, self.misconfigurations.append
         )
         self.factory.attach(self.links)
 
@@ -51,9 +51,9 @@ class IncomingTest(LogCase):
 
     async def _introduce(self, box: Box) -> Any:
         self.introduced.append(box)
-        if isinstance(self.introduction, Exception):
-            raise self.introduction
-        return await self.introduction if isinstance(self.introduction, Deferred) else self.introduction
+        if isinstance(self.introduce_result, Exception):
+            raise self.introduce_result
+        return await self.introduce_result if isinstance(self.introduce_result, Deferred) else self.introduce_result
 
     def connect(self) -> tuple[PeerProtocol, StringTransport]:
         protocol, transport = self.factory.buildProtocol(None), StringTransport()
@@ -61,7 +61,7 @@ class IncomingTest(LogCase):
         return protocol, transport
 
     def ask(self, command: bytes, fields: bytes) -> tuple[StringTransport, Box]:
-        """The answer to one call on a new connection."""
+        """Send one request on a new connection, and return the transport and the response."""
         protocol, transport = self.connect()
         protocol.dataReceived(codec.request(1, command, fields))
         return transport, self.answer_on(transport)
@@ -73,7 +73,7 @@ class IncomingTest(LogCase):
         return answer
 
     def peer(self, replica: int = 1) -> tuple[PeerProtocol, StringTransport]:
-        """A connection after its PeerHello."""
+        """Return a connection that has completed PeerHello."""
         protocol, transport = self.connect()
         protocol.dataReceived(codec.request(1, codec.PEER_HELLO, hello_fields(replica=replica)))
         self.assertEqual(self.answer_on(transport)[b"disk"], b"d" * 16)
@@ -89,9 +89,9 @@ class IncomingTest(LogCase):
         self.assertEqual(self.received, sent)
         self.assertEqual(transport.value(), b"")
         self.clock.advance(UNIDENTIFIED_SECONDS_MAX * 10)
-        self.assertFalse(transport.disconnecting, "silence is no fault")
+        self.assertFalse(transport.disconnecting, "an idle peer is not an error")
 
-    def test_who_is_refused(self) -> None:
+    def test_an_invalid_peer_hello_is_refused_with_a_reason(self) -> None:
         for changed, code, line in (
             ({"cluster": "f" * 16}, Rejected.code, f"s0.0 is of cluster {CLUSTER}, s0.1 of cluster {'f' * 16}"),
             ({"group": "s1"}, Rejected.code, "this is s0.0, but the --peers of s1.1 have its address for s1.0"),
@@ -126,30 +126,30 @@ class IncomingTest(LogCase):
             self.ask(codec.PEER_HELLO, hello_fields(group="s1"))
         self.assertEqual(self.logged("refused a connection"), 2)
 
-    def test_other_ports_are_no_reason_to_refuse(self) -> None:
-        """A peer may have moved, or know that others have."""
+    def test_differing_ports_are_accepted(self) -> None:
+        """A peer may have moved, or may know that others have."""
         for replica in (1, 2):
             _, answer = self.ask(codec.PEER_HELLO, hello_fields(replica=replica, ports="9,9,9"))
             self.assertNotIn(ERROR_CODE, answer)
-        self.assertEqual(self.misfits, [])
+        self.assertEqual(self.misconfigurations, [])
 
-    def test_before_it_is_known_who_this_is(self) -> None:
+    def test_peer_hello_is_busy_until_the_replica_starts(self) -> None:
         self.factory.links = None
         transport, answer = self.ask(codec.PEER_HELLO, hello_fields(cluster="another"))
         self.assertEqual((answer[ERROR_CODE], answer[ERROR_DESCRIPTION]), (Busy.code, b"it is starting"))
         self.assertTrue(transport.disconnecting)
         self.assertEqual(self.lines, [])
 
-    def test_messages_of_others(self) -> None:
+    def test_misaddressed_messages_are_ignored_and_forged_ones_disconnect(self) -> None:
         protocol, transport = self.peer()
         protocol.dataReceived(raft_box(attrs.evolve(heartbeat(1, 0), to=member(0, b"former disk"[:1]))))
-        self.assertFalse(transport.disconnecting, "a message to a disk that was here before is late, and no fault")
+        self.assertFalse(transport.disconnecting, "a late message to a former disk is harmless")
         protocol.dataReceived(raft_box(heartbeat(2, 0)))
         self.assertTrue(transport.disconnecting)
         self.assertEqual(self.logged("has sent a message in the name of 2/"), 1)
         self.assertEqual(self.received, [])
 
-    def test_garbage_ends_its_connection_and_no_other(self) -> None:
+    def test_garbage_closes_only_its_own_connection(self) -> None:
         good, good_transport = self.peer(2)
         for data in (
             field(COMMAND, codec.RAFT) + field(b"message", b"garbage") + b"\0\0",
@@ -171,13 +171,13 @@ class IncomingTest(LogCase):
         self.assertEqual(self.received, [heartbeat(2, 0)])
         self.assertFalse(good_transport.disconnecting)
 
-    def test_a_message_before_peer_hello(self) -> None:
+    def test_a_message_before_peer_hello_closes_the_connection(self) -> None:
         protocol, transport = self.connect()
         protocol.dataReceived(raft_box(heartbeat(1, 0)))
         self.assertTrue(transport.disconnecting)
         self.assertEqual(self.received, [])
 
-    def test_a_client_at_the_wrong_port_is_told(self) -> None:
+    def test_a_client_on_the_p2p_port_gets_an_explanation(self) -> None:
         transport, answer = self.ask(codec.HELLO, codec.integer(b"version", 1))
         self.assertEqual(answer[ERROR_CODE], Rejected.code)
         self.assertIn(b"clients connect to another", answer[ERROR_DESCRIPTION])
@@ -185,7 +185,7 @@ class IncomingTest(LogCase):
         _, answer = self.ask(codec.GET, field(b"key", b"k"))
         self.assertEqual(answer[ERROR_CODE], b"UNHANDLED")
 
-    def test_who_does_not_say_who_it_is(self) -> None:
+    def test_an_unidentified_connection_times_out(self) -> None:
         _, transport = self.connect()
         self.clock.advance(UNIDENTIFIED_SECONDS_MAX - 0.1)
         self.assertFalse(transport.disconnecting)
@@ -193,7 +193,7 @@ class IncomingTest(LogCase):
         self.assertTrue(transport.disconnecting)
 
     def test_a_member_that_connects_again_replaces_its_connection(self) -> None:
-        """The former one may have been lost on the other side alone, and would stay for ever."""
+        """The old one may be half-open, and would otherwise linger forever."""
         first, first_transport = self.peer()
         second, second_transport = self.peer()
         self.assertTrue(first_transport.disconnecting)
@@ -204,8 +204,8 @@ class IncomingTest(LogCase):
         self.peer(2)
         self.assertFalse(second_transport.disconnecting)
 
-    def test_many_disks_of_one_replica(self) -> None:
-        """Each says it is another disk in the same place: what is kept for them has an end, and it is the oldest."""
+    def test_connections_per_replica_number_are_bounded(self) -> None:
+        """Connections from different disks with one replica number are bounded, and the oldest is closed first."""
         transports = []
         for number in range(MEMBER_CONNECTIONS_MAX + 2):
             protocol, transport = self.connect()
@@ -217,24 +217,24 @@ class IncomingTest(LogCase):
         self.assertEqual([each.disconnecting for each in transports], [True] * 2 + [False] * MEMBER_CONNECTIONS_MAX)
         self.assertFalse(other.disconnecting)
 
-    def test_the_oldest_of_too_many_strangers_goes(self) -> None:
-        """Whoever says nothing keeps no replica out, however many of it there are."""
+    def test_the_oldest_unidentified_connection_is_evicted(self) -> None:
+        """No number of silent connections can lock out a replica."""
         _, member_transport = self.peer(2)
-        strangers = [self.connect()[1] for _ in range(UNIDENTIFIED_MAX)]
-        self.assertFalse(any(each.disconnecting for each in strangers))
+        unidentified = [self.connect()[1] for _ in range(UNIDENTIFIED_MAX)]
+        self.assertFalse(any(each.disconnecting for each in unidentified))
         _, transport = self.peer(1)
-        self.assertEqual([each.disconnecting for each in strangers], [True] + [False] * (UNIDENTIFIED_MAX - 1))
+        self.assertEqual([each.disconnecting for each in unidentified], [True] + [False] * (UNIDENTIFIED_MAX - 1))
         more = [self.connect()[1] for _ in range(3 * UNIDENTIFIED_MAX)]
         self.assertEqual(sum(not each.disconnecting for each in more), UNIDENTIFIED_MAX)
         self.assertFalse(transport.disconnecting or member_transport.disconnecting)
         self.assertEqual(self.logged("too many connections have not sent PeerHello"), 1)
 
-    def test_a_stranger_has_no_use_for_a_long_box(self) -> None:
+    def test_an_unidentified_connection_cannot_send_long_boxes(self) -> None:
         protocol, transport = self.connect()
         protocol.dataReceived(raft_box(snapshot_piece(1, 0, b"x" * UNIDENTIFIED_BOX_BYTES_MAX))[:-9])
         self.assertTrue(transport.disconnecting)
 
-    def test_half_a_box_of_a_member_is_not_waited_for(self) -> None:
+    def test_a_partial_box_from_a_member_times_out(self) -> None:
         protocol, transport = self.peer()
         protocol.dataReceived(raft_box(snapshot_piece(1, 0, b"x" * BOX_BYTES_MAX))[:-1])
         self.clock.pump([1.0] * int(BOX_SECONDS_MAX - 1))
@@ -242,7 +242,7 @@ class IncomingTest(LogCase):
         self.clock.advance(1.1)
         self.assertTrue(transport.disconnecting)
 
-    def test_refusals_of_all_kinds_do_not_fill_the_log(self) -> None:
+    def test_distinct_refusals_do_not_flood_the_log(self) -> None:
         for number in range(1000):
             self.ask(codec.PEER_HELLO, hello_fields(group=f"g{number}"))
         self.assertEqual(self.logged("refused a connection"), PEER_REFUSALS_KEPT + 1)
@@ -255,7 +255,7 @@ class IncomingTest(LogCase):
             protocol.connectionLost()
         self.assertEqual(self.logged("closed the connection of"), 1)
 
-    def test_boxes_longer_than_those_of_clients(self) -> None:
+    def test_peers_have_a_larger_box_limit_than_clients(self) -> None:
         piece = snapshot_piece(1, 0, b"x" * BOX_BYTES_MAX)
         protocol, transport = self.peer()
         protocol.dataReceived(raft_box(piece))
@@ -263,14 +263,14 @@ class IncomingTest(LogCase):
         protocol.dataReceived(raft_box(attrs.evolve(piece, data=b"x" * 2 * BOX_BYTES_MAX)))
         self.assertTrue(transport.disconnecting)
 
-    def test_an_introduction(self) -> None:
+    def test_introduce_reaches_its_handler(self) -> None:
         _, answer = self.ask(codec.INTRODUCE, field(b"replica", b"2"))
         self.assertEqual(answer, {b"_answer": b"1", b"replica": b"0"})
         self.assertEqual(self.introduced[0][b"replica"], b"2")
 
-    def test_an_introduction_that_takes_time(self) -> None:
+    def test_introduce_resets_the_handshake_timeout(self) -> None:
         self.factory.links = None
-        self.introduction = later = Deferred()
+        self.introduce_result = later = Deferred()
         protocol, transport = self.connect()
         self.clock.advance(UNIDENTIFIED_SECONDS_MAX - 1)
         protocol.dataReceived(codec.request(1, codec.INTRODUCE, b""))
@@ -279,32 +279,32 @@ class IncomingTest(LogCase):
         later.callback(field(b"replica", b"0"))
         self.assertEqual(self.answer_on(transport)[b"replica"], b"0")
 
-    def test_introductions_on_one_connection_take_turns(self) -> None:
-        self.introduction = first = Deferred()
+    def test_introduce_requests_on_one_connection_are_serialised(self) -> None:
+        self.introduce_result = first = Deferred()
         protocol, transport = self.connect()
         protocol.dataReceived(codec.request(1, codec.INTRODUCE, b"") * 1000)
         self.assertEqual((len(self.introduced), transport.producerState), (1, "paused"))
-        self.introduction = Deferred()
+        self.introduce_result = Deferred()
         first.callback(b"")
         self.assertEqual(len(self.introduced), 2)
         self.assertEqual(self.answer_on(transport), {b"_answer": b"1"})
 
-    def test_introductions_that_fail(self) -> None:
+    def test_introduce_failures_become_error_responses(self) -> None:
         for error in (Rejected("other settings"), Busy("later")):
-            self.introduction = error
+            self.introduce_result = error
             _, answer = self.ask(codec.INTRODUCE, b"")
             self.assertEqual((answer[ERROR_CODE], answer[ERROR_DESCRIPTION]), (error.code, str(error).encode()))
-        self.introduction = ZeroDivisionError()
+        self.introduce_result = ZeroDivisionError()
         _, answer = self.ask(codec.INTRODUCE, b"")
         self.assertEqual(answer[ERROR_CODE], b"INTERNAL_ERROR")
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
 
-    def test_servers_take_no_introductions(self) -> None:
+    def test_servers_do_not_handle_introduce(self) -> None:
         self.factory.introduce = None
         _, answer = self.ask(codec.INTRODUCE, b"")
         self.assertEqual(answer[ERROR_CODE], b"UNHANDLED")
 
-    def test_when_it_ends(self) -> None:
+    def test_shutdown_closes_and_refuses_connections(self) -> None:
         protocol, transport = self.peer()
         self.successResultOf(self.links.stop())
         self.assertTrue(transport.disconnecting)

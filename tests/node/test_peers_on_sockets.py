@@ -1,4 +1,4 @@
-"""Connections between replicas on real sockets, without TLS and with it: order, restarts, peers that do not read."""
+"""The Raft transport on real sockets, with and without TLS: ordering, restarts, and peers that do not read."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -32,17 +32,17 @@ network: Any = reactor
 
 
 class Replicas:
-    """Replicas on real sockets; each keeps what it receives."""
+    """Replicas on real sockets, each recording the messages that it receives."""
 
     certificates: Certificates | None = None
-    """What the connections are made with, if they are TLS."""
+    """The TLS certificates, or None for plain connections."""
 
     def __init__(self, *numbers: int) -> None:
         self.ports = dict(zip(numbers, free_ports(len(numbers)), strict=True))
         self.received: dict[int, list[Message]] = {number: [] for number in numbers}
         self.links: dict[int, PeerLinks] = {}
         self.listening: dict[int, Any] = {}
-        self.misfits: list[str] = []
+        self.misconfigurations: list[str] = []
 
     def start(self, number: int, disk: bytes = b"d") -> None:
         addresses = {other: ("127.0.0.1", port) for other, port in self.ports.items() if other != number}
@@ -56,7 +56,7 @@ class Replicas:
             self.ports[number],
             addresses,
             self.received[number].append,
-            self.misfits.append,
+            self.misconfigurations.append,
             tls,
         )
         peers = PeerFactory(network)
@@ -82,19 +82,19 @@ class Replicas:
             await self.stop(number)
 
     def hold(self, number: int) -> Any:
-        """Have the one that listens to a single other read nothing more; its end of the connection."""
+        """Stop a replica from reading its only incoming connection, and return that connection."""
         (incoming,) = self.links[number].incoming.values()
         incoming.hold()
         return incoming
 
     def outgoing(self, sender: int, to: int) -> Any:
-        """The sender's end of a connection."""
+        """Return the sender's side of a connection."""
         outgoing = self.links[sender]._links[to].protocol
         assert outgoing is not None
         return outgoing
 
     async def connected(self) -> None:
-        """Until messages pass on every connection."""
+        """Wait until messages flow on every connection."""
         for sender in self.links.values():
             for to in self.links.values():
                 if to is not sender:
@@ -103,7 +103,7 @@ class Replicas:
             received.clear()
 
     async def _connected(self, sender: PeerLinks, to: PeerLinks) -> None:
-        """Most of what is sent at first is lost; wait also for the last that is not."""
+        """Send until a message arrives, since early ones are dropped, then wait for the last one sent."""
         message = attrs.evolve(heartbeat(0, 0), sender=sender.member, to=to.member)
         sent = 0
 
@@ -125,11 +125,11 @@ def _with_and_without_tls(request: pytest.FixtureRequest, tmp_path: Path, monkey
 
 
 async def until(holds: Callable[[], bool]) -> None:
-    """Go on when it holds, which takes milliseconds; fail when it has not come about for very long."""
+    """Wait for a condition that should hold within milliseconds, and fail after a generous deadline."""
     deadline = network.seconds() + 30
     while not holds():
         assert network.seconds() < deadline
-        await deferLater(network, 0.001)  # between two looks
+        await deferLater(network, 0.001)  # poll interval
 
 
 def append(sender: int, to: int, payloads: list[bytes]) -> Append:
@@ -147,7 +147,7 @@ def append(sender: int, to: int, payloads: list[bytes]) -> Append:
 
 @pytest_twisted.ensureDeferred
 async def test_three_replicas_send_to_each_other() -> None:
-    """Small messages and the longest ones, on all connections at once, each in its order."""
+    """Small and maximum-size messages flow on all connections concurrently, each in order."""
     async with Replicas(0, 1, 2) as replicas:
         longest = append(
             0,
@@ -176,12 +176,12 @@ async def test_three_replicas_send_to_each_other() -> None:
 
 
 @pytest_twisted.ensureDeferred
-async def test_a_peer_that_is_started_again_is_found_also_on_another_disk() -> None:
+async def test_a_restarted_peer_reconnects_even_with_another_disk() -> None:
     async with Replicas(0, 1) as replicas:
         await replicas.stop(1)
         replicas.start(1, disk=b"x")
         await replicas.connected()
-        replicas.links[0].send([heartbeat(0, 1)])  # to the disk that was there before
+        replicas.links[0].send([heartbeat(0, 1)])  # to the previous disk
         replicas.links[0].send([attrs.evolve(heartbeat(0, 1, 2), to=member(1, b"x"))])
         await until(lambda: bool(replicas.received[1]))
         assert [message.term for message in replicas.received[1]] == [2]
@@ -189,7 +189,7 @@ async def test_a_peer_that_is_started_again_is_found_also_on_another_disk() -> N
 
 @pytest_twisted.ensureDeferred
 async def test_a_peer_that_has_moved_is_found() -> None:
-    """Its certificate has a host name, and not the IP address from which it comes."""
+    """Its certificate lists a host name, and not the IP address that it connects from."""
     async with Replicas(0, 1) as replicas:
         await replicas.stop(1)
         (replicas.ports[1],) = free_ports(1)
@@ -209,7 +209,7 @@ async def test_a_peer_that_does_not_read_costs_a_bounded_number_of_bytes() -> No
         assert PEER_BUFFER_BYTES_MAX < outgoing.unsent_bytes < PEER_BUFFER_BYTES_MAX + 2 * MIB
         waiting = outgoing.unsent_bytes
         links.send([heartbeat(0, 1, 1)])
-        assert outgoing.unsent_bytes == waiting, "beyond the bound nothing is taken, however small"
+        assert outgoing.unsent_bytes == waiting, "beyond the limit even small messages are dropped"
         incoming.release()
         await until(lambda: not outgoing.unsent_bytes)
         links.send([heartbeat(0, 1, 2)])
@@ -220,7 +220,7 @@ async def test_a_peer_that_does_not_read_costs_a_bounded_number_of_bytes() -> No
 
 
 @pytest_twisted.ensureDeferred
-async def test_the_bound_holds_within_one_ready_too() -> None:
+async def test_the_buffer_limit_also_holds_within_one_batch() -> None:
     async with Replicas(0, 1) as replicas:
         replicas.hold(1)
         links, outgoing = replicas.links[0], replicas.outgoing(0, 1)
@@ -229,11 +229,11 @@ async def test_the_bound_holds_within_one_ready_too() -> None:
 
 
 @pytest_twisted.ensureDeferred
-async def test_copies_of_a_piece_of_a_snapshot_do_not_pile_up() -> None:
+async def test_copies_of_a_snapshot_chunk_do_not_pile_up() -> None:
     async with Replicas(0, 1) as replicas:
         incoming, links, outgoing = replicas.hold(1), replicas.links[0], replicas.outgoing(0, 1)
         piece = snapshot_piece(0, 1, b"x" * MIB)
-        while not outgoing.unsent_bytes:  # until the system's buffers are full
+        while not outgoing.unsent_bytes:  # until the kernel's buffers are full
             links.send([piece])
         waiting = outgoing.unsent_bytes
         assert waiting < 2 * MIB
@@ -245,12 +245,12 @@ async def test_copies_of_a_piece_of_a_snapshot_do_not_pile_up() -> None:
 
 @pytest_twisted.ensureDeferred
 async def test_a_peer_that_reads_nothing_for_some_seconds_keeps_its_connection() -> None:
-    """Its process may be stopped, or busy: a new connection would not be answered either."""
+    """The process may be stopped or busy, and would not respond on a new connection either."""
     if Replicas.certificates is not None:
         pytest.skip("TLS has the same sockets, and this takes seconds")
     async with Replicas(0, 1) as replicas:
         incoming, links, outgoing = replicas.hold(1), replicas.links[0], replicas.outgoing(0, 1)
-        while not outgoing.unsent_bytes:  # until the other machine has no room
+        while not outgoing.unsent_bytes:  # until the receive window is full
             links.send([append(0, 1, [b"x" * MIB])])
         await deferLater(network, 2 * PEER_UNACKNOWLEDGED_SECONDS_MAX)
         assert outgoing.open and replicas.outgoing(0, 1) is outgoing
@@ -259,7 +259,7 @@ async def test_a_peer_that_reads_nothing_for_some_seconds_keeps_its_connection()
 
 
 @pytest_twisted.ensureDeferred
-async def test_the_end_does_not_wait_for_a_peer_that_does_not_read() -> None:
+async def test_shutdown_does_not_hang_on_a_peer_that_does_not_read() -> None:
     async with Replicas(0, 1) as replicas:
         replicas.hold(1)
         for _ in range(8):

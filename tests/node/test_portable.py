@@ -1,4 +1,4 @@
-"""Daemons on systems that lack what Linux has, such as macOS."""
+"""Daemons on systems without Linux-only APIs, such as macOS."""
 
 import resource
 import sys
@@ -15,7 +15,7 @@ from tests.processes import Process
 TWISTD = (sys.executable, "-m", "tests.node.portable", "-n", "--pidfile=")
 
 
-def test_a_server_in_memory_without_what_only_linux_has() -> None:
+def test_an_in_memory_server_runs_without_linux_apis() -> None:
     with Process([*TWISTD, "madkv-server", "--listen", "127.0.0.1:0"]) as server:
         server.wait_for("PollReactor")
         server.wait_for(f"{OPEN_FILES_MAX:,} open files allow 9,664 connections of clients")
@@ -27,8 +27,8 @@ def test_a_server_in_memory_without_what_only_linux_has() -> None:
 
 
 @pytest.mark.full
-def test_a_cluster_without_what_only_linux_has(tmp_path: Path) -> None:
-    """One manager and one server, each with its own disk; the server is stopped and started again on it."""
+def test_a_cluster_runs_without_linux_apis(tmp_path: Path) -> None:
+    """One manager and one server, each with its own directory. The server is then restarted."""
     api_port, manager_port = free_ports(2)
     managers = f"127.0.0.1:{manager_port}"
     place = ("--servers", f"127.0.0.1:{api_port}", "--man-port", str(manager_port), "--backer", str(tmp_path / "m"))
@@ -52,10 +52,10 @@ def test_a_cluster_without_what_only_linux_has(tmp_path: Path) -> None:
         (256, 100, 256),
     ],
 )
-def test_a_limit_of_files_that_is_called_infinite(
+def test_the_file_limit_is_raised_under_an_infinite_hard_limit(
     monkeypatch: pytest.MonkeyPatch, soft: int, most: int, allowed: int
 ) -> None:
-    """macOS says so of each process; `most` is what it really accepts."""
+    """macOS reports an infinite hard limit for every process; `most` is the real one."""
     limit = soft, resource.RLIM_INFINITY
 
     def setrlimit(which: int, limits: tuple[int, int]) -> None:

@@ -1,4 +1,4 @@
-"""The units in contrib/systemd: systemd understands them, and what they run understands their arguments."""
+"""The units in contrib/systemd are valid, and the daemons accept their arguments."""
 
 import re
 import shlex
@@ -23,7 +23,7 @@ BOTH = pytest.mark.parametrize(
 
 
 def unit(kind: str) -> str:
-    """The unit's text, with lines that go on joined."""
+    """Return the unit's text with continuation lines joined."""
     return (UNITS / f"madkv-{kind}@.service").read_text().replace("\\\n", " ")
 
 
@@ -36,24 +36,24 @@ def environment(node: str) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("name", ["madkv.service", "madkv-server@.service", "madkv-manager@.service"])
-def test_systemd_understands_them(name: str, tmp_path: Path) -> None:
+def test_systemd_verifies_the_units(name: str, tmp_path: Path) -> None:
     need("systemd-analyze")
     path = tmp_path / name
     path.write_text((UNITS / name).read_text().replace("/opt/madkv/bin", str(TWISTD.parent)))
     done = subprocess.run(["systemd-analyze", "verify", str(path)], capture_output=True, text=True, check=False)
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
-    # It does look: what is wrong shows.
+    # Confirm that the verification can fail.
     path.write_text(path.read_text().replace("KillSignal=SIGTERM", "KillSignal=PLEASE"))
     done = subprocess.run(["systemd-analyze", "verify", str(path)], capture_output=True, text=True, check=False)
     assert "Failed to parse signal name" in done.stderr
 
 
 @BOTH
-def test_what_they_run_takes_its_arguments(kind: str, node: str, options: Any) -> None:
+def test_the_daemons_accept_the_arguments_in_the_units(kind: str, node: str, options: Any) -> None:
     command = settings(kind)["ExecStart"].replace("%i", node)
     values = environment(node)
     used = set(re.findall(r"\$\{?(\w+)\}?", command))
-    assert used == set(values), "each has its value in the example, and no other is there"
+    assert used == set(values), "the example defines exactly the variables in use"
     command = re.sub(r"\$\{(\w+)\}", lambda match: shlex.quote(values[match[1]]), command)
     command = re.sub(r"\$(\w+)", lambda match: values[match[1]], command)
     program, *twistd, name = (words := shlex.split(command))[:4]
@@ -63,8 +63,8 @@ def test_what_they_run_takes_its_arguments(kind: str, node: str, options: Any) -
     assert options["setup"].backer == Path(f"/var/lib/{settings(kind)['StateDirectory'].replace('%i', node)}")
 
 
-def test_the_unit_of_a_machine() -> None:
-    """`madkv start` finds its data, and programs and commands find its certificate there, too."""
+def test_the_machine_unit_matches_madkv_start() -> None:
+    """`madkv start` finds its data directory, where programs and commands also find its certificate."""
     text = (UNITS / "madkv.service").read_text()
     found = dict(re.findall(r"^(\w+)=(.*)$", text, re.M))
     program, command, *words = shlex.split(found["ExecStart"])
@@ -79,7 +79,7 @@ def test_the_unit_of_a_machine() -> None:
 
 
 @BOTH
-def test_they_give_time_to_end_in_good_order(kind: str, node: str, options: Any) -> None:
+def test_the_units_allow_time_for_a_graceful_shutdown(kind: str, node: str, options: Any) -> None:
     found = settings(kind)
     assert found["KillSignal"] == "SIGTERM"
     assert int(found["TimeoutStopSec"]) > STOP_SECONDS_MAX + 1

@@ -1,4 +1,4 @@
-"""A real connection on a reactor of the test's own, so that the system's buffers really fill."""
+"""A real connection on a private reactor, so that the kernel's buffers actually fill."""
 
 import socket
 from typing import Any
@@ -14,7 +14,7 @@ from madkv.rpc.protocol import BoxProtocol
 
 
 class SocketCase(SynchronousTestCase):
-    """Has both ends: the socket for `connect`, and the `peer`."""
+    """A test case with both sockets of a connection: one for `connect`, and the `peer`."""
 
     def setUp(self) -> None:
         super().setUp()
@@ -29,7 +29,7 @@ class SocketCase(SynchronousTestCase):
         self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 256 * 1024)
 
     def connect(self, protocol: BoxProtocol) -> Any:
-        """Let the protocol have the connection, and return its transport."""
+        """Attach the protocol to the connection, and return its transport."""
         transport = tcp.Server(self.socket, protocol, self.address, None, 0, self.reactor)  # type: ignore[arg-type]
         protocol.makeConnection(transport)
         return transport

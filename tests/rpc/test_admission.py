@@ -1,4 +1,4 @@
-"""Which connections a port takes and lets go of: by number, by what they hold, and by their silence."""
+"""Admission control: connection limits, memory limits and idle timeouts."""
 
 from twisted.internet.address import IPv4Address
 from twisted.internet.task import Clock
@@ -31,16 +31,16 @@ CONNECTIONS_MAX = 10
 BYTES_MAX = 1000 * KIB
 HERE, ELSEWHERE = "192.168.1.1", "192.168.1.2"
 PART = field(b"f", bytes(16 * KIB))
-"""A box may have many of these."""
+"""One field of a long box."""
 
 
-class Taker(BoxProtocol):
-    """Takes whatever box comes."""
+class Sink(BoxProtocol):
+    """A protocol that discards every box."""
 
     calls = 0
 
     @property
-    def has_calls(self) -> bool:
+    def has_requests(self) -> bool:
         return self.calls > 0
 
     def box_received(self, box: Box) -> None:
@@ -52,13 +52,13 @@ def box(size: int = 0) -> bytes:
 
 
 class AdmissionTest(LogCase):
-    """A port with room for ten connections and a thousand KiB."""
+    """A port limited to ten connections and 1,000 KiB."""
 
     def setUp(self) -> None:
         super().setUp()
         self.clock = Clock()
         self.admission = Admission(self.clock, CONNECTIONS_MAX, BYTES_MAX)
-        self.open: list[Taker] = []
+        self.open: list[Sink] = []
 
     def tearDown(self) -> None:
         for protocol in self.open:
@@ -66,22 +66,22 @@ class AdmissionTest(LogCase):
         self.assertEqual((self.admission.count, self.admission.held_bytes), (0, 0))
         self.assertEqual(self.clock.getDelayedCalls(), [])
 
-    def connect(self, host: str = HERE) -> Taker:
-        protocol = Taker(self.clock, self.admission)
+    def connect(self, host: str = HERE) -> Sink:
+        protocol = Sink(self.clock, self.admission)
         protocol.makeConnection(StringTransport(peerAddress=IPv4Address("TCP", host, 54321)))
         self.open.append(protocol)
         return protocol
 
-    def close(self, protocol: Taker) -> None:
+    def close(self, protocol: Sink) -> None:
         if protocol.open:
             protocol.connectionLost()
 
-    def is_closing(self, protocol: Taker) -> bool:
+    def is_closing(self, protocol: Sink) -> bool:
         return bool(protocol.transport.disconnecting)
 
-    # --- Number -----------------------------------------------------------------------------------------------------
+    # --- Connection limit -------------------------------------------------------------------------------------------
 
-    def test_no_more_connections_than_there_is_room_for(self) -> None:
+    def test_connections_beyond_the_limit_are_refused(self) -> None:
         for _ in range(CONNECTIONS_MAX):
             self.assertTrue(self.admission.admits(HERE))
             self.connect()
@@ -89,28 +89,28 @@ class AdmissionTest(LogCase):
         self.close(self.open[3])
         self.assertTrue(self.admission.admits(HERE))
 
-    def test_a_host_that_has_most_gives_way_to_others(self) -> None:
-        """Or whoever took all connections in a few seconds could keep them, by a word an hour."""
+    def test_idle_connections_of_the_top_host_are_evicted_for_other_hosts(self) -> None:
+        """Otherwise a host that took every connection could keep them all by sending a byte an hour."""
         for _ in range(CONNECTIONS_MAX):
             self.connect()
             self.clock.advance(0.1)
         talks, waits, holds = self.open[:3]
         waits.calls = 1
         holds.dataReceived(box()[:-1])
-        self.assertFalse(self.admission.admits(ELSEWHERE), "it takes time to be idle")
+        self.assertFalse(self.admission.admits(ELSEWHERE), "no connection has been idle for long enough")
         self.clock.advance(EVICT_IDLE_SECONDS)
         talks.dataReceived(box())
         for closed in self.open[3:7]:
             self.assertFalse(self.is_closing(closed))
             self.assertTrue(self.admission.admits(ELSEWHERE))
-            self.assertTrue(self.is_closing(closed), "of those that are idle the one that has been so for longest")
+            self.assertTrue(self.is_closing(closed), "the longest idle connection is evicted")
             self.connect(ELSEWHERE)
         self.assertFalse(self.admission.admits(ELSEWHERE), "six here, four there")
         self.assertEqual(sum(map(self.is_closing, self.open)), 4)
         self.assertEqual(self.logged("there are too many, its host has most, and it has been idle for longest"), 1)
 
-    def test_a_host_that_has_most_gives_way_to_itself(self) -> None:
-        """Whoever shares it with somebody who takes all connections, and lost an idle one, gets another."""
+    def test_the_top_host_can_evict_its_own_idle_connection(self) -> None:
+        """A client that shares the top host with a connection hog can reconnect after being evicted."""
         for _ in range(CONNECTIONS_MAX):
             self.connect()
         self.assertFalse(self.admission.admits(HERE))
@@ -118,7 +118,7 @@ class AdmissionTest(LogCase):
         self.assertTrue(self.admission.admits(HERE))
         self.assertEqual([protocol for protocol in self.open if self.is_closing(protocol)], self.open[:1])
 
-    def test_one_that_has_spoken_since_it_was_looked_at_stays(self) -> None:
+    def test_a_connection_active_since_the_last_search_is_not_evicted(self) -> None:
         for _ in range(CONNECTIONS_MAX):
             self.connect()
         self.clock.advance(EVICT_IDLE_SECONDS)
@@ -131,15 +131,15 @@ class AdmissionTest(LogCase):
         self.assertFalse(self.admission.admits(ELSEWHERE))
         self.assertEqual([protocol for protocol in self.open if self.is_closing(protocol)], self.open[:1])
 
-    def test_not_all_connections_are_looked_at_for_each_refusal(self) -> None:
+    def test_a_refusal_does_not_scan_all_connections(self) -> None:
         for _ in range(CONNECTIONS_MAX):
             self.connect()
         self.clock.advance(EVICT_IDLE_SECONDS)
-        looks: list[Taker] = []
-        self.patch(Taker, "has_calls", property(lambda protocol: looks.append(protocol) is None))
+        checks: list[Sink] = []
+        self.patch(Sink, "has_calls", property(lambda protocol: checks.append(protocol) is None))
         for _ in range(1000):
             self.assertFalse(self.admission.admits(ELSEWHERE))
-        self.assertEqual(len(looks), CONNECTIONS_MAX)
+        self.assertEqual(len(checks), CONNECTIONS_MAX)
 
     def test_refusals_are_logged_once_a_second(self) -> None:
         for _ in range(CONNECTIONS_MAX):
@@ -152,7 +152,7 @@ class AdmissionTest(LogCase):
         self.assertEqual(self.logged("refused a connection"), 2)
         self.assertEqual(self.logged("(999 more since the last such line)"), 1)
 
-    def test_closings_are_logged_once_a_second(self) -> None:
+    def test_closed_connections_are_logged_once_a_second(self) -> None:
         for _ in range(1000):
             protocol = self.connect()
             protocol.dataReceived(b"garbage")
@@ -164,26 +164,26 @@ class AdmissionTest(LogCase):
         self.connect().dataReceived(b"\0\0")
         self.assertEqual(self.logged("an empty box (999 more since the last such line)"), 1)
 
-    def test_what_is_said_first_is_logged_and_what_comes_again_is_not(self) -> None:
+    def test_repeated_lines_are_deduplicated(self) -> None:
         lines = DeduplicatedLog(self.clock, Logger(), 3)
         for _ in range(2):
             for number in range(3):
-                lines.say(number, f"line {number} of somebody")
+                lines.emit(number, f"line {number} of somebody")
         self.assertEqual(self.lines, [f"line {number} of somebody" for number in range(3)])
         for number in range(1000):
-            lines.say(number % 9, f"another line {number}")
+            lines.emit(number % 9, f"another line {number}")
         self.assertEqual(self.logged("another line"), 1)
         self.clock.advance(LOG_THROTTLE_SECONDS)
-        lines.say(9, "the last one")
+        lines.emit(9, "the last one")
         self.assertEqual(self.logged("the last one ("), 1)
 
-    # --- Bytes ------------------------------------------------------------------------------------------------------
+    # --- Memory limit -----------------------------------------------------------------------------------------------
 
-    def test_those_that_got_on_with_nothing_for_longest_go_first(self) -> None:
+    def test_the_longest_stalled_connection_is_shed_first(self) -> None:
         first, second, third = (self.connect() for _ in range(3))
         for protocol in (first, second, third):
             protocol.dataReceived(box(300 * KIB)[:-10])
-        first.dataReceived(box(300 * KIB)[-10:] + box(300 * KIB)[:-10])  # It gets on: a box of it was whole.
+        first.dataReceived(box(300 * KIB)[-10:] + box(300 * KIB)[:-10])  # Completing a box counts as progress.
         self.assertGreater(self.admission.held_bytes, 900 * KIB)
         fourth = self.connect()
         fourth.dataReceived(box(200 * KIB)[:-10])
@@ -195,15 +195,15 @@ class AdmissionTest(LogCase):
         third.dataReceived(box(300 * KIB)[-10:])
         self.assertFalse(self.is_closing(third))
 
-    def test_one_that_has_its_boxes_handled_holds_nothing(self) -> None:
+    def test_handled_boxes_hold_no_memory(self) -> None:
         protocol = self.connect()
         protocol.dataReceived(box(300 * KIB)[:-1])
         self.assertGreater(self.admission.held_bytes, 300 * KIB)
         protocol.dataReceived(b"\0" + box() * 10)
         self.assertEqual(self.admission.held_bytes, 0)
 
-    def test_boxes_of_several_reads_that_wait_are_held(self) -> None:
-        """TLS gives what one read of the socket has brought record by record, also to one that reads nothing now."""
+    def test_queued_boxes_from_several_reads_count_as_held(self) -> None:
+        """TLS delivers one socket read record by record, even to a paused protocol."""
         protocol = self.connect()
         protocol.hold()
         for _ in range(4):
@@ -213,8 +213,8 @@ class AdmissionTest(LogCase):
         protocol.release()
         self.assertEqual(self.admission.held_bytes, 0)
 
-    def test_boxes_that_wait_are_held(self) -> None:
-        """Many tiny ones take more memory than their bytes."""
+    def test_queued_boxes_count_with_their_overhead(self) -> None:
+        """Tiny boxes take more memory than their encoded size."""
         protocol = self.connect()
         protocol.hold()
         protocol.dataReceived(box() * 1000)
@@ -222,7 +222,7 @@ class AdmissionTest(LogCase):
         protocol.release()
         self.assertEqual(self.admission.held_bytes, 0)
 
-    def test_long_boxes_on_many_connections_come_in_turns(self) -> None:
+    def test_long_boxes_on_a_few_connections_are_not_paced(self) -> None:
         few = [self.connect() for _ in range(UNTHROTTLED_CONNECTIONS_MAX)]
         for protocol in few:
             for _ in range(3):
@@ -232,7 +232,7 @@ class AdmissionTest(LogCase):
             protocol.dataReceived(b"\0\0")
         self.assertEqual(self.admission.held_bytes, 0)
 
-    def test_those_with_short_boxes_do_not_wait_for_them(self) -> None:
+    def test_pacing_long_boxes_does_not_delay_short_ones(self) -> None:
         many = [self.connect() for _ in range(UNTHROTTLED_CONNECTIONS_MAX + 2)]
         for protocol in many:
             for _ in range(LONG_BOX_BYTES * 2 // len(PART)):
@@ -247,9 +247,9 @@ class AdmissionTest(LogCase):
         self.clock.advance(40 * len(PART) / LONG_BOX_BYTES_PER_SECOND + LONG_BOX_BURST_SECONDS)
         self.assertEqual(late.transport.producerState, "producing")
 
-    # --- Silence ----------------------------------------------------------------------------------------------------
+    # --- Idle timeouts ----------------------------------------------------------------------------------------------
 
-    def test_who_never_says_anything(self) -> None:
+    def test_a_connection_that_never_sends_times_out(self) -> None:
         silent, speaking = self.connect(), self.connect()
         speaking.dataReceived(box())
         self.clock.pump([SWEEP_SECONDS] * int((HANDSHAKE_SECONDS_MAX - 1) // SWEEP_SECONDS))
@@ -259,7 +259,7 @@ class AdmissionTest(LogCase):
         self.assertEqual(self.logged("it has sent nothing for 30 seconds"), 1)
         self.assertFalse(self.is_closing(speaking))
 
-    def test_who_says_nothing_any_more(self) -> None:
+    def test_an_idle_connection_times_out(self) -> None:
         silent, speaking = self.connect(), self.connect()
         silent.dataReceived(box())
         for _ in range(int(IDLE_SECONDS_MAX // SWEEP_SECONDS)):
@@ -270,13 +270,13 @@ class AdmissionTest(LogCase):
         self.assertTrue(self.is_closing(silent))
         self.assertFalse(self.is_closing(speaking))
 
-    def test_half_a_box_is_not_waited_for(self) -> None:
+    def test_a_partial_box_times_out(self) -> None:
         protocol = self.connect()
         protocol.dataReceived(box(100)[:-1])
         self.clock.pump([1.0] * int(BOX_SECONDS_MAX))
         self.assertTrue(self.is_closing(protocol))
 
-    def test_a_closed_connection_is_not_asked_for_anything_more(self) -> None:
+    def test_an_aborted_connection_tolerates_further_calls(self) -> None:
         protocol = self.connect()
         protocol.hold()
         protocol.dataReceived(box() * 3)
@@ -293,7 +293,7 @@ class UnreadTest(SocketCase, LogCase):
     def setUp(self) -> None:
         super().setUp()
         self.admission = Admission(self.clock, CONNECTIONS_MAX)
-        self.protocol = Taker(self.clock, self.admission)
+        self.protocol = Sink(self.clock, self.admission)
         self.connect(self.protocol)
 
     def close(self) -> None:
@@ -302,7 +302,7 @@ class UnreadTest(SocketCase, LogCase):
             self.protocol.connectionLost()
 
     def read(self) -> None:
-        """What there is, and let more be sent."""
+        """Drain the socket, so that more can be sent."""
         for _ in range(3):
             try:
                 self.peer.recv(256 * KIB)
@@ -311,13 +311,13 @@ class UnreadTest(SocketCase, LogCase):
             self.reactor.doIteration(0)
 
     def sweep(self, seconds: float, *, reading: bool) -> None:
-        self.protocol.dataReceived(box())  # It has something to say all the while.
+        self.protocol.dataReceived(box())  # Avoid the idle timeout.
         for _ in range(int(seconds // SWEEP_SECONDS)):
             if reading:
                 self.read()
             self.clock.advance(SWEEP_SECONDS)
 
-    def test_who_reads_nothing_is_closed_after_a_while(self) -> None:
+    def test_a_client_that_never_reads_times_out(self) -> None:
         self.protocol.send(bytes(UNSENT_BYTES_MAX))
         self.sweep(UNREAD_SECONDS_MAX - SWEEP_SECONDS, reading=False)
         self.assertFalse(self.protocol._is_abandoned)
@@ -325,21 +325,21 @@ class UnreadTest(SocketCase, LogCase):
         self.assertTrue(self.protocol._is_abandoned)
         self.assertEqual(self.logged("it has read none of its answers for 60 seconds"), 1)
 
-    def test_who_reads_slowly_is_not(self) -> None:
+    def test_a_slow_reader_does_not_time_out(self) -> None:
         self.protocol.send(bytes(UNSENT_BYTES_MAX))
         self.sweep(2 * UNREAD_SECONDS_MAX, reading=True)
         self.assertGreater(self.protocol.unsent_bytes, 0)
         self.assertFalse(self.protocol._is_abandoned)
 
-    def test_answers_for_one_that_does_not_read_are_bounded(self) -> None:
-        """They were recorded where calls have a session: whoever asks again is told."""
+    def test_unread_responses_are_bounded(self) -> None:
+        """Dropping them is safe: a session records its outcomes, and a retry returns them."""
         for _ in range(2 * UNSENT_BYTES_MAX // BYTES_MAX):
             self.protocol.send(bytes(BYTES_MAX))
         self.assertTrue(self.protocol._is_abandoned)
         self.assertEqual(self.logged("its unread answers exceed"), 1)
         self.assertLessEqual(self.protocol.unsent_bytes, UNSENT_BYTES_MAX + BYTES_MAX)
 
-    def test_what_it_does_not_read_is_held(self) -> None:
+    def test_unread_responses_count_as_held(self) -> None:
         self.protocol.send(bytes(UNSENT_BYTES_MAX))
         self.assertEqual(self.admission.held_bytes, self.protocol.unsent_bytes)
         self.assertGreater(self.admission.held_bytes, UNSENT_BYTES_MAX // 2)

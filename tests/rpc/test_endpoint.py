@@ -1,4 +1,4 @@
-"""Connecting to addresses and to names, on real sockets."""
+"""Connecting to IP addresses and host names, over real sockets."""
 
 import socket
 from collections.abc import Callable, Iterator
@@ -24,7 +24,7 @@ reactor: Any = installed
 
 
 class Recorder(Protocol):
-    """Fires `lost` when the connection is over."""
+    """A protocol that records its input, and fires `lost` when the connection closes."""
 
     def __init__(self) -> None:
         self.received = b""
@@ -38,7 +38,7 @@ class Recorder(Protocol):
 
 
 class Greeter(Protocol):
-    """Says something, and that is all."""
+    """A protocol that sends a greeting and disconnects."""
 
     def connectionMade(self) -> None:
         assert self.transport is not None
@@ -47,15 +47,15 @@ class Greeter(Protocol):
 
 
 def closed_port(family: socket.AddressFamily, host: str) -> int:
-    """A port on which nobody listens: bound for as long as nobody asks for it again, and not listened on."""
+    """Return a port with no listener, by binding one and releasing it."""
     with socket.socket(family) as bound:
         bound.bind((host, 0))
         port: int = bound.getsockname()[1]
         return port
 
 
-def test_a_peer_that_closes_while_the_connection_is_made() -> None:
-    """Twisted's message would contain a traceback, and log lines contain the message."""
+def test_a_close_during_connect_gives_a_one_line_error() -> None:
+    """Twisted's message would embed a traceback, which would end up in the log."""
     memory = MemoryReactorClock()
     failures: list[Failure] = []
     connect(endpoint_to(("127.0.0.1", 1), memory, 1, 1), Protocol).addErrback(failures.append)
@@ -70,7 +70,7 @@ def test_a_peer_that_closes_while_the_connection_is_made() -> None:
     ("host", "interface"), [("127.0.0.1", "127.0.0.1"), ("::1", "::1"), ("localhost", "127.0.0.1")]
 )
 @pytest_twisted.ensureDeferred
-async def test_a_protocol_is_given_its_connection(host: str, interface: str) -> None:
+async def test_connect_returns_a_connected_protocol(host: str, interface: str) -> None:
     listening = reactor.listenTCP(0, Factory.forProtocol(Greeter), interface=interface)
     try:
         protocol = await connect(endpoint_to((host, listening.getHost().port), reactor, 5), Recorder)
@@ -82,14 +82,14 @@ async def test_a_protocol_is_given_its_connection(host: str, interface: str) -> 
 
 @pytest.mark.parametrize(("family", "host"), [(socket.AF_INET, "127.0.0.1"), (socket.AF_INET6, "::1")])
 @pytest_twisted.ensureDeferred
-async def test_where_nobody_listens_it_fails(family: socket.AddressFamily, host: str) -> None:
+async def test_a_closed_port_refuses_the_connection(family: socket.AddressFamily, host: str) -> None:
     with pytest.raises(Refused):
         await connect(endpoint_to((host, closed_port(family, host)), reactor, 5), Recorder)
 
 
 @implementer(IHostnameResolver)
 class Names:
-    """Resolves names from a table, as a hosts file does."""
+    """A resolver backed by a table, like a hosts file."""
 
     def __init__(self, **addresses: list[str]) -> None:
         self._addresses = addresses
@@ -104,7 +104,7 @@ class Names:
 
 @pytest.fixture
 def names() -> Iterator[Callable[..., None]]:
-    """Has the reactor resolve names from a table for the length of a test."""
+    """Install a table-backed resolver for the duration of a test."""
     former = reactor.nameResolver
     yield lambda table: reactor.installNameResolver(Names(**table))
     reactor.installNameResolver(former)
@@ -112,8 +112,8 @@ def names() -> Iterator[Callable[..., None]]:
 
 @pytest.mark.parametrize("name", ["madkv_s0-0", "my--db", "-x-", "ab--cd.example", "bücher.example", "straße"])
 @pytest_twisted.ensureDeferred
-async def test_every_name_that_the_system_resolves_is_connected_to(name: str, names: Callable[..., None]) -> None:
-    """Also those that IDNA 2008 forbids: container networks use them."""
+async def test_any_resolvable_name_is_accepted(name: str, names: Callable[..., None]) -> None:
+    """This includes names that IDNA 2008 forbids, which container networks use."""
     names({name: ["127.0.0.1"]})
     listening = reactor.listenTCP(0, Factory.forProtocol(Greeter), interface="127.0.0.1")
     try:
@@ -139,8 +139,8 @@ async def test_the_addresses_of_a_name_are_tried_in_turn(names: Callable[..., No
 
 
 @pytest_twisted.ensureDeferred
-async def test_the_error_is_that_of_the_first_address(names: Callable[..., None]) -> None:
-    """The system puts those last that it cannot use. Here, this is a broadcast address."""
+async def test_the_first_address_determines_the_error(names: Callable[..., None]) -> None:
+    """The resolver sorts unusable addresses last. A broadcast address stands in for one here."""
     names({"both": ["127.0.0.1", "127.255.255.255"]})
     with pytest.raises(Refused):
         await connect(endpoint_to(("both", closed_port(socket.AF_INET, "127.0.0.1")), reactor, 5, 0.01), Recorder)
@@ -154,8 +154,8 @@ async def test_a_name_that_does_not_exist_fails(names: Callable[..., None]) -> N
 
 
 @pytest_twisted.ensureDeferred
-async def test_nothing_stands_between_a_connection_and_its_protocol() -> None:
-    """What is read goes to the protocol by one call of Python's, and not by two."""
+async def test_the_protocol_is_not_wrapped() -> None:
+    """Received data reaches the protocol in one Python call rather than two."""
     listening = reactor.listenTCP(0, Factory.forProtocol(Greeter), interface="127.0.0.1")
     try:
         protocol = await connect(endpoint_to(("127.0.0.1", listening.getHost().port), reactor, 5), Recorder)
@@ -168,7 +168,7 @@ async def test_nothing_stands_between_a_connection_and_its_protocol() -> None:
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "local_host"])
 @pytest_twisted.ensureDeferred
-async def test_an_attempt_that_is_given_up_leaves_no_connection(host: str, names: Callable[..., None]) -> None:
+async def test_a_cancelled_attempt_leaves_no_connection(host: str, names: Callable[..., None]) -> None:
     made: list[Recorder] = []
 
     def build() -> Recorder:
@@ -181,9 +181,9 @@ async def test_an_attempt_that_is_given_up_leaves_no_connection(host: str, names
         attempt.cancel()
         with pytest.raises(CancelledError):
             await attempt
-        await deferLater(reactor, 0)  # Twisted's own beginning of an attempt, which finds that it is given up
+        await deferLater(reactor, 0)  # let Twisted start the attempt and find it cancelled
         assert all(each.transport is None for each in made)
-        # The attempt may have reached the kernel's queue; whoever takes it from there finds it closed.
+        # The attempt may have reached the accept queue, in which case it must be closed.
         listening.settimeout(1)
         try:
             taken, _ = listening.accept()

@@ -1,4 +1,4 @@
-"""Log lines that are repeated, left out, or raised to warnings."""
+"""Deduplication, escalation and repetition of log lines."""
 
 from typing import Any
 
@@ -21,39 +21,39 @@ class LinesTest(SynchronousTestCase):
         self.events.clear()
         return taken
 
-    def test_trouble_is_a_warning_when_it_lasts(self) -> None:
-        trouble = TransientFailureLog(self.clock, self.log)
+    def test_a_persistent_failure_escalates_to_a_warning(self) -> None:
+        failures = TransientFailureLog(self.clock, self.log)
         for _ in range(int(TRANSIENT_SECONDS_MAX)):
-            trouble.emit("a", "it starts")
+            failures.emit("a", "it starts")
             self.clock.advance(1)
         self.assertEqual(self.take(), [("info", "it starts")])
         for _ in range(3):
-            trouble.emit("a", "it starts")
+            failures.emit("a", "it starts")
             self.clock.advance(1)
         self.assertEqual(self.take(), [("warn", "it starts")])
-        self.assertTrue(trouble.recovered())
-        self.assertFalse(trouble.recovered())
-        trouble.emit("a", "it starts")
+        self.assertTrue(failures.recovered())
+        self.assertFalse(failures.recovered())
+        failures.emit("a", "it starts")
         self.assertEqual(self.take(), [("info", "it starts")])
 
-    def test_trouble_whose_reasons_alternate_is_logged_once(self) -> None:
-        """A refusal may arrive before the end of its connection, or be lost with it."""
-        trouble = TransientFailureLog(self.clock, self.log)
+    def test_alternating_reasons_are_each_logged_once(self) -> None:
+        """A refusal may arrive before its connection closes, or be lost with it."""
+        failures = TransientFailureLog(self.clock, self.log)
         for _ in range(3 * int(TRANSIENT_SECONDS_MAX)):
             for line in ("refused", "lost"):
-                trouble.emit("a", line)
+                failures.emit("a", line)
             self.clock.advance(1)
         self.assertEqual(self.take(), [(level, line) for level in ("info", "warn") for line in ("refused", "lost")])
 
-    def test_what_lasts_is_logged_less_and_less_often(self) -> None:
+    def test_a_repeating_warning_backs_off(self) -> None:
         line = RepeatingWarning(self.clock, self.log, "no leader for {seconds:.0f} s")
-        line.begin()
+        line.start()
         self.clock.advance(4.9)
         self.assertEqual(self.take(), [])
         self.clock.pump([0.1] * 360)
         self.assertEqual(self.take(), [("warn", f"no leader for {seconds} s") for seconds in (5, 10, 20, 40)])
-        line.begin()
+        line.start()
         self.clock.advance(4.9)
-        line.end()
+        line.stop()
         self.clock.advance(100)
         self.assertEqual((self.take(), self.clock.getDelayedCalls()), ([], []))

@@ -1,4 +1,4 @@
-"""One port for several nodes: whose connection it is, and that nothing of it is lost."""
+"""Port multiplexing: each connection reaches the right node, with no bytes lost."""
 
 from typing import Any
 
@@ -21,38 +21,38 @@ CONNECTIONS = 3
 
 
 class Node(Factory):
-    """Keeps what it gets, or refuses each connection."""
+    """A fake node that records its input, or refuses every connection."""
 
     def __init__(self, clock: Clock) -> None:
         self.admission = Admission(clock, CONNECTIONS)
-        self.got: list[bytes] = []
+        self.received: list[bytes] = []
         self.refuses = False
 
     def buildProtocol(self, addr: Any) -> Any:
         if self.refuses or not self.admission.admits(""):
             return None
         connection: Any = Protocol()
-        connection.dataReceived = self.got.append
+        connection.dataReceived = self.received.append
         return connection
 
 
-class DoorTests(SynchronousTestCase):
+class MuxTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.clock = Clock()
         self.nodes = {group: Node(self.clock) for group in (b"s0", b"s1", b"m")}
         self.peers = {group: Node(self.clock) for group in self.nodes}
-        self.door = Mux(self.clock, self.nodes, self.peers)
+        self.mux = Mux(self.clock, self.nodes, self.peers)
 
     def connect(self) -> Any:
         transport: Any = StringTransport()
-        transport.protocol = self.door.buildProtocol(None)
+        transport.protocol = self.mux.buildProtocol(None)
         transport.protocol.makeConnection(transport)
         return transport
 
-    def got(self) -> dict[bytes, bytes]:
-        return {group: b"".join(node.got) for group, node in self.nodes.items() if node.got}
+    def received(self) -> dict[bytes, bytes]:
+        return {group: b"".join(node.received) for group, node in self.nodes.items() if node.received}
 
-    def test_the_first_message_says_for_whom_a_connection_is(self) -> None:
+    def test_the_first_message_selects_the_node(self) -> None:
         for command, fields, group in (
             (codec.HELLO, codec.hello_fields("s1"), b"s1"),
             (codec.HELLO, codec.hello_fields("m"), b"m"),
@@ -65,9 +65,9 @@ class DoorTests(SynchronousTestCase):
             self.setUp()
             message = codec.request(1, command, fields)
             self.connect().protocol.dataReceived(message)
-            self.assertEqual(self.got(), {group: message})
+            self.assertEqual(self.received(), {group: message})
 
-    def test_no_byte_is_lost_however_they_arrive(self) -> None:
+    def test_no_bytes_are_lost_under_any_fragmentation(self) -> None:
         hello = codec.request(1, codec.HELLO, codec.hello_fields("s1"))
         sent = hello + GET + GET[:5]
         for size in (1, 7, len(hello), len(hello) + 3, len(sent)):
@@ -75,50 +75,50 @@ class DoorTests(SynchronousTestCase):
             transport = self.connect()
             for at in range(0, len(sent), size):
                 transport.protocol.dataReceived(sent[at : at + size])
-            self.assertEqual(self.got(), {b"s1": sent})
-            self.assertEqual(self.door.admission.count, 0)
+            self.assertEqual(self.received(), {b"s1": sent})
+            self.assertEqual(self.mux.admission.count, 0)
 
-    def test_a_long_first_message_does_not_wait_here(self) -> None:
+    def test_a_long_first_message_is_routed_before_it_is_complete(self) -> None:
         put = codec.request(1, codec.PUT, field(b"key", b"k") + blob(b"value", bytes(2 * FIRST_BYTES_MAX)))
         transport = self.connect()
         transport.protocol.dataReceived(put[: FIRST_BYTES_MAX - 1])
-        self.assertEqual(self.got(), {})
+        self.assertEqual(self.received(), {})
         transport.protocol.dataReceived(put[FIRST_BYTES_MAX - 1 : FIRST_BYTES_MAX])
-        self.assertEqual(self.got(), {b"s0": put[:FIRST_BYTES_MAX]})
+        self.assertEqual(self.received(), {b"s0": put[:FIRST_BYTES_MAX]})
 
-    def test_garbage_is_for_the_first_node_to_refuse(self) -> None:
+    def test_garbage_is_routed_to_the_first_node(self) -> None:
         self.connect().protocol.dataReceived(b"GET / HTTP/1.1\r\n")
-        self.assertEqual(self.got(), {b"s0": b"GET / HTTP/1.1\r\n"})
+        self.assertEqual(self.received(), {b"s0": b"GET / HTTP/1.1\r\n"})
 
-    def test_a_node_that_takes_no_more_connections_leaves_those_of_others(self) -> None:
+    def test_one_node_refusing_does_not_affect_the_others(self) -> None:
         self.nodes[b"s0"].refuses = True
         refused = self.connect()
         refused.protocol.dataReceived(HELLO)
         self.assertTrue(refused.disconnected)
         self.connect().protocol.dataReceived(codec.request(1, codec.HELLO, codec.hello_fields("m")))
-        self.assertEqual(list(self.got()), [b"m"])
+        self.assertEqual(list(self.received()), [b"m"])
 
-    def test_all_nodes_share_the_limit_of_connections(self) -> None:
+    def test_all_nodes_share_the_connection_limit(self) -> None:
         self.assertEqual(len({id(node.admission) for node in self.nodes.values()}), 1)
         last = [self.connect() for _ in range(CONNECTIONS)][-1]
         last.protocol.dataReceived(HELLO)
-        self.assertEqual(self.got(), {b"s0": HELLO})
+        self.assertEqual(self.received(), {b"s0": HELLO})
 
-    def test_a_flood_of_clients_keeps_no_replica_out(self) -> None:
+    def test_a_client_flood_does_not_lock_out_replicas(self) -> None:
         for _ in range(CONNECTIONS):
             self.connect()
-        late = [self.connect() for _ in range(UNIDENTIFIED_MAX)]
+        overflow = [self.connect() for _ in range(UNIDENTIFIED_MAX)]
         replica = self.connect()
-        self.assertEqual([each.disconnected for each in late], [True] + [False] * (UNIDENTIFIED_MAX - 1))
+        self.assertEqual([each.disconnected for each in overflow], [True] + [False] * (UNIDENTIFIED_MAX - 1))
         replica.protocol.dataReceived(codec.request(1, codec.PEER_HELLO, hello_fields(group="s1")))
-        self.assertEqual(len(self.peers[b"s1"].got), 1)
+        self.assertEqual(len(self.peers[b"s1"].received), 1)
         self.assertFalse(replica.disconnected)
-        self.assertEqual((self.door.admission.count, len(self.door.late)), (CONNECTIONS, UNIDENTIFIED_MAX - 1))
-        for each in late:
+        self.assertEqual((self.mux.admission.count, len(self.mux.overflow)), (CONNECTIONS, UNIDENTIFIED_MAX - 1))
+        for each in overflow:
             each.protocol.connectionLost()
-        self.assertEqual(len(self.door.late), 0)
+        self.assertEqual(len(self.mux.overflow), 0)
 
-    def test_replicas_are_known_by_their_first_command(self) -> None:
+    def test_peers_are_recognised_by_their_first_command(self) -> None:
         long = codec.fields(settings=bytes(2 * FIRST_BYTES_MAX))
         for command, fields, group in (
             (codec.PEER_HELLO, hello_fields(group="s1", to=0), b"s1"),
@@ -130,13 +130,14 @@ class DoorTests(SynchronousTestCase):
             self.setUp()
             message = codec.request(1, command, fields)
             self.connect().protocol.dataReceived(message[:FIRST_BYTES_MAX])
-            self.assertEqual(self.got(), {})
+            self.assertEqual(self.received(), {})
             self.assertEqual(
-                {of: each.got for of, each in self.peers.items() if each.got}, {group: [message[:FIRST_BYTES_MAX]]}
+                {of: each.received for of, each in self.peers.items() if each.received},
+                {group: [message[:FIRST_BYTES_MAX]]},
             )
 
     def test_silent_connections_are_closed(self) -> None:
-        """Those beyond the limit, too."""
+        """This includes connections beyond the limit."""
         transports = [self.connect() for _ in range(CONNECTIONS + 1)]
         for each in transports:
             each.protocol.dataReceived(HELLO[:5])
@@ -144,4 +145,4 @@ class DoorTests(SynchronousTestCase):
         for each in transports:
             self.assertTrue(each.disconnected)
             each.protocol.connectionLost()
-        self.assertEqual((self.clock.getDelayedCalls(), self.door.late), ([], {}))
+        self.assertEqual((self.clock.getDelayedCalls(), self.mux.overflow), ([], {}))

@@ -1,4 +1,4 @@
-"""The base protocol: bounds on time and memory, backpressure, and writing through to the socket."""
+"""The base protocol: time and memory bounds, backpressure, and direct socket writes."""
 
 import random
 from collections import deque
@@ -36,21 +36,21 @@ def box(number: int, size: int = 0) -> bytes:
 
 
 class Collector(BoxProtocol):
-    """Keeps the boxes that it gets; what it does with one can be replaced."""
+    """A protocol that records the boxes it receives, and calls a replaceable hook for each."""
 
     def __init__(self, clock: Clock, admission: Admission | None = None) -> None:
         super().__init__(clock, admission)
-        self.got: list[int] = []
+        self.received_numbers: list[int] = []
         self.then: Callable[[int], None] = lambda number: None
 
     def box_received(self, box: Box) -> None:
         number = int(box[b"n"])
-        self.got.append(number)
+        self.received_numbers.append(number)
         self.then(number)
 
 
 class BoxProtocolTest(SynchronousTestCase):
-    """The base protocol on a transport that keeps what is written."""
+    """The base protocol on an in-memory transport."""
 
     def setUp(self) -> None:
         self.clock = Clock()
@@ -62,31 +62,31 @@ class BoxProtocolTest(SynchronousTestCase):
         self.protocol.connectionLost()
         self.assertEqual(self.clock.getDelayedCalls(), [])
 
-    def test_boxes_in_any_pieces(self) -> None:
+    def test_boxes_are_parsed_under_any_fragmentation(self) -> None:
         data = box(1) + box(2, 300) + box(3)
         for byte in data:
             self.protocol.dataReceived(bytes([byte]))
-        self.assertEqual(self.protocol.got, [1, 2, 3])
+        self.assertEqual(self.protocol.received_numbers, [1, 2, 3])
         self.assertEqual(self.clock.getDelayedCalls(), [])
 
-    def test_much_at_once_takes_turns_with_others(self) -> None:
-        """Each box takes half a slice: two are handled in a turn, and nothing is read before all are."""
+    def test_a_burst_of_boxes_is_time_sliced(self) -> None:
+        """Each box takes over half a slice, so two are handled per slice. Reading resumes only after the last."""
 
         def take_time(number: int) -> None:
             self.clock.rightNow += SLICE_SECONDS * 0.6
 
         self.protocol.then = take_time
         self.protocol.dataReceived(b"".join(box(number) for number in range(5)) + box(5)[:3])
-        self.assertEqual(self.protocol.got, [0, 1])
+        self.assertEqual(self.protocol.received_numbers, [0, 1])
         self.assertEqual(self.transport.producerState, "paused")
-        self.clock.advance(0)  # the turns that follow are all due by then, by this clock
-        self.assertEqual(self.protocol.got, [0, 1, 2, 3, 4])
+        self.clock.advance(0)  # on this clock, all remaining slices are already due
+        self.assertEqual(self.protocol.received_numbers, [0, 1, 2, 3, 4])
         self.assertEqual(self.transport.producerState, "producing")
         self.protocol.dataReceived(box(5)[3:])
-        self.assertEqual(self.protocol.got[-1], 5)
+        self.assertEqual(self.protocol.received_numbers[-1], 5)
 
-    def test_those_with_much_share_the_time(self) -> None:
-        """With fifty of them, all others would wait for fifty slices."""
+    def test_busy_connections_divide_one_slice(self) -> None:
+        """Otherwise fifty busy connections would make everyone else wait for fifty full slices."""
 
         def take_time(number: int) -> None:
             self.clock.rightNow += SLICE_SECONDS * 0.3
@@ -99,18 +99,18 @@ class BoxProtocolTest(SynchronousTestCase):
             protocols[-1].makeConnection(StringTransport())
         for each in protocols:
             each.dataReceived(b"".join(box(number) for number in range(40)))
-        self.assertEqual([len(each.got) for each in protocols], [4, 2, 2, 1])
+        self.assertEqual([len(each.received_numbers) for each in protocols], [4, 2, 2, 1])
         self.assertEqual(admission.busy, 4)
         protocols.pop().connectionLost()
         self.assertEqual(admission.busy, 3)
         self.clock.advance(0)
-        self.assertEqual([len(each.got) for each in protocols], [40] * 3)
+        self.assertEqual([len(each.received_numbers) for each in protocols], [40] * 3)
         self.assertEqual(admission.busy, 0)
         for each in protocols:
             each.connectionLost()
 
-    def test_who_waits_for_something_else_than_time_takes_none(self) -> None:
-        """Such as for its turn among large calls: it would shorten everybody's slices for as long."""
+    def test_a_held_connection_does_not_count_as_busy(self) -> None:
+        """A throttled connection, for example, would otherwise shorten everyone's slices while it waits."""
         admission: Any = Admission(self.clock, 10)
         waiting = Collector(self.clock, admission)
         waiting.makeConnection(StringTransport())
@@ -122,17 +122,17 @@ class BoxProtocolTest(SynchronousTestCase):
 
         waiting.then = wait
         waiting.dataReceived(b"".join(box(number) for number in range(5)))
-        self.assertEqual((waiting.got, admission.busy), ([0], 1))
+        self.assertEqual((waiting.received_numbers, admission.busy), ([0], 1))
         self.clock.advance(0)
-        self.assertEqual((waiting.got, admission.busy), ([0, 1, 2], 0))
+        self.assertEqual((waiting.received_numbers, admission.busy), ([0, 1, 2], 0))
         waiting.release()
         self.clock.advance(0)
-        self.assertEqual((waiting.got, admission.busy), ([0, 1, 2, 3, 4], 0))
+        self.assertEqual((waiting.received_numbers, admission.busy), ([0, 1, 2, 3, 4], 0))
         waiting.hold()
         waiting.connectionLost()
         self.assertEqual(admission.busy, 0)
 
-    def test_between_turns_the_connection_may_go(self) -> None:
+    def test_a_connection_may_close_between_slices(self) -> None:
         def take_time(number: int) -> None:
             self.clock.rightNow += SLICE_SECONDS * 1.1
 
@@ -140,65 +140,65 @@ class BoxProtocolTest(SynchronousTestCase):
         self.protocol.dataReceived(box(1) + box(2))
         self.protocol.connectionLost()
         self.clock.advance(1)
-        self.assertEqual(self.protocol.got, [1])
+        self.assertEqual(self.protocol.received_numbers, [1])
 
-    def count_looks(self) -> list[int]:
-        """A list that gets a number for each time that what has arrived is parsed."""
-        looks: list[int] = []
+    def count_parses(self) -> list[int]:
+        """Return a list that records the input length of each parse."""
+        parses: list[int] = []
 
         def counted(data: bytes, boxes: deque[Box], bytes_max: int) -> int:
-            looks.append(len(data))
+            parses.append(len(data))
             return parse_boxes(data, boxes, bytes_max)
 
         self.patch(protocol, "parse_boxes", counted)
-        return looks
+        return parses
 
-    def test_a_long_field_is_not_looked_at_for_every_byte(self) -> None:
-        looks = self.count_looks()
+    def test_a_long_field_is_not_parsed_for_every_byte(self) -> None:
+        parses = self.count_parses()
         for byte in box(1, 3000):
             self.protocol.dataReceived(bytes([byte]))
-        self.assertEqual(self.protocol.got, [1])
-        self.assertLess(len(looks), 20)
+        self.assertEqual(self.protocol.received_numbers, [1])
+        self.assertLess(len(parses), 20)
 
     def test_a_long_box_is_not_parsed_for_every_field(self) -> None:
-        looks = self.count_looks()
+        parses = self.count_parses()
         data = box(1, MIB) + box(2)
         for start in range(0, len(data), READ_BYTES):
             self.protocol.dataReceived(data[start : start + READ_BYTES])
-        self.assertEqual(self.protocol.got, [1, 2])
-        self.assertEqual(looks, [READ_BYTES, len(data)])
+        self.assertEqual(self.protocol.received_numbers, [1, 2])
+        self.assertEqual(parses, [READ_BYTES, len(data)])
 
-    def test_a_box_of_many_fields_is_refused_before_it_ends(self) -> None:
+    def test_a_box_with_too_many_fields_is_rejected_early(self) -> None:
         for _ in range(BOX_FIELDS_MAX + 2):
             self.assertFalse(self.transport.disconnecting)
             self.protocol.dataReceived(field(b"n", b""))
         self.assertTrue(self.transport.disconnecting)
 
-    def test_half_a_box_and_silence(self) -> None:
+    def test_a_partial_box_times_out(self) -> None:
         self.protocol.dataReceived(box(1) + box(2)[:-1])
         self.clock.advance(BOX_SECONDS_MAX - 0.1)
         self.assertFalse(self.transport.disconnecting)
         self.clock.advance(0.2)
         self.assertTrue(self.transport.disconnecting)
-        self.assertEqual(self.protocol.got, [1])
+        self.assertEqual(self.protocol.received_numbers, [1])
 
-    def test_trickling_bytes_do_not_prolong_a_box(self) -> None:
+    def test_trickling_bytes_do_not_extend_the_deadline(self) -> None:
         for byte in box(1, 100)[:40]:
             self.protocol.dataReceived(bytes([byte]))
             self.clock.advance(1)
         self.assertTrue(self.transport.disconnecting)
 
-    def test_slow_but_whole_boxes_go_on(self) -> None:
+    def test_each_complete_box_resets_the_deadline(self) -> None:
         halves = [half for number in range(20) for half in (box(number)[:3], box(number)[3:])]
         self.protocol.dataReceived(halves[0])
         for late, early in zip(halves[1::2], [*halves[2::2], b""], strict=True):
             self.clock.advance(BOX_SECONDS_MAX - 1)
             self.protocol.dataReceived(late + early)
-        self.assertEqual(self.protocol.got, list(range(20)))
+        self.assertEqual(self.protocol.received_numbers, list(range(20)))
         self.clock.advance(BOX_SECONDS_MAX * 10)
-        self.assertFalse(self.transport.disconnecting, "nothing is half received, so silence may last")
+        self.assertFalse(self.transport.disconnecting, "without a partial box there is no deadline")
 
-    def test_a_half_box_does_not_age_while_we_do_not_read(self) -> None:
+    def test_the_deadline_does_not_run_while_reading_is_paused(self) -> None:
         self.protocol.dataReceived(box(1)[:5])
         self.protocol.hold()
         self.clock.advance(BOX_SECONDS_MAX * 2)
@@ -217,7 +217,7 @@ class BoxProtocolTest(SynchronousTestCase):
         self.assertLessEqual(sent, BOX_BYTES_MAX + 2 * len(piece))
         self.assertEqual(self.protocol._rest, b"")
 
-    def test_garbage_is_named(self) -> None:
+    def test_foreign_protocols_are_identified_in_the_log(self) -> None:
         for data, word in (
             (b"\x16\x03\x01\x02\x00\x01", "TLS"),
             (b"GET / HTTP/1.1\r\n", "HTTP"),
@@ -242,40 +242,40 @@ class BoxProtocolTest(SynchronousTestCase):
     def test_hold_and_release(self) -> None:
         self.protocol.then = lambda number: self.protocol.hold() if number % 2 == 0 else None
         self.protocol.dataReceived(b"".join(map(box, range(5))))
-        self.assertEqual(self.protocol.got, [0])
+        self.assertEqual(self.protocol.received_numbers, [0])
         self.assertEqual(self.transport.producerState, "paused")
         self.protocol.release()
-        self.assertEqual(self.protocol.got, [0, 1, 2])
+        self.assertEqual(self.protocol.received_numbers, [0, 1, 2])
         self.assertEqual(self.transport.producerState, "paused")
         self.protocol.release()
-        self.assertEqual(self.protocol.got, [0, 1, 2, 3, 4])
+        self.assertEqual(self.protocol.received_numbers, [0, 1, 2, 3, 4])
         self.protocol.release()
         self.assertEqual(self.transport.producerState, "producing")
         self.protocol.release()
         self.assertEqual(self.transport.producerState, "producing")
 
-    def test_a_release_while_handling(self) -> None:
+    def test_release_inside_a_handler_is_safe(self) -> None:
         def then(number: int) -> None:
             self.protocol.hold()
             self.protocol.release()
 
         self.protocol.then = then
         self.protocol.dataReceived(b"".join(map(box, range(5))))
-        self.assertEqual(self.protocol.got, list(range(5)))
+        self.assertEqual(self.protocol.received_numbers, list(range(5)))
         self.assertEqual(self.transport.producerState, "producing")
 
-    def test_who_does_not_read_is_not_read_from(self) -> None:
+    def test_reading_pauses_while_the_peer_does_not_read(self) -> None:
         self.protocol.pauseProducing()
         self.assertEqual(self.transport.producerState, "paused")
         self.protocol.dataReceived(box(1))
-        self.assertEqual(self.protocol.got, [])
+        self.assertEqual(self.protocol.received_numbers, [])
         self.protocol.hold()
         self.protocol.resumeProducing()
-        self.assertEqual((self.protocol.got, self.transport.producerState), ([], "paused"))
+        self.assertEqual((self.protocol.received_numbers, self.transport.producerState), ([], "paused"))
         self.protocol.release()
-        self.assertEqual((self.protocol.got, self.transport.producerState), ([1], "producing"))
+        self.assertEqual((self.protocol.received_numbers, self.transport.producerState), ([1], "producing"))
 
-    def test_answers_leave_together_in_order(self) -> None:
+    def test_responses_are_coalesced_in_order(self) -> None:
         writes: list[int] = []
         write = self.transport.write
         self.transport.write = lambda data: (writes.append(len(data)), write(data))  # type: ignore
@@ -285,7 +285,7 @@ class BoxProtocolTest(SynchronousTestCase):
         self.assertLessEqual(max(writes), FLUSH_BYTES + 2000)
         self.assertLessEqual(len(writes), 3)
 
-    def test_what_is_sent_with_others_waits_for_few_of_them(self) -> None:
+    def test_a_batch_is_flushed_when_full_or_in_the_next_iteration(self) -> None:
         sent = [box(number) for number in range(BATCH_RESPONSES + 2)]
         for data in sent[: BATCH_RESPONSES - 1]:
             self.protocol.send_batched(data)
@@ -298,18 +298,18 @@ class BoxProtocolTest(SynchronousTestCase):
         self.clock.advance(0)
         self.assertEqual(self.transport.value(), b"".join(sent))
 
-    def test_what_is_large_waits_for_no_others(self) -> None:
+    def test_a_large_box_is_not_batched(self) -> None:
         self.protocol.send_batched(box(1, FLUSH_BYTES))
         self.assertEqual(self.transport.value(), box(1, FLUSH_BYTES))
         self.clock.advance(0)
 
-    def test_what_is_sent_at_once_does_not_overtake_the_others(self) -> None:
+    def test_an_immediate_send_does_not_overtake_a_batch(self) -> None:
         self.protocol.send_batched(box(1))
         self.protocol.send(box(2))
         self.clock.advance(0)
         self.assertEqual(self.transport.value(), box(1) + box(2))
 
-    def test_nothing_is_sent_or_handled_when_the_connection_is_gone(self) -> None:
+    def test_nothing_is_sent_or_handled_after_close(self) -> None:
         self.protocol.hold()
         self.protocol.dataReceived(box(1) + box(2)[:3])
         self.protocol.connectionLost()
@@ -317,7 +317,7 @@ class BoxProtocolTest(SynchronousTestCase):
         self.protocol.resumeProducing()
         self.protocol.send(box(3))
         self.protocol.drop("again")
-        self.assertEqual((self.protocol.got, self.transport.value()), ([], b""))
+        self.assertEqual((self.protocol.received_numbers, self.transport.value()), ([], b""))
         self.assertFalse(self.transport.disconnecting)
 
 
@@ -328,8 +328,8 @@ class SocketTest(SocketCase):
         except BlockingIOError:
             return b""
 
-    def test_what_was_not_sent_goes_with_the_connection(self) -> None:
-        """Transport and protocol hold each other: what is in them may stay until the garbage collector comes."""
+    def test_unsent_data_is_freed_on_close(self) -> None:
+        """Transport and protocol form a cycle, so their buffers could otherwise linger until garbage collection."""
         protocol = Collector(self.clock)
         transport = self.connect(protocol)
         protocol.send(bytes(8 * 1024 * 1024))
@@ -338,8 +338,8 @@ class SocketTest(SocketCase):
         held = len(transport.dataBuffer) + sum(map(len, transport._tempDataBuffer))
         self.assertEqual((held, transport._tempDataLen, protocol.unsent_bytes), (0, 0, 0))
 
-    def test_what_was_not_sent_goes_at_once_when_the_connection_is_given_up(self) -> None:
-        """And nothing follows it: the other side would take the rest of one answer for another one."""
+    def test_unsent_data_is_freed_immediately_on_abort(self) -> None:
+        """Nothing may follow, or the peer would read it as the rest of the truncated response."""
         protocol = Collector(self.clock)
         self.connect(protocol)
         protocol.send(bytes(8 * 1024 * 1024))
@@ -363,14 +363,14 @@ class SocketTest(SocketCase):
         self.reactor.doIteration(0)
         self.assertFalse(protocol.open)
 
-    def test_a_finished_connection_closes_when_a_slow_peer_has_read_all(self) -> None:
+    def test_finish_closes_once_a_slow_peer_has_read_everything(self) -> None:
         self.finish_with_a_slow_peer(Collector(self.clock))
 
-    def test_a_caller_that_has_finished_closes_too(self) -> None:
-        """Unlike others, it never pauses for a slow peer."""
+    def test_finish_also_closes_a_client_connection(self) -> None:
+        """Unlike other protocols, it never pauses for a slow peer."""
         self.finish_with_a_slow_peer(RPCClientProtocol(self.clock))
 
-    def test_what_of_twisted_the_write_through_relies_on(self) -> None:
+    def test_twisted_has_the_internals_that_direct_writes_need(self) -> None:
         transport = self.connect(Collector(self.clock))
         self.assertEqual((transport.dataBuffer, transport._tempDataLen, transport.connected), (b"", 0, 1))
         self.assertIs(transport.socket, self.socket)
@@ -379,7 +379,7 @@ class SocketTest(SocketCase):
         self.assertEqual(transport._tempDataLen, 3)
         self.assertEqual(self.read(), b"abc")
 
-    def test_small_boxes_leave_without_a_turn_of_the_reactor(self) -> None:
+    def test_small_boxes_are_sent_without_a_reactor_iteration(self) -> None:
         protocol = Collector(self.clock)
         self.connect(protocol)
         protocol.send(box(1))
@@ -394,7 +394,7 @@ class SocketTest(SocketCase):
         for number, data in enumerate(sent):
             protocol.send(data)
             if number % 3 == 2:
-                self.assertTrue(self.reactor.getWriters(), "the buffers have not filled: this test shows nothing")
+                self.assertTrue(self.reactor.getWriters(), "the buffers did not fill, so this test is vacuous")
                 received += self.read(number * 40_000)
                 self.reactor.doIteration(0)
         while len(received) < sum(map(len, sent)):
@@ -406,8 +406,8 @@ class SocketTest(SocketCase):
         protocol.send(box(99))
         self.assertEqual(self.read(), box(99), "once all is read, boxes are written through again")
 
-    def test_a_peer_that_does_not_read(self) -> None:
-        """What waits for it stays bounded however much it asks for, and it gets all of it once it reads."""
+    def test_a_peer_that_does_not_read_gets_backpressure(self) -> None:
+        """Its buffered responses stay bounded however much it requests, and all arrive once it reads."""
         store = MemoryStore()
         store.put(b"k", b"v" * MIB)
         replica = replica_in_memory(store, self.clock, self.fail)
@@ -434,7 +434,7 @@ class SocketTest(SocketCase):
         self.assertEqual({len(join_blob(answer, b"value") or b"") for answer in boxes}, {MIB})
         self.assertIn(transport, self.reactor.getReaders())
 
-    def test_a_peer_that_is_gone(self) -> None:
+    def test_sending_to_a_closed_peer_closes_the_connection(self) -> None:
         protocol = Collector(self.clock)
         self.connect(protocol)
         self.peer.close()

@@ -1,4 +1,4 @@
-"""Certificates and keys as other CAs and tools make them: odd names, subordinate CAs, unusual keys, short lives."""
+"""Certificates and keys from other CAs and tools: odd names, intermediate CAs, unusual keys and short validity."""
 
 import datetime
 import ssl
@@ -20,7 +20,7 @@ from madkv.client.io.tls import names_of, ssl_context
 from madkv.errors import InvalidArgument
 from madkv.pki import authority as making
 from madkv.pki.authority import files
-from madkv.rpc.tls import Credentials, Wanted
+from madkv.rpc.tls import Credentials, ExpectedPeer
 from madkv.tls import DAY_SECONDS, TLSFiles, due, name_of, span
 
 LOOPBACK = "127.0.0.1"
@@ -29,7 +29,7 @@ ONE_DAY = datetime.timedelta(days=1)
 
 
 def named(kind: int, name: bytes) -> bytes:
-    """An alternative name, or a list of them, in DER."""
+    """Encode an alternative name, or a list of them, in DER."""
     size = len(name)
     return bytes((kind, size) if size < 128 else (kind, 0x81, size)) + name
 
@@ -50,7 +50,7 @@ ODD = {
 
 
 class Authority:
-    """A CA that certifies what a test wants. Its certificates go to a directory, as those of `tls::make` do."""
+    """A CA that signs whatever a test asks for, and writes its certificates to a directory like `tls::make`."""
 
     def __init__(
         self,
@@ -107,7 +107,9 @@ def der_of(path: str) -> bytes:
 
 
 def names_seen(client: TLSFiles, server: Credentials, host: str = LOOPBACK) -> frozenset[str]:
-    """The names that a client without Twisted finds in a server's certificate. They connect in memory."""
+    """Run an in-memory handshake, and return the names that a standard-library client sees in the server's
+    certificate.
+    """
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
     mine = ssl_context(client).wrap_bio(incoming, outgoing, server_hostname=host)
     theirs = SSL.Connection(server.context, None)
@@ -132,20 +134,20 @@ def root(tmp_path: Path) -> Authority:
 
 
 @pytest.mark.parametrize("odd", ODD.values(), ids=ODD)
-def test_an_odd_name_does_not_void_the_others(root: Authority, odd: bytes) -> None:
+def test_an_odd_name_does_not_invalidate_the_others(root: Authority, odd: bytes) -> None:
     mine = root.issue([odd, *GOOD, odd])
     server = Credentials(mine, "s0")
     assert names_seen(mine, server) == {S0}
     names = alternative_names(der_of(mine.certificate))
     for host in (LOOPBACK, "db.example"):
-        assert Wanted(frozenset(["server"]), "s0", host).fault(names) == ""
+        assert ExpectedPeer(frozenset(["server"]), "s0", host).fault(names) == ""
     for host in ("127.0.0.2", "other.example"):
-        assert Wanted(frozenset(["server"]), "s0", host).fault(names) == (
+        assert ExpectedPeer(frozenset(["server"]), "s0", host).fault(names) == (
             f"its certificate, of server s0, is not for the address {host}"
         )
 
 
-def test_what_is_not_a_certificate_is_a_value_error(root: Authority) -> None:
+def test_a_truncated_certificate_raises_value_error(root: Authority) -> None:
     whole = der_of(root.issue().certificate)
     assert len(alternative_names(whole)) == len(GOOD)
     assert alternative_names(root.certificate.public_bytes(Encoding.DER)) == []
@@ -157,8 +159,8 @@ def test_what_is_not_a_certificate_is_a_value_error(root: Authority) -> None:
 # --- CAs --------------------------------------------------------------------------------------------------------------
 
 
-def test_a_subordinate_ca_is_trusted_without_the_one_above_it(root: Authority, tmp_path: Path) -> None:
-    """And it alone: certificates that its root gives to others do not count."""
+def test_an_intermediate_ca_is_trusted_without_its_root(root: Authority, tmp_path: Path) -> None:
+    """Other certificates under the same root are not trusted."""
     mine = Authority(tmp_path / "mine", above=root).issue()
     assert names_seen(mine, Credentials(mine, "s0")) == {S0}
     other = Authority(tmp_path / "other", above=root).issue()
@@ -166,7 +168,7 @@ def test_a_subordinate_ca_is_trusted_without_the_one_above_it(root: Authority, t
         Credentials(TLSFiles(mine.ca, other.certificate, other.key), "s0")
 
 
-def test_the_whole_chain_has_to_be_valid_for_as_long(root: Authority, tmp_path: Path) -> None:
+def test_expiry_is_the_earliest_in_the_chain(root: Authority, tmp_path: Path) -> None:
     between = Authority(tmp_path / "between", above=root, days=5)
     mine = between.issue(chain=[between.certificate])
     credentials = Credentials(TLSFiles(str(root.directory / "ca.pem"), mine.certificate, mine.key), "s0")
@@ -176,8 +178,8 @@ def test_the_whole_chain_has_to_be_valid_for_as_long(root: Authority, tmp_path: 
 
 @pytest.mark.parametrize("key", [ec.generate_private_key(ec.SECP256R1()), rsa.generate_private_key(65537, 2048),
                                  ed25519.Ed25519PrivateKey.generate()])  # fmt: skip
-def test_certificates_of_a_ca_that_other_tools_have_made(tmp_path: Path, key: Any) -> None:
-    """Its key may be of another kind, and its key identifier may not be the usual hash."""
+def test_a_third_party_ca_can_issue_certificates(tmp_path: Path, key: Any) -> None:
+    """Its key may be of another type, and its key identifier need not be the usual hash."""
     theirs = Authority(tmp_path / "theirs", key=key, key_id=b"not a hash")
     (theirs.directory / "ca.key").write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
     making.make(tmp_path / "tls", {"s0": [LOOPBACK]}, [], ca=theirs.directory)
@@ -185,7 +187,7 @@ def test_certificates_of_a_ca_that_other_tools_have_made(tmp_path: Path, key: An
     assert names_seen(mine, Credentials(mine, "s0")) == {S0, *map(name_of, making.STORE)}
 
 
-def test_a_ca_with_the_key_of_another_is_refused(tmp_path: Path) -> None:
+def test_a_ca_with_a_mismatched_key_is_rejected(tmp_path: Path) -> None:
     for name in ("one", "other"):
         making.make(tmp_path / name, {}, [])
     (tmp_path / "one" / "ca.key").write_bytes((tmp_path / "other" / "ca.key").read_bytes())
@@ -203,7 +205,7 @@ def test_a_ca_with_the_key_of_another_is_refused(tmp_path: Path) -> None:
         (["--server", ""], "server: an address is needed"),
     ],
 )
-def test_options_without_a_usable_certificate(
+def test_invalid_certificate_options_are_rejected(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], words: list[str], why: str
 ) -> None:
     assert cli.main(["certificates", "--dir", str(tmp_path / "tls"), *words]) == 1
@@ -213,11 +215,11 @@ def test_options_without_a_usable_certificate(
 # --- Keys -------------------------------------------------------------------------------------------------------------
 
 
-def test_keys_that_cannot_be_used_are_one_line(root: Authority) -> None:
+def test_unusable_keys_give_one_line_errors(root: Authority) -> None:
     unsupported = root.issue()
     key = Path(unsupported.key)
     lines = key.read_text().splitlines()
-    # The last byte of the curve's object identifier: prime239v1 in the place of prime256v1.
+    # Change the last byte of the curve's object identifier, from prime256v1 to prime239v1.
     der = bytearray(ssl.PEM_cert_to_DER_cert("\n".join(lines).replace("PRIVATE KEY", "CERTIFICATE")))
     at = der.index(bytes.fromhex("2a8648ce3d030107")) + 7
     der[at] = 4
@@ -240,23 +242,23 @@ def test_keys_that_cannot_be_used_are_one_line(root: Authority) -> None:
         assert "\n" not in str(refused.value)
 
 
-def test_other_kinds_of_keys_are_as_good(root: Authority) -> None:
+def test_ed25519_and_rsa_keys_work(root: Authority) -> None:
     for key in (ed25519.Ed25519PrivateKey.generate(), rsa.generate_private_key(65537, 2048)):
         mine = root.issue(key=key)
         assert names_seen(mine, Credentials(mine, "s0")) == {S0}
 
 
-# --- Time -------------------------------------------------------------------------------------------------------------
+# --- Expiry -----------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(("life", "warned"), [(1, 0.1), (90, 9), (365, 30), (3650, 30)])
-def test_a_warning_comes_late_in_a_life(life: int, warned: float) -> None:
-    """Services renew certificates at two thirds of their lives; a warning says that this has failed."""
+def test_the_expiry_warning_starts_late_in_the_validity_period(life: int, warned: float) -> None:
+    """Certificates are usually renewed at two thirds of their validity, so a warning means that renewal failed."""
     begins, expires = 1000.0, 1000.0 + life * DAY_SECONDS
     assert expires - due(begins, expires) == pytest.approx(min(warned, life / 10) * DAY_SECONDS)
 
 
-def test_a_node_says_when_its_certificate_is_due(tmp_path: Path) -> None:
+def test_status_reports_when_renewal_is_due(tmp_path: Path) -> None:
     making.make(tmp_path / "tls", {}, [])
     authority = making.Authority(tmp_path / "tls")
     for file, days, age_days, is_due in (("young", 20, 1, False), ("old", 20, 345, True)):
@@ -267,7 +269,7 @@ def test_a_node_says_when_its_certificate_is_due(tmp_path: Path) -> None:
         assert 0 <= 20 * DAY_SECONDS - facts["certificate_seconds"] < 100
 
 
-def test_times_for_people() -> None:
+def test_durations_are_human_readable() -> None:
     assert [span(seconds) for seconds in (19 * DAY_SECONDS + 5, 2 * DAY_SECONDS, DAY_SECONDS, 7199, 59)] == [
         "19 days",
         "2 days",

@@ -39,16 +39,16 @@ MUTATIONS: list[Mistake] = [
     (
         "no connection beyond the limit of clients",
         "rpc/mux.py",
-        [("            if len(late) > UNIDENTIFIED_MAX:", "            if late:")],
+        [("            if len(overflow) > UNIDENTIFIED_MAX:", "            if overflow:")],
     ),
     (
         "an address noted before its node has answered",
         "node/peer_link.py",
         [
-            ("        links.address_cache.note({self._name: address})\n", ""),
+            ("        links.address_cache.record({self._name: address})\n", ""),
             (
                 "        links = self._links\n",
-                "        links = self._links\n        links.address_cache.note({self._name: address})\n",
+                "        links = self._links\n        links.address_cache.record({self._name: address})\n",
             ),
         ],
     ),

@@ -1,4 +1,4 @@
-"""Commands with managers of several clusters, or of nobody knows which: nothing is changed, whoever comes first."""
+"""Commands change nothing if --managers spans several clusters or an undetermined one, whatever the order."""
 
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -21,7 +21,7 @@ from tests.processes import free_address
 
 @pytest.fixture(scope="module")
 def clusters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Cluster]]:
-    """Two, each with one manager, which would give up a disk of it."""
+    """Two clusters, each with one manager that would accept replace-disk."""
     with ExitStack() as stack:
         both = [Cluster(tmp_path_factory.mktemp("cluster"), stack, managers=1) for _ in range(2)]
         for cluster in both:
@@ -32,13 +32,13 @@ def clusters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Cluster]
 
 
 @pytest.fixture(autouse=True)
-def patience(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Who is there is not taken for silent, however busy the machine is."""
+def long_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lengthen the timeout, so that a live node never looks unresponsive under load."""
     monkeypatch.setattr(ask, "__defaults__", (b"", None, 60.0))
 
 
 def states(clusters: list[Cluster]) -> list[Any]:
-    """What their managers hold of s0.1, and of which clusters they are."""
+    """Return each cluster's id and the state of its s0.1."""
     found = [cluster.status(0) for cluster in clusters]
     return [(status["nodes"]["s0.1"]["state"], status["cluster"]) for status in found]
 
@@ -54,7 +54,7 @@ def states(clusters: list[Cluster]) -> list[Any]:
         ("status", 2),
     ],
 )
-def test_of_several_clusters(
+def test_managers_of_several_clusters_are_rejected(
     clusters: list[Cluster],
     tmp_path: Path,
     capsys: pytest.CaptureFixture[str],
@@ -62,7 +62,7 @@ def test_of_several_clusters(
     expected: int,
     place: int,
 ) -> None:
-    """The first of them leads, and would do it."""
+    """The first manager is a leader, and would execute the command."""
     file = tmp_path / "file"
     ordered = [clusters[place], clusters[1 - place]]
     before = states(ordered)
@@ -76,10 +76,10 @@ def test_of_several_clusters(
     assert not file.exists()
 
 
-def test_most_of_those_named_have_to_say_whose_they_are(
+def test_a_majority_of_the_listed_managers_must_identify_the_cluster(
     clusters: list[Cluster], server: Any, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Of two, one that is silent might be the one that was meant."""
+    """Of two managers, the unresponsive one might be the intended one."""
     monkeypatch.setattr(groups, "SILENT_SECONDS_MAX", 0.0)
     before = states(clusters)
     nobody, manager = free_address(), clusters[0].managers
@@ -96,10 +96,10 @@ def test_most_of_those_named_have_to_say_whose_they_are(
         assert states(clusters) == before
 
 
-def test_one_that_starts_is_waited_for(
+def test_a_bootstrapping_manager_is_waited_for(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Until it has found the others it does not know its cluster, nor would it answer anything else."""
+    """Until it has bootstrapped, it neither knows its cluster nor serves other requests."""
     with ExitStack() as stack:
         cluster = Cluster(tmp_path, stack)
         cluster.start(0)
@@ -117,10 +117,10 @@ def test_one_that_starts_is_waited_for(
         assert Groups(first, by_most=True).look.cluster == cluster.status(0)["cluster"] != ""
 
 
-def test_one_that_turns_out_to_be_of_another_is_not_asked(
+def test_a_manager_of_another_cluster_gets_no_request(
     clusters: list[Cluster], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """It was silent when all were asked, say."""
+    """It may have been unresponsive during the initial survey."""
     monkeypatch.setattr(groups, "SILENT_SECONDS_MAX", 0.0)
     before = states(clusters)
     found = Groups(clusters[0].managers)
