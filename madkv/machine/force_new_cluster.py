@@ -14,7 +14,8 @@ import attrs
 from madkv.addresses import show_address
 from madkv.errors import Rejected, Removed
 from madkv.levels import LATEST
-from madkv.manager.placement import ClusterFSM, cluster_id
+from madkv.manager.cluster_state import cluster_id
+from madkv.manager.placement import ClusterFSM
 from madkv.node.address_cache import AddressCache
 from madkv.raft.configuration import Configuration, Member
 from madkv.raft.messages import Entry, EntryKind, HardState

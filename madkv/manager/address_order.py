@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Mapping
 
 from madkv.addresses import Address, show_address
 from madkv.errors import Rejected
-from madkv.manager.placement import ClusterFSM
+from madkv.manager.cluster_state import ClusterState
 
 Place = tuple[int, int]
 """A node's partition (or MANAGERS) and replica number."""
@@ -23,7 +23,7 @@ SLOW = "it accepts connections, but does not answer in time"
 """The probe result for a node that may be overloaded."""
 
 
-async def check_order(state: ClusterFSM, addresses: Mapping[Place, Address], place: Place, probe: Probe) -> None:
+async def check_order(state: ClusterState, addresses: Mapping[Place, Address], place: Place, probe: Probe) -> None:
     """Raise Rejected if probing the server at `place` shows that --servers, given as `addresses`, is misordered."""
     other = await probe(addresses[place])
     if isinstance(other, str) or other == place or other not in addresses:

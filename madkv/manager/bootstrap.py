@@ -28,7 +28,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from madkv.errors import Busy, InvalidArgument, MadKVError, ProtocolError, Rejected
-from madkv.manager.placement import cluster_id
+from madkv.manager.cluster_state import cluster_id
 from madkv.raft.configuration import DISK_ID_BYTES, Configuration, Member
 from madkv.rpc.log_throttle import TransientFailureLog
 from madkv.settings import Settings, check_ports

@@ -25,7 +25,7 @@ from madkv.errors import Busy, InvalidArgument, Rejected, shown
 from madkv.limits import REPLICAS_MAX
 from madkv.manager.address_order import SLOW, Place, Probe, check_order
 from madkv.manager.bootstrap import IntroduceRequest, IntroduceResponse
-from madkv.manager.placement import ClusterFSM
+from madkv.manager.cluster_state import ClusterState
 from madkv.manager.slot import Slot
 from madkv.node_id import parse_node
 from madkv.partitions import MANAGERS, PartitionMap
@@ -115,7 +115,7 @@ class Registrar:
     """One manager's request handlers. The `async` methods wait for the replica, which always responds."""
 
     _replica: Replica
-    _fsm: ClusterFSM
+    _fsm: ClusterState
     _member: Member
     _settings: Settings | None
     """From the command line, like `_ports` and `_directory`; None on a machine that joined later."""
@@ -399,7 +399,7 @@ class Registrar:
         await self._propose_if_changed(state.slot_after(fill), fill)
         return answer
 
-    def _founded(self) -> ClusterFSM:
+    def _founded(self) -> ClusterState:
         if self._fsm.founded is None:
             raise Busy("the managers are about to found the cluster")
         return self._fsm

@@ -19,13 +19,14 @@ from madkv.errors import MadKVError, Rejected, UnknownCommand, shown
 from madkv.limits import CONNECT_SECONDS_MAX, REPLICAS_MAX
 from madkv.manager.address_order import SLOW, Place
 from madkv.manager.bootstrap import Bootstrap, IntroduceRequest, IntroduceResponse
+from madkv.manager.cluster_state import VOTERS_MAX, cluster_id
 from madkv.manager.initial_ranges import initial_ranges
-from madkv.manager.placement import VOTERS_MAX, ClusterFSM, cluster_id
+from madkv.manager.placement import ClusterFSM
 from madkv.manager.registrar import Registrar, new_cluster_advice
 from madkv.manager.service import ManagerFactory
+from madkv.node.daemon import daemon
 from madkv.node.node import Node, ReplicaHost
 from madkv.node.options import COMMON_OPTIONS, NodeOptions, Setup, usage_errors
-from madkv.node.process import daemon
 from madkv.node.reactor import installed_reactor
 from madkv.node_id import parse_node
 from madkv.partitions import MANAGERS

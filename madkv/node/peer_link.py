@@ -1,7 +1,8 @@
 """A replica's outgoing connection to one peer, with reconnection. peers.py describes which addresses are tried."""
 
+from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 import attrs
 from twisted.internet.defer import CancelledError, Deferred, succeed
@@ -9,6 +10,7 @@ from twisted.internet.defer import TimeoutError as DeferredTimeout
 from twisted.internet.error import ConnectError, ConnectingCancelledError, ConnectionLost, DNSLookupError
 from twisted.internet.interfaces import IDelayedCall, ISystemHandle
 from twisted.internet.protocol import connectionDone
+from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from madkv.addresses import Address, show_address
@@ -21,6 +23,7 @@ from madkv.limits import (
     RETRY_SECONDS_MAX,
     RETRY_SECONDS_MIN,
 )
+from madkv.node.address_cache import AddressCache
 from madkv.raft.configuration import Member
 from madkv.rpc.client import RPCClientProtocol
 from madkv.rpc.endpoint import connect, endpoint_to
@@ -28,10 +31,10 @@ from madkv.rpc.keepalive import DeadPeerDetector
 from madkv.rpc.log_throttle import TransientFailureLog
 from madkv.rpc.protocol import why_lost
 from madkv.wire import codec
+from madkv.wire.boxes import Box
 from madkv.wire.codec import take_answer_field, take_answer_integer
 
 if TYPE_CHECKING:  # at run time, OpenSSL is imported only with TLS
-    from madkv.node.peers import PeerLinks
     from madkv.rpc.tls import Credentials
 
 HINTS_MAX = 4
@@ -68,11 +71,29 @@ class OutgoingProtocol(RPCClientProtocol):
             self.disconnected.callback(self._why_dropped or why_lost(reason))
 
 
+class LinkOwner(Protocol):
+    """The part of `PeerLinks` that a link uses."""
+
+    log: Logger
+    group: str
+    source: str
+    address_cache: AddressCache
+    was_accepted: bool
+    is_stopped: bool
+    on_event: Callable[[str, int], None]
+
+    def name_of(self, replica: int) -> str: ...
+    def hello_request(self, to: int) -> bytes: ...
+    def hello_response_received(self, response: Box, peer_host: str) -> None: ...
+    def peer_accepted(self, link: "Link", by: Member) -> None: ...
+    def peer_rejected(self, replica: int, why: str) -> None: ...
+
+
 @attrs.define(eq=False, slots=False)
 class Link:
     """A connection to one peer that is re-established whenever it is lost, until `stop`."""
 
-    _links: "PeerLinks"
+    _links: LinkOwner
     _reactor: Any
     _replica: int
     _address: Address | None
@@ -226,14 +247,7 @@ class Link:
 
     async def _use(self, protocol: OutgoingProtocol, address: Address) -> str:
         links = self._links
-        hello = codec.fields(
-            version=links.level(),
-            cluster=links.cluster,
-            group=links.group,
-            **links.member._asdict(),
-            to=self._replica,
-            ports=links.ports,
-        )
+        hello = links.hello_request(self._replica)
         response = await protocol.call(codec.PEER_HELLO, hello).addTimeout(PEER_HELLO_SECONDS_MAX, self._reactor)
         self.disk = protocol.disk = take_answer_field(response, b"disk")
         if self._guest_disk not in (None, self.disk):

@@ -147,6 +147,17 @@ class PeerLinks:
         if link is not None:
             link.stop()
 
+    def hello_request(self, to: int) -> bytes:
+        """Encode the PeerHello request for the replica `to`."""
+        return codec.fields(
+            version=self.level(),
+            cluster=self.cluster,
+            group=self.group,
+            **self.member._asdict(),
+            to=to,
+            ports=self.ports,
+        )
+
     def hello_response(self) -> bytes:
         """Encode the PeerHello response. If machines can join the group, it lists the other replicas' addresses."""
         fields = field(b"disk", self.member.disk)

@@ -17,25 +17,21 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 from twisted.application.service import MultiService
 from twisted.internet.protocol import Factory
 from twisted.logger import ILogObserver, Logger, LogLevel
 from twisted.python.failure import Failure
 
-from madkv.addresses import show_address
 from madkv.errors import MadKVError
 from madkv.limits import CONNECTIONS_MAX, CONNECTIONS_MIN, FILES_RESERVED, TLS_CONNECTIONS_MAX
-from madkv.monitor.option import http_port
-from madkv.node.logs import last_line, observe, observer_of
-from madkv.node.options import NodeOptions
-from madkv.rpc.mux import Mux
+from madkv.node.logs import last_line, observe
+from madkv.node.options import Setup
 from madkv.tls import TLSFiles, span
 
-if TYPE_CHECKING:
-    from madkv.node.node import Node
-    from madkv.rpc.tls import Credentials  # at run time, OpenSSL is imported only with TLS
+if TYPE_CHECKING:  # at run time, OpenSSL is imported only with TLS
+    from madkv.rpc.tls import Credentials
 
 STOP_SECONDS_MAX = 4.0
 """The shutdown timeout. The process then exits regardless, which is safe: every acknowledged write is durable."""
@@ -57,6 +53,17 @@ class _ToDaemonLog(logging.Handler):
 _TO_DAEMON_LOG = _ToDaemonLog(logging.WARNING)
 
 
+class HostedNode(Protocol):
+    """The part of `Node` that its process uses."""
+
+    reactor: Any
+    setup: Setup
+    display_name: str
+    process: "Process"
+
+    def setServiceParent(self, parent: Any) -> None: ...
+
+
 class Process(MultiService):
     """The state that a process's nodes share. It starts them in order, and they shut down together."""
 
@@ -65,7 +72,7 @@ class Process(MultiService):
     def __init__(
         self,
         program: str,
-        nodes: Sequence["Node"],
+        nodes: Sequence[HostedNode],
         tls_files: TLSFiles | None = None,
         observer: ILogObserver | None = None,
     ) -> None:
@@ -257,20 +264,6 @@ def _arm_exit_timer(status: int) -> None:
     last_resort = threading.Timer(STOP_SECONDS_MAX + 0.5, os._exit, [status])
     last_resort.daemon = True
     last_resort.start()
-
-
-def daemon(node: "Node", options: NodeOptions) -> Process:
-    """Return the process for a single node under twistd."""
-    setup = node.setup
-    if setup.port == setup.p2p_port:
-        group = setup.group.encode()
-        node.client_factory = Mux(node.reactor, {group: node.client_factory}, {group: node.peer_service})
-    given = *(options.get("managers") or ()), *setup.peers.values()
-    node.arguments = ",".join(map(show_address, given))
-    process = Process(options.program, [node], options["tls"], observer_of(options, node.setup.node))
-    if options["http"] is not None:
-        http_port(node, options["http"]).setServiceParent(process)
-    return process
 
 
 def raise_file_limit(wanted: int) -> int:

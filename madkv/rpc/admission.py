@@ -10,7 +10,7 @@ limit, idle connections are evicted from the host that has the most.
 
 from collections import Counter
 from heapq import nsmallest
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import attrs
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
@@ -31,8 +31,23 @@ from madkv.limits import (
 )
 from madkv.rpc.log_throttle import ThrottledLog
 
-if TYPE_CHECKING:
-    from madkv.rpc.protocol import BoxProtocol
+
+class Connection(Protocol):
+    """The part of `BoxProtocol` that admission control uses."""
+
+    has_received: bool
+
+    @property
+    def host(self) -> str: ...
+    @property
+    def peer(self) -> str: ...
+    @property
+    def held_bytes(self) -> int: ...
+    @property
+    def read_bytes(self) -> int | None: ...
+    @property
+    def has_requests(self) -> bool: ...
+    def abandon(self) -> None: ...
 
 
 @attrs.define(eq=False)
@@ -60,15 +75,15 @@ class Admission:
         self._bytes_max = bytes_max
         self.busy = 0
         """The number of connections that used up their last time slice with boxes still queued."""
-        self._activity: dict[BoxProtocol, _Activity] = {}
+        self._activity: dict[Connection, _Activity] = {}
         self._hosts = Counter[str]()
         """Connection count per host."""
         self._top_host = ""
         """The host with the most connections at the last search."""
-        self._idle: list[BoxProtocol] = []
+        self._idle: list[Connection] = []
         """Its idle connections, longest idle last."""
         self._next_search = 0.0
-        self._held: dict[BoxProtocol, int] = {}
+        self._held: dict[Connection, int] = {}
         """The last reported usage per connection, longest stalled first."""
         self.held_bytes = 0
         self._paced_until = 0.0  # when the bandwidth budget for the long-box fragments received so far is paid off
@@ -112,7 +127,7 @@ class Admission:
                 return True
         return False
 
-    def _is_idle(self, connection: "BoxProtocol", now: float) -> bool:
+    def _is_idle(self, connection: Connection, now: float) -> bool:
         activity = self._activity.get(connection)
         return (
             activity is not None
@@ -120,7 +135,7 @@ class Admission:
             and not (connection.has_received or connection in self._held or connection.has_requests)
         )
 
-    def register(self, connection: "BoxProtocol") -> None:
+    def register(self, connection: Connection) -> None:
         """Register an open connection."""
         now = self._clock.seconds()
         self._activity[connection] = _Activity(connection.host, now, now)
@@ -128,7 +143,7 @@ class Admission:
         if self._next_sweep is None:
             self._next_sweep = self._clock.callLater(SWEEP_SECONDS, self._sweep)
 
-    def unregister(self, connection: "BoxProtocol") -> None:
+    def unregister(self, connection: Connection) -> None:
         """Unregister a closed connection."""
         self._forget(connection)
         self.clear_held(connection)
@@ -138,7 +153,7 @@ class Admission:
 
     # --- Memory -----------------------------------------------------------------------------------------------------
 
-    def report_held(self, connection: "BoxProtocol", held_bytes: int, *, progressed: bool) -> None:
+    def report_held(self, connection: Connection, held_bytes: int, *, progressed: bool) -> None:
         """Record a connection's current usage. `progressed` is whether it completed a box since its last report."""
         before = self._held.pop(connection, 0) if progressed else self._held.get(connection, 0)
         self._held[connection] = held_bytes
@@ -146,7 +161,7 @@ class Admission:
         if self.held_bytes > self._bytes_max:
             self._shed()
 
-    def clear_held(self, connection: "BoxProtocol") -> None:
+    def clear_held(self, connection: Connection) -> None:
         """Record that a connection's buffers are empty."""
         self.held_bytes -= self._held.pop(connection, 0)
 
@@ -176,12 +191,12 @@ class Admission:
                 connection, "unfinished data of all connections took too much memory, and its data was the oldest"
             )
 
-    def _close(self, connection: "BoxProtocol", reason: str) -> None:
+    def _close(self, connection: Connection, reason: str) -> None:
         self.close_log.emit(f"closed the connection of {connection.peer}: {reason}")
         connection.abandon()
         self._forget(connection)
 
-    def _forget(self, connection: "BoxProtocol") -> None:
+    def _forget(self, connection: Connection) -> None:
         activity = self._activity.pop(connection, None)
         if activity is not None:
             self._hosts[activity.host] -= 1

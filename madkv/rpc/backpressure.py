@@ -9,8 +9,6 @@ The cooldown is the request's duration times the number of those small requests,
 LARGE_PAUSE_FACTOR_MAX. Without competing traffic, large requests are not delayed.
 """
 
-from typing import TYPE_CHECKING
-
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
 from madkv.errors import Busy
@@ -23,9 +21,7 @@ from madkv.limits import (
     LARGE_PAUSE_FACTOR_MAX,
     LARGE_PAUSE_SECONDS_MAX,
 )
-
-if TYPE_CHECKING:
-    from madkv.rpc.protocol import BoxProtocol
+from madkv.rpc.protocol import BoxProtocol
 
 
 class Throttled(Exception):
@@ -47,7 +43,7 @@ class LargeRequestThrottle:
         self._refusals = 0
         self._next: IDelayedCall | None = None
 
-    def begin(self, connection: "BoxProtocol", others: int) -> None:
+    def begin(self, connection: BoxProtocol, others: int) -> None:
         """Admit a large request, or raise Throttled. `others` is the number of other connections' small requests."""
         now = self._clock.seconds()
         is_first = not self._waiting or next(iter(self._waiting)) is connection
@@ -72,7 +68,7 @@ class LargeRequestThrottle:
             self._cooldown_until = now + min(cooldown, LARGE_PAUSE_SECONDS_MAX)
             self._schedule()
 
-    def leave(self, connection: "BoxProtocol") -> None:
+    def leave(self, connection: BoxProtocol) -> None:
         """Remove a closed connection from the queue."""
         self._waiting.pop(connection, None)
         if not self._waiting and self._next is not None:
@@ -116,7 +112,7 @@ class Quota:
 
     __slots__ = ("_all", "_connection", "_large", "_parked", "_size_bytes", "count")
 
-    def __init__(self, in_flight: InFlightRequests, connection: "BoxProtocol") -> None:
+    def __init__(self, in_flight: InFlightRequests, connection: BoxProtocol) -> None:
         self._all = in_flight
         self._connection = connection
         self.count = self._size_bytes = self._large = self._parked = 0

@@ -6,9 +6,9 @@ from twisted.python import usage
 
 from madkv.addresses import parse_address, parse_addresses
 from madkv.limits import PARTITIONS_MAX
+from madkv.node.daemon import daemon
 from madkv.node.node import Node
 from madkv.node.options import COMMON_OPTIONS, NodeOptions, usage_errors
-from madkv.node.process import daemon
 from madkv.node.reactor import installed_reactor
 from madkv.server.clustered import ClusteredServer
 from madkv.server.in_memory import ServerInMemory

@@ -10,8 +10,9 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.errors import Rejected
 from madkv.limits import PARTITIONS_MAX
+from madkv.manager.cluster_state import cluster_id
 from madkv.manager.initial_ranges import initial_ranges
-from madkv.manager.placement import ClusterFSM, cluster_id
+from madkv.manager.placement import ClusterFSM
 from madkv.manager.slot import Slot
 from madkv.partitions import MANAGERS
 from madkv.raft.configuration import Configuration, Member

@@ -3,7 +3,7 @@
 from madkv.addresses import Address
 from madkv.errors import Busy, Removed
 from madkv.manager.address_order import SLOW
-from madkv.manager.placement import cluster_id
+from madkv.manager.cluster_state import cluster_id
 from madkv.partitions import MANAGERS
 from madkv.raft.configuration import Configuration, Member
 from madkv.settings import Settings

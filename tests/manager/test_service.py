@@ -18,7 +18,7 @@ from madkv.errors import MadKVError, NotLeader, Rejected
 from madkv.limits import CALLS_PER_CONNECTION_MAX
 from madkv.manager.address_order import SLOW
 from madkv.manager.bootstrap import IntroduceRequest, IntroduceResponse
-from madkv.manager.placement import cluster_id
+from madkv.manager.cluster_state import cluster_id
 from madkv.manager.registrar import new_cluster_advice
 from madkv.manager.service import ManagerFactory
 from madkv.manager.tap import PROBE_SECONDS_MAX

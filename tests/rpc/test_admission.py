@@ -136,7 +136,7 @@ class AdmissionTest(LogCase):
             self.connect()
         self.clock.advance(EVICT_IDLE_SECONDS)
         checks: list[Sink] = []
-        self.patch(Sink, "has_calls", property(lambda protocol: checks.append(protocol) is None))
+        self.patch(Sink, "has_requests", property(lambda protocol: checks.append(protocol) is None))
         for _ in range(1000):
             self.assertFalse(self.admission.admits(ELSEWHERE))
         self.assertEqual(len(checks), CONNECTIONS_MAX)

@@ -430,7 +430,7 @@ class SocketTest(SocketCase):
             self.reactor.doIteration(0)
             received += self.read(MIB)
         self.assertEqual(parse_boxes(bytes(received), boxes), len(received))
-        self.assertEqual([int(answer[b"_respond"]) for answer in boxes], list(range(count)))
+        self.assertEqual([int(answer[b"_answer"]) for answer in boxes], list(range(count)))
         self.assertEqual({len(join_blob(answer, b"value") or b"") for answer in boxes}, {MIB})
         self.assertIn(transport, self.reactor.getReaders())
 

@@ -14,7 +14,8 @@ from twisted.internet.error import ConnectError, ConnectionClosed
 from twisted.internet.protocol import Factory, Protocol
 
 from madkv.errors import Interrupted, NotLeader, ProtocolError, Refused, Rejected
-from madkv.manager.placement import VOTERS_MAX, ClusterFSM
+from madkv.manager.cluster_state import VOTERS_MAX
+from madkv.manager.placement import ClusterFSM
 from madkv.raft.configuration import Configuration, Member
 from madkv.state.operations import Appoint, Dismiss, Join, Operation, Remove, Result
 from madkv.wire import codec

@@ -315,7 +315,7 @@ MUTATIONS: list[tuple[str, str, list[tuple[str, str]]]] = [
     ),
     (
         "one number for two machines",
-        "madkv/manager/placement.py",
+        "madkv/manager/cluster_state.py",
         [
             (
                 "free = [number for number in range(REPLICAS_MAX) if number not in used]",
@@ -330,12 +330,12 @@ MUTATIONS: list[tuple[str, str, list[tuple[str, str]]]] = [
     ),
     (
         "the last vote is removed",
-        "madkv/manager/placement.py",
+        "madkv/manager/cluster_state.py",
         [("            if self.votes(partition) == 1:\n", "            if False:\n")],
     ),
     (
         "a removed disk votes",
-        "madkv/manager/placement.py",
+        "madkv/manager/cluster_state.py",
         [
             (
                 "        if disk in self.removed:\n            raise Removed(",

@@ -1,0 +1,310 @@
+"""The cluster state that the managers replicate, with its queries and validation. `placement` applies changes to it.
+
+It holds the settings, the partition map, and a *slot* for each replica number of each partition and of the managers
+(`MANAGERS`), which records that replica's disk.
+
+A group's *first configuration* is fixed when its last slot registers, and never changes. Only its disks may start
+with an empty log: any other disk could have lost votes and acknowledged entries.
+"""
+
+from collections.abc import Collection, Mapping
+from hashlib import sha256
+
+import attrs
+
+from madkv.addresses import Address, show_address
+from madkv.errors import Busy, Rejected, Removed
+from madkv.limits import REPLICAS_MAX
+from madkv.manager.slot import Slot
+from madkv.partitions import MANAGERS, PartitionMap, group_name
+from madkv.raft.configuration import Configuration, Member
+from madkv.ranges import KeyRange, Ownership
+from madkv.settings import Settings, check_ports
+from madkv.state.operations import (
+    SINCE,
+    Appoint,
+    Dismiss,
+    FillManager,
+    Found,
+    Join,
+    Move,
+    Register,
+)
+
+NAMES_SHOWN = 8
+VOTERS_MAX = 5
+"""Standbys are not promoted beyond this: more voters slow down writes, and five tolerate the loss of two machines."""
+
+
+def cluster_id(managers: Configuration) -> str:
+    """Return a cluster's id, which is derived from the managers' first configuration."""
+    return sha256(managers.encode()).hexdigest()[:16]
+
+
+class ClusterState:
+    """The settings, slots and addresses of a cluster. Only `ClusterFSM` modifies them."""
+
+    def __init__(self) -> None:
+        self.founded: Found | None = None
+        """The entry that bootstrapped the cluster; None until then."""
+        self.slots: dict[tuple[int, int], Slot] = {}
+        """Slots by partition (or MANAGERS) and replica. Unused slots are absent."""
+        self.first_configurations: dict[int, Configuration] = {}
+        """First configurations by partition (or MANAGERS), for the groups that have one."""
+        self.addresses: dict[tuple[int, int], Address] = {}
+        """The client addresses of all servers, and of the managers that have moved since bootstrap."""
+        self.left: set[tuple[int, int]] = set()
+        """The places of removed machines whose numbers have not been reused."""
+        self.removed: set[bytes] = set()
+        """The disk ids of all removed machines."""
+        self.former: set[str] = set()
+        """The ids of the clusters that this one was forced from (`madkv start --alone`)."""
+        self.epoch = 0
+        """The partition map's epoch: 1 after bootstrap, incremented when a node moves or a machine joins or leaves."""
+        self.level = 1
+        """The managers' format level. It never decreases."""
+
+    # --- Queries ------------------------------------------------------------------------------------------------------
+
+    @property
+    def settings(self) -> Settings:
+        """Return the settings that the cluster was bootstrapped with."""
+        assert self.founded is not None
+        return self.founded.settings
+
+    @property
+    def cluster(self) -> str:
+        """Return the cluster's id."""
+        assert self.founded is not None
+        return cluster_id(self.founded.managers)
+
+    def replicas(self, partition: int) -> list[int]:
+        """Return the replica numbers of a partition or of the managers; empty for an unknown partition."""
+        places = self.slots if partition == MANAGERS else self.addresses
+        return sorted(replica for group, replica in places if group == partition)
+
+    def group_size(self, partition: int) -> int:
+        """Return the number of replicas in a group."""
+        return len(self.replicas(partition))
+
+    def votes(self, partition: int) -> int:
+        """Return how many voters a group should have."""
+        standbys = sum(slot.is_standby for (group, _), slot in self.slots.items() if group == partition)
+        return self.group_size(partition) - standbys
+
+    def name_of(self, partition: int, replica: int) -> str:
+        """Return the name of a node, such as `s0.1`."""
+        group = group_name(partition)
+        return group if not replica and self.group_size(partition) == 1 else f"{group}.{replica}"
+
+    def wanted(self, partition: int) -> Configuration:
+        """Return a group's target configuration: the disks of all non-vacant slots, with standbys as learners."""
+        disks = {
+            Member(replica, slot.disk): slot.is_standby
+            for (group, replica), slot in self.slots.items()
+            if group == partition and not slot.is_vacant
+        }
+        standbys = frozenset(member for member, is_standby in disks.items() if is_standby)
+        return Configuration(frozenset(disks) - standbys, standbys)
+
+    def to_change(
+        self, partition: int, ready: Collection[Member], silent: Collection[Member] = ()
+    ) -> Appoint | Dismiss | None:
+        """Return the promotion or demotion that a group needs now, if any.
+
+        The group's leader reports which standbys are `ready` (caught up) and which are `silent` (possibly dead, so no
+        change waits for them). The lowest numbers remain voters in every group. With two machines, one therefore holds
+        all votes and the other can fail.
+        """
+        slots = {replica: slot for (group, replica), slot in sorted(self.slots.items()) if group == partition}
+        standbys = {number: Member(number, slot.disk) for number, slot in slots.items() if slot.is_standby}
+        caught_up = [number for number, member in standbys.items() if member in ready]
+        votes = self.votes(partition)
+        if votes % 2 == 0:  # a voting machine has left
+            if caught_up:
+                return Appoint(partition, tuple(caught_up[:1]))
+            if any(not slots[number].is_vacant and member not in silent for number, member in standbys.items()):
+                return None  # Wait for that standby to catch up.
+            return Dismiss(partition, max(slots.keys() - standbys, key=lambda each: (slots[each].is_catching_up, each)))
+        if any(slot.is_vacant or slot.is_catching_up for slot in slots.values()):
+            return None  # one change at a time
+        return Appoint(partition, tuple(caught_up[:2])) if len(caught_up) > 1 and votes + 2 <= VOTERS_MAX else None
+
+    def numbers_left(self, partition: int) -> tuple[int, ...]:
+        """Return the unreused numbers of removed machines. Their replicas must not be members of the group."""
+        return tuple(sorted(replica for group, replica in self.left if group == partition))
+
+    def number_of(self, disk: bytes) -> int | None:
+        """Return the number of the machine that joined with this disk, or None."""
+        return next((replica for (_, replica), slot in self.slots.items() if slot.disk == disk), None)
+
+    def ownership_of(self, partition: int) -> Ownership:
+        """Return the ranges that a partition owns in the current epoch."""
+        assert self.founded is not None
+        cut = self.founded.cut
+        ends = [start for start, _ in cut[1:]]
+        ranges = [
+            KeyRange(start, end) for (start, owner), end in zip(cut, [*ends, None], strict=True) if owner == partition
+        ]
+        return Ownership(self.epoch, tuple(ranges))
+
+    def partition_map(self, addresses: Mapping[tuple[int, int], Address] | None = None) -> PartitionMap:
+        """Return the partition map, which is complete only if no server is `missing`.
+
+        `addresses` overrides the attribute of that name.
+        """
+        assert self.founded is not None
+        addresses = self.addresses if addresses is None else addresses
+        replicas: dict[int, list[Address]] = {}
+        for (partition, replica), address in sorted(addresses.items()):
+            if partition != MANAGERS:
+                known = replicas.setdefault(partition, [])
+                # The index is the replica number. Fill an unused number with another replica's address.
+                known += [address] * (replica - len(known) + 1)
+        for partition, known in replicas.items():  # A client may be about to use a number from its previous map.
+            known += known[-1:] * (max(self.numbers_left(partition), default=0) - len(known) + 1)
+        starts, owners = zip(*self.founded.cut, strict=True)
+        return PartitionMap(self.epoch, self.cluster, list(starts), list(owners), list(replicas.values()))
+
+    def missing(self) -> list[str]:
+        """Return the names of the servers that have never registered."""
+        return [self.name_of(*place) for place in self.addresses if place not in self.slots]
+
+    def waiting_message(self) -> str | None:
+        """Return a message that names the missing servers, or None if all have registered."""
+        missing, count = self.missing(), sum(partition != MANAGERS for partition, _ in self.addresses)
+        if not missing:
+            return None
+        names = ", ".join(missing[:NAMES_SHOWN])
+        more = f" and {len(missing) - NAMES_SHOWN} more" if len(missing) > NAMES_SHOWN else ""
+        return f"waiting for {names}{more} ({count - len(missing)} of {count} registered)"
+
+    # --- Validation, which also runs before an operation is proposed --------------------------------------------------
+
+    def check_server(self, claim: Register) -> None:
+        """Raise Rejected if there is no such server, or if its group's ports conflict with its peers' registrations."""
+        partition, replica = claim.partition, claim.replica
+        settings, size = self.settings, self.group_size(partition)
+        if not size or partition == MANAGERS:
+            raise Rejected(
+                f"there is no partition {partition}: the managers' --servers are {len(settings.servers)} with "
+                f"--server-rf {settings.rf}, so partitions go from 0 to {settings.partitions - 1}"
+            )
+        if replica not in self.replicas(partition):
+            raise Rejected(f"there is no replica {replica}: the managers' --server-rf is {size}")
+        if self.level >= SINCE[Join] and partition in self.first_configurations:
+            return  # Since its replicas started, the group may have grown and they may have moved.
+        self.check_peers(claim, size)
+        for other in range(size):
+            theirs = self.slots.get((partition, other))
+            if theirs is not None and other != replica:
+                check_ports(f"s{partition}", replica, claim.ports, other, theirs.ports, before="was registered ")
+
+    def check_peers(self, claim: Register, size: int) -> None:
+        """Raise Rejected unless a server's --peers describe a group of this size."""
+        if (known := len(claim.ports) or 1) != size:
+            name = self.name_of(claim.partition, claim.replica)
+            raise Rejected(f"{name} has --peers for {known} replicas; the managers' --server-rf is {size}")
+
+    def slot_after(self, claim: Register | FillManager, *, has_data: bool = False) -> Slot:
+        """Return the slot that would result from registering a disk. Raises Rejected.
+
+        `has_data` is whether the disk holds this cluster's data. Such a disk was registered before, and the error must
+        say that it was replaced, or the operator might retire its replacement.
+        """
+        partition, replica = claim.partition, claim.replica
+        if replica not in self.replicas(partition):
+            raise Rejected(f"there is no manager {replica}: this cluster has {self.group_size(partition)}")
+        claimed, name = Slot(claim.disk, claim.ports), self.name_of(partition, replica)
+        current = self.slots.get((partition, replica))
+        if current is None:
+            return claimed
+        if current.disk == claim.disk:
+            if current.is_vacant:
+                raise Rejected(f"the disk of {name} was given up by replace-disk: start it on an empty directory")
+            return attrs.evolve(
+                claimed, is_catching_up=current.is_catching_up and not claim.has_vote, is_standby=current.is_standby
+            )
+        replaced = f"this disk of {name} was replaced by another one: start it on"
+        if current.is_vacant:
+            if claim.has_vote or has_data:  # a voter according to its own log, which stops before its replacement
+                raise Rejected(f"{replaced} an empty directory")
+            return attrs.evolve(claimed, is_catching_up=not current.is_standby, is_standby=current.is_standby)
+        if self.votes(partition) == 1 and not current.is_standby:
+            raise Rejected(
+                f"{name} is registered on another disk, which has all of its data: start it on the directory it had"
+            )
+        if has_data:
+            raise Rejected(
+                f"{replaced} the directory of that one. If that is lost, too: "
+                f"`madkv replace-disk {name} --managers …`, then start this on an empty directory"
+            )
+        raise Rejected(
+            f"{name} is registered on another disk. If that disk is lost for good: "
+            f"`madkv replace-disk {name} --managers …`, then start this again"
+        )
+
+    def check_move(self, move: Move) -> None:
+        """Raise Rejected if the new addresses are invalid. Only nodes on the same machine may share an address."""
+        after = self.addresses.copy()
+        for partition, replica, address in move.addresses:
+            if (partition, replica) not in self.slots:
+                raise Rejected("this cluster has no such node")
+            after[partition, replica] = address
+        nodes: dict[Address, tuple[int, int]] = {}
+        for place, address in after.items():
+            other = nodes.setdefault(address, place)
+            if other != place and (self.level < SINCE[Join] or other[1] != place[1]):
+                names = f"{self.name_of(*other)} and {self.name_of(*place)}"
+                raise Rejected(f"{names} cannot both be at {show_address(address)}: move both with one command")
+
+    def check_disk(self, disk: bytes) -> None:
+        """Raise Removed if this disk belongs to a removed machine."""
+        if disk in self.removed:
+            raise Removed(
+                f"this machine was removed from cluster {self.cluster}: to join again, start it on an empty directory"
+            )
+
+    def number_for(self, join: Join) -> int:
+        """Return a machine's current or prospective number: that of a lost machine at its address, or the lowest free
+        one.
+
+        Raises Rejected.
+        """
+        if waiting := self.waiting_message():
+            raise Rejected(waiting)
+        self.check_disk(join.disk)
+        known = self.number_of(join.disk)
+        used = {replica for (_, replica), slot in self.slots.items() if not slot.is_vacant}
+        if known is not None and (known not in used or (MANAGERS, known) not in self.addresses):
+            raise Rejected("the disk of this machine was given up: start it on an empty directory")
+        there = {place for place, address in self.addresses.items() if address == join.address and place[1] != known}
+        if taken := sorted(place for place in there if known is not None or not self.slots[place].is_vacant):
+            name = self.name_of(*taken[0])
+            raise Rejected(
+                f"{name} is at {show_address(join.address)} on another disk. If that disk is lost for good: "
+                f"`madkv remove {show_address(join.address)} --managers …`, then start this again"
+            )
+        free = [number for number in range(REPLICAS_MAX) if number not in used]
+        if known is None and not free:
+            raise Rejected(f"a cluster has at most {REPLICAS_MAX} machines")
+        return min([number for _, number in there] or free) if known is None else known
+
+    def check_removal(self, places: Collection[tuple[int, int]]) -> None:
+        """Raise Rejected if a group needs one of these nodes, or Busy if that may be temporary."""
+        if not places:
+            raise Rejected("this cluster has no such machine")
+        for place in sorted(places):
+            partition, slot = place[0], self.slots[place]
+            if slot.is_standby:
+                continue
+            if self.votes(partition) == 1:
+                name = self.name_of(*place)
+                raise Rejected(f"{name} has the only vote of its group: it can leave when there are three machines")
+            others = [self.slots[other] for other in self.slots if other[0] == partition and other != place]
+            others = [theirs for theirs in others if not theirs.is_standby]
+            if any(theirs.is_vacant for theirs in others):
+                raise Rejected(f"group {group_name(partition)} has lost another disk, which must be replaced first")
+            has_only_vote = all(theirs.is_catching_up for theirs in others) and not slot.is_catching_up
+            if has_only_vote or self.votes(partition) % 2 == 0:
+                raise Busy(f"group {group_name(partition)} is about to change its votes")
