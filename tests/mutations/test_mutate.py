@@ -8,7 +8,7 @@ import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from tools.mutations.catalogue import LISTS, REQUIRED, entries
-from tools.mutations.mutation import ROOT, CheckBroken, Mistake, MistakeList, Step, Verdict, mutated, search, tests
+from tools.mutations.mutation import ROOT, CheckError, Mutation, MutationSuite, Step, Verdict, mutated, search, tests
 
 pytestmark = pytest.mark.full
 
@@ -62,8 +62,8 @@ class VerdictTest(SynchronousTestCase):
         (self.copy / "tests" / f"{name}.py").write_text(code)
 
     def judge(self, old: str, new: str, *steps: Step, seeds: Step | None = None) -> Verdict:
-        mistake: Mistake = ("a mistake", "adder.py", [(old, new)])
-        verdict = MistakeList("adder", ".", [mistake], steps, seeds).judge(self.copy, mistake)
+        mistake: Mutation = ("a mistake", "adder.py", [(old, new)])
+        verdict = MutationSuite("adder", ".", [mistake], steps, seeds).judge(self.copy, mistake)
         self.assertIn("return a + b", (self.copy / "adder.py").read_text(), "it is taken out again")
         return verdict
 
@@ -81,7 +81,7 @@ class VerdictTest(SynchronousTestCase):
 
     def test_a_check_that_cannot_run_catches_nothing(self) -> None:
         for check in (tests("tests/test_gone.py"), search("no_such_module", "seed")):
-            with self.assertRaises(CheckBroken):
+            with self.assertRaises(CheckError):
                 check(self.copy)
             verdict = self.judge("a + b", "a - b", check)
             self.assertEqual(verdict.caught_by, "")

@@ -24,7 +24,7 @@ from madkv.raft.messages import (
     VoteReply,
 )
 from tests.raft.transcript import begin
-from tools.sim.invariants import GroupHistory, Seen, check_state, check_step
+from tools.sim.invariants import CoreState, GroupHistory, check_state, check_step
 
 CHUNK_BYTES = 16
 """The data of a snapshot is a digest of all applied entries with 32 bytes, so it has two pieces."""
@@ -158,7 +158,7 @@ class Node:
         self.staging: tuple[int, int] = (0, 0)
         self.installing: SnapshotChunk | None = None
         self.is_switching = False
-        self._seen = Seen.of(self.core)
+        self._seen = CoreState.of(self.core)
 
     def check(self) -> None:
         """Check the invariants, also against the last state. Compare a leader's view of its peers with their disks."""

@@ -22,7 +22,7 @@ from madkv.storage.batch import Batch
 from madkv.storage.directory import Identity
 from madkv.storage.memory import MemoryStore
 from madkv.wire.peer import Encoder
-from tools.sim.fake_storage import TwinDisk, TwinStorage
+from tools.sim.fake_storage import FakeDisk, FakeStorage
 
 
 def write(kind: int, key: bytes, value: bytes = b"", session: int = 0, sequence: int = 0, floor: int = 0) -> Any:
@@ -83,7 +83,7 @@ def rows_after(machine: Any, steps: Any) -> dict[bytes, bytes | None]:
 
 def snapshot(rows: dict[bytes, bytes | None]) -> bytes:
     """Return a whole snapshot of a store with these sessions."""
-    storage = TwinStorage(TwinDisk(), MEMBERS)
+    storage = FakeStorage(FakeDisk(), MEMBERS)
     entry = Entry(1, 1, EntryKind.OPERATION, b"payload")
     storage.write(Batch(HardState(1), (entry,), {b"key": b"value", b"l": b""}, rows, applied_index=1))
     return storage.open_snapshot().chunk

@@ -17,7 +17,7 @@ from madkv.storage.batch import Batch
 from madkv.storage.overlay import OverlaidPairs
 from madkv.wire.writes import PUT, Writes, single
 from tools.fixtures.writes import only
-from tools.sim.fake_storage import TwinDisk, TwinStorage
+from tools.sim.fake_storage import FakeDisk, FakeStorage
 
 TICK_SECONDS = 0.125
 ELECTION_TICKS_MAX = 20
@@ -54,7 +54,7 @@ class SteppedDisk:
         """Nothing outlives the test."""
 
 
-class FailingStorage(TwinStorage):
+class FailingStorage(FakeStorage):
     """A store whose disk is full as soon as the test says so."""
 
     is_full = False
@@ -71,13 +71,13 @@ class Machine:
     def __init__(self, group: "Group", number: int) -> None:
         self.group = group
         self.member = Member(number, bytes([number]) * 16)
-        self.platter = TwinDisk()
+        self.disk_image = FakeDisk()
         self.failures: list[Exception] = []
 
     def start(self) -> None:
         group = self.group
         self.disk = SteppedDisk()
-        self.storage = FailingStorage(self.platter, group.configuration)
+        self.storage = FailingStorage(self.disk_image, group.configuration)
         self.pairs = OverlaidPairs(self.storage)
         self.replica = Replica(
             self.member, self.storage, self.pairs, self.disk, group.clock,
@@ -110,7 +110,7 @@ class Machine:
     @property
     def stored(self) -> dict[bytes, bytes]:
         """The pairs on the disk."""
-        return dict(self.platter.tables[0])
+        return dict(self.disk_image.tables[0])
 
 
 class Group:

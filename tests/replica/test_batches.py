@@ -42,7 +42,7 @@ class BatchesTest(ReplicaTestCase):
 
     def batches(self, machine: Machine) -> list[list[list[Write]]]:
         """The writes of each message in each entry."""
-        entries = [entry for entry in machine.platter.log if entry.kind is EntryKind.OPERATION]
+        entries = [entry for entry in machine.disk_image.log if entry.kind is EntryKind.OPERATION]
         operations = [decode(entry.payload)[1] for entry in entries]
         return [[each.writes for each in one] for one in operations if isinstance(one, WriteBatch)]
 

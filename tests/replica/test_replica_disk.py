@@ -21,11 +21,11 @@ class DiskTest(ReplicaTestCase):
         machine = group.machines[0]
         machine.propose(put(b"k", b"v"))
         group.settle()
-        self.assertEqual((machine.stored, machine.platter.meta.applied_index), ({}, 0))  # type: ignore[union-attr]
+        self.assertEqual((machine.stored, machine.disk_image.meta.applied_index), ({}, 0))  # type: ignore[union-attr]
         for number in range(3):
             machine.propose(put(b"k%d" % number, b"v"))
             group.settle()
-        applied = machine.platter.meta.applied_index  # type: ignore[union-attr]
+        applied = machine.disk_image.meta.applied_index  # type: ignore[union-attr]
         self.assertGreaterEqual(applied, 4)
         self.assertEqual(machine.stored[b"k"], b"v")
         self.assertEqual(len(machine.stored), applied - 1, "the pairs are those of that very index; 1 is the no-op")
@@ -65,7 +65,7 @@ class DiskTest(ReplicaTestCase):
         for _ in range(11):
             machine.propose(put(b"k", b"v" * 1000))
             group.tick()
-        self.assertGreaterEqual(machine.platter.meta.applied_index, 10)  # type: ignore[union-attr]
+        self.assertGreaterEqual(machine.disk_image.meta.applied_index, 10)  # type: ignore[union-attr]
 
     def test_a_restart_gives_everything_that_was_answered(self) -> None:
         """Whatever part of it is in the tables, the log or both, sessions included."""
@@ -141,7 +141,7 @@ class DiskTest(ReplicaTestCase):
             for _ in range(50):
                 machine.propose(put(b"k", b"v" * 300))
                 group.settle()
-            kept.append(sum(entry.size_bytes for entry in machine.platter.log))
+            kept.append(sum(entry.size_bytes for entry in machine.disk_image.log))
             machine.crash()
             machine.start()
             group.settle()
@@ -154,7 +154,7 @@ class DiskTest(ReplicaTestCase):
         for number in range(30):
             machine.propose(OpenSession(b"%016d" % number))
             group.tick()
-        self.assertGreaterEqual(machine.platter.meta.applied_index, 20)  # type: ignore[union-attr]
+        self.assertGreaterEqual(machine.disk_image.meta.applied_index, 20)  # type: ignore[union-attr]
 
     def test_tables_follow_when_many_bytes_of_answers_are_recorded(self) -> None:
         """They are in no pair: what was swapped out may be large, and what came in its place small."""
@@ -163,13 +163,13 @@ class DiskTest(ReplicaTestCase):
         for number in range(3):
             machine.propose(put(b"k%d" % number, b"v" * 2000))
             group.tick(2)
-        self.assertEqual(machine.platter.meta.applied_index, 4)  # type: ignore[union-attr]
+        self.assertEqual(machine.disk_image.meta.applied_index, 4)  # type: ignore[union-attr]
         for number in range(3):
             opened = machine.propose(OpenSession(b"%016d" % number))
             group.settle()
             machine.propose(single(SWAP, b"k%d" % number, b"v", opened[0], 1, 1))
             group.tick(2)
-        self.assertEqual(machine.platter.meta.applied_index, 10)  # type: ignore[union-attr]
+        self.assertEqual(machine.disk_image.meta.applied_index, 10)  # type: ignore[union-attr]
 
     def test_others_get_their_turn_in_a_backlog(self) -> None:
         """What the core hands out at once is bounded by bytes, which may be fewer entries than a slice."""
@@ -231,7 +231,7 @@ class DiskTest(ReplicaTestCase):
         machine.disk.go_on()
         group.settle()
         self.assertEqual(machine.failures, [])
-        meta, log = machine.platter.meta, machine.platter.log
+        meta, log = machine.disk_image.meta, machine.disk_image.log
         assert meta is not None
         self.assertLessEqual(meta.applied_index, meta.snapshot_index + len(log))
 

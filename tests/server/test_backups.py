@@ -29,7 +29,7 @@ from madkv.wire.two_phase import RESOLVE_COMMIT, PreparedTransaction, Transactio
 from madkv.wire.writes import GRANT, PREPARE, TRANSACT, single
 from tools.fixtures.connections import Client
 from tools.fixtures.replicas import Alone
-from tools.sim.fake_storage import TwinDisk, TwinStorage
+from tools.sim.fake_storage import FakeDisk, FakeStorage
 
 ME = Member(0, bytes(16))
 OWNED = Ownership(3, (KeyRange(b"b", b"d"), KeyRange(b"m", None)))
@@ -38,9 +38,9 @@ PAGE_PAIRS = 400
 MANY = PAGE_PAIRS + 100
 
 
-class Storage(TwinStorage):
+class Storage(FakeStorage):
     def __init__(self) -> None:
-        super().__init__(TwinDisk(), Configuration(frozenset({ME})))
+        super().__init__(FakeDisk(), Configuration(frozenset({ME})))
         self.open_now: list[object] = []
 
     def open_pairs(self) -> Any:

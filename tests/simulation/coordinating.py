@@ -19,8 +19,8 @@ from madkv.server.txn.recovery import OtherPartitions
 from madkv.server.txn.resolve import Resolver
 from madkv.state.prepared import PreparedTransactions
 from madkv.wire.two_phase import QUERY_STATUS
-from tools.sim.coordination import ACCOUNTS, CoordinationStorm, Worker
-from tools.sim.seeds import be_silent
+from tools.sim.coordination import ACCOUNTS, CoordinationSimulation, Worker
+from tools.sim.seeds import silence_logs
 
 _answer, _settle = ServerProtocol._values_answer, OtherPartitions.settle
 
@@ -33,12 +33,12 @@ async def _settle_without_asking(self: Any, partition: int, steps: Any) -> bytes
     return bytes(len(steps)) if steps[0][0] == QUERY_STATUS else await _settle(self, partition, steps)
 
 
-class Bank(CoordinationStorm):
+class Bank(CoordinationSimulation):
     """Three partitions whose clients do nothing but transfers and audits."""
 
     def __init__(self, seed: int) -> None:
         super().__init__(seed)
-        for worker in self.strands:
+        for worker in self.loops:
             if isinstance(worker, Worker):
                 replaced: Any = worker
                 replaced._begin_call = partial(self._begin_call, worker)
@@ -47,10 +47,10 @@ class Bank(CoordinationStorm):
         return 3, 1, 1
 
     def _begin_call(self, worker: Worker) -> None:
-        chance = self.world.chance
-        work: Any = chance.choices((worker._transfer, worker._audit), (2, 1))[0]
+        rng = self.world.rng
+        work: Any = rng.choices((worker._transfer, worker._audit), (2, 1))[0]
         make = partial(work, worker._host.client)
-        worker._wait_for(work.__name__, chance.choice(ACCOUNTS), lambda: Deferred.fromCoroutine(make()))
+        worker._wait_for(work.__name__, rng.choice(ACCOUNTS), lambda: Deferred.fromCoroutine(make()))
 
 
 MISTAKES: dict[str, list[tuple[Any, str, Callable[..., Any]]]] = {
@@ -71,7 +71,7 @@ def main(first: int, count: int, mistake: str = "") -> int:
     """Run the seeds. Return the exit status: 1 if one has failed."""
     for place, name, wrong in MISTAKES[mistake] if mistake else []:
         setattr(place, name, wrong)
-    be_silent()
+    silence_logs()
     counts: Counter[str] = Counter()
     for seed in range(first, first + count):
         try:

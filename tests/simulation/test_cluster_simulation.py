@@ -14,23 +14,23 @@ from madkv.ranges import KeyRange
 from madkv.settings import Settings
 from madkv.state.operations import Found
 from tests.processes import ROOT
-from tools.sim.cluster_simulation import ClusterStorm
+from tools.sim.cluster_simulation import ClusterSimulation
 
 pytestmark = pytest.mark.full
 
 PLAY = """
 import sys
 from tools.sim.seeds import be_silent
-from tools.sim.cluster_simulation import ClusterStorm
+from tools.sim.cluster_simulation import ClusterSimulation
 
 be_silent()
 said = []
 for _ in range(int(sys.argv[2])):
-    storm = ClusterStorm(int(sys.argv[1]))
+    simulation = ClusterSimulation(int(sys.argv[1]))
     notes = []
-    storm.world.heard = lambda *note: notes.append((storm.world.now, *note))
-    storm.run(0)
-    said.append("\\n".join(map(str, [*notes, *storm.history, sorted(storm.world.counts.items())])))
+    simulation.world.heard = lambda *note: notes.append((simulation.world.now, *note))
+    simulation.run(0)
+    said.append("\\n".join(map(str, [*notes, *simulation.history, sorted(simulation.world.counts.items())])))
 assert all(each == said[0] for each in said), "it went another way in the same process"
 print(said[0])
 """
@@ -48,7 +48,7 @@ def play(seed: int, hash_seed: int, times: int = 1) -> str:
     return done.stdout
 
 
-class ClusterStormTest(SynchronousTestCase):
+class ClusterSimulationTest(SynchronousTestCase):
     def test_a_seed_plays_the_same_in_any_process(self) -> None:
         """Although sets of bytes are in another order in each, and sets of other objects each time."""
         first = play(9, 1, times=5)
@@ -61,11 +61,11 @@ class InvariantsTest(SynchronousTestCase):
     """What a simulation holds groups to."""
 
     def setUp(self) -> None:
-        self.storm = ClusterStorm(9)
-        self.assertGreater(len(self.storm.partitions), 1)
+        self.simulation = ClusterSimulation(9)
+        self.assertGreater(len(self.simulation.partitions), 1)
 
     def test_no_key_of_two_groups_in_one_epoch(self) -> None:
-        one, other = self.storm.partitions[:2]
+        one, other = self.simulation.partitions[:2]
         one.owned[1] = (KeyRange(b"", b"k"), KeyRange(b"p", b"q"))
         one.owns(one)
         other.owned[2] = (KeyRange(b"", b"k"),)
@@ -76,18 +76,18 @@ class InvariantsTest(SynchronousTestCase):
         self.assertRaises(AssertionError, other.owns, other)
 
     def test_stores_of_a_group_begin_alike(self) -> None:
-        group = self.storm.managers
+        group = self.simulation.managers
         first, second = group.nodes[0], group.nodes[-1]
         one = Configuration(frozenset([first.member]))
         another = Configuration(frozenset([Member(0, bytes(16))]))
         group.begins(first, one)
         group.begins(second, one)
-        self.assertEqual(self.storm.broken, [])
+        self.assertEqual(self.simulation.errors, [])
         group.begins(second, another)
-        self.assertEqual(len(self.storm.broken), 1)
+        self.assertEqual(len(self.simulation.errors), 1)
 
     def test_a_disk_that_was_replaced_never_counts_again(self) -> None:
-        group = self.storm.managers
+        group = self.simulation.managers
         node = group.nodes[0]
         node.start()
         machine = node.process._fsm

@@ -5,7 +5,7 @@ from itertools import count
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
-from tools.sim.growth import GrowingStorm
+from tools.sim.growth import GrowthSimulation
 from tools.sim.nodes import NodeGroup
 
 SETTLED_SECONDS_MAX = 8.0
@@ -18,44 +18,46 @@ class LeavingMachinesTest(SynchronousTestCase):
 
     def begin(self, seed: int) -> None:
         """A cluster that one machine has founded."""
-        self.storm = next(
-            storm for storm in map(GrowingStorm, count(seed)) if [len(group.nodes) for group in storm.groups] == [1, 1]
+        self.simulation = next(
+            simulation
+            for simulation in map(GrowthSimulation, count(seed))
+            if [len(group.nodes) for group in simulation.groups] == [1, 1]
         )
-        self.storm._is_healed = True  # so no step of a machine leads to a fault
-        for group in self.storm.groups:
+        self.simulation._is_healed = True  # so no step of a machine leads to a fault
+        for group in self.simulation.groups:
             group.nodes[0].start()
-        self.wait(lambda: self.storm.managers.leader is not None)
+        self.wait(lambda: self.simulation.managers.leader is not None)
 
     def wait(self, holds: object, seconds: float = 60.0, what: object = None) -> None:
-        self.storm._until(holds, seconds, what or (lambda: "not in time"))  # type: ignore[arg-type]
+        self.simulation._until(holds, seconds, what or (lambda: "not in time"))  # type: ignore[arg-type]
 
     def grow(self, size: int) -> None:
         """Let machines join until there are so many."""
         for _ in range(size - len(self.present())):
-            self.storm._begin_to_join()
-            self.wait(lambda: not self.storm._joining)
-        self.wait(lambda: all(map(self.storm.is_settled, self.storm.groups)))
+            self.simulation._begin_to_join()
+            self.wait(lambda: not self.simulation._joining)
+        self.wait(lambda: all(map(self.simulation.is_settled, self.simulation.groups)))
 
     def present(self) -> list[int]:
-        return [node.number for node in self.storm.managers.nodes if not node.is_absent]
+        return [node.number for node in self.simulation.managers.nodes if not node.is_absent]
 
     def lose(self, number: int) -> None:
         """A machine dies, and never starts again."""
-        for node in self.storm._of(number):
+        for node in self.simulation._of(number):
             node.crash()
             node.is_absent = True
-        noticed = self.storm.world.now + NOTICED_SECONDS
-        self.wait(lambda: self.storm.world.now >= noticed)
+        noticed = self.simulation.world.now + NOTICED_SECONDS
+        self.wait(lambda: self.simulation.world.now >= noticed)
 
     def remove(self, number: int) -> None:
         """The operator removes a machine."""
-        asked = Deferred.fromCoroutine(self.storm._remove(self.storm.partitions[0].nodes[number].member.disk))
+        asked = Deferred.fromCoroutine(self.simulation._remove(self.simulation.partitions[0].nodes[number].member.disk))
         self.wait(lambda: asked.called, what=lambda: f"{number} cannot leave")
         self.successResultOf(asked)
-        self.wait(lambda: all(map(self.is_complete, self.storm.groups)), SETTLED_SECONDS_MAX, self.told)
+        self.wait(lambda: all(map(self.is_complete, self.simulation.groups)), SETTLED_SECONDS_MAX, self.told)
 
     def told(self) -> str:
-        members = [leader.replica.core.configuration for group in self.storm.groups if (leader := group.leader)]
+        members = [leader.replica.core.configuration for group in self.simulation.groups if (leader := group.leader)]
         return f"not settled: {members}"
 
     def is_complete(self, group: NodeGroup) -> bool:
@@ -64,17 +66,17 @@ class LeavingMachinesTest(SynchronousTestCase):
         if leader is None:
             return False
         members = leader.replica.core.configuration
-        return len(members.voters) % 2 == 1 and not {each.disk for each in members.members} & self.storm._removed
+        return len(members.voters) % 2 == 1 and not {each.disk for each in members.members} & self.simulation._removed
 
     def votes(self) -> list[set[int]]:
-        voters = [group.leader.replica.core.configuration.voters for group in self.storm.groups]
+        voters = [group.leader.replica.core.configuration.voters for group in self.simulation.groups]
         return [{member.replica for member in each} for each in voters]
 
     def test_the_next_leader_is_one_that_answers(self) -> None:
         """The leaders have to give back their votes. The first replica that could follow them has died."""
         self.begin(0)
         self.grow(5)
-        for group in self.storm.groups:
+        for group in self.simulation.groups:
             asked = Deferred.fromCoroutine(group.leader.process._host.transfer_leader(4))
             self.wait(lambda asked=asked: asked.called)
             self.successResultOf(asked)
@@ -96,8 +98,8 @@ class LeavingMachinesTest(SynchronousTestCase):
     def test_a_standby_that_has_just_joined_gets_the_vote(self) -> None:
         self.begin(0)
         self.grow(3)
-        self.storm._begin_to_join()
-        self.wait(lambda: not self.storm._joining)
+        self.simulation._begin_to_join()
+        self.wait(lambda: not self.simulation._joining)
         self.remove(2)
         self.assertEqual(self.votes(), [{0, 1, 3}] * 2)
-        self.assertEqual(self.storm.world.counts["growth: 2 to 1 votes"], 0)
+        self.assertEqual(self.simulation.world.counts["growth: 2 to 1 votes"], 0)

@@ -8,7 +8,7 @@ import pytest
 
 from tests.needs import need
 from tools.mutations.catalogue import REQUIRED
-from tools.mutations.lessons import LESSONS, TESTED
+from tools.mutations.lessons import LESSONS, SANDBOX_SCRIPTS
 from tools.mutations.mutation import ROOT
 from tools.mutations.replay import SCENES, attempt, choose, main, name_of
 
@@ -48,17 +48,17 @@ RULES = {
 """The rule that right code follows in a scene."""
 
 
-@pytest.mark.parametrize("play", SCENES.values(), ids=SCENES)
-def test_right_code_keeps_its_promises_in_each_scene(play):
-    if play in TESTED:  # on a disk that a preloaded library records
+@pytest.mark.parametrize("script", SCENES.values(), ids=SCENES)
+def test_right_code_keeps_its_promises_in_each_scene(script):
+    if script in SANDBOX_SCRIPTS:  # on a disk that a preloaded library records
         need("compiler")
     told = ""
-    for seed in range(1, 2 if play in TESTED else 3):
-        story, failure = attempt(play, seed)
+    for seed in range(1, 2 if script in SANDBOX_SCRIPTS else 3):
+        trace, failure = attempt(script, seed)
         assert failure is None
-        assert not [event.text for event in story.events if event.breaks_rule]
-        told += "\n".join(event.text for event in story.events)
-    assert RULES.get(name_of(play), "") in told
+        assert not [event.text for event in trace.events if event.breaks_rule]
+        told += "\n".join(event.text for event in trace.events)
+    assert RULES.get(name_of(script), "") in told
 
 
 def test_a_planted_mistake_is_told_up_to_the_broken_promise():

@@ -6,7 +6,7 @@ import attrs
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
-from tools.sim.cluster_simulation import ClusterStorm
+from tools.sim.cluster_simulation import ClusterSimulation
 from tools.sim.nodes import API_PORT, Node
 
 
@@ -15,9 +15,13 @@ class MovedMachinesTest(SynchronousTestCase):
 
     def begin(self, replicas: int) -> Node:
         """A cluster at work; the leader of its first partition, of so many replicas."""
-        self.storm = next(storm for storm in map(ClusterStorm, count()) if len(storm.partitions[0].nodes) == replicas)
-        self.group = self.storm.partitions[0]
-        for group in self.storm.groups:
+        self.simulation = next(
+            simulation
+            for simulation in map(ClusterSimulation, count())
+            if len(simulation.partitions[0].nodes) == replicas
+        )
+        self.group = self.simulation.partitions[0]
+        for group in self.simulation.groups:
             for node in group.nodes:
                 node.start()
         self.wait(lambda: bool(self.group.owned) and self.group.leader is not None)
@@ -26,7 +30,7 @@ class MovedMachinesTest(SynchronousTestCase):
         return leader
 
     def wait(self, holds: object, seconds: float = 20.0) -> None:
-        self.storm._until(holds, seconds, lambda: "not in time")  # type: ignore[arg-type]
+        self.simulation._until(holds, seconds, lambda: "not in time")  # type: ignore[arg-type]
 
     def move(self, node: Node) -> None:
         node.crash()
@@ -35,11 +39,11 @@ class MovedMachinesTest(SynchronousTestCase):
 
     def seconds_led(self, node: Node, seconds: float) -> float:
         """For how long of the next seconds a node leads."""
-        led, before, ends = 0.0, self.storm.world.now, self.storm.world.now + seconds
+        led, before, ends = 0.0, self.simulation.world.now, self.simulation.world.now + seconds
 
         def is_over() -> bool:
             nonlocal led, before
-            now = self.storm.world.now
+            now = self.simulation.world.now
             led, before = led + (now - before if self.group.leader is node else 0.0), now
             return now >= ends
 
@@ -65,31 +69,31 @@ class MovedMachinesTest(SynchronousTestCase):
 
     def call(self, count: int) -> None:
         """Each client makes some calls."""
-        strands = self.storm.strands
-        for strand in strands:
-            strand.wanted += count
-            strand.go_on()
-        self.wait(lambda: all(strand.is_done for strand in strands), 60)
+        loops = self.simulation.loops
+        for loop in loops:
+            loop.wanted += count
+            loop.resume()
+        self.wait(lambda: all(loop.is_done for loop in loops), 60)
 
     def test_all_servers_are_found_where_their_cluster_is_started(self) -> None:
         """The managers are started with the new addresses in --servers. The clients were there before."""
         for replicas in (1, 3):
             self.begin(replicas)
             self.call(5)
-            nodes = [node for group in self.storm.groups for node in group.nodes]
+            nodes = [node for group in self.simulation.groups for node in group.nodes]
             for node in nodes:
                 node.crash()
-            servers = [node for group in self.storm.partitions for node in group.nodes]
+            servers = [node for group in self.simulation.partitions for node in group.nodes]
             for node in servers:
                 node.move()
-            managers = self.storm.managers
+            managers = self.simulation.managers
             managers._settings = attrs.evolve(
                 managers._settings, servers=tuple((node.host, API_PORT) for node in servers)
             )
             for node in nodes:
                 node.start()
             self.call(5)
-            self.assertEqual(self.storm.broken, [])
+            self.assertEqual(self.simulation.errors, [])
 
     def test_the_only_replica_goes_on(self) -> None:
         node = self.begin(1)

@@ -15,7 +15,7 @@ from twisted.internet.error import (
 from twisted.internet.protocol import Factory, Protocol
 from twisted.trial.unittest import SynchronousTestCase
 
-from tools.sim.reactor import Ended, Internet, Reactor
+from tools.sim.reactor import Internet, ProcessExited, Reactor
 from tools.sim.world import LocalClock, World
 
 HERE, THERE = "10.0.0.1", "10.0.0.2"
@@ -191,7 +191,7 @@ class ReactorTest(SynchronousTestCase):
     def test_a_process_that_ends_in_the_middle_of_something(self) -> None:
         def end() -> None:
             self.here.kill()
-            raise Ended
+            raise ProcessExited
 
         self.here.callLater(0.1, end)
         self.run_for(1)

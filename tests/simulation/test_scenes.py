@@ -12,7 +12,7 @@ from madkv.raft.core import Role
 from madkv.replica.interfaces import Tuning
 from madkv.replica.replica import Replica
 from madkv.wire.writes import PUT, single
-from tools.scenes.scene import Scene, core_of, on_stage
+from tools.scenes.scene import Scene, core_of, with_settings
 from tools.sim.group import Machine
 
 LONG = 1e6
@@ -23,7 +23,7 @@ class LoadedScene(Scene):
 
     def __init__(self, **tuning: Any) -> None:
         usual = {"applied_per_slice": Tuning().applied_per_slice}
-        super().__init__(on_stage(**{**usual, **tuning})(lambda scene: None), seed=1)
+        super().__init__(with_settings(**{**usual, **tuning})(lambda scene: None), seed=1)
         self.group.check_states = lambda: None  # type: ignore[method-assign]  # there are thousands of pairs
         self.answers: Counter[str] = Counter()
         self._written = 0
@@ -41,7 +41,7 @@ class LoadedScene(Scene):
         return machine.replica
 
     def until(self, is_so: Callable[[], bool], seconds_max: float) -> None:
-        assert self.passes(seconds_max, is_so), f"it does not come about in {seconds_max} s"
+        assert self.run_for(seconds_max, is_so), f"it does not come about in {seconds_max} s"
 
     def put(self, keys: int, size_bytes: int) -> None:
         if (leader := self.leader) is None:
@@ -62,8 +62,8 @@ class LoadedScene(Scene):
         self.cut(self.follower)
         for _ in range(100):
             self.put(100, size_bytes)
-            self.passes(0.02)
-        self.passes(2)
+            self.run_for(0.02)
+        self.run_for(2)
 
     def _answered(self, outcome: Any) -> None:
         self.answers[type(outcome).__name__ if isinstance(outcome, MadKVError) else "done"] += 1
@@ -79,7 +79,7 @@ class SnapshotTest(SynchronousTestCase):
         follower = scene.replica(scene.follower)
         scene.until(lambda: follower._storage._staged_bytes > 600, 60)  # type: ignore[attr-defined]
         scene.cut(scene.follower)
-        scene.passes(7)
+        scene.run_for(7)
         scene.network.cut.clear()
         scene.until(
             lambda: follower.state_machine.last_applied == scene.replica(scene.first).state_machine.last_applied, 30
@@ -96,12 +96,12 @@ class SnapshotTest(SynchronousTestCase):
         )
         scene.cut(scene.follower)
         scene.load(600, 800, 380)
-        scene.passes(3)
+        scene.run_for(3)
         before = scene.world.counts["snapshots sent"]
         scene.network.cut.clear()
         progress = core_of(scene.first).progress[scene.follower.member]
         scene.until(lambda: progress.match_index + 200 > core_of(scene.first).commit_index, 30)
-        scene.passes(5)
+        scene.run_for(5)
         self.assertLess(core_of(scene.first).commit_index - progress.match_index, 200)
         self.assertEqual(scene.world.counts["snapshots sent"] - before, 1)
 
@@ -123,7 +123,7 @@ class SnapshotTest(SynchronousTestCase):
         disk.run = installing_takes_long  # type: ignore[method-assign]
         scene.cut(scene.follower)
         scene.load(100, 80, 380)
-        scene.passes(15)
+        scene.run_for(15)
         scene.network.cut.clear()
         self.catches_up(scene, 60)
 
@@ -135,10 +135,10 @@ class SnapshotTest(SynchronousTestCase):
         scene.network.cut.clear()
         leader = scene.replica(scene.first)
         scene.until(lambda: leader.counted["snapshots_under_way"] == 1, 10)
-        scene.passes(60)
+        scene.run_for(60)
         self.assertEqual(leader.counted["snapshots_given_up"], 0)
         self.assertLess(leader.counted["snapshot_bytes_sent"], 20 * 4000, "it is repeated ever more seldom")
-        scene.passes(600)
+        scene.run_for(600)
         self.assertEqual(leader.counted["snapshots_given_up"], 1)
 
     def test_a_piece_that_takes_long_to_come_is_waited_for(self) -> None:
@@ -168,14 +168,14 @@ class SnapshotTest(SynchronousTestCase):
         )
         scene.cut(scene.follower)
         scene.load(600, 4000, 380)
-        scene.passes(8)
+        scene.run_for(8)
         scene.network.cut.clear()
         core = core_of(scene.first)
         progress = core.progress[scene.follower.member]
         scene.until(lambda: scene.replica(scene.first).counted["snapshots_sent"] == 1, 60)
         self.assertGreater(core.commit_index - progress.match_index, 1000)
         scene.cut(scene.follower)
-        scene.passes(1)
+        scene.run_for(1)
         scene.network.cut.clear()
         self.catches_up(scene, 60)
 
@@ -191,14 +191,14 @@ class SnapshotTest(SynchronousTestCase):
         scene = LoadedScene(flush_writes=5, log_entries_kept=50, log_bytes_held_max=held_max, chunk_bytes=400)
         scene.cut(scene.follower)
         scene.load(40, 100, 380)
-        scene.passes(10)
+        scene.run_for(10)
         scene.follower.disk.delay_max = 5.0
         scene.network.cut.clear()
         leader = scene.replica(scene.first)
         sizes, streams = [], []
         for _ in range(60):
-            scene.passes(1)
-            sizes.append(sum(entry.size_bytes for entry in scene.first.platter.log))
+            scene.run_for(1)
+            sizes.append(sum(entry.size_bytes for entry in scene.first.disk_image.log))
             oldest = leader._streams.oldest_index
             streams.append(oldest is None or oldest >= leader._storage.snapshot_index)
         self.assertEqual(scene.leader, scene.first)
@@ -212,17 +212,17 @@ class HangingDiskTest(SynchronousTestCase):
         """Its heartbeats need no disk: it would lead for ever, and take nothing."""
         scene = LoadedScene(uncommitted_bytes_max=50_000)
         scene.load(50, 10, 380)
-        scene.passes(2)
+        scene.run_for(2)
         scene.first.disk.hang(LONG)
         scene.until(lambda: scene.leader is not scene.first and scene.leader is not None, 5)
-        scene.passes(2)
+        scene.run_for(2)
         done = scene.answers["done"]
         term = core_of(scene.first).term
-        scene.passes(20)
+        scene.run_for(20)
         self.assertGreater(scene.answers["done"] - done, 900)
         self.assertEqual(core_of(scene.first).term, term, "it does not campaign")
-        scene.first.disk.go_on()
-        scene.passes(5)
+        scene.first.disk.resume()
+        scene.run_for(5)
         self.assertGreater(scene.replica(scene.first).state_machine.last_applied, 1000)
 
     def test_also_when_what_hangs_promises_nothing(self) -> None:
@@ -249,7 +249,7 @@ class HangingDiskTest(SynchronousTestCase):
         for machine in scene.group.machines:
             self.write_tables_slowly(scene.replica(machine), machine)
         scene.load(200, 80, 380)
-        scene.passes(60)
+        scene.run_for(60)
         self.assertIs(scene.leader, scene.first)
         self.assertEqual(scene.answers.keys(), {"done"})
 
@@ -269,7 +269,7 @@ class HangingDiskTest(SynchronousTestCase):
         scene.follower.crash()
         scene.first.disk.hang(LONG)
         scene.put(1, 10)
-        scene.passes(10)
+        scene.run_for(10)
         self.assertIs(core_of(scene.first).role, Role.LEADER)
 
     def test_held_answers_do_not_grow_while_it_hangs(self) -> None:
@@ -277,10 +277,10 @@ class HangingDiskTest(SynchronousTestCase):
         scene.follower.disk.hang(LONG)
         other = next(each for each in scene.group.machines if each not in (scene.first, scene.follower))
         scene.network.cut |= {(scene.first.number, scene.follower.number), (scene.first.number, other.number)}
-        scene.passes(3)
+        scene.run_for(3)
         scene.network.cut.clear()
         scene.load(50, 10, 100)
-        scene.passes(60)
+        scene.run_for(60)
         core = core_of(scene.follower)
         self.assertNotEqual(core.hard_state, core.saved_hard_state)
         self.assertLess(len(core.held) + len(core._awaiting_persist), 20)

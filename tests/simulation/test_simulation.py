@@ -7,15 +7,15 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests import SEED
 from tests.processes import ROOT
-from tools.sim.group_simulation import Storm
+from tools.sim.group_simulation import GroupSimulation
 
 
-def play(seed: int) -> tuple[Storm, list[tuple[object, ...]]]:
-    storm = Storm(seed)
+def play(seed: int) -> tuple[GroupSimulation, list[tuple[object, ...]]]:
+    simulation = GroupSimulation(seed)
     notes: list[tuple[object, ...]] = []
-    storm.world.heard = lambda *note: notes.append((storm.world.now, *note))
-    storm.run(seed)
-    return storm, notes
+    simulation.world.heard = lambda *note: notes.append((simulation.world.now, *note))
+    simulation.run(seed)
+    return simulation, notes
 
 
 class SimulationTest(SynchronousTestCase):

@@ -24,13 +24,13 @@ from tools.fixtures.writes import entry
 from tools.linearizability.checker import check
 from tools.linearizability.explain import shortest
 from tools.linearizability.history import Operation
-from tools.sim.group_simulation import Storm
+from tools.sim.group_simulation import GroupSimulation
 from tools.trace.calls import page_of_violation
-from tools.trace.events import Kind, Lane, Story
+from tools.trace.describe import objection, operation_text, shown
+from tools.trace.events import Kind, Lane, Trace
 from tools.trace.page import page_of
 from tools.trace.recorder import Recorder
 from tools.trace.text import lines_of
-from tools.trace.wording import objection, operation_text, shown
 
 SEED = 9
 
@@ -38,42 +38,42 @@ SEED = 9
 @pytest.fixture(scope="module")
 def run():
     """A run, and its story."""
-    storm = Storm(SEED)
-    recorder = Recorder(storm)
-    storm.run(SEED)
-    return storm, recorder.end()
+    simulation = GroupSimulation(SEED)
+    recorder = Recorder(simulation)
+    simulation.run(SEED)
+    return simulation, recorder.end()
 
 
 def test_recording_changes_nothing(run):
-    storm, _ = run
-    alone = Storm(SEED)
+    simulation, _ = run
+    alone = GroupSimulation(SEED)
     alone.run(SEED)
-    assert storm.history == alone.history
-    assert storm.world.counts == alone.world.counts
+    assert simulation.history == alone.history
+    assert simulation.world.counts == alone.world.counts
 
 
 def test_each_election_is_told_with_its_votes(run):
-    storm, story = run
-    won = [event for event in story.events if "is the leader of term" in event.text]
-    assert len(won) == storm.world.counts[Role.LEADER.value] > 2
+    simulation, trace = run
+    won = [event for event in trace.events if "is the leader of term" in event.text]
+    assert len(won) == simulation.world.counts[Role.LEADER.value] > 2
     granted = {
         (event.lane.name, *re.match(r"votes for (\w+) in term (\d+)", event.text).groups())
-        for event in story.events
+        for event in trace.events
         if event.text.startswith("votes for")
     }
-    refused = {event.kind for event in story.events if event.text.startswith(("refuses", "would not vote"))}
+    refused = {event.kind for event in trace.events if event.text.startswith(("refuses", "would not vote"))}
     assert refused == {Kind.WAIT}
     for event in won:
         term, voters = re.search(r"term (\d+), with the votes of ([^;]+);", event.text).groups()
         others = set(voters.split(", ")) - {event.lane.name}
-        assert 2 * (len(others) + 1) > len(storm.group.machines)
+        assert 2 * (len(others) + 1) > len(simulation.group.machines)
         assert {(voter, event.lane.name, term) for voter in others} <= granted
 
 
 def test_states_end_as_the_replicas_do(run):
-    storm, story = run
-    for machine in storm.group.machines:
-        states = [state for state in story.states if state.lane.name == str(machine)]
+    simulation, trace = run
+    for machine in simulation.group.machines:
+        states = [state for state in trace.states if state.lane.name == str(machine)]
         core = machine.replica.core
         assert (states[-1].term, states[-1].commit_index, states[-1].last_index) == (
             core.term,
@@ -84,16 +84,16 @@ def test_states_end_as_the_replicas_do(run):
         assert {key: value for key, value in pairs.items() if value is not None} == {
             shown(key): shown(value) for key, value in machine.pairs.pairs()
         }
-        log = story.log_of(states[-1].lane, story.now_ns())
+        log = trace.log_of(states[-1].lane, trace.now_ns())
         assert {index: entry.term for index, entry in log.items()} == {
             index: core.log.term_of(index) for index in range(core.log.first_index, core.log.last_index + 1)
         }
 
 
 def test_what_a_replica_does_precedes_what_it_says_of_it(run):
-    _, story = run
+    _, trace = run
     sent, appended = set(), 0
-    for event in story.events:
+    for event in trace.events:
         if found := re.match(r"AppendEntries: entr(?:y|ies) (\d+)", event.text):
             sent.add((event.lane, int(found[1])))
         elif event.text.startswith("appends entry"):
@@ -103,12 +103,12 @@ def test_what_a_replica_does_precedes_what_it_says_of_it(run):
 
 
 def test_text_sums_up_routine_events_and_tells_each_message_on_request(run):
-    storm, story = run
-    short, full = (list(lines_of(story, with_messages=each)) for each in (False, True))
+    simulation, trace = run
+    short, full = (list(lines_of(trace, with_messages=each)) for each in (False, True))
     assert len(short) * 5 < len(full)
-    faults = [event.text for event in story.events if event.kind is Kind.FAULT]
+    faults = [event.text for event in trace.events if event.kind is Kind.FAULT]
     assert faults and all(any(text in line for line in short) for text in faults)
-    assert sum(line.count("(lost)") for line in full) >= storm.world.counts["messages lost"] > 0
+    assert sum(line.count("(lost)") for line in full) >= simulation.world.counts["messages lost"] > 0
 
 
 def test_a_vote_against_the_rules_is_told_with_its_objection():
@@ -151,15 +151,15 @@ def data_of(page):
 
 
 def test_a_page_has_the_whole_run_and_is_the_same_each_time(run):
-    storm, story = run
-    page = page_of(story, "Seed 7")
-    again = Storm(SEED)
+    simulation, trace = run
+    page = page_of(trace, "Seed 7")
+    again = GroupSimulation(SEED)
     recorder = Recorder(again)
     again.run(SEED)
     assert page == page_of(recorder.end(), "Seed 7")
     data = data_of(page)
-    assert len(data["events"]) == len(story.events)
-    assert len(data["calls"]) == len(storm.history)
+    assert len(data["events"]) == len(trace.events)
+    assert len(data["calls"]) == len(simulation.history)
     for sent, _, arrivals in data["arrows"]:
         assert all(sent < arrival for arrival in arrivals)
     assert not re.search(r"(src|href)=|https?:", page), "it works offline"
@@ -167,11 +167,11 @@ def test_a_page_has_the_whole_run_and_is_the_same_each_time(run):
 
 def test_what_users_wrote_stays_text_in_a_page():
     key = "</script><script>alert(1)</script>{script}{story}<!--"
-    story = Story(lambda: 0)
+    trace = Trace(lambda: 0)
     lane = Lane("c0")
-    story.lanes.append(lane)
-    story.add(lane, Kind.CALL, key)
-    page = page_of(story, "</title><b>")
+    trace.lanes.append(lane)
+    trace.add(lane, Kind.CALL, key)
+    page = page_of(trace, "</title><b>")
     assert data_of(page)["texts"] == [key]
     assert page.count("</script>") == page.count("<script") == 2
     assert "<b>" not in page

@@ -12,7 +12,7 @@ import pytest
 from madkv.storage.batch import Batch
 from madkv.storage.directory import DATA_FILE
 from tests.needs import need
-from tools.sim.fake_storage import TwinDisk, TwinStorage
+from tools.sim.fake_storage import FakeDisk, FakeStorage
 from tools.storage import crash, kill
 from tools.storage.crash import Expected, Lost, check_images, record
 from tools.storage.recording import Disk, Event, build, events
@@ -119,7 +119,7 @@ def test_a_writer_that_ends_by_itself_is_no_kill(tmp_path: Path) -> None:
 
 def test_the_twin_holds_after_a_crash_what_was_written() -> None:
     """Crashes of the store in memory at random points of the same life, against one that never crashes."""
-    workload, store = Workload(4), TwinStorage(TwinDisk(), FIRST_CONFIGURATION)
+    workload, store = Workload(4), FakeStorage(FakeDisk(), FIRST_CONFIGURATION)
     random = Random(4)
     for _ in range(TWIN_CRASHES):
         for _ in range(random.randrange(12)):

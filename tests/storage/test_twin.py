@@ -16,7 +16,7 @@ from madkv.storage.batch import Batch
 from madkv.storage.records import Damaged
 from madkv.storage.snapshot import SnapshotHead, SnapshotReader
 from tools.fixtures.stores import change, configuration, entry, opened, pieces_of
-from tools.sim.fake_storage import TwinDisk, TwinStorage
+from tools.sim.fake_storage import FakeDisk, FakeStorage
 
 pytestmark = pytest.mark.full
 
@@ -33,7 +33,7 @@ class Twins(RuleBasedStateMachine):
         self.limits = durable.REMOVED_ENTRIES_MAX, snapshot.CHUNK_BYTES
         durable.REMOVED_ENTRIES_MAX, snapshot.CHUNK_BYTES = 3, 40
         self.real = opened(self.path)
-        self.twin = TwinStorage(TwinDisk(), configuration(1, 2, 3))
+        self.twin = FakeStorage(FakeDisk(), configuration(1, 2, 3))
         self.under_way: Batch | SnapshotHead | None = None
         self.incoming: tuple[SnapshotHead, list[tuple[int, bytes]]] | None = None
         self.cuts: tuple[SnapshotReader, SnapshotReader] | None = None

@@ -9,13 +9,13 @@ from typing import Any
 from tools.common.transcript import Progress
 from tools.exercises.answer import AnswerFailed
 from tools.exercises.exercise import BadExercise, Exercise
-from tools.mutations.lessons import TESTED
+from tools.mutations.lessons import SANDBOX_SCRIPTS
 from tools.mutations.replay import SCENES, SEEDS_TRIED, title_of
 from tools.scenes.scene import Scene
-from tools.sim.group_simulation import Storm
-from tools.sim.seeds import be_silent
+from tools.sim.group_simulation import GroupSimulation
+from tools.sim.seeds import silence_logs
+from tools.trace.output import record, tell
 from tools.trace.recorder import Simulation
-from tools.trace.telling import record, tell
 
 SEARCH_SECONDS = 15.0
 
@@ -31,15 +31,15 @@ def attempts(exercise: Exercise) -> Iterator[Attempt]:
     fitting = [(name, seed) for name in exercise.scenes for seed in range(1, SEEDS_TRIED + 1)]
     for name, seed in [*fitting, *((name, 1) for name in SCENES)]:
         play: Any = SCENES[name]
-        if play not in TESTED:  # those are no simulations
+        if play not in SANDBOX_SCRIPTS:  # those are no simulations
             yield title_of(name), seed, partial(Scene, play, seed)
     for seed in count(1):
-        yield f"A storm of faults, seed {seed}.", seed, partial(Storm, seed)
+        yield f"A storm of faults, seed {seed}.", seed, partial(GroupSimulation, seed)
 
 
 def attack(exercise: Exercise, options: Any) -> int:
     """Make runs until one breaks a promise, and tell its story. Return the exit status: 0 if none does."""
-    be_silent()
+    silence_logs()
     progress = Progress()
     ends = time.monotonic() + SEARCH_SECONDS
     for done, (what, seed, prepare) in enumerate(attempts(exercise)):
@@ -51,11 +51,11 @@ def attack(exercise: Exercise, options: Any) -> int:
             prepare().run(seed)
         except Exception:
             progress.clear()
-            story, failure = record(prepare(), seed)
+            trace, failure = record(prepare(), seed)
             if failure is None:
                 raise AnswerFailed(f"{exercise.function} must give the same result for the same arguments") from None
             print(f"With your {exercise.function}, this run breaks a promise of Raft:\n{what}\n")
-            tell(story, f"Exercise {exercise.number}: {exercise.title}. {what}", str(exercise), options)
+            tell(trace, f"Exercise {exercise.number}: {exercise.title}. {what}", str(exercise), options)
             return 1
     progress.clear()
     print(f"{exercise.function} holds: no promise is broken in {done} runs.")

@@ -18,7 +18,7 @@ from madkv.wire.validation import check_values
 from madkv.wire.writes import GRANT, PUT, SWAP, TRANSACT, single
 from tools.fixtures.writes import entry
 from tools.fuzzing.draw import Draw, refused
-from tools.sim.fake_storage import TwinDisk, TwinStorage
+from tools.sim.fake_storage import FakeDisk, FakeStorage
 
 NOBODY = Configuration(frozenset())
 WRITE_BATCH = 25
@@ -154,7 +154,7 @@ def settings(data: bytes) -> None:
 def snapshots(data: bytes) -> None:
     """A snapshot on its way, in pieces: staged whole or refused, never half a piece, and the same whatever the cuts."""
     draw = Draw(data)
-    storage = TwinStorage(TwinDisk(), NOBODY)
+    storage = FakeStorage(FakeDisk(), NOBODY)
     stream, taken = -1, b""
     while draw.more:
         offset, number = draw.byte() - 250, draw.byte() % 2

@@ -15,7 +15,7 @@ from tools.common.entry_point import complain, run_tool
 from tools.common.options import Parser
 from tools.lab.server import LabSite
 from tools.lab.session import BadSession, read_session
-from tools.sim.seeds import be_silent
+from tools.sim.seeds import silence_logs
 
 
 def has_display() -> bool:
@@ -45,7 +45,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     except CannotListenError as error:
         complain(f"madkv sim::lab: cannot listen on port {options.port}: {error.socketError}")
         return 1
-    be_silent()
+    silence_logs()
     url = f"http://127.0.0.1:{port.getHost().port}/"
     print(f"the laboratory is at {url} until Ctrl-C", flush=True)
     if options.open == "yes" and has_display():

@@ -4,7 +4,7 @@ import attrs
 
 from madkv.raft.core import Role
 from tools.sim.world import World
-from tools.trace.events import TRAFFIC, Event, Kind, Lane, State, Story
+from tools.trace.events import TRAFFIC, Event, Kind, Lane, State, Trace
 
 LEADER, CANDIDATE = Role.LEADER.value, Role.CANDIDATE.value
 
@@ -21,10 +21,10 @@ class JournalEntry:
 class Journal:
     """Filters the trace of a run as it grows."""
 
-    def __init__(self, world: World, story: Story) -> None:
+    def __init__(self, world: World, trace: Trace) -> None:
         self.entries: list[JournalEntry] = []
         self._world = world
-        self._story = story
+        self._trace = trace
         self._events_seen = self._states_seen = 0
         self._states: dict[Lane, State] = {}
 
@@ -37,7 +37,7 @@ class Journal:
 
     def update(self) -> None:
         """Add the trace's new events. Call this after every simulation step."""
-        events, states = self._story.events, self._story.states
+        events, states = self._trace.events, self._trace.states
         before = self._states
         self._states = before | {state.lane: state for state in states[self._states_seen :]}
         for event in filter(_is_listed, events[self._events_seen :]):

@@ -17,10 +17,10 @@ from tools.lab.session import SECONDS_MAX, BadSession, Session, Step
 from tools.linearizability.history import Operation
 from tools.sim.group import Group, Machine
 from tools.sim.world import World
-from tools.trace.events import Kind, Story
-from tools.trace.promises import judge
+from tools.trace.describe import answer_text, call_text
+from tools.trace.events import Kind, Trace
 from tools.trace.recorder import Recorder
-from tools.trace.wording import answer_text, call_text
+from tools.trace.violations import judge
 
 KEY = b"x"
 DISK_SECONDS_MIN, DISK_SECONDS_MAX = 0.01, 0.02
@@ -77,8 +77,8 @@ class Lab:
         self.failure: Exception | None = None
         """The invariant violation, or the exception in a replica, that stopped the run."""
         self._recorder = Recorder(self)
-        self.story = self._recorder.story
-        self.journal = Journal(self.world, self.story)
+        self.trace = self._recorder.trace
+        self.journal = Journal(self.world, self.trace)
         for machine in self.group.machines:
             machine.disk.delay_min, machine.disk.delay_max = DISK_SECONDS_MIN, DISK_SECONDS_MAX
             machine.start()
@@ -113,13 +113,13 @@ class Lab:
         """Return the name of a member."""
         return str(self.group.machines[member.replica])
 
-    def finish(self) -> Story:
+    def finish(self) -> Trace:
         """Return the trace of the session. The run cannot be extended afterwards."""
         self.history += [request.operation for request in self.requests if not request.is_refused]
-        story = self._recorder.end()
+        trace = self._recorder.end()
         if self.failure is not None:
-            judge(story, self.failure, self.history)
-        return story
+            judge(trace, self.failure, self.history)
+        return trace
 
     def _replay(self, session: Session) -> None:
         for number, step in enumerate(session.steps[len(self.session.steps) :], len(self.session.steps) + 1):
@@ -186,7 +186,7 @@ class Lab:
                 machine.disk.hang(FOREVER_SECONDS)
             case "free disk":
                 note("disk goes on", lambda: str(machine))
-                machine.disk.go_on()
+                machine.disk.resume()
             case "time out":
                 note("timed out", lambda: str(machine))
                 machine.touch()
@@ -255,7 +255,7 @@ class Lab:
         if isinstance(result, Refused):
             request.is_refused, request.response = True, f"refused: {request.machine} is not the leader"
             lane = self._recorder.client(request.operation.client)
-            self.story.add(lane, Kind.CALL, f"{call_text(request.operation)} is {request.response}")
+            self.trace.add(lane, Kind.CALL, f"{call_text(request.operation)} is {request.response}")
         elif isinstance(result, MadKVError):
             request.response = str(result)
         else:

@@ -7,7 +7,7 @@ import attrs
 
 from madkv.raft.messages import Message
 from tools.lab.session import BadSession
-from tools.sim.world import Network, Planned, World
+from tools.sim.world import Network, ScheduledCall, World
 from tools.trace.events import Arrow
 
 LATENCY_SECONDS_MIN, LATENCY_SECONDS_MAX = 0.04, 0.06
@@ -30,7 +30,7 @@ class Flight:
     until: float
     is_lost: bool
     progress: float = 0.0
-    delivery: Planned | None = None
+    delivery: ScheduledCall | None = None
 
 
 class SlowNetwork(Network):
@@ -49,7 +49,7 @@ class SlowNetwork(Network):
         """Send a message. `arrive` is the recorder's wrapper, bound to the message and its trace arrow."""
         assert isinstance(arrive, partial)
         arrow, message, *_ = arrive.args
-        now, latency = self._clock.now, self._clock.chance.uniform(LATENCY_SECONDS_MIN, LATENCY_SECONDS_MAX)
+        now, latency = self._clock.now, self._clock.rng.uniform(LATENCY_SECONDS_MIN, LATENCY_SECONDS_MAX)
         is_lost = (sender, to) in self.cut
         self._sent += 1
         flight = Flight(self._sent, sender, to, arrive, message, arrow, now, now + latency, is_lost)

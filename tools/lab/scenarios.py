@@ -47,7 +47,7 @@ class Scenario:
 
 def _has_happened(lab: Lab, replica: str, kind: Kind, index: int) -> bool:
     """Return whether the replica has had an event of this kind about a log index."""
-    events = lab.story.events
+    events = lab.trace.events
     return any(
         each.kind is kind and index in each.entries and each.lane and each.lane.name == replica for each in events
     )
@@ -66,8 +66,8 @@ def _split_vote(script: Script) -> None:
 
 
 def _is_split_vote_resolved(lab: Lab) -> bool:
-    candidates = {state.voted_for for state in lab.story.states if state.term == 1 and state.voted_for}
-    terms_led = {state.term for state in lab.story.states if state.role == LEADER}
+    candidates = {state.voted_for for state in lab.trace.states if state.term == 1 and state.voted_for}
+    terms_led = {state.term for state in lab.trace.states if state.role == LEADER}
     return len(candidates) > 1 and bool(terms_led) and 1 not in terms_led
 
 
@@ -139,7 +139,7 @@ def _stale_leader(script: Script) -> None:
 
 def _is_stale_read_prevented(lab: Lab) -> bool:
     """Return whether S1 refused a read that was sent while it still led, and another read returned the new value."""
-    states = [state for state in lab.story.states if state.lane.name == "S1"]
+    states = [state for state in lab.trace.states if state.lane.name == "S1"]
     deposed_ns = next((new.at_ns for old, new in pairwise(states) if old.role == LEADER != new.role), 0)
     reads = [request for request in lab.requests if request.operation.value is None]
     return any(
@@ -237,7 +237,7 @@ def _snapshot(script: Script) -> None:
 
 
 def _has_installed_snapshot(lab: Lab) -> bool:
-    return any(each.kind is Kind.SNAPSHOT and each.lane and each.lane.name == "S3" for each in lab.story.events)
+    return any(each.kind is Kind.SNAPSHOT and each.lane and each.lane.name == "S3" for each in lab.trace.events)
 
 
 SNAPSHOT = Scenario(
@@ -275,8 +275,8 @@ def _has_minority_committed(lab: Lab) -> bool:
     for request in lab.requests:
         write = request.operation
         if write.value is not None and write.returned_ns is not None:
-            before = {state.lane: state for state in lab.story.states if state.at_ns <= write.called_ns}
-            during = [state for state in lab.story.states if write.called_ns < state.at_ns <= write.returned_ns]
+            before = {state.lane: state for state in lab.trace.states if state.at_ns <= write.called_ns}
+            during = [state for state in lab.trace.states if write.called_ns < state.at_ns <= write.returned_ns]
             if len({state.lane for state in (*before.values(), *during) if state.role != "down"}) <= 2:
                 return True
     return False

@@ -23,7 +23,7 @@ def view_of(lab: Lab) -> dict[str, Any]:
     states: dict[str, State] = {}
     logs: dict[str, dict[int, LogEntry]] = defaultdict(dict)
     pairs: dict[str, dict[str, str | None]] = defaultdict(dict)
-    for state in lab.story.states:
+    for state in lab.trace.states:
         name = state.lane.name
         kept = {at: entry for at, entry in logs[name].items() if state.first_index <= at <= state.last_index}
         states[name], logs[name] = state, kept | {entry.index: entry for entry in state.log}

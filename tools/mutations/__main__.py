@@ -20,7 +20,7 @@ from tools.common.entry_point import run_tool
 from tools.common.options import Parser
 from tools.common.transcript import Progress, duration
 from tools.mutations.catalogue import REQUIRED, Entry, entries
-from tools.mutations.mutation import CheckBroken, Verdict, copy_project, end_checks
+from tools.mutations.mutation import CheckError, Verdict, cancel_checks, copy_project
 
 
 def choose(parts: Sequence[str]) -> list[str]:
@@ -50,7 +50,7 @@ def judged(chosen: Sequence[Entry], progress: Progress) -> Iterator[Verdict]:
         began = time.monotonic()
         for each in {entry[0].name: entry[0] for entry in chosen}.values():
             if failed := each.run_tests(Path(directory) / "0"):
-                raise CheckBroken(f"fails without any mistake: {failed}")
+                raise CheckError(f"fails without any mistake: {failed}")
         of_one = (time.monotonic() - began) / len({entry[0].name for entry in chosen})
         progress.show(f"{len(chosen)} mistakes, about {duration(of_one * len(chosen) / cores)}")
         began = time.monotonic()
@@ -70,7 +70,7 @@ def judged(chosen: Sequence[Entry], progress: Progress) -> Iterator[Verdict]:
             try:
                 yield from pool.map(judge, chosen)
             except BaseException:
-                end_checks()
+                cancel_checks()
                 raise
 
 

@@ -7,7 +7,7 @@ from tools.mutations.lists.raft import MUTATIONS as RAFT
 from tools.mutations.lists.simulation import MUTATIONS as SIMULATION
 from tools.mutations.lists.storage import MUTATIONS as STORAGE
 from tools.mutations.lists.transactions import MUTATIONS as TRANSACTIONS
-from tools.mutations.mutation import Mistake, MistakeList, search, tests
+from tools.mutations.mutation import Mutation, MutationSuite, search, tests
 
 CRASHES = ("tests/storage/test_crash.py", "tests/storage/test_damage.py")
 TWINS = "tests/storage/test_twin.py"
@@ -28,21 +28,21 @@ AROUND_THE_CORE = (
     "tests/server/test_watches.py",
 )
 LISTS = (
-    MistakeList(
+    MutationSuite(
         "raft",
         "madkv/raft",
         RAFT,
         (tests("tests/raft", f"--ignore={SCHEDULES}"),),
         search("tests.raft.test_random_schedules", "random schedule"),
     ),
-    MistakeList(
+    MutationSuite(
         "simulation",
         ".",
         SIMULATION,
         (tests(*AROUND_THE_CORE, SCENES),),
         search("tools.mutations.search", "simulated seed"),
     ),
-    MistakeList(
+    MutationSuite(
         "storage",
         "madkv/storage",
         STORAGE,
@@ -52,7 +52,7 @@ LISTS = (
             tests(TWINS),
         ),
     ),
-    MistakeList(
+    MutationSuite(
         "nodes",
         "madkv",
         NODES,
@@ -61,7 +61,7 @@ LISTS = (
             tests(START),
         ),
     ),
-    MistakeList(
+    MutationSuite(
         "transactions",
         "madkv",
         TRANSACTIONS,
@@ -70,7 +70,7 @@ LISTS = (
             tests("tests/tools/test_model.py"),
         ),
     ),
-    MistakeList(
+    MutationSuite(
         "coordination",
         "madkv",
         COORDINATION,
@@ -82,7 +82,7 @@ LISTS = (
             ),
         ),
     ),
-    MistakeList("invitations", "madkv", INVITATIONS, (tests("tests/machine/test_invitations.py"),)),
+    MutationSuite("invitations", "madkv", INVITATIONS, (tests("tests/machine/test_invitations.py"),)),
 )
 
 REQUIRED: dict[str, tuple[str, ...]] = {
@@ -281,7 +281,7 @@ REQUIRED: dict[str, tuple[str, ...]] = {
 }
 """The mistakes that must be caught, as people call them, and the entries of the lists that put them in."""
 
-Entry = tuple[MistakeList, Mistake]
+Entry = tuple[MutationSuite, Mutation]
 
 
 def entries() -> dict[str, Entry]:

@@ -3,8 +3,8 @@
 import attrs
 
 from tools.scenes import followers, joining, leases, levels, raft, server, storage
-from tools.scenes.scene import Play
-from tools.scenes.stage import TestedPlay
+from tools.scenes.sandbox import SandboxScript
+from tools.scenes.scene import Script
 
 VOTES = "5.2, and persistent state in Figure 2"
 DISK = "persistent state in Figure 2"
@@ -13,7 +13,7 @@ READS = "8, reads; dissertation 6.4"
 SESSIONS = "8, serial numbers; dissertation 6.3"
 LEVELS = "none: format levels, with which versions of MadKV agree on what they write, are its own"
 
-TESTED = (*storage.PLAYS, *server.PLAYS, *joining.PLAYS)
+SANDBOX_SCRIPTS = (*storage.SCRIPTS, *server.SCRIPTS, *joining.SCRIPTS)
 """Plays of which each is no simulation."""
 SLOW = "none: the paper expects that a disk is much faster than an election"
 LEASES = "none: leases, locks and transactions are MadKV's own"
@@ -27,7 +27,7 @@ class Lesson:
 
     text: str
     section: str
-    shown_by: Play | TestedPlay
+    shown_by: Script | SandboxScript
 
 
 LESSONS = {

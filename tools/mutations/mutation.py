@@ -22,7 +22,7 @@ REASON_CHARACTERS_MAX = 90
 FAILED_TEST = r"^(?:FAILED|ERROR) tests/(?:\w+/)?test_(\w+)\.py::(?:(\w+)::)?(\w+(?:\[\S+\])?)"
 """In pytest's summary: the file, the test case if there is one, the test. Some test cases have one nameless test."""
 
-Mistake = tuple[str, str, list[tuple[str, str]]]
+Mutation = tuple[str, str, list[tuple[str, str]]]
 """A name, a file below the list's package, and pairs of a text that stands there once and what is put in its place."""
 
 
@@ -42,7 +42,7 @@ Step = Callable[[Path], str]
 
 
 @attrs.frozen
-class MistakeList:
+class MutationSuite:
     """Mistakes of one part of the code, and the checks that are to catch them.
 
     `package` is where their files are. `tests` are run first, one after another until something fails; then `search`,
@@ -51,11 +51,11 @@ class MistakeList:
 
     name: str
     package: str
-    mistakes: list[Mistake]
+    mistakes: list[Mutation]
     tests: tuple[Step, ...]
     search: Step | None = None
 
-    def judge(self, copy: Path, mistake: Mistake) -> Verdict:
+    def judge(self, copy: Path, mistake: Mutation) -> Verdict:
         """Put a mistake into a copy of the project, see what catches it, and take it out again."""
         _, file, changes = mistake
         path = copy / self.package / file
@@ -66,7 +66,7 @@ class MistakeList:
         path.write_text(text)
         try:
             caught_by = self.run_tests(copy) or (self.search(copy) if self.search else "")
-        except CheckBroken as error:
+        except CheckError as error:
             return Verdict("", f"THE CHECK BROKE DOWN: {str(error).strip()[-REASON_CHARACTERS_MAX:]}")
         finally:
             path.write_text(original)
@@ -77,7 +77,7 @@ class MistakeList:
         return next((found for found in (step(copy) for step in self.tests) if found), "")
 
 
-class CheckBroken(Exception):
+class CheckError(Exception):
     """A check did not come to a verdict: what it says of a mistake would mean nothing."""
 
 
@@ -108,7 +108,7 @@ def tests(*arguments: str) -> Step:
             return ""
         failed = re.findall(FAILED_TEST, shown, re.M)
         if not failed:
-            raise CheckBroken(shown)
+            raise CheckError(shown)
         return ", ".join(
             f"{file}.{case if test == 'runTest' else test.removeprefix('test_')}" for file, case, test in failed
         )
@@ -125,7 +125,7 @@ def search(module: str, what: str) -> Step:
             return ""
         found = re.search(r"^seed (\d+) FAILED: (.*)", shown, re.M)
         if found is None:
-            raise CheckBroken(shown)
+            raise CheckError(shown)
         return f"{what} {found[1]} ({found[2][:REASON_CHARACTERS_MAX]})"
 
     return look
@@ -147,10 +147,10 @@ def _run(copy: Path, *command: str, seconds_max: float) -> str | None:
     _under_way.add(process)
     try:
         if _ended.is_set():
-            raise CheckBroken("ended")
+            raise CheckError("ended")
         shown, _ = process.communicate(timeout=seconds_max)
     except subprocess.TimeoutExpired:
-        raise CheckBroken(f"{' '.join(command)} does not end within {seconds_max} s") from None
+        raise CheckError(f"{' '.join(command)} does not end within {seconds_max} s") from None
     finally:
         _end(process)
         _under_way.remove(process)
@@ -161,7 +161,7 @@ _under_way: set["subprocess.Popen[str]"] = set()
 _ended = threading.Event()
 
 
-def end_checks() -> None:
+def cancel_checks() -> None:
     """End the checks that other threads run, and let them begin no more."""
     _ended.set()
     for process in _under_way.copy():

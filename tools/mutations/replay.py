@@ -23,29 +23,29 @@ from tools.common.entry_point import complain, run_tool
 from tools.common.options import Parser, whole
 from tools.common.preload import NoCompiler
 from tools.mutations.catalogue import entries
-from tools.mutations.lessons import LESSONS, TESTED, Lesson
+from tools.mutations.lessons import LESSONS, SANDBOX_SCRIPTS, Lesson
 from tools.mutations.mutation import copy_project, mutated
 from tools.scenes import rules
-from tools.scenes.scene import Play, Scene
-from tools.scenes.stage import LEGEND as TESTED_LEGEND
-from tools.scenes.stage import TestedPlay, record_tested
-from tools.sim.seeds import be_silent
-from tools.trace.events import Story
-from tools.trace.promises import judge_rule
-from tools.trace.telling import add_options, record, replay_seed, tell
+from tools.scenes.sandbox import LEGEND as SANDBOX_LEGEND
+from tools.scenes.sandbox import SandboxScript, record_in_sandbox
+from tools.scenes.scene import Scene, Script
+from tools.sim.seeds import silence_logs
+from tools.trace.events import Trace
+from tools.trace.output import add_options, record, replay_seed, tell
 from tools.trace.text import LEGEND
+from tools.trace.violations import explain_rule_violation
 
 SEEDS_TRIED = 12
 """Not every seed shows a mistake."""
 
 
-def name_of(play: Play | TestedPlay) -> str:
+def name_of(script: Script | SandboxScript) -> str:
     """Return the name of a scene."""
-    return play.__name__.replace("_", "-")
+    return script.__name__.replace("_", "-")
 
 
-PLAYS = (*(lesson.shown_by for lesson in LESSONS.values()), *rules.PLAYS)
-SCENES = {name_of(play): play for play in PLAYS}
+SCRIPTS = (*(lesson.shown_by for lesson in LESSONS.values()), *rules.SCRIPTS)
+SCENES = {name_of(script): script for script in SCRIPTS}
 """All scenes, by name."""
 
 
@@ -82,43 +82,43 @@ def plant(name: str, copy: Path) -> None:
     path.write_text(text)
 
 
-def attempt(play: Play | TestedPlay, seed: int) -> tuple[Story, Exception | None]:
+def attempt(script: Script | SandboxScript, seed: int) -> tuple[Trace, Exception | None]:
     """Return the story of a play, and what ended it early."""
-    if play in TESTED:
-        return record_tested(play, seed)
-    return record(Scene(play, seed), seed)
+    if script in SANDBOX_SCRIPTS:
+        return record_in_sandbox(script, seed)
+    return record(Scene(script, seed), seed)
 
 
-def legend_of(play: Play | TestedPlay) -> str:
+def legend_of(script: Script | SandboxScript) -> str:
     """Return what precedes the story of a play."""
-    return TESTED_LEGEND if play in TESTED else LEGEND
+    return SANDBOX_LEGEND if script in SANDBOX_SCRIPTS else LEGEND
 
 
-def find(play: Play | TestedPlay, seeds: Iterable[int]) -> tuple[int, Story | None]:
+def find(script: Script | SandboxScript, seeds: Iterable[int]) -> tuple[int, Trace | None]:
     """Return the first seed that breaks a promise, or else one that breaks a rule of Raft, with its story."""
-    harmless: tuple[int, Story | None] = 0, None
+    harmless: tuple[int, Trace | None] = 0, None
     for seed in seeds:
-        story, failure = attempt(play, seed)
+        trace, failure = attempt(script, seed)
         if failure is not None:
-            return seed, story
-        if harmless[1] is None and any(event.breaks_rule for event in story.events):
-            judge_rule(story)
-            harmless = seed, story
+            return seed, trace
+        if harmless[1] is None and any(event.breaks_rule for event in trace.events):
+            explain_rule_violation(trace)
+            harmless = seed, trace
     return harmless
 
 
 def tell_planted(name: str, lesson: Lesson, options: Any) -> int:
     """Tell the story of a mistake that is in this very code; 0 when it shows."""
-    be_silent()
+    silence_logs()
     seeds = range(1, SEEDS_TRIED + 1) if options.seed is None else [options.seed]
-    seed, story = find(lesson.shown_by, seeds)
-    if story is None:
+    seed, trace = find(lesson.shown_by, seeds)
+    if trace is None:
         print(f"{name}: seeds {', '.join(map(str, seeds))} do not show it")
         return 1
     print(f"This mistake is in the code that runs here, with seed {seed}:\n{lesson.text}")
     print(f"The rule is in the Raft paper: {lesson.section}.\n")
     file = re.sub(r"[^a-z0-9]+", "-", name.lower()).strip("-")
-    tell(story, f"{lesson.text} (seed {seed})", file, options, legend_of(lesson.shown_by))
+    tell(trace, f"{lesson.text} (seed {seed})", file, options, legend_of(lesson.shown_by))
     return 0
 
 
@@ -126,11 +126,11 @@ def tell_scene(name: str, options: Any) -> int:
     """Tell the story of a scene on right code; 0 when nothing is wrong."""
     if name not in SCENES:
         raise LookupError(f"{name!r} is not a scene; there are: {', '.join(sorted(SCENES))}")
-    be_silent()
+    silence_logs()
     seed = 1 if options.seed is None else options.seed
     scene = SCENES[name]
-    story, failure = attempt(scene, seed)
-    tell(story, title_of(name), name, options, legend_of(scene))
+    trace, failure = attempt(scene, seed)
+    tell(trace, title_of(name), name, options, legend_of(scene))
     print("no violation" if failure is None else f"FAILED: {failure}")
     return 0 if failure is None else 1
 

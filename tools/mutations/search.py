@@ -8,7 +8,7 @@ import sys
 from types import FrameType
 
 from tools.sim.group_simulation import Outcome
-from tools.sim.seeds import attempt, be_silent
+from tools.sim.seeds import attempt, silence_logs
 
 SEED_SECONDS_MAX = 60
 """A simulation takes less than a second; a wrong one may never end."""
@@ -20,7 +20,7 @@ def _ring(number: int, frame: FrameType | None) -> None:
 
 def main() -> int:
     """The command; its exit status."""
-    be_silent()
+    silence_logs()
     signal.signal(signal.SIGALRM, _ring)
     for seed in range(int(sys.argv[1]), int(sys.argv[2])):
         signal.alarm(SEED_SECONDS_MAX)

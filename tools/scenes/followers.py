@@ -7,14 +7,14 @@ from madkv.raft.messages import Append, AppendReply, Message, SnapshotChunk
 from madkv.replica.interfaces import BROADCAST_AFTER_SECONDS
 from madkv.state.operations import OpenSession
 from madkv.wire.writes import PUT, single
-from tools.scenes.scene import CLIENT_ID, KEY, SOON_SECONDS, Scene, core_of, on_stage
+from tools.scenes.scene import CLIENT_ID, KEY, SOON_SECONDS, Scene, core_of, with_settings
 
 
 def former_leader_comes_back(scene: Scene) -> None:
     """It has an entry that no other replica has. A later leader asks it where their logs agree."""
     former = scene.elect()
-    scene.passes(SOON_SECONDS, scene.write(b"old", former))
-    scene.passes(SOON_SECONDS)
+    scene.run_for(SOON_SECONDS, scene.write(b"old", former))
+    scene.run_for(SOON_SECONDS)
     scene.cut(former)
     scene.write(b"lost", former)
     second = scene.elect([machine for machine in scene.machines if machine is not former])
@@ -24,36 +24,36 @@ def former_leader_comes_back(scene: Scene) -> None:
     scene.heal()
     scene.elect([third])
     network.holds = lambda message: False
-    network.let_go(lambda message: (message.sender, message.to) == (former.member, third.member))
-    scene.passes(SOON_SECONDS)
+    network.release(lambda message: (message.sender, message.to) == (former.member, third.member))
+    scene.run_for(SOON_SECONDS)
 
 
 def replaced_entry_reaches_the_disk(scene: Scene) -> None:
     """A follower's disk is busy with an entry that the next leader replaces meanwhile."""
     leader = scene.elect()
-    scene.passes(SOON_SECONDS)
+    scene.run_for(SOON_SECONDS)
     slow, third = (machine for machine in scene.machines if machine is not leader)
     scene.cut(leader, third)
     scene.hang(leader, 60.0)
     scene.hang(slow, 60.0)
     scene.write(b"lost", leader)
     last = core_of(leader).log.last_index
-    assert scene.passes(SOON_SECONDS, lambda: core_of(slow).log.last_index > last), "clients make no progress"
+    assert scene.run_for(SOON_SECONDS, lambda: core_of(slow).log.last_index > last), "clients make no progress"
     scene.lose_power(leader)
-    scene.go_on(leader)
+    scene.resume(leader)
     leader.start()
     scene.heal()
     successor = scene.elect([leader, third])
-    assert scene.passes(SOON_SECONDS, lambda: core_of(slow).log.last_term == core_of(successor).term)
-    scene.go_on(slow)
-    scene.passes(SOON_SECONDS)
+    assert scene.run_for(SOON_SECONDS, lambda: core_of(slow).log.last_term == core_of(successor).term)
+    scene.resume(slow)
+    scene.run_for(SOON_SECONDS)
 
 
-@on_stage(bounds=Bounds(append_entries=1))
+@with_settings(bounds=Bounds(append_entries=1))
 def message_comes_twice(scene: Scene) -> None:
     """Two entries come in a message each. When the follower has them, the first message comes again."""
     leader = scene.elect()
-    scene.passes(SOON_SECONDS)
+    scene.run_for(SOON_SECONDS)
     follower, third = (machine for machine in scene.machines if machine is not leader)
     scene.cut(third)
     first = core_of(leader).log.last_index + 1
@@ -65,17 +65,17 @@ def message_comes_twice(scene: Scene) -> None:
     assert leader.replica is not None
     for value in (b"first", b"second"):
         leader.replica.propose(single(PUT, KEY, value), lambda outcome: None)
-    scene.passes(3 * BROADCAST_AFTER_SECONDS)  # The leader may first ask the other one, which is cut off.
-    network.let_go(lambda message: isinstance(message, Append))
-    assert scene.passes(SOON_SECONDS, lambda: core_of(follower).log.stable_index > first), "clients make no progress"
-    network.let_go(lambda message: isinstance(message, Append) and message.entries[0].index == first)
-    scene.passes(0.02)
+    scene.run_for(3 * BROADCAST_AFTER_SECONDS)  # The leader may first ask the other one, which is cut off.
+    network.release(lambda message: isinstance(message, Append))
+    assert scene.run_for(SOON_SECONDS, lambda: core_of(follower).log.stable_index > first), "clients make no progress"
+    network.release(lambda message: isinstance(message, Append) and message.entries[0].index == first)
+    scene.run_for(0.02)
     network.holds = lambda message: False
-    network.let_go(lambda message: isinstance(message, AppendReply))
-    scene.passes(SOON_SECONDS)
+    network.release(lambda message: isinstance(message, AppendReply))
+    scene.run_for(SOON_SECONDS)
 
 
-@on_stage(flush_writes=5, log_entries_kept=0, restart_ticks=0)
+@with_settings(flush_writes=5, log_entries_kept=0, restart_ticks=0)
 def follower_needs_a_snapshot(scene: Scene) -> None:
     """A client opens a session while a follower is away. The follower gets a snapshot, and then the client's call."""
     leader = scene.elect()
@@ -83,17 +83,17 @@ def follower_needs_a_snapshot(scene: Scene) -> None:
     sessions: list[int] = []
     scene.leave_behind(follower, leader, lambda: sessions.append(scene.propose(OpenSession(CLIENT_ID), leader)))
     scene.network.holds = lambda message: False
-    assert scene.passes(2.0, lambda: scene.world.counts["snapshots installed"] > 0), "clients make no progress"
-    scene.passes(SOON_SECONDS, scene.write(b"new", leader, sessions[0], 1))
-    scene.passes(SOON_SECONDS)
+    assert scene.run_for(2.0, lambda: scene.world.counts["snapshots installed"] > 0), "clients make no progress"
+    scene.run_for(SOON_SECONDS, scene.write(b"new", leader, sessions[0], 1))
+    scene.run_for(SOON_SECONDS)
 
 
-@on_stage(flush_writes=5, log_entries_kept=0, restart_ticks=0)
+@with_settings(flush_writes=5, log_entries_kept=0, restart_ticks=0)
 def snapshot_comes_after_the_entries(scene: Scene) -> None:
     """A follower needs a snapshot, and gets the entries that it lacked, and newer ones, before that arrives. Then it
     loses power."""
     leader = scene.elect()
-    scene.passes(SOON_SECONDS, scene.write(b"old", leader))
+    scene.run_for(SOON_SECONDS, scene.write(b"old", leader))
     follower = next(machine for machine in scene.machines if machine is not leader)
     scene.leave_behind(follower, leader)
     network = scene.network
@@ -104,22 +104,22 @@ def snapshot_comes_after_the_entries(scene: Scene) -> None:
         return type(message) if message.to == follower.member and is_it else None
 
     network.holds = lambda message: isinstance(message, AppendReply) or brings(message) is not None
-    assert scene.passes(2 * SOON_SECONDS, lambda: scene.world.counts["snapshots sent"] > 0), "clients make no progress"
-    scene.passes(0.02)
+    assert scene.run_for(2 * SOON_SECONDS, lambda: scene.world.counts["snapshots sent"] > 0), "clients make no progress"
+    scene.run_for(0.02)
     for kind in (Append, SnapshotChunk):
-        network.let_go(lambda message, kind=kind: brings(message) is kind)
-        scene.passes(0.1)
-    network.let_go(lambda message: isinstance(message, AppendReply))
+        network.release(lambda message, kind=kind: brings(message) is kind)
+        scene.run_for(0.1)
+    network.release(lambda message: isinstance(message, AppendReply))
     network.holds = lambda message: False
     scene.lose_power(follower)
     follower.start()
-    scene.passes(SOON_SECONDS)
+    scene.run_for(SOON_SECONDS)
 
 
 def voter_comes_back_without_its_disk(scene: Scene) -> None:
     """It gets the log again, and has no vote yet; its former disk has. The third replica loses power."""
     leader = scene.elect()
-    scene.passes(SOON_SECONDS, scene.write(b"old", leader))
+    scene.run_for(SOON_SECONDS, scene.write(b"old", leader))
     blank, third = (machine for machine in scene.machines if machine is not leader)
     scene.lose_power(blank)
     scene.replace_disk(blank)
@@ -127,21 +127,21 @@ def voter_comes_back_without_its_disk(scene: Scene) -> None:
     assert leader.replica is not None
     voters = core_of(leader).configuration.voters
     assert leader.replica.change_members(Configuration(voters, frozenset({blank.member})))
-    scene.passes(SOON_SECONDS)
+    scene.run_for(SOON_SECONDS)
     scene.lose_power(third)
-    scene.passes(5.0, lambda: core_of(leader).role is not Role.LEADER)
+    scene.run_for(5.0, lambda: core_of(leader).role is not Role.LEADER)
     assert core_of(leader).role is not Role.LEADER, "clients of a leader without a majority wait for ever"
 
 
 def voter_leaves(scene: Scene) -> None:
     """An entry is on the disks of the leader and of one follower. The operator removes that follower from the group."""
     leader = scene.elect()
-    scene.passes(SOON_SECONDS)
+    scene.run_for(SOON_SECONDS)
     leaving, third = (machine for machine in scene.machines if machine is not leader)
     scene.cut(third)
-    scene.passes(SOON_SECONDS, scene.write(b"new", leader))
+    scene.run_for(SOON_SECONDS, scene.write(b"new", leader))
     assert leader.replica is not None
     leader.replica.change_members(Configuration(core_of(leader).configuration.voters - {leaving.member}))
-    scene.passes(0.1)
+    scene.run_for(0.1)
     scene.heal()
-    scene.passes(SOON_SECONDS)
+    scene.run_for(SOON_SECONDS)

@@ -13,7 +13,7 @@ from madkv.settings import Settings
 from madkv.state.operations import Found, Join, RaiseLevel, Register, Remove
 from madkv.storage.directory import IDENTITY_FILE, Identity
 from tools.common.checkout import ROOT
-from tools.scenes.stage import Broken, Stage
+from tools.scenes.sandbox import GuaranteeViolated, Sandbox
 
 JOINED = ROOT / "tests" / "released" / "level4-joined.tar.xz"
 """The data directory of a machine that a second one has joined."""
@@ -21,18 +21,20 @@ DISKS = [bytes((number,)) * 16 for number in range(3)]
 MEMBERS = [Member(number, disk) for number, disk in enumerate(DISKS)]
 
 
-def machines_join(stage: Stage) -> None:
+def machines_join(sandbox: Sandbox) -> None:
     """Two machines join a store on one machine. The managers' log has an entry for each."""
     machine = _founded()
     for number, disk in enumerate(DISKS[1:], 1):
         machine.apply(3 + number, 0, Join(disk, (f"kv{number}", 3777)))
-        stage.tell(f"kv{number} joins as number {machine.number_of(disk)}", who="managers")
+        sandbox.tell(f"kv{number} joins as number {machine.number_of(disk)}", who="managers")
     for number, disk in enumerate(DISKS[1:], 1):
         if machine.number_of(disk) != number or machine.slots[MANAGERS, number].disk != disk:
-            raise Broken("Each machine has a number of its own", f"kv{number} has lost its number to another machine")
+            raise GuaranteeViolated(
+                "Each machine has a number of its own", f"kv{number} has lost its number to another machine"
+            )
 
 
-def group_gets_two_votes(stage: Stage) -> None:
+def group_gets_two_votes(sandbox: Sandbox) -> None:
     """A group of one should have three votes. One of the two new replicas has the whole log earlier than the other."""
     now, wanted = Configuration(frozenset(MEMBERS[:1])), Configuration(frozenset(MEMBERS))
     ready: set[Member] = set()
@@ -40,80 +42,86 @@ def group_gets_two_votes(stage: Stage) -> None:
         while (step := next_step(now, wanted, ready.__contains__)) is not None:
             before, now = now, step
             new = sorted(now.voters - before.voters)
-            stage.tell(f"votes: {sorted(voter.replica for voter in now.voters)}, others: {len(now.learners)}", who="s0")
+            sandbox.tell(
+                f"votes: {sorted(voter.replica for voter in now.voters)}, others: {len(now.learners)}", who="s0"
+            )
             if not ready.issuperset(new):
-                raise Broken("A replica gets its vote when it has the log", f"replica {new[0].replica} lacks entries")
+                raise GuaranteeViolated(
+                    "A replica gets its vote when it has the log", f"replica {new[0].replica} lacks entries"
+                )
             if len(new) > 1:
-                raise Broken(
+                raise GuaranteeViolated(
                     "Every majority shares a replica with every majority of the next configuration",
                     "replica 0 alone, and the two others without it, can both decide",
                 )
         ready.add(member)
-        stage.tell(f"replica {member.replica} has all committed entries", who="s0")
+        sandbox.tell(f"replica {member.replica} has all committed entries", who="s0")
     ready.add(MEMBERS[2])
     while (step := next_step(now, wanted, ready.__contains__)) is not None:
         if len(step.voters - now.voters) > 1:
-            raise Broken("Every majority shares a replica with every majority of the next configuration")
+            raise GuaranteeViolated("Every majority shares a replica with every majority of the next configuration")
         now = step
 
 
-def joining_machine_loses_its_disk(stage: Stage) -> None:
+def joining_machine_loses_its_disk(sandbox: Sandbox) -> None:
     """A machine that joins loses its disk, and joins again at the same address."""
     disks = []
     for name in ("first", "second"):
-        root: Path = stage.path / name
+        root: Path = sandbox.path / name
         disks.append(disk_of(root))
-        stage.tell(f"joins with the disk id {disks[-1].hex()[:8]}", who="kv1")
+        sandbox.tell(f"joins with the disk id {disks[-1].hex()[:8]}", who="kv1")
     if disks[0] == disks[1]:
-        raise Broken("An empty disk is another member", "the new disk votes in the name of the one that was lost")
+        raise GuaranteeViolated(
+            "An empty disk is another member", "the new disk votes in the name of the one that was lost"
+        )
 
 
-def last_vote_is_to_leave(stage: Stage) -> None:
+def last_vote_is_to_leave(sandbox: Sandbox) -> None:
     """A second machine has a copy of a store, and no vote. The operator removes the first one."""
     machine = _founded()
     machine.apply(4, 0, Join(DISKS[1], ("kv1", 3777)))
     outcome = machine.apply(5, 0, Remove(DISKS[0]))
-    stage.tell(f"kv0 should leave: {'removed' if outcome is None else outcome}", who="managers")
+    sandbox.tell(f"kv0 should leave: {'removed' if outcome is None else outcome}", who="managers")
     if not machine.wanted(0).voters:
-        raise Broken("A group can always decide", "no replica of s0 has a vote any more")
+        raise GuaranteeViolated("A group can always decide", "no replica of s0 has a vote any more")
 
 
-def removed_machine_returns(stage: Stage) -> None:
+def removed_machine_returns(sandbox: Sandbox) -> None:
     """A machine was removed while it was off. It starts again on its old disk, and asks to join."""
     machine = _founded()
     machine.apply(4, 0, Join(DISKS[1], ("kv1", 3777)))
     machine.apply(5, 0, Remove(DISKS[1]))
-    stage.tell("kv1 is removed", who="managers")
+    sandbox.tell("kv1 is removed", who="managers")
     outcome = machine.apply(6, 0, Join(DISKS[1], ("kv1", 3777)))
-    stage.tell(f"kv1 asks to join: {'accepted' if outcome is None else outcome}", who="managers")
+    sandbox.tell(f"kv1 asks to join: {'accepted' if outcome is None else outcome}", who="managers")
     if machine.number_of(DISKS[1]) is not None:
-        raise Broken("A removed disk never votes", "kv1 is a member again, on the disk with its old votes")
+        raise GuaranteeViolated("A removed disk never votes", "kv1 is a member again, on the disk with its old votes")
 
 
-def dead_machine_leaves(stage: Stage) -> None:
+def dead_machine_leaves(sandbox: Sandbox) -> None:
     """Three replicas have votes. The third one is dead and leaves, and the second one gives back its vote."""
     now = Configuration(frozenset(MEMBERS))
     wanted, alive = Configuration(frozenset(MEMBERS[:1]), frozenset(MEMBERS[1:2])), MEMBERS[:2]
     while (step := next_step(now, wanted, lambda member: True, (2,))) is not None:
         now = step
-        stage.tell(f"votes: {sorted(voter.replica for voter in now.voters)}", who="s0")
+        sandbox.tell(f"votes: {sorted(voter.replica for voter in now.voters)}", who="s0")
         if not now.is_quorum(alive):
-            raise Broken("The other replicas go on", "they need the vote of the dead one to decide anything")
+            raise GuaranteeViolated("The other replicas go on", "they need the vote of the dead one to decide anything")
 
 
-def copy_goes_on_alone(stage: Stage) -> None:
+def copy_goes_on_alone(sandbox: Sandbox) -> None:
     """The other machine of a store seems to be lost. The copy here goes on, and later the other one starts again."""
     with tarfile.open(JOINED) as archive:
         archive.extraction_filter = getattr(tarfile, "data_filter", None)  # new in Python 3.11.4
-        archive.extractall(stage.path)
+        archive.extractall(sandbox.path)
     ids = []
     for what in ("the store of both has", "the copy that goes on alone has"):
-        ids.append(Identity.from_json((stage.path / "s0.0" / IDENTITY_FILE).read_text()).cluster)
-        stage.tell(f"{what} the id {ids[-1]}", who="kv0")
+        ids.append(Identity.from_json((sandbox.path / "s0.0" / IDENTITY_FILE).read_text()).cluster)
+        sandbox.tell(f"{what} the id {ids[-1]}", who="kv0")
         if len(ids) == 1:
-            go_alone(stage.path, 0)
+            go_alone(sandbox.path, 0)
     if ids[0] == ids[1]:
-        raise Broken("Two stores never have the same id", "clients and machines take one for the other")
+        raise GuaranteeViolated("Two stores never have the same id", "clients and machines take one for the other")
 
 
 def _founded() -> ClusterFSM:
@@ -124,7 +132,7 @@ def _founded() -> ClusterFSM:
     return machine
 
 
-PLAYS = (
+SCRIPTS = (
     machines_join,
     group_gets_two_votes,
     joining_machine_loses_its_disk,

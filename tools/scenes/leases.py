@@ -12,7 +12,7 @@ from madkv.wire.transactions import (
     encode_transaction,
 )
 from madkv.wire.writes import GRANT, PUT, RENEW, REVOKE, TRANSACT, single
-from tools.scenes.scene import KEY, SOON_SECONDS, Scene, on_stage
+from tools.scenes.scene import KEY, SOON_SECONDS, Scene, with_settings
 from tools.sim.group import Machine
 
 LIFE_SECONDS = 2
@@ -52,7 +52,7 @@ def transactions_exclude_each_other(scene: Scene) -> None:
     for value in (b"mine", b"no, mine"):
         transaction = encode_transaction(checks, [Change(KEY, value)])
         leader.replica.propose(single(TRANSACT, KEY, transaction), answers.append)
-    assert scene.passes(SOON_SECONDS, lambda: len(answers) == 2), "clients make no progress"
+    assert scene.run_for(SOON_SECONDS, lambda: len(answers) == 2), "clients make no progress"
     done = [decode_verdict(answer[0]).conflict is None for answer in answers]
     assert done == [True, False], "two transactions are done that exclude each other"
 
@@ -63,7 +63,7 @@ def key_is_written_again(scene: Scene) -> None:
     scene.raise_level()
     _bind(scene, leader)
     _ask(scene, leader, PUT, b"later")
-    scene.passes(ENDED_SECONDS)
+    scene.run_for(ENDED_SECONDS)
     assert _key_is_there(scene), "the end of a lease deletes a later value"
 
 
@@ -73,7 +73,7 @@ def key_is_written_again_in_a_transaction(scene: Scene) -> None:
     scene.raise_level()
     _bind(scene, leader)
     _transact(scene, leader, b"later")
-    scene.passes(ENDED_SECONDS)
+    scene.run_for(ENDED_SECONDS)
     assert _key_is_there(scene), "the end of a lease deletes a later value"
 
 
@@ -84,7 +84,7 @@ def leader_is_stopped(scene: Scene) -> None:
     lease = _bind(scene, leader)
     scene.world.note("time passes", lambda: f"{leader} 10 seconds")
     leader.clock.jump(10.0)
-    scene.passes(0.1)
+    scene.run_for(0.1)
     assert _ask(scene, leader, RENEW, encode_number(lease)), "a lease ends that its owner renews in time"
 
 
@@ -94,7 +94,7 @@ def former_leader_has_leases(scene: Scene) -> None:
     scene.raise_level()
     _bind(scene, leader)
     scene.elect([scene.hand_over(leader)])
-    scene.passes(ENDED_SECONDS)
+    scene.run_for(ENDED_SECONDS)
     assert not _key_is_there(scene), "a lease that nobody renews does not end"
 
 
@@ -102,22 +102,22 @@ def leader_changes(scene: Scene) -> None:
     """A group has been there for a while when another leader is elected. The owner of a lease renews it there."""
     leader = scene.elect()
     scene.raise_level()
-    scene.passes(2 * ENDED_SECONDS)
+    scene.run_for(2 * ENDED_SECONDS)
     lease = _bind(scene, leader)
     heir = scene.elect([scene.hand_over(leader)])
     assert _ask(scene, heir, RENEW, encode_number(lease)), "a lease ends that its owner renews in time"
-    scene.passes(ENDED_SECONDS)
+    scene.run_for(ENDED_SECONDS)
     assert not _key_is_there(scene), "a lease that nobody renews does not end"
 
 
-@on_stage(flush_writes=1)
+@with_settings(flush_writes=1)
 def group_starts_again(scene: Scene) -> None:
     """All replicas lose power after a lease has ended. The number of the next one has to fence the old one."""
     leader = scene.elect()
     scene.raise_level()
     lease = _bind(scene, leader)
     _ask(scene, leader, REVOKE, encode_number(lease))
-    scene.passes(SOON_SECONDS)
+    scene.run_for(SOON_SECONDS)
     scene.lose_power(*scene.machines)
     for machine in scene.machines:
         machine.start()

@@ -12,13 +12,13 @@ from madkv.raft.messages import Append, HeartbeatReply, Message, PreVote, Vote
 from madkv.ranges import KeyRange, Ownership
 from madkv.state.operations import CloseSession, OpenSession, Own
 from madkv.wire.writes import PUT, single
-from tools.scenes.scene import CLIENT_ID, ELECTION_SECONDS_MAX, KEY, SOON_SECONDS, Scene, core_of, on_stage
+from tools.scenes.scene import CLIENT_ID, ELECTION_SECONDS_MAX, KEY, SOON_SECONDS, Scene, core_of, with_settings
 from tools.sim.group import Machine
 
 # --- Slow disks -------------------------------------------------------------------------------------------------------
 
 
-@on_stage(replicas=5)
+@with_settings(replicas=5)
 def all_disks_are_slow(scene: Scene) -> None:
     """Each commit takes 2 s or more. Writes go on with the same leader, and after its end with the next one."""
     leader = scene.elect()
@@ -26,7 +26,7 @@ def all_disks_are_slow(scene: Scene) -> None:
         scene.slow_down(machine, 2.6 if machine is leader else 2.0)
     term = core_of(leader).term
     for _ in range(2):
-        assert scene.passes(6.0, scene.write(b"value", leader)), "clients make no progress"
+        assert scene.run_for(6.0, scene.write(b"value", leader)), "clients make no progress"
     assert core_of(leader).term == term, "clients make no progress while the group elects another leader"
     scene.lose_power(leader)
     scene.elect([machine for machine in scene.machines if machine is not leader])
@@ -49,7 +49,7 @@ def followers_are_silent_while_they_write(scene: Scene) -> None:
     scene.write(b"value", leader)
     for machine in scene.machines:
         scene.cut(machine)
-    scene.passes(3.0)
+    scene.run_for(3.0)
     assert core_of(leader).role is Role.LEADER, "clients make no progress, although all replicas are there"
 
 
@@ -59,15 +59,15 @@ def followers_are_silent_while_they_write(scene: Scene) -> None:
 def _lose_a_write(scene: Scene, leader: Machine, slow: Machine, other: Machine, third: Machine) -> None:
     """A write is answered while one disk of its majority does nothing. That one loses power, and goes on without the
     other."""
-    assert scene.passes(SOON_SECONDS, scene.write(b"old", leader)), "clients make no progress"
+    assert scene.run_for(SOON_SECONDS, scene.write(b"old", leader)), "clients make no progress"
     scene.cut(third)
     scene.hang(slow, 60.0)
-    scene.passes(SOON_SECONDS, scene.write(b"new", leader))
+    scene.run_for(SOON_SECONDS, scene.write(b"new", leader))
     scene.lose_power(slow, other)
     scene.heal()
-    slow.disk.go_on()
+    slow.disk.resume()
     slow.start()
-    scene.passes(ELECTION_SECONDS_MAX, scene.read(scene.elect([slow, third])))
+    scene.run_for(ELECTION_SECONDS_MAX, scene.read(scene.elect([slow, third])))
 
 
 def slow_follower_loses_power(scene: Scene) -> None:
@@ -84,18 +84,18 @@ def slow_leader_loses_power(scene: Scene) -> None:
     _lose_a_write(scene, leader, leader, follower, third)
 
 
-@on_stage(replicas=1)
+@with_settings(replicas=1)
 def only_replica_loses_power(scene: Scene) -> None:
     """The same in a group of one."""
     (machine,) = scene.machines
     scene.elect()
-    scene.passes(SOON_SECONDS, scene.write(b"old", machine))
+    scene.run_for(SOON_SECONDS, scene.write(b"old", machine))
     scene.hang(machine, 60.0)
-    scene.passes(SOON_SECONDS, scene.write(b"new", machine))
+    scene.run_for(SOON_SECONDS, scene.write(b"new", machine))
     scene.lose_power(machine)
-    machine.disk.go_on()
+    machine.disk.resume()
     machine.start()
-    scene.passes(SOON_SECONDS, scene.read(scene.elect()))
+    scene.run_for(SOON_SECONDS, scene.read(scene.elect()))
 
 
 # --- Elections -------------------------------------------------------------------------------------------------------
@@ -113,7 +113,7 @@ def _ask_twice(
     def candidates() -> list[Machine]:
         return [machine for machine in scene.machines if core_of(machine).role is Role.CANDIDATE]
 
-    assert scene.passes(ELECTION_SECONDS_MAX, lambda: len(candidates()) == 2), "clients make no progress"
+    assert scene.run_for(ELECTION_SECONDS_MAX, lambda: len(candidates()) == 2), "clients make no progress"
     first, second = candidates()
     (voter,) = set(scene.machines) - {first, second}
     scene.cut(first, second)
@@ -122,17 +122,17 @@ def _ask_twice(
     asked = voter.member
 
     def let_ask(candidate: Machine) -> None:
-        network.let_go(lambda message: (message.sender, message.to, message.term) == (candidate.member, asked, term))
+        network.release(lambda message: (message.sender, message.to, message.term) == (candidate.member, asked, term))
 
     let_ask(first)
-    scene.passes(0.1, lambda: core_of(first).role is Role.LEADER)
+    scene.run_for(0.1, lambda: core_of(first).role is Role.LEADER)
     scene.cut(first)
     scene.lose_power(voter)
     forget(voter)
-    voter.disk.go_on()
+    voter.disk.resume()
     voter.start()
     let_ask(second)
-    scene.passes(SOON_SECONDS)
+    scene.run_for(SOON_SECONDS)
 
 
 def voter_loses_power(scene: Scene) -> None:
@@ -149,7 +149,7 @@ def voter_in_the_term_loses_power(scene: Scene) -> None:
     """It forgets by a power cut. It had the term on its disk before it was asked for its vote."""
 
     def hear_of_the_term(voter: Machine, term: int) -> None:
-        scene.passes(SOON_SECONDS, lambda: core_of(voter).saved_hard_state.term == term)
+        scene.run_for(SOON_SECONDS, lambda: core_of(voter).saved_hard_state.term == term)
 
     _ask_twice(scene, prepare=hear_of_the_term)
 
@@ -166,111 +166,111 @@ def _depose(scene: Scene, leader: Machine) -> None:
     """Let another replica be elected without the leader's knowledge, and write there."""
     heir = scene.hand_over(leader)
     scene.cut(leader)
-    scene.passes(SOON_SECONDS, scene.write(b"new", scene.elect([heir])))
+    scene.run_for(SOON_SECONDS, scene.write(b"new", scene.elect([heir])))
 
 
 def deposed_leader_is_read(scene: Scene) -> None:
     """It has answered reads before, and does not know that another one leads."""
     leader = scene.elect()
-    scene.passes(SOON_SECONDS, scene.write(b"old", leader))
-    scene.passes(SOON_SECONDS, scene.read(leader))
+    scene.run_for(SOON_SECONDS, scene.write(b"old", leader))
+    scene.run_for(SOON_SECONDS, scene.read(leader))
     _depose(scene, leader)
-    scene.passes(SOON_SECONDS, scene.read(leader))
+    scene.run_for(SOON_SECONDS, scene.read(leader))
 
 
 def deposed_leader_gets_old_answers(scene: Scene) -> None:
     """Answers to its heartbeat were on their way when it was deposed."""
     leader = scene.elect()
-    scene.passes(SOON_SECONDS, scene.write(b"old", leader))
+    scene.run_for(SOON_SECONDS, scene.write(b"old", leader))
     scene.network.holds = lambda message: isinstance(message, HeartbeatReply)
     scene.read(leader)
-    scene.passes(0.02)
+    scene.run_for(0.02)
     _depose(scene, leader)
     read = scene.read(leader)
-    scene.passes(0.02)
-    scene.network.let_go(lambda message: message.to == leader.member)
-    scene.passes(SOON_SECONDS, read)
+    scene.run_for(0.02)
+    scene.network.release(lambda message: message.to == leader.member)
+    scene.run_for(SOON_SECONDS, read)
 
 
 def deposed_leader_is_written_to(scene: Scene) -> None:
     """Its new entries have the same indexes as those of the leader that it does not know. It hears that leader's
     heartbeats before it gets any entries."""
     leader = scene.elect()
-    scene.passes(SOON_SECONDS, scene.write(b"old", leader))
-    scene.passes(SOON_SECONDS)
+    scene.run_for(SOON_SECONDS, scene.write(b"old", leader))
+    scene.run_for(SOON_SECONDS)
     scene.cut(leader)
     leader.clock.lag_max = 0.2  # So busy that it is slow to find out that it reaches nobody.
     others = [machine for machine in scene.machines if machine is not leader]
-    scene.passes(SOON_SECONDS, scene.write(b"new", scene.elect(others)))
+    scene.run_for(SOON_SECONDS, scene.write(b"new", scene.elect(others)))
     leader.clock.lag_max = 0.0
     lost = scene.write(b"lost", leader)
-    scene.passes(0.02)
+    scene.run_for(0.02)
     scene.network.holds = lambda message: message.to == leader.member and isinstance(message, Append)
     scene.heal()
-    scene.passes(0.2)
+    scene.run_for(0.2)
     scene.network.holds = lambda message: False
-    scene.passes(SOON_SECONDS, lost)
-    scene.passes(SOON_SECONDS, scene.read(scene.elect()))
+    scene.run_for(SOON_SECONDS, lost)
+    scene.run_for(SOON_SECONDS, scene.read(scene.elect()))
 
 
 def new_leader_is_cut_off(scene: Scene) -> None:
     """It has committed nothing yet. Another one is elected, and then a client writes to the first."""
     leader = scene.elect()
-    scene.passes(SOON_SECONDS, scene.write(b"old", leader))
+    scene.run_for(SOON_SECONDS, scene.write(b"old", leader))
     heir = scene.hand_over(leader)
-    assert scene.passes(SOON_SECONDS, lambda: core_of(heir).role is Role.LEADER), "clients make no progress"
+    assert scene.run_for(SOON_SECONDS, lambda: core_of(heir).role is Role.LEADER), "clients make no progress"
     scene.cut(heir)
     heir.clock.lag_max = 0.2  # So busy that it is slow to find out that it reaches nobody.
     others = [machine for machine in scene.machines if machine is not heir]
-    scene.passes(SOON_SECONDS, scene.write(b"new", scene.elect(others)))
+    scene.run_for(SOON_SECONDS, scene.write(b"new", scene.elect(others)))
     heir.clock.lag_max = 0.0
     lost = scene.write(b"lost", heir)
-    scene.passes(0.02)
+    scene.run_for(0.02)
     assert heir.replica is not None
     # Writes that have gathered go into the log before it.
     heir.replica.propose(OpenSession(CLIENT_ID), lambda outcome: None)
-    scene.passes(0.02)
+    scene.run_for(0.02)
     scene.heal()
-    scene.passes(SOON_SECONDS, lost)
-    scene.passes(SOON_SECONDS, scene.read(scene.elect()))
+    scene.run_for(SOON_SECONDS, lost)
+    scene.run_for(SOON_SECONDS, scene.read(scene.elect()))
 
 
 def leader_reaches_nobody(scene: Scene) -> None:
     """A client asks it, and should ask another one before long."""
     leader = scene.elect()
-    scene.passes(SOON_SECONDS, scene.write(b"old", leader))
+    scene.run_for(SOON_SECONDS, scene.write(b"old", leader))
     scene.cut(leader)
     read = scene.read(leader)
-    scene.passes(5.0, lambda: core_of(leader).role is not Role.LEADER)
+    scene.run_for(5.0, lambda: core_of(leader).role is not Role.LEADER)
     assert core_of(leader).role is not Role.LEADER, "a client of a leader without a majority waits for ever"
-    scene.passes(SOON_SECONDS, scene.read(scene.elect(), again=read.client))
+    scene.run_for(SOON_SECONDS, scene.read(scene.elect(), again=read.client))
 
 
 def deposed_leader_leads_again(scene: Scene) -> None:
     """A read waits at a deposed leader. It gets the new leader's entry, and is elected before it can commit that."""
     leader = scene.elect()
-    scene.passes(SOON_SECONDS, scene.write(b"old", leader))
+    scene.run_for(SOON_SECONDS, scene.write(b"old", leader))
     network = scene.network
     heir = scene.hand_over(leader)
     (third,) = set(scene.machines) - {leader, heir}
     network.holds = lambda message: message.to == leader.member
     scene.elect([heir])
     scene.hang(third, 0.2)  # So that the entry is on its way to everybody before it is committed.
-    scene.passes(SOON_SECONDS, scene.write(b"new", heir))
+    scene.run_for(SOON_SECONDS, scene.write(b"new", heir))
     read = scene.read(leader)
-    scene.passes(0.02)
+    scene.run_for(0.02)
     last = core_of(heir).log.last_index
 
     def brings_it(message: Message) -> bool:
         entries = message.entries if isinstance(message, Append) else ()
         return message.to == leader.member and bool(entries) and entries[-1].index == last > message.commit_index
 
-    network.let_go(brings_it)
-    scene.passes(SOON_SECONDS, lambda: core_of(leader).log.stable_index == last)
+    network.release(brings_it)
+    scene.run_for(SOON_SECONDS, lambda: core_of(leader).log.stable_index == last)
     scene.lose_power(heir)
     network.holds = lambda message: isinstance(message, PreVote) and message.sender == third.member
     scene.elect([leader])
-    scene.passes(SOON_SECONDS, read)
+    scene.run_for(SOON_SECONDS, read)
 
 
 def best_log_is_in_an_older_term(scene: Scene) -> None:
@@ -280,12 +280,12 @@ def best_log_is_in_an_older_term(scene: Scene) -> None:
     network.holds = lambda message: (
         isinstance(message, Vote) or (isinstance(message, PreVote) and message.sender != ahead.member)
     )
-    assert scene.passes(ELECTION_SECONDS_MAX, lambda: core_of(ahead).term == 3)
+    assert scene.run_for(ELECTION_SECONDS_MAX, lambda: core_of(ahead).term == 3)
     scene.cut(ahead)
     network.holds = lambda message: False
     leader = scene.elect(others)
-    scene.passes(SOON_SECONDS, scene.write(b"new", leader))
-    scene.passes(SOON_SECONDS)
+    scene.run_for(SOON_SECONDS, scene.write(b"new", leader))
+    scene.run_for(SOON_SECONDS)
     scene.lose_power(*others)
     scene.heal()
     leader.start()
@@ -295,16 +295,16 @@ def best_log_is_in_an_older_term(scene: Scene) -> None:
 def new_leader_is_read(scene: Scene) -> None:
     """It has the latest write in its log, and has not heard that it is committed."""
     leader = scene.elect()
-    scene.passes(SOON_SECONDS, scene.write(b"old", leader))
-    scene.passes(SOON_SECONDS)
-    scene.passes(SOON_SECONDS, scene.write(b"new", leader))
+    scene.run_for(SOON_SECONDS, scene.write(b"old", leader))
+    scene.run_for(SOON_SECONDS)
+    scene.run_for(SOON_SECONDS, scene.write(b"new", leader))
     others = [machine for machine in scene.machines if machine is not leader]
     third, heir = sorted(others, key=lambda machine: core_of(machine).log.last_index)
     scene.network.holds = lambda message: isinstance(message, PreVote) and message.sender == third.member
     scene.lose_power(leader)
-    assert scene.passes(ELECTION_SECONDS_MAX, lambda: core_of(heir).role is Role.LEADER), "clients make no progress"
+    assert scene.run_for(ELECTION_SECONDS_MAX, lambda: core_of(heir).role is Role.LEADER), "clients make no progress"
     scene.hang(third, 0.2)
-    scene.passes(SOON_SECONDS, scene.read(heir))
+    scene.run_for(SOON_SECONDS, scene.read(heir))
 
 
 def two_entries_at_one_index(scene: Scene) -> tuple[Machine, Machine, Machine]:
@@ -313,21 +313,21 @@ def two_entries_at_one_index(scene: Scene) -> tuple[Machine, Machine, Machine]:
     Return both, and the third replica.
     """
     first = scene.elect()
-    scene.passes(SOON_SECONDS)
+    scene.run_for(SOON_SECONDS)
     scene.network.holds = lambda message: isinstance(message, Append)
     scene.write(b"new", first)
-    scene.passes(0.05)
+    scene.run_for(0.05)
     scene.cut(first)
     others = [machine for machine in scene.machines if machine is not first]
-    assert scene.passes(ELECTION_SECONDS_MAX, lambda: any(core_of(each).role is Role.LEADER for each in others))
-    scene.passes(0.05)
+    assert scene.run_for(ELECTION_SECONDS_MAX, lambda: any(core_of(each).role is Role.LEADER for each in others))
+    scene.run_for(0.05)
     second, third = sorted(others, key=lambda machine: core_of(machine).role is not Role.LEADER)
     scene.lose_power(second)
     scene.heal()
     return first, second, third
 
 
-@on_stage(bounds=Bounds(append_entries=1))
+@with_settings(bounds=Bounds(append_entries=1))
 def figure_8(scene: Scene) -> None:
     """An entry of an earlier term comes to a majority, and its leader loses power. Figure 8 of the Raft paper."""
     first, second, third = two_entries_at_one_index(scene)
@@ -340,8 +340,8 @@ def figure_8(scene: Scene) -> None:
         return is_newer and core_of(third).log.last_index >= index
 
     network.holds = follows_it
-    assert scene.passes(ELECTION_SECONDS_MAX, lambda: core_of(third).log.stable_index == index)
-    scene.passes(0.1)
+    assert scene.run_for(ELECTION_SECONDS_MAX, lambda: core_of(third).log.stable_index == index)
+    scene.run_for(0.1)
     scene.lose_power(first)
     second.start()
     network.holds = lambda message: False
@@ -355,12 +355,12 @@ def busy_leader_is_read(scene: Scene) -> None:
     """All replicas have lost power. The new leader has the whole log, and is slow to apply it again."""
     leader = scene.elect()
     for number in range(20):
-        scene.passes(SOON_SECONDS, scene.write(b"%d" % number, leader))
+        scene.run_for(SOON_SECONDS, scene.write(b"%d" % number, leader))
     scene.lose_power(*scene.machines)
     for machine in scene.machines:
         machine.clock.lag_max = 0.02
         machine.start()
-    scene.passes(2 * SOON_SECONDS, scene.read(scene.elect()))
+    scene.run_for(2 * SOON_SECONDS, scene.read(scene.elect()))
 
 
 def answer_is_lost(scene: Scene) -> None:
@@ -370,37 +370,37 @@ def answer_is_lost(scene: Scene) -> None:
     session = Session()
     session.connected(b"", CLIENT_ID)
     session.opened(scene.propose(OpenSession(CLIENT_ID), leader))
-    scene.passes(SOON_SECONDS)
-    scene.passes(SOON_SECONDS, scene.read(leader))
+    scene.run_for(SOON_SECONDS)
+    scene.run_for(SOON_SECONDS, scene.read(leader))
     call = session.begin()
     assert session.index is not None
     session.sending(call)
     last = core_of(leader).log.last_index
     others = [machine for machine in scene.machines if machine is not leader]
     write = scene.write(b"new", leader, session.index, call.sequence)
-    assert scene.passes(SOON_SECONDS, lambda: any(core_of(each).log.stable_index > last for each in others))
+    assert scene.run_for(SOON_SECONDS, lambda: any(core_of(each).log.stable_index > last for each in others))
     scene.lose_power(leader)
 
     def heir() -> Machine | None:
         return next((machine for machine in others if core_of(machine).role is Role.LEADER), None)
 
-    assert scene.passes(ELECTION_SECONDS_MAX, lambda: heir() is not None), "clients make no progress"
+    assert scene.run_for(ELECTION_SECONDS_MAX, lambda: heir() is not None), "clients make no progress"
     session.sending(call)
     found = heir()
     assert found is not None
     scene.write(b"new", found, session.index, call.sequence, again=write.client)
-    scene.passes(SOON_SECONDS, write)
+    scene.run_for(SOON_SECONDS, write)
 
 
 def _copy_comes_late(scene: Scene, forget: Callable[[Machine, int], None]) -> None:
     """A call is answered, and forgotten by the group; another client writes; then a copy of the call arrives."""
     leader = scene.elect()
     session = scene.propose(OpenSession(CLIENT_ID), leader)
-    scene.passes(SOON_SECONDS, scene.write(b"first", leader, session, 1))
+    scene.run_for(SOON_SECONDS, scene.write(b"first", leader, session, 1))
     forget(leader, session)
-    scene.passes(SOON_SECONDS, scene.write(b"second", leader))
+    scene.run_for(SOON_SECONDS, scene.write(b"second", leader))
     scene.propose(single(PUT, KEY, b"first", session, 1, 1), leader)
-    scene.passes(SOON_SECONDS, scene.read(leader))
+    scene.run_for(SOON_SECONDS, scene.read(leader))
 
 
 def copy_comes_after_the_session(scene: Scene) -> None:
@@ -412,7 +412,7 @@ def copy_comes_below_the_floor(scene: Scene) -> None:
     """The client has said with its next call that it has finished this one."""
 
     def finish(leader: Machine, session: int) -> None:
-        scene.passes(SOON_SECONDS, scene.write(b"next", leader, session, 2))
+        scene.run_for(SOON_SECONDS, scene.write(b"next", leader, session, 2))
 
     _copy_comes_late(scene, finish)
 
@@ -423,4 +423,4 @@ def keys_are_given_away(scene: Scene) -> None:
     assert leader.replica is not None
     leader.replica.propose(Own(Ownership(1, (KeyRange(b"", b"a"),))), lambda outcome: None)
     scene.write(b"new", leader)
-    scene.passes(SOON_SECONDS)
+    scene.run_for(SOON_SECONDS)

@@ -4,35 +4,35 @@ from madkv.raft.configuration import Configuration
 from madkv.raft.messages import PreVote
 from madkv.state.operations import OpenSession
 from tools.scenes.raft import two_entries_at_one_index
-from tools.scenes.scene import CLIENT_ID, ELECTION_SECONDS_MAX, SOON_SECONDS, Scene, core_of, on_stage
+from tools.scenes.scene import CLIENT_ID, ELECTION_SECONDS_MAX, SOON_SECONDS, Scene, core_of, with_settings
 from tools.sim.group import Machine
 
 
 def client_is_served(scene: Scene) -> None:
     """A client reads, opens a session, and writes there."""
     leader = scene.elect()
-    assert scene.passes(SOON_SECONDS, scene.read(leader)), "clients make no progress"
+    assert scene.run_for(SOON_SECONDS, scene.read(leader)), "clients make no progress"
     session = scene.propose(OpenSession(CLIENT_ID), leader)
-    assert scene.passes(SOON_SECONDS, scene.write(b"new", leader, session, 1)), "clients make no progress"
+    assert scene.run_for(SOON_SECONDS, scene.write(b"new", leader, session, 1)), "clients make no progress"
 
 
 def longer_log_is_older(scene: Scene) -> None:
     """A leader that is cut off appends some entries. Another one commits a single entry, and loses power.
     At first only the former leader asks for votes."""
     former = scene.elect()
-    scene.passes(SOON_SECONDS)
+    scene.run_for(SOON_SECONDS)
     scene.cut(former)
     assert former.replica is not None
     for number in range(3):
         former.replica.propose(OpenSession(bytes([number]) * 16), lambda outcome: None)
     leader = scene.elect([machine for machine in scene.machines if machine is not former])
-    scene.passes(SOON_SECONDS, scene.write(b"new", leader))
+    scene.run_for(SOON_SECONDS, scene.write(b"new", leader))
     scene.lose_power(leader)
     scene.heal()
     scene.network.holds = lambda message: isinstance(message, PreVote) and message.sender != former.member
-    scene.passes(3.0)
+    scene.run_for(3.0)
     scene.network.holds = lambda message: False
-    scene.passes(SOON_SECONDS, scene.read(scene.elect()))
+    scene.run_for(SOON_SECONDS, scene.read(scene.elect()))
 
 
 def newer_entry_is_replaced(scene: Scene) -> None:
@@ -40,32 +40,32 @@ def newer_entry_is_replaced(scene: Scene) -> None:
     first, second, third = two_entries_at_one_index(scene)
     scene.network.holds = lambda message: False
     term = core_of(third).term
-    is_elected = scene.passes(ELECTION_SECONDS_MAX, lambda: core_of(first).term > term and scene.leads(first))
+    is_elected = scene.run_for(ELECTION_SECONDS_MAX, lambda: core_of(first).term > term and scene.leads(first))
     assert is_elected, "clients make no progress"
     second.start()
-    scene.passes(2 * SOON_SECONDS)
+    scene.run_for(2 * SOON_SECONDS)
 
 
-@on_stage(replicas=4)
+@with_settings(replicas=4)
 def half_is_cut_off(scene: Scene) -> None:
     """Two replicas of four reach only each other, and so do the other two."""
     first, second, *others = scene.machines
     scene.cut(first, *others)
     scene.cut(second, *others)
-    scene.passes(3.0)
+    scene.run_for(3.0)
     scene.heal()
     scene.lose_power(first)
-    scene.passes(SOON_SECONDS, scene.write(b"new", scene.elect([second, *others])))
+    scene.run_for(SOON_SECONDS, scene.write(b"new", scene.elect([second, *others])))
 
 
 def follower_hears_nothing(scene: Scene) -> None:
     """Messages from the leader to one follower are lost. All others arrive."""
     leader = scene.elect()
-    scene.passes(SOON_SECONDS)
+    scene.run_for(SOON_SECONDS)
     follower, term = next(machine for machine in scene.machines if machine is not leader), core_of(leader).term
     scene.world.note("one-way cut", lambda: f"{leader} to {follower}")
     scene.network.cut.add((leader.number, follower.number))
-    scene.passes(5.0)
+    scene.run_for(5.0)
     assert core_of(leader).term == term, "clients make no progress while one replica begins elections again and again"
 
 
@@ -84,26 +84,26 @@ def change_voters(scene: Scene, leader: Machine, *voters: Machine) -> bool:
 
 def _go_on_without(scene: Scene, leader: Machine, follower: Machine) -> None:
     """A client writes to a leader that reaches one follower. Then both lose power, and the others elect a leader."""
-    scene.passes(SOON_SECONDS, scene.write(b"new", leader))
+    scene.run_for(SOON_SECONDS, scene.write(b"new", leader))
     scene.lose_power(leader, follower)
     others = [machine for machine in scene.machines if machine not in (leader, follower)]
-    scene.passes(SOON_SECONDS, scene.read(scene.elect(others)))
+    scene.run_for(SOON_SECONDS, scene.read(scene.elect(others)))
 
 
 def _cut_off_with_one_of_four(scene: Scene) -> tuple[Machine, Machine, list[Machine]]:
     """Cut a leader and one follower off from the others. Return the leader, the follower and the others."""
     leader = scene.elect()
-    scene.passes(SOON_SECONDS, scene.write(b"old", leader))
+    scene.run_for(SOON_SECONDS, scene.write(b"old", leader))
     follower, *others = (machine for machine in scene.machines if machine is not leader)
     for removed in (others[1:], others):  # So it is not the first change, and the last one is committed.
         assert change_voters(scene, leader, leader, follower, *removed), "operators make no progress"
-        scene.passes(SOON_SECONDS)
+        scene.run_for(SOON_SECONDS)
     scene.cut(leader, *others)
     scene.cut(follower, *others)
     return leader, follower, others
 
 
-@on_stage(replicas=5)
+@with_settings(replicas=5)
 def voter_is_removed_by_two_of_five(scene: Scene) -> None:
     """A leader reaches one of four followers. The operator removes one of the others."""
     leader, follower, others = _cut_off_with_one_of_four(scene)
@@ -111,33 +111,33 @@ def voter_is_removed_by_two_of_five(scene: Scene) -> None:
     _go_on_without(scene, leader, follower)
 
 
-@on_stage(replicas=5)
+@with_settings(replicas=5)
 def voters_are_removed_in_a_hurry(scene: Scene) -> None:
     """A leader reaches one of four followers. The operator removes two of the others, one right after the other."""
     leader, follower, others = _cut_off_with_one_of_four(scene)
-    if scene.world.chance.random() < 0.5:
+    if scene.world.rng.random() < 0.5:
         scene.write(b"uncommitted", leader)
-        scene.passes(0.02)
+        scene.run_for(0.02)
     change_voters(scene, leader, leader, follower, *others[1:])
     change_voters(scene, leader, leader, follower, *others[2:])
     _go_on_without(scene, leader, follower)
 
 
-@on_stage(replicas=4)
+@with_settings(replicas=4)
 def voter_is_replaced_at_once(scene: Scene) -> None:
     """Three of four replicas have a vote. The operator gives the vote of one to the fourth, in a single step."""
     leader = scene.elect()
-    scene.passes(SOON_SECONDS, scene.write(b"old", leader))
+    scene.run_for(SOON_SECONDS, scene.write(b"old", leader))
     follower, third, new = (machine for machine in scene.machines if machine is not leader)
     assert change_voters(scene, leader, leader, follower, third), "operators make no progress"
-    scene.passes(SOON_SECONDS)
+    scene.run_for(SOON_SECONDS)
     scene.cut(leader, follower, third)
     scene.cut(new, follower, third)
     change_voters(scene, leader, leader, follower, new)
     _go_on_without(scene, leader, new)
 
 
-PLAYS = (
+SCRIPTS = (
     client_is_served,
     longer_log_is_older,
     newer_entry_is_replaced,

@@ -47,23 +47,23 @@ class HoldingNetwork(Network):
         else:
             super().send(sender, to, arrive, size_bytes, may_repeat=may_repeat)
 
-    def let_go(self, chosen: Callable[[Message], bool]) -> None:
+    def release(self, chosen: Callable[[Message], bool]) -> None:
         """Deliver what was held, also where nothing gets through now: it was on its way before."""
         for message, arrive in self._held:
             if chosen(message):
                 self._later(0.001, arrive)
 
 
-Play = Callable[["Scene"], None]
-_STAGES: dict[Play, tuple[int, Tuning]] = {}
+Script = Callable[["Scene"], None]
+_SETTINGS: dict[Script, tuple[int, Tuning]] = {}
 
 
-def on_stage(replicas: int = 3, **tuning: Any) -> Callable[[Play], Play]:
+def with_settings(replicas: int = 3, **tuning: Any) -> Callable[[Script], Script]:
     """Let a play have another number of replicas than three, or have things happen more often in them."""
 
-    def add(play: Play) -> Play:
-        _STAGES[play] = replicas, Tuning(**{"applied_per_slice": 1, **tuning})
-        return play
+    def add(script: Script) -> Script:
+        _SETTINGS[script] = replicas, Tuning(**{"applied_per_slice": 1, **tuning})
+        return script
 
     return add
 
@@ -82,16 +82,16 @@ class Call:
 class Scene:
     """A few replicas, and clients that each make one call."""
 
-    def __init__(self, play: Play, seed: int) -> None:
+    def __init__(self, script: Script, seed: int) -> None:
         self.world = World(seed)
         self.network = HoldingNetwork(self.world)
         # Entries are applied one by one, so that a state between two of them can be seen.
-        replicas, tuning = _STAGES.get(play, (3, Tuning(applied_per_slice=1)))
+        replicas, tuning = _SETTINGS.get(script, (3, Tuning(applied_per_slice=1)))
         self.group = Group(self.world, self.network, replicas, tuning)
         self.groups = [self.group]
         self.machines: Sequence[Machine] = self.group.machines
         self.history: list[Recorded] = []
-        self._play = play
+        self._script = script
         self._clients = 0
         self._unanswered: dict[int, Recorded] = {}
 
@@ -100,7 +100,7 @@ class Scene:
         for machine in self.machines:
             machine.start()
         try:
-            self._play(self)
+            self._script(self)
         finally:
             self.history += self._unanswered.values()
         finding = check(self.history)
@@ -108,7 +108,7 @@ class Scene:
 
     # --- Time -------------------------------------------------------------------------------------------------------
 
-    def passes(self, seconds: float, is_so: Callable[[], bool] = lambda: False) -> bool:
+    def run_for(self, seconds: float, is_so: Callable[[], bool] = lambda: False) -> bool:
         """Let time pass, until something is so; whether it is."""
         ends = self.world.now + seconds
         while not is_so() and self.world.now < ends:
@@ -124,7 +124,7 @@ class Scene:
             leading = [machine for machine in among or self.machines if machine.is_up and self.leads(machine)]
             return max(leading, key=lambda machine: core_of(machine).term, default=None)
 
-        assert self.passes(ELECTION_SECONDS_MAX, lambda: leader() is not None), (
+        assert self.run_for(ELECTION_SECONDS_MAX, lambda: leader() is not None), (
             "without a leader clients make no progress"
         )
         found = leader()
@@ -140,17 +140,17 @@ class Scene:
         """Let another one of these replicas stand for election; which one."""
         heir = next(machine for machine in among or self.machines if machine is not leader)
         assert leader.replica is not None and leader.replica.transfer_leadership(heir.member)
-        assert self.passes(SOON_SECONDS, lambda: core_of(heir).role is Role.CANDIDATE), "clients make no progress"
+        assert self.run_for(SOON_SECONDS, lambda: core_of(heir).role is Role.CANDIDATE), "clients make no progress"
         return heir
 
     def raise_level(self) -> None:
         """Raise the format level, as an operator does; the leader may refuse it."""
         refused = self.world.counts["level not raised"]
         Upgrades(self.group).raise_level()
-        self.passes(3.0, lambda: self.world.counts["level raised"] > 0)
+        self.run_for(3.0, lambda: self.world.counts["level raised"] > 0)
         if self.world.counts["level not raised"] > refused:
             self.world.note("level refused", lambda: f"to {LATEST}")
-        self.passes(SOON_SECONDS)
+        self.run_for(SOON_SECONDS)
 
     # --- Faults -----------------------------------------------------------------------------------------------------
 
@@ -182,13 +182,13 @@ class Scene:
             message.sender == follower.member
             or (message.to == follower.member and isinstance(message, Append) and bool(message.entries))
         )
-        self.passes(2 * SOON_SECONDS)
+        self.run_for(2 * SOON_SECONDS)
         meanwhile()
         assert leader.replica is not None
         for count in (5, 7):
             for number in range(count):
                 leader.replica.propose(single(SWAP, b"other", b"%d" % number), lambda outcome: None)
-            self.passes(0.1)
+            self.run_for(0.1)
 
     def replace_disk(self, machine: Machine) -> None:
         """Put a blank disk into a machine that is down."""
@@ -205,10 +205,10 @@ class Scene:
         self.world.note("slow disk", lambda: f"{machine} {seconds} s or more")
         machine.disk.delay_min, machine.disk.delay_max = seconds, 1.25 * seconds
 
-    def go_on(self, machine: Machine) -> None:
+    def resume(self, machine: Machine) -> None:
         """Let a disk that hangs do its work."""
         self.world.note("disk goes on", lambda: str(machine))
-        machine.disk.go_on()
+        machine.disk.resume()
 
     # --- Clients ----------------------------------------------------------------------------------------------------
 
@@ -229,7 +229,7 @@ class Scene:
         outcomes: list[Any] = []
         assert at.replica is not None
         at.replica.propose(operation, outcomes.append)
-        assert self.passes(SOON_SECONDS, lambda: bool(outcomes)), "clients make no progress"
+        assert self.run_for(SOON_SECONDS, lambda: bool(outcomes)), "clients make no progress"
         return outcomes[0]
 
     def read(self, at: Machine, again: int | None = None) -> Call:
@@ -243,7 +243,7 @@ class Scene:
     def _ask(
         self, kind: Any, value: bytes | None, at: Machine, ask: Callable[..., None], again: int | None = None
     ) -> Call:
-        self.passes(0.001)  # A call at the very time of an answer would be concurrent with it.
+        self.run_for(0.001)  # A call at the very time of an answer would be concurrent with it.
         number = self._clients if again is None else again
         if again is None:
             self._clients += 1

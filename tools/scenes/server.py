@@ -23,7 +23,7 @@ from madkv.wire.transactions import Change, Checks, encode_number, encode_transa
 from madkv.wire.writes import GRANT, TRANSACT, single
 from tools.fixtures.connections import Client
 from tools.fixtures.replicas import Alone
-from tools.scenes.stage import Broken, Stage
+from tools.scenes.sandbox import GuaranteeViolated, Sandbox
 from tools.trace.events import Kind
 
 ME = Member(0, bytes(16))
@@ -34,8 +34,8 @@ FENCED = "A token is higher than all that were given before"
 class Server:
     """A group of one, and a client of it."""
 
-    def __init__(self, stage: Stage, name: str = "server") -> None:
-        self._stage, self._name = stage, name
+    def __init__(self, sandbox: Sandbox, name: str = "server") -> None:
+        self._sandbox, self._name = sandbox, name
         clock: Any = Clock()
         alone = Alone(clock, StateMachine)
         self.machine, self.replica, pairs = alone.machine, alone.replica, alone.pairs
@@ -48,7 +48,7 @@ class Server:
 
     def tell(self, text: str) -> None:
         """Something happens here."""
-        self._stage.tell(text, Kind.ENTRY, self._name)
+        self._sandbox.tell(text, Kind.ENTRY, self._name)
 
     def put(self, value: int) -> None:
         """Write a number."""
@@ -72,9 +72,9 @@ def _at_once(work: Callable[[], Any]) -> Deferred[Any]:
     return succeed(work())
 
 
-def changes_are_forgotten(stage: Stage) -> None:
+def changes_are_forgotten(sandbox: Sandbox) -> None:
     """A server keeps the latest changes only. Clients go on with their watches from older and newer positions."""
-    server = Server(stage)
+    server = Server(sandbox)
     server.machine.history.bytes_max = 3 * CHANGE_OVERHEAD_BYTES
     positions = []
     for value in range(5):
@@ -83,22 +83,22 @@ def changes_are_forgotten(stage: Stage) -> None:
     for value, position in enumerate(positions):
         changes, _ = server.watch(position)
         if changes is not None and len(changes) < 5 - value:
-            raise Broken(COMPLETE, f"This watch began before PUT k {value}, and is not told of that.")
+            raise GuaranteeViolated(COMPLETE, f"This watch began before PUT k {value}, and is not told of that.")
 
 
-def watch_begins(stage: Stage) -> None:
+def watch_begins(sandbox: Sandbox) -> None:
     """A client begins to watch, and a value is written."""
-    server = Server(stage)
+    server = Server(sandbox)
     server.put(0)
     _, position = server.watch(None)
     server.put(1)
     if server.watch(position)[0] != [(b"k", b"1")]:
-        raise Broken(COMPLETE, "PUT k 1 came after the beginning of the watch, which is not told of it.")
+        raise GuaranteeViolated(COMPLETE, "PUT k 1 came after the beginning of the watch, which is not told of it.")
 
 
-def pairs_are_read(stage: Stage) -> None:
+def pairs_are_read(sandbox: Sandbox) -> None:
     """A client begins to watch, and a value is written. Then the client reads the present pairs, and the changes."""
-    server = Server(stage)
+    server = Server(sandbox)
     watch = GroupWatch(0, b"", None, [(b"", None)])
     told = []
     for call in range(3):
@@ -107,42 +107,44 @@ def pairs_are_read(stage: Stage) -> None:
         assert found is not None
         changes = [change for together in found for change in together]
         texts = [f"{(change.key or b'').decode()}={(change.value or b'').decode()}" for change in changes]
-        stage.tell(f"asks for {command.decode()} and learns {', '.join(texts) or 'nothing new'}", Kind.CALL, "client")
+        sandbox.tell(f"asks for {command.decode()} and learns {', '.join(texts) or 'nothing new'}", Kind.CALL, "client")
         told += changes
         if call == 0:
             server.put(1)
     if len(told) != 1:
-        raise Broken(COMPLETE, f"k was written once, and the client tells its user {len(told)} changes.")
+        raise GuaranteeViolated(COMPLETE, f"k was written once, and the client tells its user {len(told)} changes.")
 
 
-def server_is_behind(stage: Stage) -> None:
+def server_is_behind(sandbox: Sandbox) -> None:
     """A client has watched at one server, and goes on at another one, which lacks the last write."""
-    ahead, behind = Server(stage, "r0"), Server(stage, "r1")
+    ahead, behind = Server(sandbox, "r0"), Server(sandbox, "r1")
     for server in (ahead, behind):
         server.put(0)
     ahead.put(1)
     _, position = ahead.watch(None)
     changes, next_position = behind.watch(position)
     if changes is not None and next_position < position:
-        raise Broken(COMPLETE, "The watch has seen PUT k 1, and goes on before it.")
+        raise GuaranteeViolated(COMPLETE, "The watch has seen PUT k 1, and goes on before it.")
 
 
-def server_leads_no_more(stage: Stage) -> None:
+def server_leads_no_more(sandbox: Sandbox) -> None:
     """A client watches at a server that has lost the lead of its group."""
-    server = Server(stage)
+    server = Server(sandbox)
     server.put(0)
     server.factory.replica = _Starting()  # type: ignore[assignment]
     server.tell("no longer leads")
     box: Box = server.client.call(codec.WATCH, WatchRange(b"", None).request())
     if b"_error_code" not in box:
         server.tell("answers a watch")
-        raise Broken(COMPLETE, "This server may be cut off from its group, and then hears of no more changes.")
+        raise GuaranteeViolated(
+            COMPLETE, "This server may be cut off from its group, and then hears of no more changes."
+        )
     server.tell(f"refuses a watch: {box[b'_error_code'].decode()}")
 
 
-def entry_has_two_changes(stage: Stage) -> None:
+def entry_has_two_changes(sandbox: Sandbox) -> None:
     """A transaction changes two keys with one entry of the log."""
-    server = Server(stage)
+    server = Server(sandbox)
     server.replica.propose(RaiseLevel(LATEST), lambda outcome: None)
     _, position = server.watch(None)
     changes = [Change(b"a", b"1"), Change(b"b", b"1")]
@@ -150,12 +152,12 @@ def entry_has_two_changes(stage: Stage) -> None:
     server.tell("executes a transaction: PUT a 1 and PUT b 1")
     told, _ = server.watch(position)
     if told != [(b"a", b"1"), (b"b", b"1")]:
-        raise Broken(COMPLETE, "The next position is after the transaction. The watch is never told of b.")
+        raise GuaranteeViolated(COMPLETE, "The next position is after the transaction. The watch is never told of b.")
 
 
-def backup_is_made(stage: Stage) -> None:
+def backup_is_made(sandbox: Sandbox) -> None:
     """An operator makes a backup of a group that has given tokens to the owners of leases."""
-    server = Server(stage)
+    server = Server(sandbox)
     server.replica.propose(RaiseLevel(LATEST), lambda outcome: None)
     server.replica.propose(single(GRANT, b"k", encode_number(5000)), lambda outcome: None)
     token = server.machine.leases.token
@@ -165,10 +167,10 @@ def backup_is_made(stage: Stage) -> None:
     server.tell(f"makes a backup, in which the highest token is {saved}")
     server.replica.stop()
     if saved < token:
-        raise Broken(FENCED, f"A cluster that is restored from this backup gives token {saved + 1} again.")
+        raise GuaranteeViolated(FENCED, f"A cluster that is restored from this backup gives token {saved + 1} again.")
 
 
-PLAYS = (
+SCRIPTS = (
     changes_are_forgotten,
     watch_begins,
     pairs_are_read,

@@ -26,14 +26,14 @@ from madkv.storage.directory import DATA_FILE, IDENTITY_FILE
 from madkv.storage.durable import DurableStorage
 from madkv.storage.snapshot import PAIRS, records_of
 from tools.common.entry_point import need_linux
-from tools.scenes.stage import Broken, Stage
-from tools.sim.fake_storage import TwinDisk, TwinStorage
+from tools.scenes.sandbox import GuaranteeViolated, Sandbox
+from tools.sim.fake_storage import FakeDisk, FakeStorage
 from tools.storage.crash import Lost, check_directory, expected_of, record
 from tools.storage.recording import Disk, build, events, write_image
 from tools.storage.workload import FIRST_CONFIGURATION, Piece, Step, Workload, take
 from tools.storage.writer import open_store
+from tools.trace.describe import shown, span
 from tools.trace.events import Kind
-from tools.trace.wording import shown, span
 
 STEPS = 80
 STEPS_FIRST = 3
@@ -53,30 +53,30 @@ OPENS = "A power cut leaves a store that can be opened"
 # --- Power cuts ------------------------------------------------------------------------------------------------------
 
 
-def power_is_cut(stage: Stage) -> None:
+def power_is_cut(sandbox: Sandbox) -> None:
     """A store goes through the life of a replica, and the power is cut after each of its writes and syncs."""
     need_linux("./justw sim::replay", "a recorder that is loaded into the writer")
-    done = record(build(stage.path), stage.path, stage.seed, STEPS)
+    done = record(build(sandbox.path), sandbox.path, sandbox.seed, STEPS)
     assert done.returncode == 0, done.stderr
     reader = ProcessPoolExecutor(1, get_context("spawn"))  # A damaged file can end the process that reads it.
-    directory = stage.path / "image"
-    workload = Workload(stage.seed)
+    directory = sandbox.path / "image"
+    workload = Workload(sandbox.seed)
     try:
-        for acknowledged, image, length in _cuts(stage.path / "recording"):
+        for acknowledged, image, length in _cuts(sandbox.path / "recording"):
             directory.mkdir()
-            copy(stage.path / "store" / IDENTITY_FILE, directory)
+            copy(sandbox.path / "store" / IDENTITY_FILE, directory)
             write_image(directory / DATA_FILE, image, length)
             try:
-                wrong = reader.submit(_what_is_wrong, directory, stage.seed, acknowledged).result()
+                wrong = reader.submit(_what_is_wrong, directory, sandbox.seed, acknowledged).result()
             except BrokenProcessPool:
                 wrong = OPENS, "The process that opens it dies."
             rmtree(directory)
             if wrong:
-                _tell_steps(stage, workload, acknowledged)
-                raise Broken(*wrong)
+                _tell_steps(sandbox, workload, acknowledged)
+                raise GuaranteeViolated(*wrong)
     finally:
         reader.shutdown()
-    _tell_steps(stage, workload, STEPS)
+    _tell_steps(sandbox, workload, STEPS)
 
 
 def _cuts(recording: Path) -> Iterator[tuple[int, bytes, int]]:
@@ -89,17 +89,17 @@ def _cuts(recording: Path) -> Iterator[tuple[int, bytes, int]]:
             yield disk.acknowledged, bytes(disk.synced), disk.lengths[0]
 
 
-def _tell_steps(stage: Stage, workload: Workload, acknowledged: int) -> None:
+def _tell_steps(sandbox: Sandbox, workload: Workload, acknowledged: int) -> None:
     """Tell the last steps before a power cut, and the one under way."""
     for number in range(acknowledged):
         step = workload.next()
         workload.taken(step)
-        stage.step = number
+        sandbox.step = number
         if number >= acknowledged - STEPS_SHOWN:
-            stage.tell(_text_of(step))
+            sandbox.tell(_text_of(step))
     if acknowledged < STEPS:
-        stage.tell(f"begins a step: {_text_of(workload.next())}")
-    stage.tell("loses power, and is opened again", Kind.FAULT)
+        sandbox.tell(f"begins a step: {_text_of(workload.next())}")
+    sandbox.tell("loses power, and is opened again", Kind.FAULT)
 
 
 def _text_of(step: Step) -> str:
@@ -178,55 +178,59 @@ def _value_text(value: bytes | None) -> str:
 # --- Other moments ---------------------------------------------------------------------------------------------------
 
 
-def snapshot_is_opened_during_a_write(stage: Stage) -> None:
+def snapshot_is_opened_during_a_write(sandbox: Sandbox) -> None:
     """A write has reached the disk, and the replica has not heard of that yet. A snapshot is opened now."""
-    store = open_store(stage.path, sync=False)
+    store = open_store(sandbox.path, sync=False)
     try:
         take(store, Batch(entries=ENTRIES, pairs={KEY: b"1"}, applied_index=1))
-        stage.tell("writes entries 1 to 2, and the data up to entry 1")
+        sandbox.tell("writes entries 1 to 2, and the data up to entry 1")
         store.write(Batch(pairs={KEY: b"2"}, applied_index=2))
-        stage.tell("writes the data up to entry 2; the replica does not know yet that this is done")
+        sandbox.tell("writes the data up to entry 2; the replica does not know yet that this is done")
         reader = store.open_snapshot()
         last = reader.head.last_index
         pairs = {key: value for table, key, value in records_of(reader.chunk) if table == PAIRS}
         reader.close()
-        stage.tell(f"opens a snapshot up to entry {last}, in which {shown(KEY)} is {shown(pairs[KEY])}", Kind.SNAPSHOT)
+        sandbox.tell(
+            f"opens a snapshot up to entry {last}, in which {shown(KEY)} is {shown(pairs[KEY])}", Kind.SNAPSHOT
+        )
         if pairs[KEY] != b"%d" % last:
-            raise Broken(SNAPSHOT, f"Entry {last} has set {shown(KEY)} to {last}. The snapshot has that of another.")
+            raise GuaranteeViolated(
+                SNAPSHOT, f"Entry {last} has set {shown(KEY)} to {last}. The snapshot has that of another."
+            )
     finally:
         store.close()
 
 
-def power_is_cut_when_the_level_is_raised(stage: Stage) -> None:
+def power_is_cut_when_the_level_is_raised(sandbox: Sandbox) -> None:
     """The power is cut when the store is about to mark its directory as one of a newer format level."""
-    store = open_store(stage.path, sync=False)
+    store = open_store(sandbox.path, sync=False)
     take(store, Batch(entries=ENTRIES))
-    stage.tell("writes entries 1 to 2")
-    stage.tell("begins to write entry 3, which raises the format level to 2")
+    sandbox.tell("writes entries 1 to 2")
+    sandbox.tell("begins to write entry 3, which raises the format level to 2")
     with mock.patch.object(DurableStorage, "_raise_layout", side_effect=_PowerCut), suppress(_PowerCut):
         store.write(Batch(entries=(RAISING,)))
     store.close()
-    stage.tell("loses power when it is about to mark the directory", Kind.FAULT)
-    _start_the_first_version(stage, stage.path)
+    sandbox.tell("loses power when it is about to mark the directory", Kind.FAULT)
+    _start_the_first_version(sandbox, sandbox.path)
 
 
-def snapshot_of_a_newer_level_is_installed(stage: Stage) -> None:
+def snapshot_of_a_newer_level_is_installed(sandbox: Sandbox) -> None:
     """A store of format level 1 installs a snapshot of level 2. The operator starts the first version on it."""
-    source = open_store(stage.path / "source", sync=False)
+    source = open_store(sandbox.path / "source", sync=False)
     take(source, Batch(entries=(*ENTRIES, RAISING), sessions={LEVEL_KEY: encode_level(2)}, applied_index=3))
     reader = source.open_snapshot()
-    store = open_store(stage.path / "store", sync=False)
+    store = open_store(sandbox.path / "store", sync=False)
     take(store, Piece(reader.head, 0, reader.chunk))
-    stage.tell("takes in a snapshot of format level 2", Kind.SNAPSHOT)
+    sandbox.tell("takes in a snapshot of format level 2", Kind.SNAPSHOT)
     take(store, reader.head)
-    stage.tell("switches to the snapshot", Kind.SNAPSHOT)
+    sandbox.tell("switches to the snapshot", Kind.SNAPSHOT)
     reader.close()
     source.close()
     store.close()
-    _start_the_first_version(stage, stage.path / "store")
+    _start_the_first_version(sandbox, sandbox.path / "store")
 
 
-def _start_the_first_version(stage: Stage, path: Path) -> None:
+def _start_the_first_version(sandbox: Sandbox, path: Path) -> None:
     """Look whether the first version would open a directory that has newer data."""
     layout = json.loads((path / IDENTITY_FILE).read_text())["layout"]
     store = open_store(path, sync=False)
@@ -236,36 +240,40 @@ def _start_the_first_version(stage: Stage, path: Path) -> None:
     finally:
         store.close()
     opens = "opens the directory" if layout == 1 else f"refuses the directory: it is marked with level {layout}"
-    stage.tell(f"is started with the first version, which {opens}", Kind.ROLE)
+    sandbox.tell(f"is started with the first version, which {opens}", Kind.ROLE)
     if is_newer and layout == 1:
-        raise Broken(LAYOUT, "The directory has data of format level 2, and is marked with level 1.")
+        raise GuaranteeViolated(LAYOUT, "The directory has data of format level 2, and is marked with level 1.")
 
 
-def two_writes_are_under_way(stage: Stage) -> None:
+def two_writes_are_under_way(sandbox: Sandbox) -> None:
     """The log of a replica gets entries of a new leader while the old ones are on their way to the disk.
 
     Only the log is looked at. The rest of a replica has one write under way at a time, so that nothing comes of it.
     """
-    log = RaftLog(TwinStorage(TwinDisk(), FIRST_CONFIGURATION))
+    log = RaftLog(FakeStorage(FakeDisk(), FIRST_CONFIGURATION))
     for term in (1, 2):
         if term == 2:
             log.truncate(1)
         for index in (1, 2):
             log.append(Entry(index, term, EntryKind.NOOP, b""))
         log.take_unpersisted(2)
-        stage.tell(f"begins to write entries 1 to 2 of term {term}" + (" in place of the others" if term == 2 else ""))
+        sandbox.tell(
+            f"begins to write entries 1 to 2 of term {term}" + (" in place of the others" if term == 2 else "")
+        )
     log.persisted(2, 1)
-    stage.tell("has written entries 1 to 2 of term 1")
+    sandbox.tell("has written entries 1 to 2 of term 1")
     if log.stable_index:
         why = f"The log counts entry {log.stable_index} of term 2 as stored. The disk has those of term 1."
-        raise Broken("A replica counts only entries that are on its disk (persistent state in Figure 2)", why)
+        raise GuaranteeViolated(
+            "A replica counts only entries that are on its disk (persistent state in Figure 2)", why
+        )
 
 
 class _PowerCut(Exception):
     """Nothing more is done."""
 
 
-PLAYS = (
+SCRIPTS = (
     power_is_cut,
     snapshot_is_opened_during_a_write,
     power_is_cut_when_the_level_is_raised,

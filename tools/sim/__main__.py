@@ -15,8 +15,8 @@ from tools.common.entry_point import run_tool
 from tools.common.options import Parser, whole
 from tools.common.transcript import Progress
 from tools.sim.group_simulation import Outcome
-from tools.sim.seeds import CLUSTER_EVERY, attempt, be_silent
-from tools.trace.telling import add_options, replay_seed
+from tools.sim.seeds import CLUSTER_EVERY, attempt, silence_logs
+from tools.trace.output import add_options, replay_seed
 
 SEEDS_PER_TASK = 5
 FAILURES_SHOWN_MAX = 5
@@ -74,7 +74,7 @@ def begin_work() -> None:
     """Prepare a process of the pool. It ignores Ctrl-C, because the main process kills it."""
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    be_silent()
+    silence_logs()
     gc.freeze()  # each seed ends with a collection, which need not look at the program itself
 
 

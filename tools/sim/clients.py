@@ -17,8 +17,8 @@ from madkv.state.operations import OpenSession, Operation
 from madkv.wire.writes import DELETE, PUT, SWAP, Writes, single
 from tools.linearizability.history import Kind, Result
 from tools.linearizability.history import Operation as Recorded
+from tools.sim.call_loop import CallLoop
 from tools.sim.group import Group
-from tools.sim.strands import Strand
 from tools.sim.world import World
 
 TRY_SECONDS = 0.4, 1.0
@@ -46,7 +46,7 @@ class _Write:
         return KINDS[self.kind], self.call.sequence, self.key, self.value or b""
 
 
-class Client(Strand):
+class Client(CallLoop):
     """A sequence of client processes with the same number. When one ends, the next one begins."""
 
     rest_chance = 0.1
@@ -63,9 +63,9 @@ class Client(Strand):
         self._target = number % len(group.machines)
         self._try_seconds = TRY_SECONDS[number % 2]
         self._has_session = number > 0
-        self._begin_life()
+        self._start_process()
 
-    def _begin_life(self) -> None:
+    def _start_process(self) -> None:
         self._session = Session()
         self._connect()
 
@@ -77,13 +77,13 @@ class Client(Strand):
     # --- Calls ------------------------------------------------------------------------------------------------------
 
     def _begin_call(self) -> None:
-        chance = self._world.chance
-        self._kind: Kind = chance.choices(("PUT", "GET", "SCAN"), (55, 35, 10))[0]
-        self._key = chance.choice(self._keys)
+        rng = self._world.rng
+        self._kind: Kind = rng.choices(("PUT", "GET", "SCAN"), (55, 35, 10))[0]
+        self._key = rng.choice(self._keys)
         self._value: bytes | None = None
         self._writes: list[_Write] = []
         if self._kind == "PUT":
-            count = chance.choice(WRITES_TOGETHER) if self._has_session else 1
+            count = rng.choice(WRITES_TOGETHER) if self._has_session else 1
             self._writes = [self._new_write() for _ in range(count)]
         elif self._kind == "SCAN":
             self._key, self._value = SCANNED
@@ -91,13 +91,13 @@ class Client(Strand):
         self._attempt()
 
     def _new_write(self) -> _Write:
-        chance = self._world.chance
-        kind: Kind = chance.choices(("PUT", "SWAP", "DELETE"), (25, 20, 10))[0]
+        rng = self._world.rng
+        kind: Kind = rng.choices(("PUT", "SWAP", "DELETE"), (25, 20, 10))[0]
         value = None
         if kind != "DELETE":
             self._values += 1
-            value = b"%d.%d" % (self.number, self._values) + b"." * chance.choice((0, 0, 40, 400))
-        return _Write(kind, chance.choice(self._keys), value, self._session.begin())
+            value = b"%d.%d" % (self.number, self._values) + b"." * rng.choice((0, 0, 40, 400))
+        return _Write(kind, rng.choice(self._keys), value, self._session.begin())
 
     def _attempt(self) -> None:
         """Send the current read, or all writes that have no answer yet, once."""
@@ -177,7 +177,7 @@ class Client(Strand):
     def _timed_out(self, number: int) -> None:
         if number == self._try and not self._is_idle:
             self._world.counts["tries timed out"] += 1
-            if self._world.chance.random() < GIVE_UP_CHANCE or self._is_unknown_without_session:
+            if self._world.rng.random() < GIVE_UP_CHANCE or self._is_unknown_without_session:
                 self._unknown()
             else:
                 self._try_elsewhere()
@@ -185,8 +185,8 @@ class Client(Strand):
     def _try_elsewhere(self) -> None:
         self._try += 1
         machines = self._group.machines
-        leader = self._group.leader if self._world.chance.random() < 0.5 else None  # as a server's hint, or none
-        target = leader.number if leader is not None else self._world.chance.randrange(len(machines))
+        leader = self._group.leader if self._world.rng.random() < 0.5 else None  # as a server's hint, or none
+        target = leader.number if leader is not None else self._world.rng.randrange(len(machines))
         if target != self._target:
             self._target = target
             self._connect()
@@ -221,7 +221,7 @@ class Client(Strand):
                 self._record(self._recorded(write.kind, write.key, write.value, outcome))
                 continue
             self._writes.append(write)
-            is_unknown |= not self._goes_on(write, outcome, index)
+            is_unknown |= not self._may_retry(write, outcome, index)
         if is_unknown:
             self._unknown()
         elif self._writes:
@@ -229,7 +229,7 @@ class Client(Strand):
         else:
             self._rest(len(writes))
 
-    def _goes_on(self, write: _Write, error: MadKVError, index: int | None) -> bool:
+    def _may_retry(self, write: _Write, error: MadKVError, index: int | None) -> bool:
         """Note that a write was refused or interrupted. Return whether it may be tried again."""
         self._world.counts["sessions lost" if isinstance(error, UnknownSession) else type(error).__name__] += 1
         if isinstance(error, UnknownSession):
@@ -251,7 +251,7 @@ class Client(Strand):
             self._record(self._recorded(write.kind, write.key, write.value, None, is_known=False))
         if not writes:
             self._record(self._recorded(self._kind, self._key, self._value, None, is_known=False))
-        self._begin_life()
+        self._start_process()
         self._rest(max(1, len(writes)))
 
     def _recorded(

@@ -12,13 +12,13 @@ from madkv.client.api import TwistedClient
 from madkv.client.core.retry import jitter_of
 from madkv.errors import OutcomeUnknown
 from tools.linearizability.history import Kind, Operation
+from tools.sim.call_loop import CallLoop
 from tools.sim.nodes import NodeGroup
 from tools.sim.reactor import Internet, Reactor
-from tools.sim.strands import Strand
 from tools.sim.watchers import Reader, Watcher
 from tools.sim.world import LocalClock, World
 
-STRANDS = 3
+CALL_LOOPS = 3
 LAST_KEY = b"zzz"
 
 
@@ -33,40 +33,40 @@ class ClientHost:
         managers: list[Address],
         keys: list[bytes],
         record: Callable[[Operation], None],
-        broken: list[Exception],
+        errors: list[Exception],
         calling: Callable[["ClientHost", bytes], None],
     ) -> None:
         """`record` receives each finished call, and `calling` each call before it is made.
 
-        Errors that no client may get are added to `broken`.
+        Errors that no client may get are added to `errors`.
         """
         self.world = world
         self.host = f"10.3.0.{number}"
         self.keys = keys
         self.record = record
-        self.broken = broken
+        self.errors = errors
         self.calling = calling
         self._number = number
         self._internet = internet
         self._managers = managers
         self._clock = LocalClock(world, lambda: None)
         self._ids = 0
-        self.graves: list[Any] = []
+        self.retired: list[Any] = []
         """Earlier clients. They are kept, since garbage collection of them could have side effects."""
         self.watcher: Watcher | None = None
         self.reader: Reader | None = None
         """Watches the store, with each of these clients in turn."""
-        self.strands: list[HostedStrand] = [Caller(self, STRANDS * number + strand) for strand in range(STRANDS)]
-        self.begin_life()
+        self.loops: list[HostedCallLoop] = [Caller(self, CALL_LOOPS * number + loop) for loop in range(CALL_LOOPS)]
+        self.start_process()
 
-    def begin_life(self) -> None:
+    def start_process(self) -> None:
         """Start a client."""
         self.reactor = Reactor(self._internet, self.host, self._clock, lambda: None)
         self.client = TwistedClient(self.reactor, managers=self._managers)
         self.client._driver.new_client_id = self._new_client_id
         self.client._driver.now = self._clock.seconds
         self.client._calls.router.jitter = jitter_of(bytes([40 * self._number % 256]))
-        self.graves.append(self.client)
+        self.retired.append(self.client)
         if self.watcher is not None:
             self.watcher.begin(self.client)
         if self.reader is not None:
@@ -79,9 +79,9 @@ class ClientHost:
     def kill(self) -> None:
         """Kill the process, and start another one that makes the same kinds of calls."""
         self.reactor.kill()
-        self.begin_life()
-        for strand in self.strands:
-            strand.killed()
+        self.start_process()
+        for loop in self.loops:
+            loop.killed()
 
     @property
     def has_map(self) -> bool:
@@ -99,7 +99,7 @@ class ClientHost:
         return self.client._calls.router.group_of(key)
 
 
-class HostedStrand(Strand):
+class HostedCallLoop(CallLoop):
     """Makes calls of a client one after another. A client has several strands."""
 
     def __init__(self, host: ClientHost, number: int) -> None:
@@ -143,22 +143,22 @@ class HostedStrand(Strand):
         super()._rest(calls)
 
 
-class Caller(HostedStrand):
+class Caller(HostedCallLoop):
     """Makes ordinary calls, and records them."""
 
     def _begin_call(self) -> None:
-        host, chance = self._host, self._host.world.chance
-        self._kind: Kind = chance.choices(("PUT", "SWAP", "DELETE", "GET", "SCAN"), (25, 20, 10, 30, 15))[0]
-        self._key = chance.choice(host.keys)
+        host, rng = self._host, self._host.world.rng
+        self._kind: Kind = rng.choices(("PUT", "SWAP", "DELETE", "GET", "SCAN"), (25, 20, 10, 30, 15))[0]
+        self._key = rng.choice(host.keys)
         self._value: bytes | None = None
         if self._kind in ("PUT", "SWAP"):
             self._values += 1
-            self._value = b"%d.%d" % (self.number, self._values) + b"." * chance.choice((0, 0, 40, 400))
+            self._value = b"%d.%d" % (self.number, self._values) + b"." * rng.choice((0, 0, 40, 400))
         elif self._kind == "SCAN":
             self._value = LAST_KEY
-            if chance.random() < 0.5:
-                self._key, self._value = sorted((self._key, chance.choice(host.keys)))
-            elif chance.random() < 0.5:
+            if rng.random() < 0.5:
+                self._key, self._value = sorted((self._key, rng.choice(host.keys)))
+            elif rng.random() < 0.5:
                 self._key = b""
         self._called_ns = host.world.now_ns
         self._wait_for(f"{self._kind} {self._key!r}", self._key, self._made)
@@ -189,7 +189,7 @@ class Caller(HostedStrand):
             self._lost()
         else:
             assert isinstance(why.value, Exception)
-            self._host.broken.append(why.value)
+            self._host.errors.append(why.value)
 
     def _finish(self, result: Any, returned_ns: int | None) -> None:
         call = Operation(self.number, self._kind, self._key, self._value, self._called_ns, returned_ns, result)

@@ -20,8 +20,8 @@ from tools.sim.group import Machine
 from tools.sim.group_simulation import Faults, Outcome, draw_tuning
 from tools.sim.nodes import API_PORT, MAN_PORT, Node, NodeGroup
 from tools.sim.operator import Operator
-from tools.sim.reactor import Ended, Internet
-from tools.sim.watchers import Reader, Truth, Watcher
+from tools.sim.reactor import Internet, ProcessExited
+from tools.sim.watchers import KeyHistory, Reader, Watcher
 from tools.sim.world import World
 
 SHAPES = ((1, 1), (1, 3), (2, 1), (2, 1), (2, 3), (2, 3), (3, 1), (3, 3), (4, 1), (1, 5))
@@ -33,7 +33,7 @@ CALLS_AFTER = 3
 FAULTS_MIN = 20
 ROUGH_BEGINNING_CHANCE = 0.25
 STRUCK_BEFORE_IT_OWNS_CHANCE = 0.2
-STORM_SECONDS = 25.0
+FAULT_PHASE_SECONDS = 25.0
 HEALED_SECONDS_MAX = 90.0
 STEPS_BETWEEN_STATE_CHECKS = 2000
 STRIKE_SECONDS_MAX = 0.012
@@ -50,10 +50,10 @@ class GroupFaults(Faults):
 
     group: NodeGroup
 
-    def __init__(self, storm: "ClusterStorm", group: NodeGroup) -> None:
-        super().__init__(storm.world, group.network, group)
-        self._storm = storm
-        self._internet = storm.internet
+    def __init__(self, simulation: "ClusterSimulation", group: NodeGroup) -> None:
+        super().__init__(simulation.world, group.network, group)
+        self._simulation = simulation
+        self._internet = simulation.internet
 
     def _choices(self) -> tuple[tuple[Callable[[], None], int], ...]:
         return (
@@ -66,8 +66,8 @@ class GroupFaults(Faults):
             (self._cut_leader_off, 4),
             (self._split, 3),
             (self._cut_one_way, 2),
-            (self._mend_network, 6),
-            (self._bad_weather, 3),
+            (self._heal_network, 6),
+            (self._degrade_network, 3),
             (self._slow_disk, 2),
             (self._hang_disk, 2),
             (self._long_silence, 1),
@@ -83,37 +83,37 @@ class GroupFaults(Faults):
     def _stop_one(self) -> None:
         """Ask a process to shut down."""
         if up := self._up():
-            machine = self.world.chance.choice(up)
-            self._struck("asked to end", str(machine))
+            machine = self.world.rng.choice(up)
+            self._record_fault("asked to end", str(machine))
             machine.stop()  # type: ignore[attr-defined]
 
     def cut_off(self, machine: Machine) -> None:
         """Cut a machine off from its peers, and often also from all other hosts."""
         super().cut_off(machine)
-        if self.world.chance.random() < 0.5:
+        if self.world.rng.random() < 0.5:
             assert isinstance(machine, Node)
-            self._internet.cut |= {frozenset((machine.host, other)) for other in self._storm.hosts}
+            self._internet.cut |= {frozenset((machine.host, other)) for other in self._simulation.hosts}
 
-    def _mend_network(self) -> None:
-        super()._mend_network()
+    def _heal_network(self) -> None:
+        super()._heal_network()
         self._internet.cut.clear()
         self._internet.loss, self._internet.delay_max = 0.0, 0.003
 
-    def _bad_weather(self) -> None:
-        super()._bad_weather()
-        self._internet.loss = self.world.chance.choice((0.0, 0.05, 0.2))
-        self._internet.delay_max = self.world.chance.choice((0.003, 0.05))
+    def _degrade_network(self) -> None:
+        super()._degrade_network()
+        self._internet.loss = self.world.rng.choice((0.0, 0.05, 0.2))
+        self._internet.delay_max = self.world.rng.choice((0.003, 0.05))
 
     def _move_one(self) -> None:
         """Change the address of a machine. The first manager keeps its own, so that all clients can reach it."""
-        node = self.world.chance.choice(self.group.nodes)
+        node = self.world.rng.choice(self.group.nodes)
         if self.group.first is None or (self.group.is_managers and node.number == 0):
             return
         if node.is_up:
             node.crash()
         node.move()
-        self._struck("moved", f"{node} to {node.host}")
-        self._storm.moved(node)
+        self._record_fault("moved", f"{node} to {node.host}")
+        self._simulation.moved(node)
         node.start()
 
     def wipe_a_disk(self) -> None:
@@ -127,45 +127,45 @@ class GroupFaults(Faults):
     def look(self) -> None:
         """Check whether the node that has lost its disk has a vote again."""
         node = self.wiped
-        if node is not None and self._storm.is_settled(self.group):
+        if node is not None and self._simulation.is_settled(self.group):
             self.world.note("disk replaced", lambda: str(node))
             self.wiped = None
 
     def heal(self) -> None:
         """Repair all faults, and start all machines. Some nodes still need the operator before they can run."""
         self.world.note("healed", lambda: self.group.name)
-        self._mend_network()
+        self._heal_network()
         if self.upgrades.has_tried:
             self.upgrades.upgrade_all()
         for node in self.group.nodes:
             node.disk.delay_max = 0.004
-            node.disk.go_on()
+            node.disk.resume()
             node.clock.lag_max = 0.0
-            node.goes_on = True
+            node.restarts = True
             if not node.is_up:
                 node.start()
 
     def strike_leader(self) -> None:
         """Cause a fault of the leader while it executes a call."""
-        if self._storm.is_calm or self.group.leader is None:
+        if self._simulation.is_calm or self.group.leader is None:
             return
         self.world.counts["struck in a call"] += 1
         strikes = (self._crash_leader, self._cut_leader_off, self._hand_over, self._stop_leader, self._disconnect)
-        self.world.chance.choice(strikes)()
+        self.world.rng.choice(strikes)()
 
     def _stop_leader(self) -> None:
         if leader := self.group.leader:
-            self._struck("asked to end", str(leader))
+            self._record_fault("asked to end", str(leader))
             leader.stop()  # type: ignore[attr-defined]
 
     def _disconnect(self) -> None:
         leader = self.group.leader
         assert isinstance(leader, Node)
-        self._struck("disconnected", str(leader))
+        self._record_fault("disconnected", str(leader))
         self._internet.break_connections(leader.host)
 
 
-class ClusterStorm:
+class ClusterSimulation:
     """A world with a cluster, its clients and their faults."""
 
     clock_error = 0.1
@@ -174,45 +174,45 @@ class ClusterStorm:
 
     def __init__(self, seed: int) -> None:
         self.world = World(seed, self.clock_error)
-        chance = self.world.chance
+        rng = self.world.rng
         self.internet = Internet(self.world)
         partitions, rf, managers = self._shape()
         addresses: list[Address] = [(f"10.1.0.{number}", MAN_PORT) for number in range(managers)]
         servers = [(f"10.2.{partition}.{number}", API_PORT) for partition in range(partitions) for number in range(rf)]
-        splits = tuple(sorted(chance.sample(KEYS, partitions - 1))) if chance.random() < 0.3 else ()
+        splits = tuple(sorted(rng.sample(KEYS, partitions - 1))) if rng.random() < 0.3 else ()
         settings = Settings(rf, tuple(servers), splits)
 
         def group(partition: int, count: int) -> NodeGroup:
-            pairs = chance.choice((1, 2, 1000))
+            pairs = rng.choice((1, 2, 1000))
             return self.group_type(
-                self.world, self.internet, count, draw_tuning(chance), partition, addresses, settings, pairs
+                self.world, self.internet, count, draw_tuning(rng), partition, addresses, settings, pairs
             )
 
         self.managers = group(MANAGERS, managers)
         self.partitions = [group(partition, rf) for partition in range(partitions)]
         self.groups = [self.managers, *self.partitions]
-        self.broken: list[Exception] = []
+        self.errors: list[Exception] = []
         self._addresses = addresses
         operator = self._operator = Operator(self.managers, addresses)
         for each in self.groups:
-            each.broken = self.broken
+            each.errors = self.errors
             each.owns = self._check_owners
             for node in each.nodes:
                 node.ended = operator.ended
         self.history: list[Operation] = []
-        keys = sorted(chance.sample(KEYS, chance.choice((3, 5, 8))))
+        keys = sorted(rng.sample(KEYS, rng.choice((3, 5, 8))))
         self.clients = [
             ClientHost(
-                self.world, self.internet, number, addresses, keys, self.history.append, self.broken, self._calling
+                self.world, self.internet, number, addresses, keys, self.history.append, self.errors, self._calling
             )
             for number in range(CLIENTS)
         ]
-        truth = Truth()
+        key_history = KeyHistory()
         for each in self.partitions:
-            each.truth = truth
-        self.watcher = self.clients[0].watcher = Watcher(truth, self.broken)
-        self.reader = self.clients[1].reader = Reader(self.world, truth, self.broken)
-        self.strands = [strand for client in self.clients for strand in client.strands]
+            each.key_history = key_history
+        self.watcher = self.clients[0].watcher = Watcher(key_history, self.errors)
+        self.reader = self.clients[1].reader = Reader(self.world, key_history, self.errors)
+        self.loops = [loop for client in self.clients for loop in client.loops]
         self.hosts = [address for address, _ in (*addresses, *servers)] + [client.host for client in self.clients]
         self.faults = [self.faults_type(self, each) for each in self.groups]
         self._count = 0
@@ -224,7 +224,7 @@ class ClusterStorm:
 
     def _shape(self) -> tuple[int, int, int]:
         """Return the number of partitions, of replicas in each, and of managers."""
-        return *self.world.chance.choice(SHAPES), self.world.chance.choice(MANAGER_COUNTS)
+        return *self.world.rng.choice(SHAPES), self.world.rng.choice(MANAGER_COUNTS)
 
     # --- The course of it -----------------------------------------------------------------------------------------
 
@@ -237,30 +237,30 @@ class ClusterStorm:
             self._bury()
         finally:
             globalLogPublisher.removeObserver(observer)
-        return Outcome(seed, len(self.history), self._struck_count, self.world.counts)
+        return Outcome(seed, len(self.history), self._fault_count, self.world.counts)
 
     def _run(self) -> None:
         world = self.world
         for node in self._nodes():
-            world.later(world.chance.uniform(0, 1), self._start, node)
-        for strand in self.strands:
-            strand.wanted = CALLS_MIN // len(self.strands) + 1
-            world.later(world.chance.uniform(0, 3), strand.go_on)
+            world.later(world.rng.uniform(0, 1), self._start, node)
+        for loop in self.loops:
+            loop.wanted = CALLS_MIN // len(self.loops) + 1
+            world.later(world.rng.uniform(0, 3), loop.resume)
         world.later(1.0, lambda: self.watcher.begin(self.clients[0].client))
         world.later(1.0, lambda: self.reader.begin(self.clients[1].client))
-        world.later(world.chance.choice((0.5, 3.0, 6.0)), self._next_fault)
-        if world.chance.random() < ROUGH_BEGINNING_CHANCE:
-            faults = world.chance.choice((self.faults[0], self.faults[0], self.faults[-1]))
-            world.later(world.chance.uniform(0.3, 3), faults.wipe_a_disk)
-            self._begin_roughly(world.chance.uniform(2, 6))
-        if world.chance.random() < STRUCK_BEFORE_IT_OWNS_CHANCE:
-            self._strike_before_it_owns(world.chance.choice(self.faults[1:]))
-        self._until(self._is_storm_over, 100 * STORM_SECONDS, lambda: "the storm does not end")
+        world.later(world.rng.choice((0.5, 3.0, 6.0)), self._next_fault)
+        if world.rng.random() < ROUGH_BEGINNING_CHANCE:
+            faults = world.rng.choice((self.faults[0], self.faults[0], self.faults[-1]))
+            world.later(world.rng.uniform(0.3, 3), faults.wipe_a_disk)
+            self._begin_roughly(world.rng.uniform(2, 6))
+        if world.rng.random() < STRUCK_BEFORE_IT_OWNS_CHANCE:
+            self._strike_before_it_owns(world.rng.choice(self.faults[1:]))
+        self._until(self._is_fault_phase_over, 100 * FAULT_PHASE_SECONDS, lambda: "the storm does not end")
         self._heal()
-        for strand in self.strands:
-            strand.wanted = max(strand.wanted, strand.done + CALLS_AFTER)
-            strand.go_on()
-        self._until(lambda: all(strand.is_done for strand in self.strands), HEALED_SECONDS_MAX, self._who_waits)
+        for loop in self.loops:
+            loop.wanted = max(loop.wanted, loop.done + CALLS_AFTER)
+            loop.resume()
+        self._until(lambda: all(loop.is_done for loop in self.loops), HEALED_SECONDS_MAX, self._who_waits)
         self._end_calls()
         self._until(self._are_all_settled, HEALED_SECONDS_MAX, lambda: "after healing a blank disk does not come back")
         self._until(self._is_even, HEALED_SECONDS_MAX, lambda: "after healing replicas do not come to the same state")
@@ -282,10 +282,10 @@ class ClusterStorm:
             assert world.now < ends, otherwise()
             try:
                 assert world.step(), "nothing happens any more"
-            except Ended:
+            except ProcessExited:
                 pass
-            if self.broken:
-                raise self.broken[0]
+            if self.errors:
+                raise self.errors[0]
             for group in groups:
                 group.check()
             self._steps += 1
@@ -296,20 +296,20 @@ class ClusterStorm:
     def _bury(self) -> None:
         """Free all processes. If a failed Deferred was never handled, it logs the failure when it is freed."""
         for group in self.groups:
-            group.graves.clear()
+            group.retired.clear()
         for client in self.clients:
-            client.graves.clear()
+            client.retired.clear()
         for node in self._nodes():
             if node.is_up:
                 node.end()
         gc.collect()
-        if self.broken:
-            raise self.broken[0]
+        if self.errors:
+            raise self.errors[0]
 
     def _logged(self, event: Any) -> None:
         failure = event.get("log_failure")
-        if failure is not None and not failure.check(Ended, GeneratorExit):
-            self.broken.append(AssertionError(f"logged: {event.get('log_format')}: {failure.getTraceback()}"))
+        if failure is not None and not failure.check(ProcessExited, GeneratorExit):
+            self.errors.append(AssertionError(f"logged: {event.get('log_format')}: {failure.getTraceback()}"))
 
     def _nodes(self) -> list[Node]:
         return [node for group in self.groups for node in group.nodes]
@@ -336,16 +336,16 @@ class ClusterStorm:
         return self._is_healed or self._is_quiet
 
     @property
-    def _struck_count(self) -> int:
+    def _fault_count(self) -> int:
         return self._count + sum(faults.count for faults in self.faults)
 
-    def _is_storm_over(self) -> bool:
-        if self._is_quiet or self._struck_count < FAULTS_MIN:
+    def _is_fault_phase_over(self) -> bool:
+        if self._is_quiet or self._fault_count < FAULTS_MIN:
             return False
-        return self.world.now >= STORM_SECONDS or all(strand.is_done for strand in self.strands)
+        return self.world.now >= FAULT_PHASE_SECONDS or all(loop.is_done for loop in self.loops)
 
     def _who_waits(self) -> str:
-        waiting = [f"{strand.number}: {strand.waits_for}" for strand in self.strands if not strand.is_done]
+        waiting = [f"{loop.number}: {loop.waits_for}" for loop in self.loops if not loop.is_done]
         return f"after healing clients make no progress; waiting: {', '.join(waiting)}"
 
     def is_settled(self, group: NodeGroup) -> bool:
@@ -404,26 +404,26 @@ class ClusterStorm:
     def _next_fault(self) -> None:
         if self._is_healed:
             return
-        chance = self.world.chance
+        rng = self.world.rng
         if not self._is_quiet:
-            fault = chance.choices(
+            fault = rng.choices(
                 (self._strike_a_group, self._strike_in_a_call, self._kill_a_client, self._cut_hosts, self._one_dies),
                 (20, 10, 1, 2, 1),
             )[0]
             fault()
-        self.world.later(chance.choice((0.05, 0.2, 0.6, 1.5)), self._next_fault)
+        self.world.later(rng.choice((0.05, 0.2, 0.6, 1.5)), self._next_fault)
 
     def _begin_roughly(self, ends: float) -> None:
         """Cut random connections while a group starts for the first time.
 
         So its nodes find each other step by step. A node may also hear of a disk that has been lost meanwhile.
         """
-        chance, group = self.world.chance, self.managers if self.world.chance.random() < 0.8 else self.partitions[0]
+        rng, group = self.world.rng, self.managers if self.world.rng.random() < 0.8 else self.partitions[0]
         self.internet.cut.clear()
         if self.world.now < ends:
             pairs = combinations([node.host for node in group.nodes], 2)
-            self.internet.cut |= {frozenset(pair) for pair in pairs if chance.random() < 0.5}
-            self.world.later(chance.uniform(0.05, 0.5), self._begin_roughly, ends)
+            self.internet.cut |= {frozenset(pair) for pair in pairs if rng.random() < 0.5}
+            self.world.later(rng.uniform(0.05, 0.5), self._begin_roughly, ends)
 
     def _strike_before_it_owns(self, faults: GroupFaults) -> None:
         """Restart a group that knows its members but not yet its keys, while no manager can tell it."""
@@ -434,17 +434,17 @@ class ClusterStorm:
         if self._is_quiet or not has_map or any(node.replica is None for node in group.nodes):
             self.world.later(0.01, self._strike_before_it_owns, faults)
             return
-        self._struck("struck before it owns", group.name)
+        self._record_fault("struck before it owns", group.name)
         self.faults[0].crash_all()
         faults.crash_all()
         faults.heal()
 
-    def _struck(self, kind: str, text: str) -> None:
+    def _record_fault(self, kind: str, text: str) -> None:
         self._count += 1
         self.world.note(kind, lambda: text)
 
     def _strike_a_group(self) -> None:
-        self.world.chance.choice(self.faults).strike()
+        self.world.rng.choice(self.faults).strike()
 
     def _strike_in_a_call(self) -> None:
         """Cause a fault of the leader that executes the next call."""
@@ -454,18 +454,18 @@ class ClusterStorm:
         if self._waits_for_call and not self.is_calm and client.has_map:
             self._waits_for_call = False
             faults = self.faults[1 + client.partition_of(key)]
-            self.world.later(self.world.chance.uniform(0, STRIKE_SECONDS_MAX), faults.strike_leader)
+            self.world.later(self.world.rng.uniform(0, STRIKE_SECONDS_MAX), faults.strike_leader)
 
     def _kill_a_client(self) -> None:
-        client = self.world.chance.choice(self.clients)
-        self._struck("client killed", client.host)
+        client = self.world.rng.choice(self.clients)
+        self._record_fault("client killed", client.host)
         client.kill()
 
     def _cut_hosts(self) -> None:
         """Cut the connections between a third of all pairs of hosts."""
         pairs = list(combinations(self.hosts, 2))
-        cut = self.world.chance.sample(pairs, len(pairs) // 3)
-        self._struck("hosts cut", f"{len(cut)} pairs")
+        cut = self.world.rng.sample(pairs, len(pairs) // 3)
+        self._record_fault("hosts cut", f"{len(cut)} pairs")
         self.internet.cut |= {frozenset(pair) for pair in cut}
 
     def _one_dies(self) -> None:
@@ -475,18 +475,18 @@ class ClusterStorm:
         """
         if not self._operator.is_idle:
             return
-        dead = [self.world.chance.choice(self.faults)]
-        if dead[0].group is not self.managers and self.world.chance.random() < 0.5:
+        dead = [self.world.rng.choice(self.faults)]
+        if dead[0].group is not self.managers and self.world.rng.random() < 0.5:
             dead.append(self.faults[0])
         if any(each.group not in [faults.group for faults in dead] for each in self.faults[1:]):
-            self._struck("dead for a while", ", ".join(faults.group.name for faults in dead))
+            self._record_fault("dead for a while", ", ".join(faults.group.name for faults in dead))
             self._is_quiet = True
             for faults in self.faults:
                 if faults in dead:
                     faults.crash_all()
                 else:
                     faults.heal()
-            if self.faults[0] in dead and self.world.chance.random() < 0.5:
+            if self.faults[0] in dead and self.world.rng.random() < 0.5:
                 # Servers that were members before can start without managers.
                 for faults in self.faults[1:]:
                     if faults not in dead:
@@ -524,7 +524,7 @@ class ClusterStorm:
 
     def _note_failure(self, why: Failure) -> None:
         assert isinstance(why.value, Exception)
-        self.broken.append(why.value)
+        self.errors.append(why.value)
 
     def _end_quiet(self, missing: set[str]) -> None:
         assert not missing, f"calls to live partitions are held up by a dead one: {sorted(missing)}"
@@ -537,6 +537,6 @@ class ClusterStorm:
         has_tried = any(faults.upgrades.has_tried for faults in self.faults)
         # A machine of an older version that has lost its disk is stuck in a group of a newer level.
         levels = [node.replica.state_machine.level for node in self._nodes() if node.replica is not None]
-        if has_tried or max(levels, default=1) > 1 or not self._operator.is_idle or self.world.chance.random() < 0.5:
+        if has_tried or max(levels, default=1) > 1 or not self._operator.is_idle or self.world.rng.random() < 0.5:
             for faults in self.faults:
                 faults.upgrades.finish()

@@ -18,8 +18,8 @@ from twisted.python.failure import Failure
 
 from madkv.client.coordination.locks import CLOCK_ERROR, Lock
 from madkv.errors import LeaseLost, LockLost, LockTaken, OutcomeUnknown, Rejected
-from tools.sim.cluster_clients import ClientHost, HostedStrand
-from tools.sim.cluster_simulation import ClusterStorm
+from tools.sim.cluster_clients import ClientHost, HostedCallLoop
+from tools.sim.cluster_simulation import ClusterSimulation
 
 if TYPE_CHECKING:
     from madkv.client.api import DeferredTransaction, TwistedClient
@@ -94,7 +94,7 @@ class Ledger:
                 held.remove(lock)
 
 
-class Worker(HostedStrand):
+class Worker(HostedCallLoop):
     """One strand of a client that coordinates with others."""
 
     def __init__(self, host: ClientHost, number: int, ledger: Ledger) -> None:
@@ -117,8 +117,8 @@ class Worker(HostedStrand):
     def _begin_call(self) -> None:
         works = (self._transfer, self._audit, self._hold, self._bind, self._count, self._expire, self._share)
         work: Callable[[TwistedClient], Awaitable[None]]
-        work = self._world.chance.choices(works, (8, 3, 3, 3, 3, 2, 2))[0]
-        struck = self._world.chance.choice(ACCOUNTS)
+        work = self._world.rng.choices(works, (8, 3, 3, 3, 3, 2, 2))[0]
+        struck = self._world.rng.choice(ACCOUNTS)
         self._wait_for(work.__name__, struck, lambda: Deferred.fromCoroutine(work(self._host.client)))
 
     def _answered(self, result: None) -> None:
@@ -133,7 +133,7 @@ class Worker(HostedStrand):
             self._world.counts[f"coordination: {type(why.value).__name__}"] += 1
         else:
             assert isinstance(why.value, Exception)
-            self._host.broken.append(why.value)
+            self._host.errors.append(why.value)
         self._rest()
 
     def _rest(self, calls: int = 1) -> None:
@@ -145,16 +145,16 @@ class Worker(HostedStrand):
     def _sleep(self, seconds_max: float) -> Deferred[None]:
         """Wait on the clock of this client's machine. If the client is killed meanwhile, this never returns."""
         slept: Deferred[None] = Deferred()
-        self._host.reactor.callLater(self._world.chance.uniform(0, seconds_max), slept.callback, None)
+        self._host.reactor.callLater(self._world.rng.uniform(0, seconds_max), slept.callback, None)
         return slept
 
     # --- The calls ----------------------------------------------------------------------------------------------------
 
     async def _transfer(self, client: "TwistedClient") -> None:
-        chance = self._world.chance
-        (one, other), amount = chance.sample(ACCOUNTS, 2), chance.randrange(1, 10)
+        rng = self._world.rng
+        (one, other), amount = rng.sample(ACCOUNTS, 2), rng.randrange(1, 10)
         counter = COUNTERS + b"%d.%d" % (self.number, self._names)
-        is_slow = chance.random() < 0.3
+        is_slow = rng.random() < 0.3
         tries = 0
 
         async def move(transaction: "DeferredTransaction") -> int:
@@ -183,7 +183,7 @@ class Worker(HostedStrand):
         async def add(transaction: "DeferredTransaction") -> int:
             return sum([balance_in(await transaction.get(key)) for key in ACCOUNTS])
 
-        way = self._world.chance.choice(("transaction", "scan", "get_many"))
+        way = self._world.rng.choice(("transaction", "scan", "get_many"))
         if way == "transaction":
             total = await client.transact(add)
         elif way == "scan":
@@ -199,17 +199,15 @@ class Worker(HostedStrand):
         self._world.counts["coordination: counts"] += 1
 
     async def _hold(self, client: "TwistedClient") -> None:
-        chance = self._world.chance
-        call, seconds = self._call, chance.choice(LEASE_SECONDS)
+        rng = self._world.rng
+        call, seconds = self._call, rng.choice(LEASE_SECONDS)
         losses: list[None] = []
-        async with client.lock(
-            LOCK, seconds, wait=chance.choice((0, 1, 5)), on_lost=lambda: losses.append(None)
-        ) as lock:
+        async with client.lock(LOCK, seconds, wait=rng.choice((0, 1, 5)), on_lost=lambda: losses.append(None)) as lock:
             if call == self._call:
                 self._lock = lock
                 self._ledger.taken(lock)
                 self._world.counts["coordination: locks taken"] += 1
-            for _ in range(chance.randrange(4)):
+            for _ in range(rng.randrange(4)):
                 await self._sleep(1.0)
                 self._ledger.used(lock)
             if not lock.is_held:
@@ -218,8 +216,8 @@ class Worker(HostedStrand):
                 self._world.counts["coordination: losses told"] += 1
 
     async def _share(self, client: "TwistedClient") -> None:
-        chance, call = self._world.chance, self._call
-        seconds, wait = chance.choice(LEASE_SECONDS), chance.choice((0, 1, 5))
+        rng, call = self._world.rng, self._call
+        seconds, wait = rng.choice(LEASE_SECONDS), rng.choice((0, 1, 5))
         async with client.semaphore(SEMAPHORE, PLACES, seconds, wait=wait) as place:
             if call == self._call:
                 self._lock = place
@@ -228,10 +226,10 @@ class Worker(HostedStrand):
             await self._sleep(3.0)
 
     async def _bind(self, client: "TwistedClient") -> None:
-        chance = self._world.chance
+        rng = self._world.rng
         self._leases += 1
         key, other = [first + b"%d.%d" % (self.number, self._leases) for first in (LEASED, ELSEWHERE)]
-        async with client.lease(chance.choice(LEASE_SECONDS)) as lease:
+        async with client.lease(rng.choice(LEASE_SECONDS)) as lease:
             value = b"0"
 
             async def bind(transaction: "DeferredTransaction") -> None:
@@ -240,7 +238,7 @@ class Worker(HostedStrand):
                     transaction.put(each, value, lease if value == b"1" else None, keep_lease=value != b"1")
 
             await lease.put(key, value)
-            for number in range(chance.randrange(1, 5)):
+            for number in range(rng.randrange(1, 5)):
                 if number:
                     value = b"%d" % number
                     await client.transact(bind)
@@ -252,7 +250,7 @@ class Worker(HostedStrand):
                 self._world.counts["coordination: leases seen"] += 1
 
     async def _expire(self, client: "TwistedClient") -> None:
-        seconds, now = self._world.chance.choice(LEASE_SECONDS), self._host.reactor.seconds
+        seconds, now = self._world.rng.choice(LEASE_SECONDS), self._host.reactor.seconds
         self._leases += 1
         key, ends = LEASED + b"%d.%d" % (self.number, self._leases), now() + seconds * (1 - CLOCK_ERROR)
         await client.put(key, b"here", seconds)
@@ -263,7 +261,7 @@ class Worker(HostedStrand):
             self._world.counts["coordination: expiring keys seen"] += 1
 
 
-class CoordinationStorm(ClusterStorm):
+class CoordinationSimulation(ClusterSimulation):
     """A cluster whose clients also coordinate with each other."""
 
     clock_error = 0.0004
@@ -274,8 +272,8 @@ class CoordinationStorm(ClusterStorm):
         ledger = Ledger()
         for number, host in enumerate(self.clients):
             worker = Worker(host, 1000 + number, ledger)
-            host.strands.append(worker)  # So it is told when its client is killed.
-            self.strands.append(worker)
+            host.loops.append(worker)  # So it is told when its client is killed.
+            self.loops.append(worker)
 
     def _heal(self) -> None:
         super()._heal()

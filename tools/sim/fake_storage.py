@@ -1,6 +1,6 @@
 """A replacement for the LMDB store in memory, for simulated disks. It behaves the same, but has no files.
 
-A `TwinDisk` has the data that survives a crash. `TwinStorage(disk, ...)` opens it, any number of times. The data of
+A `FakeDisk` has the data that survives a crash. `FakeStorage(disk, ...)` opens it, any number of times. The data of
 `write` and `install` is on the disk at once. A partial snapshot is lost, as on a real disk when the store is opened.
 """
 
@@ -22,7 +22,7 @@ Tables = tuple[SortedDict, SortedDict]
 """The tables of pairs and of sessions."""
 
 
-class TwinDisk:
+class FakeDisk:
     """The data on a disk. It is empty until a store is opened on it."""
 
     def __init__(self) -> None:
@@ -34,12 +34,12 @@ class TwinDisk:
         """The highest format level of the data that was written here."""
 
 
-class TwinStorage(StoredState):
+class FakeStorage(StoredState):
     """Replaces DurableStorage, whose comments also apply here. All methods finish immediately."""
 
     has_long_values = False
 
-    def __init__(self, disk: TwinDisk, configuration: Configuration) -> None:
+    def __init__(self, disk: FakeDisk, configuration: Configuration) -> None:
         if disk.meta is None:
             disk.meta = Meta(configuration=configuration, applied_configuration=configuration)
         self._disk = disk
@@ -53,9 +53,9 @@ class TwinStorage(StoredState):
     def close(self) -> None:
         """Do nothing: there are no files."""
 
-    def crash(self) -> "TwinStorage":
+    def crash(self) -> "FakeStorage":
         """Return the store as it is opened after a crash at this moment."""
-        return TwinStorage(self._disk, self._meta.configuration)
+        return FakeStorage(self._disk, self._meta.configuration)
 
     def entries(self, first: int, last: int, bytes_max: int) -> list[Entry]:
         """Return entries from `first` to `last`. Stop after the one that reaches `bytes_max`. Raises Damaged."""

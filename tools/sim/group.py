@@ -17,7 +17,7 @@ from madkv.state.operations import Operation, Outcome, Result, WriteBatch
 from madkv.state.state_machine import StateMachine
 from madkv.storage.overlay import OverlaidPairs
 from madkv.storage.snapshot import SnapshotHead
-from tools.sim.fake_storage import TwinDisk, TwinStorage
+from tools.sim.fake_storage import FakeDisk, FakeStorage
 from tools.sim.invariants import GroupHistory, StatusMap, check_progress, check_state, check_step
 from tools.sim.versions import check_disk, is_readable
 from tools.sim.world import LocalClock, Network, SimulatedDisk, World
@@ -32,14 +32,14 @@ class Machine:
         self.group = group
         self.number = number
         self.member = Member(number, bytes([number, 0]) * 8)
-        self.platter = TwinDisk()
+        self.disk_image = FakeDisk()
         self.disk = SimulatedDisk(group.world, self.touch)
         self.clock = LocalClock(group.world, self.touch)
         self.known_level = LATEST
         """The highest format level that this machine's version of MadKV knows."""
         self.replica: Replica | None = None
         self.pairs: OverlaidPairs | None = None
-        self._storage: TwinStorage | None = None
+        self._storage: FakeStorage | None = None
         self._seen: StatusMap | None = None
         self._known: tuple[Any, ...] = ()
         self._committed = 0
@@ -64,11 +64,11 @@ class Machine:
         assert self.replica is None
         self.check_version()
         group, world = self.group, self.group.world
-        storage = TwinStorage(self.platter, group.first_configuration)
+        storage = FakeStorage(self.disk_image, group.first_configuration)
         self.pairs = OverlaidPairs(storage)
         clock: Any = self.clock  # It has the part of IReactorTime that a replica uses.
         replica = Replica(
-            self.member, storage, self.pairs, self.disk, clock, self._send, world.chance.randrange,
+            self.member, storage, self.pairs, self.disk, clock, self._send, world.rng.randrange,
             self._failed, group.tuning, group.state_machine(self.pairs, self.known_level),
         )  # fmt: skip
         self._begin(replica, storage)
@@ -76,17 +76,17 @@ class Machine:
 
     def check_version(self) -> None:
         """Check the directory before a start. If an older version refuses it, the operator starts the new version."""
-        if self.platter.layout > self.known_level:
+        if self.disk_image.layout > self.known_level:
             self.group.world.note("refused by an older version", lambda: str(self))
             self.known_level = LATEST
         if self.known_level < LATEST:
-            check_disk(self.platter, self.known_level)
+            check_disk(self.disk_image, self.known_level)
 
     def hears(self, message: Message) -> bool:
         """Return whether the version that runs here can read a message."""
         return is_readable(message, self.known_level)
 
-    def _begin(self, replica: Replica, storage: TwinStorage) -> None:
+    def _begin(self, replica: Replica, storage: FakeStorage) -> None:
         """Observe a replica that is about to start."""
         replica.log = _Strict()  # type: ignore[assignment]
         self._watch(replica, storage)
@@ -104,7 +104,7 @@ class Machine:
     def wipe(self, generation: int) -> None:
         """Replace the disk with an empty one, which makes the machine another member."""
         assert self.replica is None
-        self.platter = TwinDisk()
+        self.disk_image = FakeDisk()
         self.member = Member(self.number, bytes([self.number, generation]) * 8)
 
     def check(self) -> None:
@@ -164,14 +164,14 @@ class Machine:
     def _failed(self, error: Exception) -> None:
         raise error
 
-    def _watch(self, replica: Replica, storage: TwinStorage) -> None:
+    def _watch(self, replica: Replica, storage: FakeStorage) -> None:
         """Observe each entry that the replica applies, check its outcome, and count rare events."""
         world = self.group.world
         installed, truncate, happened = storage.installed, replica.core.log.truncate, replica.events.add
 
         def count_installed(head: SnapshotHead) -> None:
             world.note("snapshots installed", lambda: f"{self}: up to {head.last_index}")
-            assert self.platter.layout >= head.level, "an older version would open a newer snapshot"
+            assert self.disk_image.layout >= head.level, "an older version would open a newer snapshot"
             installed(head)
 
         def count_truncated(first: int) -> None:

@@ -19,7 +19,7 @@ from tools.linearizability.history import Operation
 from tools.sim.clients import Client
 from tools.sim.group import Group, Machine
 from tools.sim.upgrades import OLD_LEVELS, Upgrades
-from tools.sim.world import Network, Weather, World
+from tools.sim.world import Conditions, Network, World
 
 SIZES = (1, 2, 3, 3, 3, 3, 4, 5, 5, 7, 9)
 CLIENTS = 5
@@ -38,7 +38,7 @@ ENTRIES_SLOW = 5
 """How many entries must be committed then."""
 SLOW_COMMITS_MAX = 30
 """How many commits may take place, one after another, until that."""
-STORM_SECONDS = 60.0
+FAULT_PHASE_SECONDS = 60.0
 """The longest duration of the storm. Clients that make little progress in it make their remaining calls afterwards."""
 STEPS_BETWEEN_STATE_CHECKS = 200
 
@@ -53,19 +53,19 @@ class Outcome:
     counts: Counter[str]
 
 
-class Storm:
+class GroupSimulation:
     """A world with a group, its clients and their faults."""
 
     def __init__(self, seed: int) -> None:
         self.world = World(seed)
-        chance = self.world.chance
+        rng = self.world.rng
         self.network = Network(self.world)
-        tuning = draw_tuning(chance)
-        count, rows_expired_max = chance.choice(SIZES), chance.choice((1, 5, 1000))
+        tuning = draw_tuning(rng)
+        count, rows_expired_max = rng.choice(SIZES), rng.choice((1, 5, 1000))
         self.group = Group(self.world, self.network, count, tuning, rows_expired_max)
         self.groups = [self.group]
         self.history: list[Operation] = []
-        keys = [b"k%d" % number for number in range(chance.choice((2, 4, 8)))]
+        keys = [b"k%d" % number for number in range(rng.choice((2, 4, 8)))]
         self.clients = [Client(self.world, self.group, number, keys, self.history.append) for number in range(CLIENTS)]
         self.faults = Faults(self.world, self.network, self.group)
         self._is_healed = False
@@ -77,16 +77,16 @@ class Storm:
             machine.start()
         for client in self.clients:
             client.wanted = CALLS_MIN // CLIENTS + 1
-            self.world.later(self.world.chance.uniform(0, 2), client.go_on)
+            self.world.later(self.world.rng.uniform(0, 2), client.resume)
         self.world.later(1.5, self._next_fault)
-        self._until(self._is_storm_over, 100 * STORM_SECONDS, "the storm does not end")
+        self._until(self._is_fault_phase_over, 100 * FAULT_PHASE_SECONDS, "the storm does not end")
         self._is_healed = True
         self.faults.heal()
-        if self.faults.upgrades.has_tried or self.world.chance.random() < 0.5:
+        if self.faults.upgrades.has_tried or self.world.rng.random() < 0.5:
             self.faults.upgrades.finish()
         for client in self.clients:
             client.wanted = max(client.wanted, client.done + CALLS_AFTER)
-            client.go_on()
+            client.resume()
         self._until(
             lambda: all(client.is_done for client in self.clients),
             HEALED_SECONDS_MAX,
@@ -100,7 +100,7 @@ class Storm:
         self._until(self._is_even, HEALED_SECONDS_MAX, "after healing the replicas do not come to the same state")
         if len(self.group.machines) > 2:
             self._leave_one_behind()
-        if self.world.chance.random() < SLOW_CHANCE:
+        if self.world.rng.random() < SLOW_CHANCE:
             self._go_on_with_slow_disks()
         self.group.check_states()
         self._judge()
@@ -113,17 +113,17 @@ class Storm:
         that, it is cut off for longer than the leader waits for the receiver of a snapshot. After that, no client makes
         calls, so only the leader's own retries can bring the replica up to date.
         """
-        chance = self.world.chance
-        lonely = chance.choice([machine for machine in self.group.machines if machine is not self.group.leader])
+        rng = self.world.rng
+        lonely = rng.choice([machine for machine in self.group.machines if machine is not self.group.leader])
         self.world.note("left behind", lambda: str(lonely))
         self.faults.cut_off(lonely)
         for client in self.clients:
             client.wanted = client.done + CALLS_MISSED
-            client.go_on()
+            client.resume()
         is_done = "with one replica away clients make no progress"
         self._until(lambda: all(client.is_done for client in self.clients), HEALED_SECONDS_MAX, is_done)
         self.network.cut.clear()
-        ends, enough = self.world.now + 1.0, chance.choice((1, 200, 600))
+        ends, enough = self.world.now + 1.0, rng.choice((1, 200, 600))
         self._until(lambda: lonely.staged_bytes >= enough or self.world.now >= ends, 2.0, "time stands still")
         self.world.counts["cut off while it is streamed to"] += lonely.staged_bytes > 0
         self.faults.cut_off(lonely)
@@ -137,19 +137,19 @@ class Storm:
         An election takes three commits: of the candidate's vote, of the others' votes, and of the first entry. Clients
         may have to wait until the disks are quick again, since some tunings need many commits for a few calls.
         """
-        chance = self.world.chance
-        seconds = chance.choice((1.3, 2.0, 5.0))
+        rng = self.world.rng
+        seconds = rng.choice((1.3, 2.0, 5.0))
         self.world.note("all disks slow", lambda: f"{seconds} s and more for each commit")
         for machine in self.group.machines:
             machine.disk.delay_min, machine.disk.delay_max = seconds, 1.2 * seconds
         leader = self.group.leader
-        if leader is not None and chance.random() < 0.5:
+        if leader is not None and rng.random() < 0.5:
             self.world.note("crash", lambda: str(leader))
             leader.crash()
             leader.start()
         for client in self.clients:
             client.wanted = client.done + CALLS_AFTER
-            client.go_on()
+            client.resume()
         enough = max(self.group.history.committed) + ENTRIES_SLOW
         self._until(
             lambda: enough in self.group.history.committed or all(client.is_done for client in self.clients),
@@ -167,10 +167,10 @@ class Storm:
         ends = self.world.now + seconds
         self._until(lambda: self.world.now >= ends, 2 * seconds + 1, "time stands still")
 
-    def _is_storm_over(self) -> bool:
+    def _is_fault_phase_over(self) -> bool:
         if self.faults.count < FAULTS_MIN:
             return False
-        return self.world.now >= STORM_SECONDS or all(client.is_done for client in self.clients)
+        return self.world.now >= FAULT_PHASE_SECONDS or all(client.is_done for client in self.clients)
 
     def _is_even(self) -> bool:
         applied = {machine.replica.state_machine.last_applied for machine in self.group.machines if machine.replica}
@@ -194,7 +194,7 @@ class Storm:
         """Cause or repair a fault, and schedule the next one."""
         if not self._is_healed:
             self.faults.strike()
-            self.world.later(self.world.chance.choice((0.05, 0.3, 1.0, 3.0)), self._next_fault)
+            self.world.later(self.world.rng.choice((0.05, 0.3, 1.0, 3.0)), self._next_fault)
 
 
 class Faults:
@@ -209,18 +209,18 @@ class Faults:
         self.wiped: Machine | None = None
         """The machine that has lost its disk, until its new member has a vote."""
         self.upgrades = Upgrades(group)
-        self._mixes = world.chance.choice((0, 0, 12))
+        self._mixes = world.rng.choice((0, 0, 12))
         """The weight of changes of versions and of the format level, compared with the other faults."""
         if self._mixes:
             for machine in group.machines:
-                machine.known_level = world.chance.choice((*OLD_LEVELS, LATEST, LATEST))
+                machine.known_level = world.rng.choice((*OLD_LEVELS, LATEST, LATEST))
         self._epoch = 0
         self._generations = 0
 
     def strike(self) -> None:
         """Cause or repair a fault."""
         faults = self._choices()
-        fault = self.world.chance.choices([each for each, _ in faults], [weight for _, weight in faults])[0]
+        fault = self.world.rng.choices([each for each, _ in faults], [weight for _, weight in faults])[0]
         fault()
 
     def _choices(self) -> tuple[tuple[Callable[[], None], int], ...]:
@@ -234,8 +234,8 @@ class Faults:
             (self._cut_leader_off, 5),
             (self._split, 3),
             (self._cut_one_way, 3),
-            (self._mend_network, 5),
-            (self._bad_weather, 3),
+            (self._heal_network, 5),
+            (self._degrade_network, 3),
             (self._slow_disk, 2),
             (self._hang_disk, 2),
             (self._long_silence, 1),
@@ -248,7 +248,7 @@ class Faults:
             (self.upgrades.raise_level, self._mixes or 4),
         )
 
-    def _struck(self, kind: str, text: str) -> None:
+    def _record_fault(self, kind: str, text: str) -> None:
         self.count += 1
         self.world.note(kind, lambda: text)
 
@@ -256,12 +256,12 @@ class Faults:
         return [machine for machine in self.group.machines if machine.is_up]
 
     def _crash(self, machine: Machine) -> None:
-        self._struck("crash", str(machine))
+        self._record_fault("crash", str(machine))
         machine.crash()
 
     def _crash_one(self) -> None:
         if up := self._up():
-            self._crash(self.world.chance.choice(up))
+            self._crash(self.world.rng.choice(up))
 
     def _crash_leader(self) -> None:
         if leader := self.group.leader:
@@ -270,18 +270,18 @@ class Faults:
     def crash_all(self) -> None:
         """Crash all machines of the group at once."""
         if up := self._up():
-            self._struck("all crash", "at once")
+            self._record_fault("all crash", "at once")
             for machine in up:
                 machine.crash()
 
     def _restart_some(self) -> None:
         for machine in self.group.machines:
-            if not machine.is_up and self.world.chance.random() < 0.7:
+            if not machine.is_up and self.world.rng.random() < 0.7:
                 self.world.note("restart", lambda machine=machine: str(machine))  # type: ignore[misc]
                 machine.start()
 
     def _cut_one_off(self) -> None:
-        self.cut_off(self.world.chance.choice(self.group.machines))
+        self.cut_off(self.world.rng.choice(self.group.machines))
 
     def _cut_leader_off(self) -> None:
         """Cut the leader off from its peers but not from its clients, whose calls it can no longer commit."""
@@ -290,57 +290,57 @@ class Faults:
 
     def cut_off(self, machine: Machine) -> None:
         lonely = machine.number
-        self._struck("cut off", str(machine))
+        self._record_fault("cut off", str(machine))
         for other in range(len(self.group.machines)):
             self.network.cut |= {(lonely, other), (other, lonely)}
 
     def _split(self) -> None:
         numbers = [machine.number for machine in self.group.machines]
-        self.world.chance.shuffle(numbers)
-        at = self.world.chance.randrange(len(numbers)) + 1
+        self.world.rng.shuffle(numbers)
+        at = self.world.rng.randrange(len(numbers)) + 1
         sides = [
             ", ".join(str(self.group.machines[each]) for each in sorted(side)) for side in (numbers[:at], numbers[at:])
         ]
-        self._struck("split", f"{sides[0]} from {sides[1] or 'none'}")
+        self._record_fault("split", f"{sides[0]} from {sides[1] or 'none'}")
         for one in numbers[:at]:
             for other in numbers[at:]:
                 self.network.cut |= {(one, other), (other, one)}
 
     def _cut_one_way(self) -> None:
-        one, other = (self.world.chance.choice(self.group.machines) for _ in range(2))
-        self._struck("one-way cut", f"{one} to {other}")
+        one, other = (self.world.rng.choice(self.group.machines) for _ in range(2))
+        self._record_fault("one-way cut", f"{one} to {other}")
         self.network.cut.add((one.number, other.number))
 
-    def _mend_network(self) -> None:
+    def _heal_network(self) -> None:
         self.world.note("network mended", lambda: "")
         self.network.cut.clear()
-        self.network.weather = Weather()
+        self.network.conditions = Conditions()
 
-    def _bad_weather(self) -> None:
-        chance = self.world.chance
-        weather = Weather(
-            chance.choice((0.0, 0.1, 0.4)), chance.choice((0.0, 0.2)), chance.choice((0.005, 0.1)),
-            chance.choice((0.0, 0.05)),
+    def _degrade_network(self) -> None:
+        rng = self.world.rng
+        conditions = Conditions(
+            rng.choice((0.0, 0.1, 0.4)), rng.choice((0.0, 0.2)), rng.choice((0.005, 0.1)),
+            rng.choice((0.0, 0.05)),
         )  # fmt: skip
-        self._struck("bad weather", str(weather))
-        self.network.weather = weather
+        self._record_fault("bad weather", str(conditions))
+        self.network.conditions = conditions
 
     def _slow_disk(self) -> None:
-        machine = self.world.chance.choice(self.group.machines)
-        machine.disk.delay_max = self.world.chance.choice((0.004, 0.1, 1.0))
-        self._struck("slow disk", f"{machine}: up to {machine.disk.delay_max} s")
+        machine = self.world.rng.choice(self.group.machines)
+        machine.disk.delay_max = self.world.rng.choice((0.004, 0.1, 1.0))
+        self._record_fault("slow disk", f"{machine}: up to {machine.disk.delay_max} s")
 
     def _hang_disk(self) -> None:
         """Make a disk do no work for some seconds. If there is a leader, choose its disk."""
-        machine = self.group.leader or self.world.chance.choice(self.group.machines)
-        seconds = self.world.chance.choice((1.0, 4.0, 10.0))
-        self._struck("disk hangs", f"{machine}: for {seconds} s")
+        machine = self.group.leader or self.world.rng.choice(self.group.machines)
+        seconds = self.world.rng.choice((1.0, 4.0, 10.0))
+        self._record_fault("disk hangs", f"{machine}: for {seconds} s")
         machine.disk.hang(seconds)
 
     def _long_silence(self) -> None:
         """Cut a replica off for longer than the leader waits for the receiver of a snapshot."""
-        machine = self.world.chance.choice(self.group.machines)
-        self._struck("long silence", str(machine))
+        machine = self.world.rng.choice(self.group.machines)
+        self._record_fault("long silence", str(machine))
         lonely = machine.number
         cut = {pair for other in range(len(self.group.machines)) for pair in ((lonely, other), (other, lonely))}
         self.network.cut |= cut
@@ -348,21 +348,21 @@ class Faults:
 
     def _slow_machine(self) -> None:
         """Delay the scheduled calls of a machine. Then its disk may finish work before calls that were due earlier."""
-        machine = self.world.chance.choice(self.group.machines)
-        machine.clock.lag_max = self.world.chance.choice((0.0, 0.005, 0.05))
-        self._struck("slow machine", f"{machine}: late by up to {machine.clock.lag_max} s")
+        machine = self.world.rng.choice(self.group.machines)
+        machine.clock.lag_max = self.world.rng.choice((0.0, 0.005, 0.05))
+        self._record_fault("slow machine", f"{machine}: late by up to {machine.clock.lag_max} s")
 
     def _hand_over(self) -> None:
         leader = self.group.leader
         if leader is not None and leader.replica is not None:
-            to = self.world.chance.choice(self.group.machines)
+            to = self.world.rng.choice(self.group.machines)
             if leader.replica.core.transfer_leadership(to.member):
-                self._struck("handed over", f"{leader} to {to}")
+                self._record_fault("handed over", f"{leader} to {to}")
 
     def _hours_pass(self) -> None:
         """Advance the clock of a machine by hours. If it is the leader's, all sessions expire."""
-        machine = self.group.leader or self.world.chance.choice(self.group.machines)
-        self._struck("hours pass", str(machine))
+        machine = self.group.leader or self.world.rng.choice(self.group.machines)
+        self._record_fault("hours pass", str(machine))
         machine.clock.jump(2 * SESSION_LIMITS[1].life_ms / 1000)
 
     def _change_ownership(self) -> None:
@@ -373,7 +373,7 @@ class Faults:
         part = Ownership(self._epoch + 1, (KeyRange(b"", b"k1"),))
         whole = Ownership(self._epoch + 2, EVERYTHING.ranges)
         self._epoch += 2
-        self._struck("ownership", f"only {part.ranges[0]} for a while")
+        self._record_fault("ownership", f"only {part.ranges[0]} for a while")
         leader.replica.propose(Own(part), lambda outcome: None)
         self.world.later(0.5, lambda: self._own_again(whole))
 
@@ -397,11 +397,11 @@ class Faults:
         """
         if self.wiped is not None or len(self.group.machines) not in (3, 5, 7, 9):
             return
-        machine = self.world.chance.choice(self.group.machines)
+        machine = self.world.rng.choice(self.group.machines)
         if machine.is_up:
             machine.crash()
         self._generations += 1
-        self._struck("disk wiped", str(machine))
+        self._record_fault("disk wiped", str(machine))
         machine.wipe(self._generations)
         self.wiped = machine
         machine.start()
@@ -432,44 +432,44 @@ class Faults:
         """Repair all faults, and start all machines."""
         self.world.note("healed", lambda: "")
         self.network.cut.clear()
-        self.network.weather = Weather()
+        self.network.conditions = Conditions()
         if self.upgrades.has_tried:
             self.upgrades.upgrade_all()
         for machine in self.group.machines:
             machine.disk.delay_min, machine.disk.delay_max = 0.0002, 0.004
-            machine.disk.go_on()
+            machine.disk.resume()
             machine.clock.lag_max = 0.0
             if not machine.is_up:
                 machine.start()
 
 
-def draw_tuning(chance: Random) -> Tuning:
+def draw_tuning(rng: Random) -> Tuning:
     """Return random settings. Most of them make regular work happen often."""
     return Tuning(
-        flush_bytes=chance.choice((1, 2000, 1 << 20)),
-        flush_writes=chance.choice((1, 5, 20, 100)),
-        replay_bytes=chance.choice((2000, 1 << 20)),
-        log_entries_kept=chance.choice((0, 5, 30, 1000)),
-        log_bytes_kept=chance.choice((1000, 1 << 30)),
-        log_bytes_held_max=chance.choice((1000, 10_000, 1 << 30)),
-        applied_per_slice=chance.choice((1, 3, 256)),
-        unapplied_entries=chance.choice((0, 5, 10_000)),
-        reads_slice_seconds=chance.choice((0.0, 1.0)),
-        uncommitted_bytes_max=chance.choice((300, 1 << 20, 1 << 20)),
-        chunk_bytes=chance.choice((1, 300, 1 << 20)),
-        bounds=_draw_bounds(chance),
-        restart_ticks=chance.choice((0, 0, 10_000)),  # If the log were always kept, snapshots would be rare.
+        flush_bytes=rng.choice((1, 2000, 1 << 20)),
+        flush_writes=rng.choice((1, 5, 20, 100)),
+        replay_bytes=rng.choice((2000, 1 << 20)),
+        log_entries_kept=rng.choice((0, 5, 30, 1000)),
+        log_bytes_kept=rng.choice((1000, 1 << 30)),
+        log_bytes_held_max=rng.choice((1000, 10_000, 1 << 30)),
+        applied_per_slice=rng.choice((1, 3, 256)),
+        unapplied_entries=rng.choice((0, 5, 10_000)),
+        reads_slice_seconds=rng.choice((0.0, 1.0)),
+        uncommitted_bytes_max=rng.choice((300, 1 << 20, 1 << 20)),
+        chunk_bytes=rng.choice((1, 300, 1 << 20)),
+        bounds=_draw_bounds(rng),
+        restart_ticks=rng.choice((0, 0, 10_000)),  # If the log were always kept, snapshots would be rare.
     )
 
 
-def _draw_bounds(chance: Random) -> Bounds:
-    append_bytes = chance.choice((200, 1000, 1 << 20))
+def _draw_bounds(rng: Random) -> Bounds:
+    append_bytes = rng.choice((200, 1000, 1 << 20))
     return Bounds(
         append_bytes=append_bytes,
-        append_entries=chance.choice((1, 3, 1024)),
-        in_flight_bytes=append_bytes * chance.choice((1, 4)),
-        ready_bytes=chance.choice((200, 1 << 20)),
-        ready_entries=chance.choice((1, 4, 2048)),
-        apply_bytes=chance.choice((200, 1 << 20)),
-        tail_bytes_kept=chance.choice((0, 1000, 1 << 20)),
+        append_entries=rng.choice((1, 3, 1024)),
+        in_flight_bytes=append_bytes * rng.choice((1, 4)),
+        ready_bytes=rng.choice((200, 1 << 20)),
+        ready_entries=rng.choice((1, 4, 2048)),
+        apply_bytes=rng.choice((200, 1 << 20)),
+        tail_bytes_kept=rng.choice((0, 1000, 1 << 20)),
     )

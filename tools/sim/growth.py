@@ -19,7 +19,7 @@ from madkv.manager.placement import ClusterFSM
 from madkv.raft.configuration import Configuration, Member
 from madkv.state.operations import Appoint, Dismiss, Join, Operation, Remove, Result
 from madkv.wire import codec
-from tools.sim.cluster_simulation import ClusterStorm, GroupFaults
+from tools.sim.cluster_simulation import ClusterSimulation, GroupFaults
 from tools.sim.nodes import API_PORT, MAN_PORT, Node, NodeGroup
 from tools.sim.operator import PAUSE_SECONDS, _AnswerLost
 from tools.sim.reactor import Reactor
@@ -88,23 +88,23 @@ class GrowingGroup(NodeGroup):
 class GrowingFaults(GroupFaults):
     """The faults of one group, whose disks are only lost with their whole machine."""
 
-    _storm: "GrowingStorm"
+    _simulation: "GrowthSimulation"
 
-    def __init__(self, storm: "GrowingStorm", group: NodeGroup) -> None:
-        super().__init__(storm, group)
+    def __init__(self, simulation: "GrowthSimulation", group: NodeGroup) -> None:
+        super().__init__(simulation, group)
         self._mixes = 0
         for node in group.nodes:
             node.known_level = 4
 
     def wipe_a_disk(self) -> None:
-        self._storm.lose_a_machine()
+        self._simulation.lose_a_machine()
 
     def _move_one(self) -> None:
-        if self._storm.stays_as_it_is and not any(map(self._storm.has_left, self.group.nodes)):
+        if self._simulation.stays_as_it_is and not any(map(self._simulation.has_left, self.group.nodes)):
             super()._move_one()
 
 
-class GrowingStorm(ClusterStorm):
+class GrowthSimulation(ClusterSimulation):
     """A world in which machines join a cluster during the storm."""
 
     group_type = GrowingGroup
@@ -113,12 +113,12 @@ class GrowingStorm(ClusterStorm):
     def __init__(self, seed: int) -> None:
         super().__init__(seed)
         self._newcomers = 0
-        self._wanted = self.world.chance.choice(NEWCOMERS)
+        self._wanted = self.world.rng.choice(NEWCOMERS)
         self._joining: dict[bytes, str] = {}  # the hosts of machines that have yet to join, by their disks
         self._lost = ""  # the host of a machine that has lost its disk
         self._leaving: bytes | None = None  # the disk of a machine that the operator is removing
         self._removed: set[bytes] = set()  # the disks of machines that have left
-        self._departures = self.world.chance.choice(DEPARTURES)  # how many more machines leave or lose their disk
+        self._departures = self.world.rng.choice(DEPARTURES)  # how many more machines leave or lose their disk
         for group in self.groups:
             assert isinstance(group, GrowingGroup)
             group.stepped, group.joined, group.removed = self._stepped, self._joined, self._note_removal
@@ -126,12 +126,12 @@ class GrowingStorm(ClusterStorm):
                 node.leaves = self._leaves
 
     def _shape(self) -> tuple[int, int, int]:
-        return self.world.chance.choice(GROWING_SHAPES)
+        return self.world.rng.choice(GROWING_SHAPES)
 
     def _run(self) -> None:
         for _ in range(self._wanted):
-            self.world.later(self.world.chance.choice((2.0, 2.0, 5.0, 9.0)), self._begin_to_join)
-        self.world.later(self.world.chance.uniform(6, 15), self._go_without_some)
+            self.world.later(self.world.rng.choice((2.0, 2.0, 5.0, 9.0)), self._begin_to_join)
+        self.world.later(self.world.rng.uniform(6, 15), self._go_without_some)
         super()._run()
 
     # --- Joining --------------------------------------------------------------------------------------------------
@@ -247,9 +247,9 @@ class GrowingStorm(ClusterStorm):
 
     def _stepped(self) -> None:
         """Let a machine fail right after a step, at times."""
-        if not self.is_calm and self.world.chance.random() < STRIKE_CHANCE:
-            strike = self.world.chance.choice((self._newest_dies, *(faults._crash_leader for faults in self.faults)))
-            self.world.later(self.world.chance.uniform(0, STRIKE_SECONDS_MAX), self._strike_after_step, strike)
+        if not self.is_calm and self.world.rng.random() < STRIKE_CHANCE:
+            strike = self.world.rng.choice((self._newest_dies, *(faults._crash_leader for faults in self.faults)))
+            self.world.later(self.world.rng.uniform(0, STRIKE_SECONDS_MAX), self._strike_after_step, strike)
 
     def _strike_after_step(self, strike: Callable[[], None]) -> None:
         if not self.is_calm:
@@ -258,7 +258,7 @@ class GrowingStorm(ClusterStorm):
 
     def _newest_dies(self) -> None:
         number = len(self.managers.nodes) - 1
-        self._struck("growth: newest machine dies", str(number))
+        self._record_fault("growth: newest machine dies", str(number))
         for node in self._of(number):
             if node.is_up:
                 node.crash()
@@ -295,14 +295,14 @@ class GrowingStorm(ClusterStorm):
         ]
         if not numbers:
             return True
-        number = self.world.chance.choice(numbers)
-        if number and self.world.chance.random() < LEAVE_CHANCE:  # clients that start know the address of the first one
-            self._struck("growth: machine leaves", str(number))
+        number = self.world.rng.choice(numbers)
+        if number and self.world.rng.random() < LEAVE_CHANCE:  # clients that start know the address of the first one
+            self._record_fault("growth: machine leaves", str(number))
             self._leaving = self.managers.nodes[number].member.disk
             Deferred.fromCoroutine(self._remove(self._leaving)).addErrback(self._note_failure)
             return True
         self._lost = host = self.partitions[0].nodes[number].host
-        self._struck("growth: machine lost", str(number))
+        self._record_fault("growth: machine lost", str(number))
         for node in self._of(number):
             if node.is_up:
                 node.crash()

@@ -15,7 +15,7 @@ from madkv.raft.progress import Flow
 
 
 @attrs.frozen
-class Seen:
+class CoreState:
     """The part of a replica's state that is compared with the next state."""
 
     hard_state: HardState
@@ -25,7 +25,7 @@ class Seen:
     match_index: dict[Member, int]
 
     @classmethod
-    def of(cls, core: RaftCore) -> "Seen":
+    def of(cls, core: RaftCore) -> "CoreState":
         """Return the current state."""
         matched = {member: progress.match_index for member, progress in core.progress.items()}
         return cls(core.hard_state, core.role, core.commit_index, core.applied_index, matched)
@@ -53,7 +53,7 @@ def check_state(core: RaftCore) -> None:
     check_progress(core)
 
 
-def check_progress(core: RaftCore, before: Seen | None = None) -> None:
+def check_progress(core: RaftCore, before: CoreState | None = None) -> None:
     """Check what a leader knows of each peer. If it led before, check that nothing that matched is taken back.
 
     `before` is brought up to date.
@@ -70,12 +70,12 @@ def check_progress(core: RaftCore, before: Seen | None = None) -> None:
             before.match_index[member] = match_index
 
 
-def check_step(before: Seen, core: RaftCore) -> Seen:
+def check_step(before: CoreState, core: RaftCore) -> CoreState:
     """Check the invariants of two consecutive states of a replica, without a restart between them.
 
     Return the second state.
     """
-    after = Seen.of(core)
+    after = CoreState.of(core)
     assert after.hard_state.term >= before.hard_state.term, "the term never goes back"
     if after.hard_state.term == before.hard_state.term:
         assert before.hard_state.voted_for in (None, after.hard_state.voted_for), "one vote a term"

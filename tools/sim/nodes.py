@@ -30,10 +30,10 @@ from madkv.state.operations import Operation, Own, Result, WriteBatch
 from madkv.state.state_machine import StateMachine
 from madkv.storage.directory import Identity
 from madkv.storage.overlay import OverlaidPairs
-from tools.sim.fake_storage import TwinDisk, TwinStorage
+from tools.sim.fake_storage import FakeDisk, FakeStorage
 from tools.sim.group import Group, Machine, each_write
-from tools.sim.reactor import Ended, Internet, Reactor
-from tools.sim.watchers import Moment, NotedPairs, Truth
+from tools.sim.reactor import Internet, ProcessExited, Reactor
+from tools.sim.watchers import KeyHistory, Moment, RecordingPairs
 from tools.sim.world import Network, World
 
 MAN_PORT = 3666
@@ -62,9 +62,9 @@ class Node(Machine):
         """The first configuration of its group, as stored on its disk."""
         self.reactor: Reactor | None = None
         self.process: Any = None
-        self.is_ending = False
+        self.is_stopping = False
         """Whether its process was asked to end, but still runs."""
-        self.goes_on = False
+        self.restarts = False
         """Whether the process starts again after that."""
         self.joins: bytes | None = None
         """The first managers of the cluster that its machine has joined, encoded; None for a node of the first hour."""
@@ -93,7 +93,7 @@ class Node(Machine):
         self.group.internet.dark.discard(self.host)
         reactor = self.reactor = Reactor(self.group.internet, self.host, self.clock, self.touch)
         self.process = self.group.process(self, reactor)
-        self.group.graves.append(self.process)
+        self.group.retired.append(self.process)
         reactor.run(self.process.startService)
 
     def begun(self, host: node.ReplicaHost) -> None:
@@ -103,14 +103,14 @@ class Node(Machine):
 
     def crash(self) -> None:
         """Lose everything that is not on the disk. If the power fails, connected processes are not told."""
-        if self.group.world.chance.random() < POWER_LOST_CHANCE:
+        if self.group.world.rng.random() < POWER_LOST_CHANCE:
             self.group.internet.dark.add(self.host)
         self.end()
 
     def end(self) -> None:
         """Remove the process, which has ended."""
         reactor, self.reactor, self.process = self.reactor, None, None
-        self.is_ending = False
+        self.is_stopping = False
         assert reactor is not None
         replica, self.replica, self.pairs = self.replica, None, None
         if replica is not None:
@@ -126,21 +126,21 @@ class Node(Machine):
             if self.reactor is reactor:
                 self.group.world.note("stopped", lambda: str(self))
                 self.end()
-                if self.goes_on:
+                if self.restarts:
                     self.start()
 
-        if reactor is not None and not self.is_ending:
-            self.is_ending, self.goes_on = True, False
+        if reactor is not None and not self.is_stopping:
+            self.is_stopping, self.restarts = True, False
             reactor.run(lambda: self.process.stopService().addBoth(stopped))
 
     def failed(self, error: Exception) -> NoReturn:
         """End the process, which has failed or refuses to run."""
         if not isinstance(error, Rejected):
-            self.group.broken.append(error)
+            self.group.errors.append(error)
         self.group.world.note("ended by itself", lambda: f"{self}: {error}")
         self.end()
         self.ended(self, str(error))
-        raise Ended
+        raise ProcessExited
 
     def move(self) -> None:
         """Change the address of the machine."""
@@ -152,7 +152,7 @@ class Node(Machine):
     def wipe(self, generation: int) -> None:
         """Replace the disk with an empty one, which makes the machine another member."""
         assert self.reactor is None
-        self.platter = TwinDisk()
+        self.disk_image = FakeDisk()
         self.member = self._member_on(generation)
         self.is_new, self.cluster, self.first = True, "", None
 
@@ -274,11 +274,11 @@ class _Simulated(node.Node):
         place, group = self.place, self.place.group
         if self._directory.is_new:
             group.begins(place, first)
-        storage = TwinStorage(place.platter, first)
+        storage = FakeStorage(place.disk_image, first)
         self._directory.made()
         disk = _Disk(place, self.reactor)
         return node.Dependencies(
-            storage, OverlaidPairs(storage), disk, group.world.chance.randrange, group.tuning, lambda *_: _Links(place)
+            storage, OverlaidPairs(storage), disk, group.world.rng.randrange, group.tuning, lambda *_: _Links(place)
         )
 
     def attach(self, host: node.ReplicaHost) -> None:
@@ -310,7 +310,7 @@ class SimulatedServer(_Simulated, server.ClusteredServer):
                 group.noted = index, machine
             return (group.name, index) if group.noted == (index, machine) else None
 
-        noted: Any = NotedPairs(pairs, group.truth, moment)
+        noted: Any = RecordingPairs(pairs, group.key_history, moment)
         machine: Any = super().create_fsm(noted)
         machine.history.scanned_max = self._service.scan_page_pairs
         machine.history.bytes_max = CHANGES_BYTES * machine.history.scanned_max
@@ -320,7 +320,7 @@ class SimulatedServer(_Simulated, server.ClusteredServer):
         """Return the driver for calls to other partitions. It has no random numbers of its own."""
         place, driver = self.place, super().driver()
         replaced: Any = driver
-        replaced.new_client_id = lambda: b"%016d" % place.group.world.chance.randrange(10**16)
+        replaced.new_client_id = lambda: b"%016d" % place.group.world.rng.randrange(10**16)
         replaced.now = place.clock.seconds
         return driver
 
@@ -360,13 +360,13 @@ class NodeGroup(Group):
         self.founders = count
         """How many nodes the group had at first. They know each other by their options."""
         self._scan_page_pairs = scan_page_pairs
-        self.broken: list[Exception] = []
+        self.errors: list[Exception] = []
         """Errors that should not have happened. The simulation fails with the first one."""
-        self.graves: list[Any] = []
+        self.retired: list[Any] = []
         """All processes of this simulation. They are kept, since garbage collection of them could have side effects."""
         self.first: Configuration | None = None
         """The first configuration of the group, from the store that was made last."""
-        self.truth = Truth()
+        self.key_history = KeyHistory()
         self.noted: tuple[int, StateMachine | None] = 0, None
         """The last entry whose changes were noted, and the state machine that noted them."""
         self._disks: dict[tuple[int, int], list[bytes]] = {}
@@ -427,7 +427,7 @@ class NodeGroup(Group):
         if not self.is_managers and self.first is not None:
             known.add(self.first)
         if known - {first}:
-            self.broken.append(AssertionError(f"{self.name} began with {known}, and {node} with {first}"))
+            self.errors.append(AssertionError(f"{self.name} began with {known}, and {node} with {first}"))
         self.first = node.first = first
 
     def applied(self, index: int, time_ms: int, operation: Operation, outcome: Result, by: Member) -> None:

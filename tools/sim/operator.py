@@ -71,14 +71,14 @@ class Operator:
     def ended(self, node: Node, why: str) -> None:
         """Handle a process that has ended by itself. Anything but a missing `replace-disk` is an error."""
         if "replace-disk" not in why or "given up" in why:
-            self._managers.broken.append(Rejected(f"{node} has ended: {why}"))
+            self._managers.errors.append(Rejected(f"{node} has ended: {why}"))
         elif node not in self._under_way:
             self._under_way.add(node)
             Deferred.fromCoroutine(self._see_to(node)).addErrback(self._failed)
 
     def _failed(self, why: Failure) -> None:
         assert isinstance(why.value, Exception)
-        self._managers.broken.append(why.value)
+        self._managers.errors.append(why.value)
 
     async def _see_to(self, node: Node) -> None:
         """Give up the node's old disk, and start the node when the managers accept another one."""
@@ -133,8 +133,8 @@ class Operator:
         for node in self._managers.nodes:
             if node.replica is not None:
                 last = max(last, node.replica.core.log.last_index)
-            elif node.platter.meta is not None:
-                last = max(last, node.platter.meta.snapshot_index + len(node.platter.log))
+            elif node.disk_image.meta is not None:
+                last = max(last, node.disk_image.meta.snapshot_index + len(node.disk_image.log))
         leader = self._managers.leader
         if leader is None or leader.replica is None or leader.replica.state_machine.last_applied < last:
             return None

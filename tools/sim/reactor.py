@@ -24,14 +24,14 @@ from twisted.internet.interfaces import IReactorPluggableNameResolver, IReactorT
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from tools.sim.world import LocalClock, Planned, World
+from tools.sim.world import LocalClock, ScheduledCall, World
 
 RESEND_SECONDS_MIN = 0.2
 RESEND_SECONDS_MAX = 1.6
 DELAY_SECONDS_MIN = 0.0001
 
 
-class Ended(BaseException):
+class ProcessExited(BaseException):
     """Raised to leave the code of a simulated process that has just ended."""
 
 
@@ -53,14 +53,14 @@ class Internet:
 
     def delay(self) -> float:
         """Return a random transfer time in seconds."""
-        return self.world.chance.uniform(DELAY_SECONDS_MIN, self.delay_max)
+        return self.world.rng.uniform(DELAY_SECONDS_MIN, self.delay_max)
 
     def passes(self, one: str, other: str) -> bool:
         """Return whether a packet that is sent now arrives."""
         return (
             not self.dark & {one, other}
             and frozenset((one, other)) not in self.cut
-            and not (self.loss and self.world.chance.random() < self.loss)
+            and not (self.loss and self.world.rng.random() < self.loss)
         )
 
     def break_connections(self, host: str) -> None:
@@ -82,7 +82,7 @@ class _Delayed:
     def __init__(self, reactor: "Reactor", delay: float, work: Callable[[], None]) -> None:
         self._reactor = reactor
         self._work = work
-        self._planned: Planned = reactor.plan(delay, work)
+        self._planned: ScheduledCall = reactor.plan(delay, work)
 
     def active(self) -> bool:
         """Return whether the call is still scheduled."""
@@ -120,7 +120,7 @@ class Reactor:
             self._touched()
             try:
                 work(*arguments)
-            except Ended:
+            except ProcessExited:
                 pass
 
     def kill(self) -> None:
@@ -141,7 +141,7 @@ class Reactor:
         """Schedule a call, as IReactorTime defines it."""
         return _Delayed(self, delay, lambda: callable(*args, **kw))
 
-    def plan(self, delay: float, work: Callable[[], None]) -> Planned:
+    def plan(self, delay: float, work: Callable[[], None]) -> ScheduledCall:
         """Schedule a call that is made only if the process still runs."""
         return self._clock.callLater(delay, self.run, work)
 

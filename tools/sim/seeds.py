@@ -7,34 +7,34 @@ from typing import Any
 
 from twisted.logger import globalLogBeginner
 
-from tools.sim.cluster_simulation import ClusterStorm
-from tools.sim.coordination import CoordinationStorm
-from tools.sim.group_simulation import Outcome, Storm
-from tools.sim.growth import GrowingStorm
+from tools.sim.cluster_simulation import ClusterSimulation
+from tools.sim.coordination import CoordinationSimulation
+from tools.sim.group_simulation import GroupSimulation, Outcome
+from tools.sim.growth import GrowthSimulation
 
 CLUSTER_EVERY = 3
 
 
-def storm_of(seed: int) -> Storm | ClusterStorm:
+def simulation_for(seed: int) -> GroupSimulation | ClusterSimulation:
     """Return the simulation for a seed.
 
     One in three has a whole cluster. In a third of these, clients also coordinate, and in another third machines join.
     """
     if seed % CLUSTER_EVERY:
-        return Storm(seed)
-    return (ClusterStorm, CoordinationStorm, GrowingStorm)[seed // CLUSTER_EVERY % 3](seed)
+        return GroupSimulation(seed)
+    return (ClusterSimulation, CoordinationSimulation, GrowthSimulation)[seed // CLUSTER_EVERY % 3](seed)
 
 
 def attempt(seed: int) -> Outcome | tuple[int, str]:
     """Run one seed. Return its outcome, or the seed and a description of the failure."""
     try:
-        return storm_of(seed).run(seed)
+        return simulation_for(seed).run(seed)
     except Exception as error:
         where = traceback.extract_tb(error.__traceback__)[-1]
         return seed, f"{type(error).__name__}: {error} ({os.path.basename(where.filename)}:{where.lineno})"
 
 
-def be_silent() -> None:
+def silence_logs() -> None:
     """Suppress log lines and warnings about generators of simulated processes that were killed.
 
     The simulation itself observes the log for failures.

@@ -29,13 +29,13 @@ class Upgrades:
 
     def change_version(self) -> None:
         """Restart a machine with another version, mostly with the new one."""
-        chance, machines = self._world.chance, self._group.machines
+        rng, machines = self._world.rng, self._group.machines
         old = [machine for machine in machines if machine.known_level < LATEST]
-        machine = chance.choice(old if old and chance.random() < UPGRADE_CHANCE else machines)
+        machine = rng.choice(old if old and rng.random() < UPGRADE_CHANCE else machines)
         if machine.is_up:
             machine.crash()
         is_old = machine.known_level < LATEST
-        machine.known_level = LATEST if is_old else chance.choice(OLD_LEVELS)
+        machine.known_level = LATEST if is_old else rng.choice(OLD_LEVELS)
         self._world.note("upgraded" if is_old else "rolled back", lambda: str(machine))
         machine.start()
 

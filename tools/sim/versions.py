@@ -14,7 +14,7 @@ from madkv.state.operations import WriteBatch, decode
 from madkv.state.prepared import PreparedTransactions
 from madkv.storage.snapshot import SESSIONS, records_of
 from madkv.wire.writes import level_of
-from tools.sim.fake_storage import TwinDisk
+from tools.sim.fake_storage import FakeDisk
 
 KINDS_KNOWN = {1: {1, 2, 3, *range(16, 23)}, 2: {1, 2, 3, *range(16, 23), 24, 25}}
 KINDS_KNOWN[3] = KINDS_KNOWN[2] | {26}
@@ -32,17 +32,17 @@ def is_readable(message: Message, known_level: int) -> bool:
     return not isinstance(message, SnapshotChunk) or message.level <= known_level
 
 
-def check_disk(platter: TwinDisk, known_level: int) -> None:
+def check_disk(disk_image: FakeDisk, known_level: int) -> None:
     """Check that a directory whose layout an older version knows has nothing else that it does not know."""
-    levels = [decode_raise(entry.payload) for entry in platter.log if entry.kind is EntryKind.LEVEL]
+    levels = [decode_raise(entry.payload) for entry in disk_image.log if entry.kind is EntryKind.LEVEL]
     assert max(levels, default=1) <= known_level, "an older version finds an entry that raises the level too far"
-    payloads = [entry.payload for entry in platter.log if entry.kind is EntryKind.OPERATION]
+    payloads = [entry.payload for entry in disk_image.log if entry.kind is EntryKind.OPERATION]
     unknown = {payload[1] for payload in payloads} - KINDS_KNOWN[known_level]
     assert not unknown, f"an older version finds operations of the kinds {unknown}"
     for operation in [decode(payload)[1] for payload in payloads]:
         for writes in operation if isinstance(operation, WriteBatch) else ():
             assert level_of(max(writes.writes)[0]) <= known_level, "an older version finds a newer kind of write"
-    _check_rows(platter.tables[SESSIONS], known_level)
+    _check_rows(disk_image.tables[SESSIONS], known_level)
 
 
 def _check_rows(keys: Iterable[bytes], known_level: int) -> None:

@@ -21,7 +21,7 @@ Moment = tuple[str, int]
 """The name of a partition, and the index of a log entry."""
 
 
-class Truth:
+class KeyHistory:
     """The values of each key, in order. All values are different."""
 
     def __init__(self) -> None:
@@ -53,27 +53,27 @@ class Truth:
         return found
 
 
-class NotedPairs:
+class RecordingPairs:
     """The pairs of one replica. The first replica that applies an entry notes its changes."""
 
-    def __init__(self, pairs: OverlaidPairs, truth: Truth, moment: Callable[[], Moment | None]) -> None:
+    def __init__(self, pairs: OverlaidPairs, key_history: KeyHistory, moment: Callable[[], Moment | None]) -> None:
         """`moment` returns None if another replica has applied the entry before."""
         self._pairs = pairs
-        self._truth = truth
+        self._key_history = key_history
         self._moment = moment
         self.get, self.exists = pairs.get, pairs.exists
 
     def put(self, key: bytes, value: bytes) -> None:
         """Set the value of a key, and note the change."""
         if moment := self._moment():
-            self._truth.note(key, value, moment)
+            self._key_history.note(key, value, moment)
         self._pairs.put(key, value)
 
     def delete(self, key: bytes) -> bool:
         """Delete a key, and note the change."""
         existed = self._pairs.delete(key)
         if existed and (moment := self._moment()):
-            self._truth.note(key, None, moment)
+            self._key_history.note(key, None, moment)
         return existed
 
     def __getattr__(self, name: str) -> Any:
@@ -83,9 +83,9 @@ class NotedPairs:
 class Watcher:
     """Watches all keys, with one client process after another."""
 
-    def __init__(self, truth: Truth, broken: list[Exception]) -> None:
-        self._truth = truth
-        self._broken = broken
+    def __init__(self, key_history: KeyHistory, errors: list[Exception]) -> None:
+        self._key_history = key_history
+        self._errors = errors
         self._client: TwistedClient | None = None
         self._latest: Latest = {}
         self._told: set[bytes] = set()  # since the last start
@@ -112,7 +112,7 @@ class Watcher:
 
     def _failed(self, why: Failure, client: TwistedClient) -> None:
         if client is self._client and isinstance(why.value, Exception):
-            self._broken.append(why.value)
+            self._errors.append(why.value)
 
     def _take(self, change: Change) -> None:
         """Check a change: after a start, each key's changes must be reported once and in order, with no gaps."""
@@ -122,7 +122,7 @@ class Watcher:
             self._told.clear()
             self.pairs.clear()
             return
-        known, latest = self._truth.of(key), self._latest.get(key, 0)
+        known, latest = self._key_history.of(key), self._latest.get(key, 0)
         if key in self._told:
             at = latest + 1
             assert known[at : at + 1] == [change.value], f"{key!r} was told {change.value!r} after {known[latest]!r}"
@@ -143,7 +143,7 @@ class Watcher:
         begins: dict[str, int] = {}
         ends: dict[str, int] = {}
         for key in self._told:
-            at, moments = self._latest[key], self._truth.moments[key]
+            at, moments = self._latest[key], self._key_history.moments[key]
             partition, begin = moments[at - 1]
             begins[partition] = max(begin, begins.get(partition, 0))
             if at < len(moments):
@@ -155,10 +155,10 @@ class Watcher:
 class Reader:
     """Looks at a live copy of all keys at random moments, with one client process after another."""
 
-    def __init__(self, world: World, truth: Truth, broken: list[Exception]) -> None:
+    def __init__(self, world: World, key_history: KeyHistory, errors: list[Exception]) -> None:
         self._world = world
-        self._truth = truth
-        self._broken = broken
+        self._key_history = key_history
+        self._errors = errors
         self._client: TwistedClient | None = None
         self._copy: AsyncLiveCopy | None = None
         self._since: dict[str, float] = {}  # by partition: the first entry after which it could have these pairs
@@ -179,7 +179,7 @@ class Reader:
 
     def _failed(self, why: Failure, copy: AsyncLiveCopy) -> None:
         if copy is self._copy and isinstance(why.value, Exception):
-            self._broken.append(why.value)
+            self._errors.append(why.value)
 
     def _look(self, copy: AsyncLiveCopy) -> None:
         """Check that each partition had these pairs at one moment, and not before those of the last look."""
@@ -187,10 +187,10 @@ class Reader:
             return
         pairs = copy.pairs
         possible: dict[str, list[tuple[float, float]]] = {}
-        for key, moments in self._truth.moments.items():
+        for key, moments in self._key_history.moments.items():
             partition = moments[0][0]
             since = self._since.get(partition, 0)
-            spans = self._truth.spans(key, pairs.get(key), int(since))
+            spans = self._key_history.spans(key, pairs.get(key), int(since))
             possible[partition] = [
                 (max(one[0], other[0]), min(one[1], other[1]))
                 for one in possible.get(partition, [(since, math.inf)])
@@ -200,4 +200,4 @@ class Reader:
             assert possible[partition], f"{partition} never had the pairs of a live copy; {key!r} is {pairs.get(key)!r}"
         self._since = {partition: min(spans)[0] for partition, spans in possible.items()}
         self.looks += 1
-        self._world.later(self._world.chance.uniform(0, 2), self._look, copy)
+        self._world.later(self._world.rng.uniform(0, 2), self._look, copy)

@@ -20,7 +20,7 @@ AT_ONCE_SECONDS_MAX = 0.1
 """On a disk that always needs longer, no piece is done at once."""
 
 
-class Planned:
+class ScheduledCall:
     """A scheduled call, with methods of IDelayedCall."""
 
     __slots__ = ("_arguments", "_function", "time")
@@ -54,9 +54,9 @@ class World:
         self.clock_error = clock_error
         self.now = 0.0
         """Seconds since the simulation began."""
-        self._plans: list[tuple[float, int, Planned]] = []
+        self._plans: list[tuple[float, int, ScheduledCall]] = []
         self._planned = 0
-        self.chance = random.Random(seed)
+        self.rng = random.Random(seed)
         self.counts: Counter[str] = Counter()
         """How often each kind of event happened."""
         self.heard: Callable[[str, str], None] | None = None
@@ -73,9 +73,9 @@ class World:
         if self.heard is not None:
             self.heard(kind, text())
 
-    def later(self, seconds: float, function: Callable[..., Any], *arguments: Any) -> Planned:
+    def later(self, seconds: float, function: Callable[..., Any], *arguments: Any) -> ScheduledCall:
         """Schedule a call of a function after this many seconds."""
-        plan = Planned(self.now + seconds, function, arguments)
+        plan = ScheduledCall(self.now + seconds, function, arguments)
         self._planned += 1
         heapq.heappush(self._plans, (plan.time, self._planned, plan))
         return plan
@@ -104,8 +104,8 @@ class LocalClock:
         """`touched` is called before each call that was scheduled here."""
         self._world = world
         self._touched = touched
-        self._offset = world.chance.uniform(0, 1e6)
-        self._rate = world.chance.uniform(1 - world.clock_error, 1 + world.clock_error)
+        self._offset = world.rng.uniform(0, 1e6)
+        self._rate = world.rng.uniform(1 - world.clock_error, 1 + world.clock_error)
         self.lag_max = 0.0
         """How many seconds too late calls may be made, as on a busy machine."""
 
@@ -117,9 +117,9 @@ class LocalClock:
         """Return this machine's monotonic time."""
         return self._offset + self._world.now * self._rate
 
-    def callLater(self, delay: float, callable: Callable[..., Any], *args: Any) -> Planned:
+    def callLater(self, delay: float, callable: Callable[..., Any], *args: Any) -> ScheduledCall:
         """Schedule a call, as IReactorTime defines it."""
-        lag = self._world.chance.uniform(0, self.lag_max) if self.lag_max else 0.0
+        lag = self._world.rng.uniform(0, self.lag_max) if self.lag_max else 0.0
         return self._world.later(delay / self._rate + lag, self._call, callable, args)
 
     def _call(self, callable: Callable[..., Any], arguments: tuple[Any, ...]) -> None:
@@ -128,7 +128,7 @@ class LocalClock:
 
 
 @attrs.define
-class Weather:
+class Conditions:
     """The condition of the network."""
 
     loss: float = 0.0
@@ -148,7 +148,7 @@ class Network:
 
     def __init__(self, world: World) -> None:
         self._world = world
-        self.weather = Weather()
+        self.conditions = Conditions()
         self.cut: set[tuple[int, int]] = set()
         """Pairs of sender and receiver between which all messages are lost."""
 
@@ -160,19 +160,19 @@ class Network:
         Messages of clients go over one connection, which never repeats them (`may_repeat` is False). Otherwise one copy
         of a call could be refused and the other executed, and a refusal would prove nothing.
         """
-        world, weather, chance = self._world, self.weather, self._world.chance
+        world, conditions, rng = self._world, self.conditions, self._world.rng
         world.counts["messages"] += 1
         world.counts["bytes"] += size_bytes
-        if (sender, to) in self.cut or chance.random() < weather.loss:
+        if (sender, to) in self.cut or rng.random() < conditions.loss:
             world.counts["messages lost"] += 1
             return
         copies = 1
-        if may_repeat and chance.random() < weather.repeats:
+        if may_repeat and rng.random() < conditions.repeats:
             world.counts["messages repeated"] += 1
             copies = 2
         for _ in range(copies):
-            delay = chance.uniform(0.0001, weather.delay_max)
-            if chance.random() < weather.stray:
+            delay = rng.uniform(0.0001, conditions.delay_max)
+            if rng.random() < conditions.stray:
                 delay *= 100
             world.later(delay, self._arrive, sender, to, arrive)
 
@@ -194,7 +194,7 @@ class SimulatedDisk:
     def __init__(self, world: World, touched: Callable[[], None]) -> None:
         self._world = world
         self._touched = touched
-        self._under_way: tuple[Work, Done, Planned] | None = None
+        self._under_way: tuple[Work, Done, ScheduledCall] | None = None
         self._hangs_until = 0.0
         self.delay_min = 0.0002
         self.delay_max = 0.004
@@ -202,12 +202,12 @@ class SimulatedDisk:
     def run(self, work: Work, done: Done, *, is_short: bool = False) -> None:
         """Call `work` now or some time later, and then `done` with its result."""
         assert self._under_way is None, "one piece of work at a time"
-        chance = self._world.chance
-        if is_short and self._is_quick and chance.random() < AT_ONCE:
+        rng = self._world.rng
+        if is_short and self._is_quick and rng.random() < AT_ONCE:
             self._world.counts["commits at once"] += 1
             done(outcome_of(work))
             return
-        delay = chance.uniform(self.delay_min, self.delay_max)
+        delay = rng.uniform(self.delay_min, self.delay_max)
         self._under_way = work, done, self._world.later(delay, self._finish)
 
     @property
@@ -223,7 +223,7 @@ class SimulatedDisk:
         """Do no work for this many seconds."""
         self._hangs_until = self._world.now + seconds
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """Stop hanging."""
         self._hangs_until = self._world.now
         if self._under_way is not None:
@@ -234,7 +234,7 @@ class SimulatedDisk:
     def crash(self) -> None:
         """Lose power now. The current piece of work is done completely, or not at all."""
         if self._under_way is not None:
-            self.end_work(is_done=self._world.chance.random() < 0.5)
+            self.end_work(is_done=self._world.rng.random() < 0.5)
 
     def end_work(self, *, is_done: bool) -> None:
         """End the current piece of work, if there is one, before its result is known. It is on the disk, or not."""

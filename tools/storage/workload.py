@@ -1,7 +1,7 @@
 """What a store goes through while it is being crashed: steps from a seed, and what must be there after each of them.
 
 The steps are those of a replica's life: entries appended and applied, term and vote, a suffix in conflict replaced, the
-log cut, a snapshot staged piece by piece and installed. They are drawn from a seed and from a `TwinStorage` that takes
+log cut, a snapshot staged piece by piece and installed. They are drawn from a seed and from a `FakeStorage` that takes
 them too, so two processes that know the seed know what the store of one of them must hold.
 """
 
@@ -18,7 +18,7 @@ from madkv.raft.messages import Entry, EntryKind, HardState
 from madkv.storage import snapshot
 from madkv.storage.batch import Batch, Table
 from madkv.storage.snapshot import SnapshotHead, SnapshotReader
-from tools.sim.fake_storage import TwinDisk, TwinStorage
+from tools.sim.fake_storage import FakeDisk, FakeStorage
 
 CHUNK_BYTES = 4096
 KEYS = 150
@@ -127,7 +127,7 @@ class Workload:
         self._random = Random(f"storage/{seed}")
         self._term = 1
         self._incoming: list[Piece | SnapshotHead] = []
-        self.twin = TwinStorage(TwinDisk(), FIRST_CONFIGURATION)
+        self.twin = FakeStorage(FakeDisk(), FIRST_CONFIGURATION)
 
     def next(self) -> Step:
         """The step that follows."""

@@ -7,15 +7,15 @@ import attrs
 from tools.linearizability.checker import Step
 from tools.linearizability.explain import Stretch, in_words
 from tools.linearizability.history import Operation
-from tools.trace.events import Break, Call, Event, Kind, Lane, Story
+from tools.trace.describe import answer_text, call_text
+from tools.trace.events import Call, Event, Kind, Lane, Trace, Violation
 from tools.trace.page import page_of
-from tools.trace.wording import answer_text, call_text
 
 LINEARIZABILITY = "Linearizability: each call takes effect once, between its call and its answer (8)"
 
 
 def add_calls(
-    story: Story,
+    trace: Trace,
     history: Iterable[Operation],
     lane_of: Callable[[int], Lane],
     answering: Mapping[tuple[Lane, int], Lane | None],
@@ -25,7 +25,7 @@ def add_calls(
     for operation in history:
         lane, called_ns, answered_ns = lane_of(operation.client), operation.called_ns, operation.returned_ns
         call = Call(lane, called_ns, answered_ns, call_text(operation), answer_text(operation))
-        story.calls.append(call)
+        trace.calls.append(call)
         if answered_ns is None:
             begun.append(Event(called_ns, lane, Kind.CALL, f"calls {call.text} and never hears the outcome"))
             continue
@@ -33,7 +33,7 @@ def add_calls(
         replica = answering.get((lane, answered_ns))
         told = f"{call.text} → {call.answer}" + (f" (from {replica.name})" if replica else "")
         ended.append(Event(answered_ns, lane, Kind.CALL, told))
-    story.events = sorted([*begun, *story.events, *ended], key=lambda event: event.at_ns)
+    trace.events = sorted([*begun, *trace.events, *ended], key=lambda event: event.at_ns)
 
 
 def page_of_violation(stretch: Stretch, steps: Sequence[Step], origin_ns: int) -> str:
@@ -41,12 +41,12 @@ def page_of_violation(stretch: Stretch, steps: Sequence[Step], origin_ns: int) -
     shown = [step.source for step in stretch.shown() if step.source is not None]
     history = [_since(step.source, origin_ns) for step in steps if step.source is not None]
     lanes = {number: Lane(f"c{number}") for number in sorted({operation.client for operation in history})}
-    story = Story(lambda: 0, lanes=[*lanes.values()])
-    add_calls(story, sorted(history, key=lambda operation: operation.called_ns), lanes.__getitem__, {})
+    trace = Trace(lambda: 0, lanes=[*lanes.values()])
+    add_calls(trace, sorted(history, key=lambda operation: operation.called_ns), lanes.__getitem__, {})
     answers = {(lanes[each.client], (each.returned_ns or each.called_ns) - origin_ns) for each in shown}
-    chain = [event for event in story.events if event.kind is Kind.CALL and (event.lane, event.at_ns) in answers]
-    story.broken = Break(LINEARIZABILITY, in_words(stretch, origin_ns), chain)
-    return page_of(story, "Answers that no order of the calls explains")
+    chain = [event for event in trace.events if event.kind is Kind.CALL and (event.lane, event.at_ns) in answers]
+    trace.broken = Violation(LINEARIZABILITY, in_words(stretch, origin_ns), chain)
+    return page_of(trace, "Answers that no order of the calls explains")
 
 
 def _since(operation: Operation, origin_ns: int) -> Operation:

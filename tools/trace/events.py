@@ -127,7 +127,7 @@ class Call:
 
 
 @attrs.frozen
-class Break:
+class Violation:
     """A broken promise, the reasons that show it, and the chain of events that led to it."""
 
     promise: str
@@ -136,7 +136,7 @@ class Break:
 
 
 @attrs.define
-class Story:
+class Trace:
     """A run, as far as it has been recorded."""
 
     now_ns: Callable[[], int]
@@ -146,7 +146,7 @@ class Story:
     arrows: list[Arrow] = attrs.Factory(list)
     states: list[State] = attrs.Factory(list)
     calls: list[Call] = attrs.Factory(list)
-    broken: Break | None = None
+    broken: Violation | None = None
 
     def add(
         self, lane: Lane | None, kind: Kind, text: str, entries: range = range(0), term: int = 0, wrong: str = ""

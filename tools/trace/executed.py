@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from madkv.errors import MadKVError, StaleCall, UnknownSession, WrongPartition
 from madkv.state.operations import Operation, Result, WriteBatch
-from tools.trace.wording import error_text
+from tools.trace.describe import error_text
 
 REASONS: dict[type[MadKVError], str] = {
     StaleCall: "its client has said with a later call that it has the answer, so this is a late copy (8)",

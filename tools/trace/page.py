@@ -7,19 +7,19 @@ from collections.abc import Hashable
 from pathlib import Path
 from typing import Any
 
-from tools.trace.events import Arrow, Break, Call, Event, Kind, State, Story
+from tools.trace.events import Arrow, Call, Event, Kind, State, Trace, Violation
 
 TEMPLATE = Path(__file__).with_name("template")
 SCRIPTS = ("data.js", "diagram.js", "moment.js", "page.js")
 
 
-def page_of(story: Story, title: str) -> str:
+def page_of(trace: Trace, title: str) -> str:
     """Return the page. What users wrote is data in it: it cannot end the element that it stands in."""
     parts = {
         "title": html.escape(title),
         "style": (TEMPLATE / "page.css").read_text(),
         "script": "".join((TEMPLATE / name).read_text() for name in SCRIPTS),
-        "story": json.dumps(_data(story, title), ensure_ascii=False, separators=(",", ":")).replace("<", "\\u003c"),
+        "story": json.dumps(_data(trace, title), ensure_ascii=False, separators=(",", ":")).replace("<", "\\u003c"),
     }
     return re.sub(r"{(title|style|script|story)}", lambda place: parts[place[1]], (TEMPLATE / "page.html").read_text())
 
@@ -32,11 +32,11 @@ class _Numbers(dict[Hashable, int]):
         return self[key]
 
 
-def _data(story: Story, title: str) -> dict[str, Any]:
+def _data(trace: Trace, title: str) -> dict[str, Any]:
     """Return what data.js reads; times are in microseconds, and things refer to each other by number."""
-    lanes = {lane: number for number, lane in enumerate(story.lanes)}
-    events = {event: number for number, event in enumerate(story.events)}
-    arrows = {arrow: number for number, arrow in enumerate(story.arrows)}
+    lanes = {lane: number for number, lane in enumerate(trace.lanes)}
+    events = {event: number for number, event in enumerate(trace.events)}
+    arrows = {arrow: number for number, arrow in enumerate(trace.arrows)}
     kinds = {kind: number for number, kind in enumerate(Kind)}
     texts, roles, entries = _Numbers(), _Numbers(), _Numbers()
 
@@ -57,29 +57,29 @@ def _data(story: Story, title: str) -> dict[str, Any]:
         return [*head, *indexes, log, pairs, waits]
 
     def call(each: Call) -> list[Any]:
-        ends_ns = each.answered_ns or _next_call_ns(story, each)
+        ends_ns = each.answered_ns or _next_call_ns(trace, each)
         return [lanes[each.lane], each.called_ns // 1000, ends_ns // 1000, each.answered_ns is not None, each.text]
 
     return {
         "title": title,
-        "lanes": [[lane.name, lane.group] for lane in story.lanes],
+        "lanes": [[lane.name, lane.group] for lane in trace.lanes],
         "kinds": [kind.value for kind in Kind],
-        "events": list(map(event, story.events)),
-        "arrows": list(map(arrow, story.arrows)),
-        "states": list(map(state, story.states)),
-        "calls": list(map(call, story.calls)),
-        "broken": None if story.broken is None else _broken(story.broken, events),
+        "events": list(map(event, trace.events)),
+        "arrows": list(map(arrow, trace.arrows)),
+        "states": list(map(state, trace.states)),
+        "calls": list(map(call, trace.calls)),
+        "broken": None if trace.broken is None else _broken(trace.broken, events),
         "texts": list(texts),
         "roles": list(roles),
         "entries": list(entries),
     }
 
 
-def _broken(broken: Break, events: dict[Event, int]) -> dict[str, Any]:
+def _broken(broken: Violation, events: dict[Event, int]) -> dict[str, Any]:
     return {"promise": broken.promise, "reasons": broken.reasons, "chain": [events[event] for event in broken.chain]}
 
 
-def _next_call_ns(story: Story, call: Call) -> int:
+def _next_call_ns(trace: Trace, call: Call) -> int:
     """Return when a client went on that never heard the outcome of a call."""
-    later = (each.called_ns for each in story.calls if each.lane is call.lane and each.called_ns > call.called_ns)
-    return min(later, default=story.events[-1].at_ns)
+    later = (each.called_ns for each in trace.calls if each.lane is call.lane and each.called_ns > call.called_ns)
+    return min(later, default=trace.events[-1].at_ns)

@@ -17,11 +17,7 @@ from tools.linearizability.history import Operation as Recorded
 from tools.sim.group import Group
 from tools.sim.world import World
 from tools.trace.calls import add_calls
-from tools.trace.events import TRAFFIC, Arrow, Event, Kind, Lane, Story
-from tools.trace.executed import Executed
-from tools.trace.replicas import Observed
-from tools.trace.rules import broken_by_message
-from tools.trace.wording import (
+from tools.trace.describe import (
     OF_A_REPLICA,
     OF_ALL,
     TOLD_OTHERWISE,
@@ -29,6 +25,10 @@ from tools.trace.wording import (
     message_text,
     objection,
 )
+from tools.trace.events import TRAFFIC, Arrow, Event, Kind, Lane, Trace
+from tools.trace.executed import Executed
+from tools.trace.replicas import Observed
+from tools.trace.rules import message_violation
 
 KINDS_OF_NOTES = {
     "snapshots sent": Kind.SNAPSHOT,
@@ -59,12 +59,12 @@ class Simulation(Observable, Protocol):
 class Recorder:
     """Records one run as a story."""
 
-    def __init__(self, storm: Observable) -> None:
-        self._storm = storm
+    def __init__(self, simulation: Observable) -> None:
+        self._simulation = simulation
         self._clients: dict[int, Lane] = {}
-        self.story = Story(lambda: storm.world.now_ns)
-        self._groups = [_GroupRecorder(self.story, group, self.client) for group in storm.groups]
-        storm.world.heard = self._noted
+        self.trace = Trace(lambda: simulation.world.now_ns)
+        self._groups = [_GroupRecorder(self.trace, group, self.client) for group in simulation.groups]
+        simulation.world.heard = self._noted
 
     @property
     def _replicas(self) -> dict[str, Lane]:
@@ -81,24 +81,24 @@ class Recorder:
             return
         lane = self._replicas.get(subject.rstrip(":"))
         if kind in OF_A_REPLICA and lane is not None:
-            self.story.add(lane, KINDS_OF_NOTES.get(kind, Kind.FAULT), OF_A_REPLICA[kind].format(rest))
+            self.trace.add(lane, KINDS_OF_NOTES.get(kind, Kind.FAULT), OF_A_REPLICA[kind].format(rest))
         else:
-            self.story.add(None, Kind.FAULT, OF_ALL.get(kind, f"{kind}: {{}}").format(text).strip())
+            self.trace.add(None, Kind.FAULT, OF_ALL.get(kind, f"{kind}: {{}}").format(text).strip())
 
-    def end(self) -> Story:
+    def end(self) -> Trace:
         """Return the story after the run has ended. Its clients' calls are those of the recorded history."""
-        story = self.story
-        answering = {(arrow.to, event.at_ns): arrow.sent.lane for arrow in story.arrows for event in arrow.arrivals}
-        add_calls(story, self._storm.history, self.client, answering)
-        story.lanes = [*self._replicas.values(), *(self._clients[number] for number in sorted(self._clients))]
-        return story
+        trace = self.trace
+        answering = {(arrow.to, event.at_ns): arrow.sent.lane for arrow in trace.arrows for event in arrow.arrivals}
+        add_calls(trace, self._simulation.history, self.client, answering)
+        trace.lanes = [*self._replicas.values(), *(self._clients[number] for number in sorted(self._clients))]
+        return trace
 
 
 class _GroupRecorder:
     """Records one group."""
 
-    def __init__(self, story: Story, group: Group, client: Callable[[int], Lane]) -> None:
-        self._story = story
+    def __init__(self, trace: Trace, group: Group, client: Callable[[int], Lane]) -> None:
+        self._trace = trace
         self._client = client
         self._group = group
         self.lanes: list[Lane] = []
@@ -117,7 +117,7 @@ class _GroupRecorder:
         for machine in self._group.machines[len(self.lanes) :]:
             lane = Lane(str(machine), _group_of(str(machine)))
             self.lanes.append(lane)
-            self._replicas.append(Observed(self._story, self._group.machines, machine, lane, self.name))
+            self._replicas.append(Observed(self._trace, self._group.machines, machine, lane, self.name))
 
     def name(self, member: Member) -> str:
         """Return the name of a member's lane. For a member whose disk was replaced, the name says so."""
@@ -144,7 +144,7 @@ class _GroupRecorder:
         message = arrive.args[0] if isinstance(arrive, partial) else None
         event = self._event_of(message, sender)
         arrow = Arrow(event, self._lane(to))
-        self._story.arrows.append(arrow)
+        self._trace.arrows.append(arrow)
         send(sender, to, partial(self._arrive, arrow, message, to, arrive), size_bytes, may_repeat=may_repeat)
 
     def _event_of(self, message: Message | None, sender: int) -> Event:
@@ -166,10 +166,10 @@ class _GroupRecorder:
         if isinstance(message, HeartbeatReply) and core is not None and core.leader != message.to:
             kind, text = Kind.MESSAGE, f"does not follow {self.name(message.to)}: it is in term {message.term}"
         if message is not None and core is not None:
-            wrong = wrong or broken_by_message(self._group.machines[sender], core, message)
+            wrong = wrong or message_violation(self._group.machines[sender], core, message)
         known = self._sent.get((sender, text))
         if known is None:
-            known = self._story.add(self._lane(sender), kind, text, entries, term, wrong)
+            known = self._trace.add(self._lane(sender), kind, text, entries, term, wrong)
             self._sent[sender, text] = known
         return known
 
@@ -190,7 +190,7 @@ class _GroupRecorder:
         if replica is not None and core is None:
             arrive()
             return
-        event = self._story.add(arrow.to, arrow.sent.kind if arrow.sent.kind in TRAFFIC else Kind.MESSAGE, "")
+        event = self._trace.add(arrow.to, arrow.sent.kind if arrow.sent.kind in TRAFFIC else Kind.MESSAGE, "")
         event.source = arrow
         arrow.arrivals.append(event)
         if message is None or replica is None or core is None:
@@ -204,12 +204,12 @@ class _GroupRecorder:
         arrive()
         if isinstance(message, Vote) and core.term == term < message.term and core.leader is not None:
             ignored = f"ignores that {self.name(message.sender)} asks for votes: it hears its leader"
-            self._story.add(arrow.to, Kind.WAIT, f"{ignored}, {self.name(core.leader)}")
+            self._trace.add(arrow.to, Kind.WAIT, f"{ignored}, {self.name(core.leader)}")
         if isinstance(message, Vote) and message.to != core.member:
             text = (
                 f"does not answer {self.name(message.sender)}, which asks for the vote of the disk that it had before"
             )
-            self._story.add(arrow.to, Kind.WAIT, text)
+            self._trace.add(arrow.to, Kind.WAIT, text)
 
     # --- Steps ------------------------------------------------------------------------------------------------------
 
@@ -226,11 +226,11 @@ class _GroupRecorder:
 
     def _look(self, replica: Observed) -> None:
         """Record how a replica has changed. That was before it sent the messages of this step."""
-        first = len(self._story.events)
+        first = len(self._trace.events)
         replica.look()
         sent = next((event for event in self._sent.values() if event.lane is replica.lane), None)
-        if sent is not None and len(self._story.events) > first:
-            self._story.move_before(sent, first)
+        if sent is not None and len(self._trace.events) > first:
+            self._trace.move_before(sent, first)
 
     def _applied(
         self,
@@ -244,7 +244,7 @@ class _GroupRecorder:
     ) -> None:
         """Record that an entry is not executed, and check its outcome."""
         for text in executed.refusals(index, operation, outcome):
-            self._story.add(self.lanes[by.replica], Kind.WAIT, text, range(index, index + 1))
+            self._trace.add(self.lanes[by.replica], Kind.WAIT, text, range(index, index + 1))
         applied(index, time_ms, operation, outcome, by)
 
 

@@ -18,10 +18,10 @@ from madkv.raft.messages import (
     VoteReply,
 )
 from tools.sim.group import Machine
-from tools.trace.events import Kind, Lane, LogEntry, State, Story
-from tools.trace.rules import broken_by_commit, broken_by_cut
+from tools.trace.describe import entry_text, shown, span
+from tools.trace.events import Kind, Lane, LogEntry, State, Trace
+from tools.trace.rules import commit_violation, compaction_violation
 from tools.trace.waits import Wait, waits_of
-from tools.trace.wording import entry_text, shown, span
 
 ALL_BYTES = 1 << 40
 WAIT_NS = 200_000_000
@@ -32,9 +32,9 @@ class Observed:
     """Records the replica of one machine, and its restarts."""
 
     def __init__(
-        self, story: Story, machines: Sequence[Machine], machine: Machine, lane: Lane, name: Callable[[Member], str]
+        self, trace: Trace, machines: Sequence[Machine], machine: Machine, lane: Lane, name: Callable[[Member], str]
     ) -> None:
-        self._story = story
+        self._trace = trace
         self._machines = machines
         self.machine = machine
         self.lane = lane
@@ -81,7 +81,7 @@ class Observed:
         self._message = message
         core = self.core
         if isinstance(message, Append | Heartbeat | SnapshotChunk) and core is not None and message.term >= core.term:
-            self._heard_ns, self._since = self._story.now_ns(), ""
+            self._heard_ns, self._since = self._trace.now_ns(), ""
         if isinstance(message, VoteReply) and message.granted:
             self._votes.add(message.sender)
 
@@ -93,7 +93,7 @@ class Observed:
             if self._removed:
                 self._tell(Kind.LOG, f"has lost {_span(self._removed)}: not on its disk yet", self._removed)
         elif core is not self._core:
-            self._heard_ns, self._since = self._story.now_ns(), "started"
+            self._heard_ns, self._since = self._trace.now_ns(), "started"
             self._waits_since.clear()
             self._waits_told.clear()
             self._note_state(self._state_of(core))
@@ -107,27 +107,27 @@ class Observed:
                 self._tell_log(core, before, self._state)
             self._tell_waits()
         if core is not None and core.role is Role.LEADER:
-            self._heard_ns, self._since = self._story.now_ns(), "led"
+            self._heard_ns, self._since = self._trace.now_ns(), "led"
         self._core = core
         self._message = None
-        if (wrong := broken_by_cut(self.machine)) and not self._is_cut_told:
+        if (wrong := compaction_violation(self.machine)) and not self._is_cut_told:
             self._is_cut_told = True
-            assert self.machine.platter.meta is not None
-            self._tell(Kind.LOG, f"cuts its log up to entry {self.machine.platter.meta.snapshot_index}", wrong=wrong)
+            assert self.machine.disk_image.meta is not None
+            self._tell(Kind.LOG, f"cuts its log up to entry {self.machine.disk_image.meta.snapshot_index}", wrong=wrong)
 
     # --- State ------------------------------------------------------------------------------------------------------
 
     def _note_state(self, state: State) -> None:
         if self._state is None or state.log or state.pairs or _without_changes(state) != _without_changes(self._state):
             self._state = state
-            self._story.states.append(state)
+            self._trace.states.append(state)
 
     def _state_of(self, core: RaftCore) -> State:
         log = core.log
         self._note_waits(core)
         voted_for = core.hard_state.voted_for
         return State(
-            self._story.now_ns(),
+            self._trace.now_ns(),
             self.lane,
             core.role.value,
             core.term,
@@ -145,7 +145,7 @@ class Observed:
         )
 
     def _note_waits(self, core: RaftCore) -> None:
-        now_ns, waits = self._story.now_ns(), list(waits_of(core, self._name))
+        now_ns, waits = self._trace.now_ns(), list(waits_of(core, self._name))
         since = self._waits_since = {wait.about: self._waits_since.get(wait.about, now_ns) for wait in waits}
         self._waits = [wait for wait in waits if not wait.is_usual or now_ns - since[wait.about] > WAIT_NS]
 
@@ -165,21 +165,21 @@ class Observed:
 
     def _state_on_disk(self) -> State:
         """Return the state that the replica would have if it started now."""
-        platter = self.machine.platter
-        first = platter.meta.snapshot_index + 1 if platter.meta else 1
-        last = first + len(platter.log) - 1
-        applied = platter.meta.applied_index if platter.meta else 0
-        entries = platter.log
+        disk_image = self.machine.disk_image
+        first = disk_image.meta.snapshot_index + 1 if disk_image.meta else 1
+        last = first + len(disk_image.log) - 1
+        applied = disk_image.meta.applied_index if disk_image.meta else 0
+        entries = disk_image.log
 
         def term_of(index: int) -> int | None:
             return entries[index - first].term if first <= index <= last else None
 
-        voted_for = platter.hard_state.voted_for
+        voted_for = disk_image.hard_state.voted_for
         return State(
-            self._story.now_ns(),
+            self._trace.now_ns(),
             self.lane,
             "down",
-            platter.hard_state.term,
+            disk_image.hard_state.term,
             "" if voted_for is None else self._name(voted_for),
             "",
             applied,
@@ -223,7 +223,7 @@ class Observed:
     # --- What has changed -------------------------------------------------------------------------------------------
 
     def _tell(self, kind: Kind, text: str, entries: range = range(0), term: int = 0, wrong: str = "") -> None:
-        self._story.add(self.lane, kind, text, entries, term, wrong)
+        self._trace.add(self.lane, kind, text, entries, term, wrong)
 
     def _tell_start(self, core: RaftCore, state: State) -> None:
         log = f"a log up to entry {state.last_index}" if state.last_index else "an empty log"
@@ -265,7 +265,7 @@ class Observed:
                 holders.append(core.member)
             names = ", ".join(map(self._name, sorted(holders))) or "none"
             text = f"commits {span(first, last)}: on the disks of {names}, {len(holders)} of {len(voters)} voters"
-            wrong = broken_by_commit(self._machines, core, last)
+            wrong = commit_violation(self._machines, core, last)
             self._tell(Kind.ENTRY, text, range(first, last + 1), wrong=wrong)
 
     def _tell_waits(self) -> None:
@@ -292,7 +292,7 @@ class Observed:
         self._tell(Kind.ROLE, text, term=core.term)
 
     def _silence(self) -> str:
-        seconds = f"{(self._story.now_ns() - self._heard_ns) / 1e9:.2f} s"
+        seconds = f"{(self._trace.now_ns() - self._heard_ns) / 1e9:.2f} s"
         return f"has heard no leader {f'since it {self._since} {seconds} ago' if self._since else f'for {seconds}'}"
 
     def _voters(self, core: RaftCore) -> str:

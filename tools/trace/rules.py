@@ -12,16 +12,16 @@ from tools.sim.group import Machine
 
 def is_on_disk(machine: Machine, index: int, term: int | None) -> bool:
     """Return whether a machine's disk has an entry, or a snapshot that includes it."""
-    platter = machine.platter
-    first = platter.meta.snapshot_index + 1 if platter.meta is not None else 1
+    disk_image = machine.disk_image
+    first = disk_image.meta.snapshot_index + 1 if disk_image.meta is not None else 1
     if index < first:
         return True
-    return index - first < len(platter.log) and platter.log[index - first].term == term
+    return index - first < len(disk_image.log) and disk_image.log[index - first].term == term
 
 
-def broken_by_message(machine: Machine, core: RaftCore, message: Message) -> str:
+def message_violation(machine: Machine, core: RaftCore, message: Message) -> str:
     """Return which rule a replica breaks by sending a message; empty if none."""
-    saved = machine.platter.hard_state
+    saved = machine.disk_image.hard_state
     if message.term > saved.term:
         return f"its disk holds only term {saved.term}"
     if (
@@ -37,7 +37,7 @@ def broken_by_message(machine: Machine, core: RaftCore, message: Message) -> str
     return ""
 
 
-def broken_by_commit(machines: Sequence[Machine], core: RaftCore, index: int) -> str:
+def commit_violation(machines: Sequence[Machine], core: RaftCore, index: int) -> str:
     """Return which rule a leader breaks by committing an entry; empty if none."""
     voters = core.configuration.voters
     term = core.log.term_of(index)
@@ -51,9 +51,9 @@ def broken_by_commit(machines: Sequence[Machine], core: RaftCore, index: int) ->
     return f"entry {index} is on the disks of {', '.join(map(str, holders)) or 'none'} only, of {len(voters)} voters"
 
 
-def broken_by_cut(machine: Machine) -> str:
+def compaction_violation(machine: Machine) -> str:
     """Return which rule a replica breaks by compacting its log; empty if none."""
-    meta = machine.platter.meta
+    meta = machine.disk_image.meta
     if meta is None or meta.snapshot_index <= meta.applied_index:
         return ""
     return f"the tables on its disk go only up to entry {meta.applied_index}"

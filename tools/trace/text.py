@@ -3,8 +3,8 @@
 from collections import Counter
 from collections.abc import Iterator, Sequence
 
-from tools.trace.events import ROUTINE, TRAFFIC, Event, Kind, Story
-from tools.trace.wording import count, span
+from tools.trace.describe import count, span
+from tools.trace.events import ROUTINE, TRAFFIC, Event, Kind, Trace
 
 ROUTINE_SHOWN = 4
 """How many routine events in a row are printed. The others are summarized."""
@@ -21,16 +21,16 @@ PUT and DELETE tell whether the key was found. A line that starts with "…" sum
 """
 
 
-def lines_of(story: Story, *, with_messages: bool) -> Iterator[str]:
+def lines_of(trace: Trace, *, with_messages: bool) -> Iterator[str]:
     """Yield the lines of a story. Without messages, long sequences of routine events are summarized."""
-    names = [lane.name for lane in story.lanes]
+    names = [lane.name for lane in trace.lanes]
     width = max(map(len, names), default=0)
     sent: dict[Event, list[str]] = {}
-    for arrow in story.arrows:
+    for arrow in trace.arrows:
         sent.setdefault(arrow.sent, []).append(_fate(arrow.to.name, [event.at_ns for event in arrow.arrivals]))
-    is_short = sum(event.kind not in TRAFFIC for event in story.events) <= SHORT_STORY
+    is_short = sum(event.kind not in TRAFFIC for event in trace.events) <= SHORT_STORY
     routine: list[Event] = []
-    for event in story.events:
+    for event in trace.events:
         if event.source is not None or (event.kind in TRAFFIC and not with_messages):
             continue
         if event.kind in ROUTINE and not with_messages and not is_short:
@@ -48,16 +48,16 @@ def _addressees(fates: Sequence[str], *, with_messages: bool) -> str:
     return " (this answer is lost)" if fates and all(fate.endswith(LOST) for fate in fates) else ""
 
 
-def ending_of(story: Story) -> Iterator[str]:
+def ending_of(trace: Trace) -> Iterator[str]:
     """Yield the lines about a broken promise, and the events that led to it."""
-    if story.broken is None:
+    if trace.broken is None:
         return
     yield "\nWhat led there:"
-    width = max((len(lane.name) for lane in story.lanes), default=0)
-    yield from (_line(event, width) for event in story.broken.chain)
+    width = max((len(lane.name) for lane in trace.lanes), default=0)
+    yield from (_line(event, width) for event in trace.broken.chain)
     yield "\nWhat shows it:"
-    yield from story.broken.reasons
-    yield f"\nBroken promise: {story.broken.promise}"
+    yield from trace.broken.reasons
+    yield f"\nBroken promise: {trace.broken.promise}"
 
 
 def _fate(to: str, arrivals: Sequence[int]) -> str:

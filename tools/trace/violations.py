@@ -12,8 +12,8 @@ from tools.linearizability.checker import Finding, check
 from tools.linearizability.explain import in_words, shortest
 from tools.linearizability.history import Operation
 from tools.trace.calls import LINEARIZABILITY
-from tools.trace.events import Break, Event, Kind, Lane, State, Story
-from tools.trace.wording import OF_SESSION
+from tools.trace.describe import OF_SESSION
+from tools.trace.events import Event, Kind, Lane, State, Trace, Violation
 
 CHAIN_MAX = 16
 """Events that are shown as what led to a broken promise."""
@@ -93,27 +93,27 @@ PROMISES = (
 OTHERWISE = Promise("", "A replica does not fail by itself")
 
 
-def judge(story: Story, failure: Exception, history: Sequence[Operation]) -> None:
+def judge(trace: Trace, failure: Exception, history: Sequence[Operation]) -> None:
     """Add an explanation of a failure to the end of the story."""
     words = str(failure) if isinstance(failure, AssertionError) and str(failure) else _stopped(failure)
-    broken = "; ".join(event.text for event in story.events if event.breaks_rule)
+    broken = "; ".join(event.text for event in trace.events if event.breaks_rule)
     found, promise = None, OTHERWISE
     for text, each in product((words, broken), PROMISES):
         if found := re.search(each.pattern, text):
             promise = each
             break
     if "not linearizable" in words:
-        reasons, chain = _of_history(story, check(history))
+        reasons, chain = _of_history(trace, check(history))
     else:
         about = found.groupdict() if found is not None else {}
         entry, term = int(about.get("entry") or 0), int(about.get("term") or 0)
-        reasons = _whereabouts(story, entry) + _outcomes(words) or _leaders_of(story, term)
+        reasons = _whereabouts(trace, entry) + _outcomes(words) or _leaders_of(trace, term)
         if not reasons:
-            entry, reasons = _missing(story)
+            entry, reasons = _missing(trace)
         reasons += [promise.shown] if promise.shown else []
-        chain = _of_raft(story, entry, term, with_messages=words.startswith("A replica stops"))
+        chain = _of_raft(trace, entry, term, with_messages=words.startswith("A replica stops"))
         reasons = reasons or [words]
-    _end(story, promise.text, reasons, chain)
+    _end(trace, promise.text, reasons, chain)
 
 
 def _stopped(failure: Exception) -> str:
@@ -127,20 +127,20 @@ def _stopped(failure: Exception) -> str:
     return f"A replica stops with {type(failure).__name__} ({file}): {line}"
 
 
-def _missing(story: Story) -> tuple[int, list[str]]:
+def _missing(trace: Trace) -> tuple[int, list[str]]:
     """Return an entry that a replica lacks although it has just heard that it is committed, and lines about it.
 
     If there is none, return 0 and no lines.
     """
-    heard = next((event for event in reversed(story.events) if event.source is not None), None)
+    heard = next((event for event in reversed(trace.events) if event.source is not None), None)
     if heard is None or heard.lane is None or heard.lane.group is None:
         return 0, []
     found = re.search(r"committed up to (\d+)", heard.told)
-    entry, last = int(found[1]) if found else 0, _state_of(story, heard.lane).last_index
+    entry, last = int(found[1]) if found else 0, _state_of(trace, heard.lane).last_index
     if entry <= last:
         return 0, []
     name = heard.lane.name
-    told = (each for each in story.events if each.lane is heard.lane and entry in each.entries)
+    told = (each for each in trace.events if each.lane is heard.lane and entry in each.entries)
     acknowledged = any(each.text.startswith("AppendEntries answer") for each in told)
     lines = [f"{name} has told that entry {entry} is on its disk."] if acknowledged else []
     return entry, [*lines, f"{name} hears that entry {entry} is committed, and its log ends with entry {last}."]
@@ -154,55 +154,55 @@ def _outcomes(words: str) -> list[str]:
     return [f"Its outcome is {found[2]} on one replica, and {found[4]} on another."]
 
 
-def _whereabouts(story: Story, index: int) -> list[str]:
+def _whereabouts(trace: Trace, index: int) -> list[str]:
     """Return lines about a committed entry: its content, the clients that had its answer, and the replicas that have it
     now."""
-    commits = [event for event in story.events if index in event.entries and event.text.startswith("commits")]
+    commits = [event for event in trace.events if index in event.entries and event.text.startswith("commits")]
     if not index or not commits:
         return []
     leader, at_ns = commits[0].lane, commits[0].at_ns
-    committed = story.log_of(leader, at_ns).get(index) if leader is not None else None
+    committed = trace.log_of(leader, at_ns).get(index) if leader is not None else None
     if committed is None:
         return []
-    now = {lane: story.log_of(lane, story.now_ns()).get(index) for lane in story.lanes}
+    now = {lane: trace.log_of(lane, trace.now_ns()).get(index) for lane in trace.lanes}
     holders = [lane.name for lane, entry in now.items() if entry == committed]
     call = committed.text.partition(OF_SESSION)[0]
-    told = [event for event in story.events if event.kind is Kind.CALL and event.text.startswith(f"{call} →")]
+    told = [event for event in trace.events if event.kind is Kind.CALL and event.text.startswith(f"{call} →")]
     lines = [f"Entry {index} of term {committed.term}, {committed.text}, was committed."]
     lines += [f"Client {event.lane.name} had its answer." for event in told if event.lane is not None]
     lines.append(f"It is in the logs of {', '.join(holders)} now." if holders else "No replica has it now.")
     for lane, entry in now.items():
-        if entry not in (None, committed) and _state_of(story, lane).commit_index >= index:
+        if entry not in (None, committed) and _state_of(trace, lane).commit_index >= index:
             lines.append(f"{lane.name} has committed {entry.text} of term {entry.term} in its place.")
     return lines
 
 
-def _state_of(story: Story, lane: Lane) -> State:
+def _state_of(trace: Trace, lane: Lane) -> State:
     """Return the latest state of a replica."""
-    return next(state for state in reversed(story.states) if state.lane is lane)
+    return next(state for state in reversed(trace.states) if state.lane is lane)
 
 
-def _leaders_of(story: Story, term: int) -> list[str]:
+def _leaders_of(trace: Trace, term: int) -> list[str]:
     """Return lines that name the replicas that were elected in a term."""
-    won = [event for event in story.events if event.term == term > 0 and event.text.startswith("is the leader")]
+    won = [event for event in trace.events if event.term == term > 0 and event.text.startswith("is the leader")]
     return [f"{event.lane.name} {event.text}." for event in won if event.lane is not None]
 
 
-def judge_rule(story: Story) -> None:
+def explain_rule_violation(trace: Trace) -> None:
     """End the story with the first event that breaks a rule, even if it had no consequences."""
-    event = next(event for event in story.events if event.breaks_rule)
-    story.end_with(event)
-    chain = _of_raft(story, event.entries.stop - 1, event.term, with_messages=True)
-    _end(story, "What Raft's rules forbid has happened", [event.text], chain)
+    event = next(event for event in trace.events if event.breaks_rule)
+    trace.end_with(event)
+    chain = _of_raft(trace, event.entries.stop - 1, event.term, with_messages=True)
+    _end(trace, "What Raft's rules forbid has happened", [event.text], chain)
 
 
-def _end(story: Story, promise: str, reasons: list[str], chain: list[Event]) -> None:
-    story.broken = Break(promise, reasons, chain)
-    event = story.add(None, Kind.BROKEN, f"Broken promise: {promise}")
-    event.at_ns = story.events[-2].at_ns
+def _end(trace: Trace, promise: str, reasons: list[str], chain: list[Event]) -> None:
+    trace.broken = Violation(promise, reasons, chain)
+    event = trace.add(None, Kind.BROKEN, f"Broken promise: {promise}")
+    event.at_ns = trace.events[-2].at_ns
 
 
-def _of_raft(story: Story, entry: int, term: int, *, with_messages: bool) -> list[Event]:
+def _of_raft(trace: Trace, entry: int, term: int, *, with_messages: bool) -> list[Event]:
     """Return the events about a term's election and about an entry, those that break a rule, and the faults in between.
 
     If there are none, return the last events, with or without messages.
@@ -213,14 +213,14 @@ def _of_raft(story: Story, entry: int, term: int, *, with_messages: bool) -> lis
             return True
         return event.breaks_rule and not event.entries and not event.term
 
-    if chain := _with_faults(story.events, is_about):
+    if chain := _with_faults(trace.events, is_about):
         return chain
-    wrong = [event for event in story.events if event.breaks_rule]
+    wrong = [event for event in trace.events if event.breaks_rule]
     hidden = HIDDEN if with_messages else HIDDEN | {Kind.MESSAGE}
-    return wrong[-LAST_SHOWN:] or [event for event in story.events if event.kind not in hidden][-LAST_SHOWN:]
+    return wrong[-LAST_SHOWN:] or [event for event in trace.events if event.kind not in hidden][-LAST_SHOWN:]
 
 
-def _of_history(story: Story, finding: Finding) -> tuple[list[str], list[Event]]:
+def _of_history(trace: Trace, finding: Finding) -> tuple[list[str], list[Event]]:
     """Return an explanation and the events of the fewest calls whose answers fit no order.
 
     The story is cut after the last of these answers.
@@ -233,9 +233,9 @@ def _of_history(story: Story, finding: Finding) -> tuple[list[str], list[Event]]
     def is_about(event: Event) -> bool:
         return event.kind is Kind.CALL and event.lane is not None and (event.lane.name, event.at_ns) in ends
 
-    story.end_with([event for event in story.events if is_about(event)][-1])
+    trace.end_with([event for event in trace.events if is_about(event)][-1])
     _, *words = in_words(stretch, 0)
-    return ["In ms since the run began:", *words], _with_faults(story.events, is_about)
+    return ["In ms since the run began:", *words], _with_faults(trace.events, is_about)
 
 
 def _with_faults(events: Iterable[Event], is_about: Callable[[Event], bool]) -> list[Event]:

@@ -5,12 +5,12 @@ from argparse import ArgumentParser
 from pathlib import Path
 from typing import Any
 
-from tools.sim.seeds import be_silent, storm_of
-from tools.trace.events import Story
+from tools.sim.seeds import silence_logs, simulation_for
+from tools.trace.events import Trace
 from tools.trace.page import page_of
-from tools.trace.promises import judge
 from tools.trace.recorder import Recorder, Simulation
 from tools.trace.text import LEGEND, ending_of, lines_of
+from tools.trace.violations import judge
 
 
 def add_options(parser: ArgumentParser) -> None:
@@ -23,41 +23,41 @@ def add_options(parser: ArgumentParser) -> None:
     )
 
 
-def record(simulation: Simulation, seed: int) -> tuple[Story, Exception | None]:
+def record(simulation: Simulation, seed: int) -> tuple[Trace, Exception | None]:
     """Run a simulation. Return its story, and the exception if it has failed."""
     recorder = Recorder(simulation)
     try:
         simulation.run(seed)
     except Exception as error:
-        story = recorder.end()
-        judge(story, error, simulation.history)
-        return story, error
+        trace = recorder.end()
+        judge(trace, error, simulation.history)
+        return trace, error
     return recorder.end(), None
 
 
-def tell(story: Story, title: str, name: str, options: Any, legend: str = LEGEND) -> None:
+def tell(trace: Trace, title: str, name: str, options: Any, legend: str = LEGEND) -> None:
     """Print a story, or write a page named after `name` into the working directory."""
     if options.page == "yes":
         path = Path(f"replay-{name}.html")
-        path.write_text(page_of(story, title), encoding="utf-8")
+        path.write_text(page_of(trace, title), encoding="utf-8")
         print(f"open {path.resolve()} in a browser")
     else:
         print(legend)
-        for line in lines_of(story, with_messages=options.detail == "messages"):
+        for line in lines_of(trace, with_messages=options.detail == "messages"):
             print(line)
-    for line in ending_of(story):
+    for line in ending_of(trace):
         print(line)
 
 
 def replay_seed(seed: int, options: Any) -> int:
     """Run one seed again and print its story. Return the exit status: 0 if it has not failed."""
-    be_silent()
-    storm = storm_of(seed)
-    story, failure = record(storm, seed)
-    tell(story, f"Seed {seed}", str(seed), options)
+    silence_logs()
+    simulation = simulation_for(seed)
+    trace, failure = record(simulation, seed)
+    tell(trace, f"Seed {seed}", str(seed), options)
     if failure is None:
         print(f"seed {seed}: no violation")
         return 0
     traceback.print_exception(failure)
-    print(f"seed {seed} FAILED at {storm.world.now:.4f} s: {failure}")
+    print(f"seed {seed} FAILED at {simulation.world.now:.4f} s: {failure}")
     return 1

@@ -5,7 +5,7 @@ from tools.sim.world import World
 REST_SECONDS_MAX = 1.5
 
 
-class Strand:
+class CallLoop:
     """Makes calls one after another. Subclasses make the next one in `_begin_call`, and call `_rest` at its end."""
 
     rest_chance = 0.2
@@ -25,7 +25,7 @@ class Strand:
         """Return whether all `wanted` calls were made."""
         return self.done >= self.wanted
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """Make calls until there are `wanted` ones."""
         if self._is_idle and not self.is_done:
             self._is_idle = False
@@ -44,6 +44,6 @@ class Strand:
     def _rest(self, calls: int = 1) -> None:
         """Note that some calls have ended, and make the next one after a pause."""
         self.done += calls
-        chance = self._world.chance
-        rest = REST_SECONDS_MAX if chance.random() < self.rest_chance else 0.01
-        self._world.later(chance.uniform(0, rest), self._next_call)
+        rng = self._world.rng
+        rest = REST_SECONDS_MAX if rng.random() < self.rest_chance else 0.01
+        self._world.later(rng.uniform(0, rest), self._next_call)

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from tools.trace.events import Break, Kind, Lane, Story
+from tools.trace.events import Kind, Lane, Trace, Violation
 
 LEGEND = """\
 A line has the time, and what happens then. Each step counts for a millisecond. When a store has ended a step, that is
@@ -15,7 +15,7 @@ acknowledged: its replica tells others that it is on its disk, and they count on
 """
 
 
-class Broken(AssertionError):
+class GuaranteeViolated(AssertionError):
     """A promise is broken."""
 
     def __init__(self, promise: str, *reasons: str) -> None:
@@ -24,14 +24,14 @@ class Broken(AssertionError):
         self.reasons = list(reasons)
 
 
-class Stage:
+class Sandbox:
     """A directory, and the story of what happens there."""
 
     def __init__(self, path: Path, seed: int) -> None:
         self.path = path
         self.seed = seed
         self.step = 0
-        self.story = Story(lambda: self.step * 1_000_000)
+        self.trace = Trace(lambda: self.step * 1_000_000)
         self._lanes: dict[str, Lane] = {}
 
     def tell(self, text: str, kind: Kind = Kind.LOG, who: str = "store") -> None:
@@ -39,22 +39,22 @@ class Stage:
         self.step += 1
         if who not in self._lanes:
             self._lanes[who] = Lane(who)
-            self.story.lanes.append(self._lanes[who])
-        self.story.add(self._lanes[who], kind, text)
+            self.trace.lanes.append(self._lanes[who])
+        self.trace.add(self._lanes[who], kind, text)
 
 
-TestedPlay = Callable[[Stage], None]
+SandboxScript = Callable[[Sandbox], None]
 
 
-def record_tested(play: TestedPlay, seed: int) -> tuple[Story, Exception | None]:
+def record_in_sandbox(script: SandboxScript, seed: int) -> tuple[Trace, Exception | None]:
     """Return the story of a play, and what ended it early."""
     with TemporaryDirectory(prefix="madkv-story-") as name:
-        stage = Stage(Path(name), seed)
-        story = stage.story
+        sandbox = Sandbox(Path(name), seed)
+        trace = sandbox.trace
         try:
-            play(stage)
-        except Broken as error:
-            story.broken = Break(error.promise, error.reasons, list(story.events[-3:]))
-            story.add(None, Kind.BROKEN, f"Broken promise: {error.promise}")
-            return story, error
-        return story, None
+            script(sandbox)
+        except GuaranteeViolated as error:
+            trace.broken = Violation(error.promise, error.reasons, list(trace.events[-3:]))
+            trace.add(None, Kind.BROKEN, f"Broken promise: {error.promise}")
+            return trace, error
+        return trace, None
