@@ -20,10 +20,10 @@ pytestmark = pytest.mark.full
 
 PLAY = """
 import sys
-from tools.sim.seeds import be_silent
+from tools.sim.seeds import silence_logs
 from tools.sim.cluster_simulation import ClusterSimulation
 
-be_silent()
+silence_logs()
 said = []
 for _ in range(int(sys.argv[2])):
     simulation = ClusterSimulation(int(sys.argv[1]))

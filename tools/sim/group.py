@@ -18,7 +18,7 @@ from madkv.state.state_machine import StateMachine
 from madkv.storage.overlay import OverlaidPairs
 from madkv.storage.snapshot import SnapshotHead
 from tools.sim.fake_storage import FakeDisk, FakeStorage
-from tools.sim.invariants import GroupHistory, StatusMap, check_progress, check_state, check_step
+from tools.sim.invariants import CoreState, GroupHistory, check_progress, check_state, check_step
 from tools.sim.versions import check_disk, is_readable
 from tools.sim.world import LocalClock, Network, SimulatedDisk, World
 
@@ -40,7 +40,7 @@ class Machine:
         self.replica: Replica | None = None
         self.pairs: OverlaidPairs | None = None
         self._storage: FakeStorage | None = None
-        self._seen: StatusMap | None = None
+        self._seen: CoreState | None = None
         self._known: tuple[Any, ...] = ()
         self._committed = 0
         self._role = Role.FOLLOWER
@@ -91,7 +91,7 @@ class Machine:
         replica.log = _Strict()  # type: ignore[assignment]
         self._watch(replica, storage)
         self.replica, self._storage = replica, storage
-        self._seen, self._known, self._role = StatusMap.of(replica.core), (), Role.FOLLOWER
+        self._seen, self._known, self._role = CoreState.of(replica.core), (), Role.FOLLOWER
         self._committed = replica.core.commit_index
 
     def crash(self) -> None:

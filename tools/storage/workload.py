@@ -30,7 +30,7 @@ Facts = dict[str, object]
 
 
 class Store(Protocol):
-    """DurableStorage and TwinStorage."""
+    """DurableStorage and FakeStorage."""
 
     hard_state: HardState
 

@@ -1,8 +1,8 @@
 """Mistakes to be put by hand into counters, keys that expire, locks and semaphores."""
 
-from tools.mutations.mutation import Mistake
+from tools.mutations.mutation import Mutation
 
-MUTATIONS: list[Mistake] = [
+MUTATIONS: list[Mutation] = [
     (
         "a counter that begins again after an overflow",
         "state/executor.py",

@@ -1,6 +1,6 @@
 """Mistakes to be put by hand into how machines and programs are let into a store."""
 
-from tools.mutations.mutation import Mistake
+from tools.mutations.mutation import Mutation
 
 SHOWN = "    authority = fetch_last_certificate(address, mine)\n"
 SENT = """    write_durably(new / f"{CA}.pem", authority.public_bytes(Encoding.PEM).decode())
@@ -8,7 +8,7 @@ SENT = """    write_durably(new / f"{CA}.pem", authority.public_bytes(Encoding.P
 """
 PAST = "self.wrappedProtocol = self._protocol"
 
-MUTATIONS: list[Mistake] = [
+MUTATIONS: list[Mutation] = [
     (
         "a replica accepted with the certificate of another one",
         "node/peer_port.py",

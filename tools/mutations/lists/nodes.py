@@ -1,6 +1,6 @@
 """Mistakes to be put by hand into how nodes share a process and a port, and find each other."""
 
-from tools.mutations.mutation import Mistake
+from tools.mutations.mutation import Mutation
 
 JOINED = """        self.learn(assignment.addresses, assignment.left)
         self._service.set_managers(self.known_addresses()[0])
@@ -9,7 +9,7 @@ JOINED = """        self.learn(assignment.addresses, assignment.left)
             self._lacks_vote = Member(self.setup.number, self._directory.identity.disk) not in assignment.first.voters
 """
 
-MUTATIONS: list[Mistake] = [
+MUTATIONS: list[Mutation] = [
     (
         "a replica that fails only closes its port",
         "node/node.py",

@@ -1,8 +1,8 @@
 """Mistakes that can be inserted into the Raft core. Each replaces some text in one of its files."""
 
-from tools.mutations.mutation import Mistake
+from tools.mutations.mutation import Mutation
 
-MUTATIONS: list[Mistake] = [
+MUTATIONS: list[Mutation] = [
     (
         "vote not persisted",
         "core.py",

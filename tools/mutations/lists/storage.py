@@ -1,6 +1,6 @@
 """Mistakes to be put into the storage by hand, each as text to be replaced in one of its files."""
 
-from tools.mutations.mutation import Mistake
+from tools.mutations.mutation import Mutation
 
 COMMITTED = """            if first_kept > self._first_stored:
 """
@@ -11,7 +11,7 @@ INSTALLED = """        with self.file.commit() as txn:
             self._put_meta(txn, self._meta_with(head))
 """
 
-MUTATIONS: list[Mistake] = [
+MUTATIONS: list[Mutation] = [
     ("LMDB with sync off", "data_file.py", [(" sync=sync,", " sync=False,")]),
     ("LMDB with metasync off", "data_file.py", [("metasync=sync", "metasync=False")]),
     (

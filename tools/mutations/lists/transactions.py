@@ -1,8 +1,8 @@
 """Mistakes to be put by hand into the servers' side of transactions across partitions, as text in files of madkv/."""
 
-from tools.mutations.mutation import Mistake
+from tools.mutations.mutation import Mutation
 
-MUTATIONS: list[Mistake] = [
+MUTATIONS: list[Mutation] = [
     # --- Half a transaction -------------------------------------------------------------------------------------------
     (
         "a part that ends by a time-out",
