@@ -1,9 +1,9 @@
-"""List the exercises in which you write one of Raft's rules, or check your answer to one.
+"""List the exercises in which you implement a Raft rule, or check your answer to one.
 
     ./justw sim::exercise                  list all exercises
-    ./justw sim::exercise 1 [page=yes]     write exercises/01-one-vote.py if it is not there, or check it
+    ./justw sim::exercise 1 [page=yes]     create exercises/01-one-vote.py, or check it if it exists
 
-The student's files are in `exercises/` of the working directory. They are never changed.
+Answer files are in `exercises/` under the working directory, and are never modified.
 """
 
 import os
@@ -12,74 +12,62 @@ import sys
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
 from madkv.local.interrupts import interrupt_on_terminate
 from tools.common.entry_point import run_tool
 from tools.common.options import Parser, whole
-from tools.exercises.answer import AnswerFailed
+from tools.exercises.answer import Answer, AnswerFailed, compile_answer
 from tools.exercises.exercise import BadExercise, Exercise, exercises
 from tools.mutations.mutation import copy_project
 from tools.trace.output import add_options
 
 ANSWERS = Path("exercises")
-HELD = ANSWERS / ".held"
-"""Copies of the answers that have held."""
+ACCEPTED = ANSWERS / ".held"
+"""Copies of the accepted answers."""
+PATCHED = "MADKV_EXERCISE"
+"""Environment variable that names the exercise to the child process, which runs in the patched copy."""
 
 
-def has_held(exercise: Exercise) -> bool:
-    """Return whether the student's present answer has held."""
-    answer, held = ANSWERS / f"{exercise}.py", HELD / f"{exercise}.py"
-    return answer.is_file() and held.is_file() and answer.read_bytes() == held.read_bytes()
+def is_solved(exercise: Exercise) -> bool:
+    """Return whether the current answer file has been accepted."""
+    answer, accepted = ANSWERS / f"{exercise}.py", ACCEPTED / f"{exercise}.py"
+    return answer.is_file() and accepted.is_file() and answer.read_bytes() == accepted.read_bytes()
 
 
 def show_all() -> int:
     """Print all exercises, and which are solved."""
     for exercise in exercises():
-        solved = "solved" if has_held(exercise) else ""
+        solved = "solved" if is_solved(exercise) else ""
         print(f"{exercise.number:>3}  {exercise.title:<50} {exercise.section:<24} {solved}".rstrip())
-    print("\n./justw sim::exercise 1 begins the first one, and then checks your answer.")
+    print("\n./justw sim::exercise 1 starts the first exercise; run it again to check your answer.")
     return 0
 
 
 def check(exercise: Exercise, answer: Path, argv: Sequence[str]) -> int:
-    """Attack the student's answer in a copy of MadKV. Return the exit status."""
+    """Check the answer in a child process that runs a patched copy of MadKV. Return the exit status."""
     source = answer.read_bytes()
-    if flaw := exercise.flaw_of(source):
-        print(f"{answer}, {flaw}")
-        return 1
+    compile_answer(source, str(answer), exercise.function)  # report syntax errors before the project is copied
     interrupt_on_terminate()
     with tempfile.TemporaryDirectory(prefix="madkv-exercise-") as directory:
         copy_project(Path(directory))
-        rule = exercise.plant(answer.resolve(), Path(directory))
-        # -P: what is imported comes from the copy, and not from the working directory, where a page is written.
-        env = {**os.environ, "PYTHONPATH": directory, "PYTHONDONTWRITEBYTECODE": "1", PLANTED: str(exercise)}
+        rule = exercise.patch(Path(directory))
+        # -P: import from the copy, not from the working directory, which stays the same for `page=yes`.
+        env = {**os.environ, "PYTHONPATH": directory, "PYTHONDONTWRITEBYTECODE": "1", PATCHED: str(exercise)}
         command = [sys.executable, "-P", "-m", "tools.exercises", *argv]
         status = subprocess.run(command, env=env, stdin=subprocess.DEVNULL).returncode
     if status == 0:
-        HELD.mkdir(exist_ok=True)
-        (HELD / answer.name).write_bytes(source)
+        ACCEPTED.mkdir(exist_ok=True)
+        (ACCEPTED / answer.name).write_bytes(source)
         print(f"Compare it with MadKV's own code, {exercise.file}, line {rule.line}:\n    {rule.code}")
     return status
 
 
 def start(exercise: Exercise, answer: Path) -> int:
-    """Write the file for the student's answer."""
+    """Create the answer file from the exercise's template."""
     ANSWERS.mkdir(exist_ok=True)
     answer.write_text(exercise.template, encoding="utf-8")
-    print(f"{exercise.template}\nThis is {answer.resolve()}: write the function there, and run this again.")
+    print(f"{exercise.template}\nCreated {answer.resolve()}. Implement the function there, then run this again.")
     return 0
-
-
-def search(exercise: Exercise, answer: Path, options: Any) -> int:
-    """Search for a run that breaks a promise, in the copy of MadKV that runs here. Return the exit status."""
-    from tools.exercises.attack import attack  # takes a second to load, and only this process needs it
-
-    try:
-        return attack(exercise, options)
-    except AnswerFailed as error:
-        print(f"{answer}, {error}")
-        return 1
 
 
 def main(argv: Sequence[str]) -> int:
@@ -96,15 +84,17 @@ def main(argv: Sequence[str]) -> int:
         if exercise is None:
             parser.error(f"there is no exercise {options.number}")
         answer = ANSWERS / f"{exercise}.py"
-        if os.environ.get(PLANTED) == str(exercise):
-            return search(exercise, answer, options)
+        if os.environ.get(PATCHED) == str(exercise):
+            from tools.exercises.search import search  # takes a second to load, and only the child needs it
+
+            return search(Answer(exercise, answer), options)
         return check(exercise, answer, argv) if answer.exists() else start(exercise, answer)
+    except AnswerFailed as error:
+        print(f"{answer}, {error}")
+        return 1
     except BadExercise as error:
         parser.error(str(error))
 
-
-PLANTED = "MADKV_EXERCISE"
-"""Names the exercise to the process that runs in the copy."""
 
 if __name__ == "__main__":
     run_tool("madkv sim::exercise", lambda: main(sys.argv[1:]))

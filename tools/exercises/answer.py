@@ -1,68 +1,156 @@
-"""Calls a student's function from within MadKV's code, and says in which line it fails."""
+"""Loads a student's function, calls it on MadKV's behalf, and records its wrong results."""
 
-import atexit
+import ast
+import codecs
 import signal
 import sys
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from copy import copy
+from importlib import import_module
+from itertools import combinations, product
 from pathlib import Path
 from traceback import walk_tb
-from types import FrameType
+from types import CodeType, FrameType
 from typing import Any
 
-LOOP_SECONDS = 1.0
-"""A call that takes between this and twice this processor time never ends."""
+from madkv.raft.configuration import Member
+from tools.exercises.exercise import BadExercise, Exercise, Feedback
+
+TICK_SECONDS = 0.5
+CALL_TICKS_MAX = 4
+"""A call is aborted after this many watchdog ticks. A process that is suspended or starved gets only one tick for the
+whole pause, so load cannot abort a correct answer."""
+RUN_CPU_SECONDS_MAX = 60.0
+"""A simulated run is aborted after this much CPU time. The longest ones take a few seconds."""
 
 
 class AnswerFailed(BaseException):
-    """The student's function does not work. This is not an Exception, so that no replica handles it."""
+    """The student's function cannot be used. It is not an Exception, so that no replica handles it."""
+
+
+class EndlessRun(BaseException):
+    """A simulated run has exceeded RUN_CPU_SECONDS_MAX."""
+
+
+def compile_answer(source: bytes, path: str, function: str) -> CodeType:
+    """Compile an answer file. Raises AnswerFailed if it is not valid Python, or the function has no `return` yet."""
+    if source.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):  # as Notepad and PowerShell may save it
+        source = source.decode("utf-16", errors="replace").encode()
+    if b"\0" in source:
+        raise AnswerFailed("line 1: the file contains NUL bytes, as in UTF-16; save it as UTF-8")
+    text = source.decode("utf-8-sig", errors="replace")  # Another encoding matters only in comments and strings.
+    try:
+        code = compile(text, path, "exec")
+    except SyntaxError as error:
+        line = error.lineno or 1
+        why = error.msg
+        if isinstance(error, IndentationError) and any(each.lstrip(" ").startswith("\t") for each in text.splitlines()):
+            why += "; the file mixes tabs and spaces, so indent with four spaces throughout"
+        elif "U+FFFD" in why:
+            why = "a character is not valid UTF-8; save the file as UTF-8"
+        raise AnswerFailed(f"line {line}: syntax error: {why}") from None
+    definitions = [node for node in ast.parse(text).body if isinstance(node, ast.FunctionDef) and node.name == function]
+    if definitions and not any(isinstance(node, ast.Return) for node in ast.walk(definitions[-1])):
+        raise AnswerFailed(f"line {definitions[-1].body[-1].lineno}: {function} has no return statement yet")
+    return code
 
 
 class Answer:
-    """The function `name` in a student's file. Its result must be of type `kind`."""
+    """The student's function for an exercise. Call it only inside `watchdog`."""
 
-    def __init__(self, path: str, name: str, kind: type) -> None:
-        self._path = path
-        self._name = name
-        self._kind = kind
+    def __init__(self, exercise: Exercise, path: Path) -> None:
+        self.exercise = exercise
+        self.wrong_results: dict[Feedback, str] = {}
+        """For each kind of wrong result, the first call that returned one since this was last cleared."""
+        self._path = str(path)
+        self._code = compile_answer(path.read_bytes(), self._path, exercise.function)
         self._function: Callable[..., Any] | None = None
-        self._calls = 0
-        self._calls_seen = 0
+        self._names = [argument.name for argument in exercise.arguments]
+        parameters = ", ".join([*self._names, "result"])
+        self._checks = [(each, eval(f"lambda {parameters}: {each.when}", {})) for each in exercise.feedback]
+        self._call_ticks = 0
+
+    def install(self) -> None:
+        """Define the function in the module that `Exercise.patch` has changed to call it."""
+        module = import_module(self.exercise.file.removesuffix(".py").replace("/", "."))
+        setattr(module, self.exercise.function, self)
+
+    def check_examples(self) -> None:
+        """Call the function with each of the exercise's examples. Raises AnswerFailed and BadExercise."""
+        names = {"product": product, "combinations": combinations, "replica": lambda number: Member(number, b"")}
+        try:
+            examples = [tuple(each) for each in eval(self.exercise.examples, names)]
+        except Exception as error:
+            raise BadExercise(f"{self.exercise}: examples: {error}") from None
+        if any(len(each) != len(self._names) for each in examples):
+            raise BadExercise(f"{self.exercise}: each example must have {len(self._names)} values, one per argument")
+        for arguments in examples:
+            self(*arguments)
 
     def __call__(self, *arguments: Any) -> Any:
-        """Return the result of the student's function. Raises AnswerFailed if it has none of the right type."""
-        self._calls += 1
-        try:
-            if self._function is None:
-                self._function = self._load()
-            result = self._function(*arguments)
-        except Exception as error:
-            lines = [line for frame, line in walk_tb(error.__traceback__) if frame.f_code.co_filename == self._path]
-            raise self._failed(lines[-1] if lines else 1, f"{type(error).__name__}: {error}") from None
-        if type(result) is not self._kind:
-            wanted = "True or False" if self._kind is bool else "a whole number"
-            why = f"{self._name} returns {result!r} here, and must return {wanted}"
-            raise self._failed(self._last_line(arguments), why)
+        """Return the function's result. Raises AnswerFailed if it raises, hangs, or returns the wrong type."""
+        self._call_ticks = 0
+        result = self._invoke(arguments)
+        if type(result).__name__ != self.exercise.returns:
+            wanted = "True or False" if self.exercise.returns == "bool" else "an int"
+            why = f"{self._format_call(arguments)} returns {_format(result)}, but must return {wanted}"
+            raise AnswerFailed(f"line {self._return_line(arguments)}: {why}")
+        for feedback, applies in self._checks:
+            try:
+                if feedback not in self.wrong_results and applies(*arguments, result):
+                    self.wrong_results[feedback] = f"{self._format_call(arguments)} returns {result}."
+            except Exception as error:
+                raise AnswerFailed(f"the exercise's feedback.{feedback.name} is invalid: {error}") from None
         return result
 
-    def _load(self) -> Callable[..., Any]:
-        signal.signal(signal.SIGVTALRM, self._look)
-        signal.setitimer(signal.ITIMER_VIRTUAL, LOOP_SECONDS, LOOP_SECONDS)
-        atexit.register(signal.setitimer, signal.ITIMER_VIRTUAL, 0)
-        names: dict[str, Any] = {"__name__": "answer"}
-        exec(compile(Path(self._path).read_bytes(), self._path, "exec"), names)
-        function: Callable[..., Any] = names[self._name]
-        return function
+    def _invoke(self, arguments: Sequence[Any]) -> Any:
+        if self._function is None:
+            names: dict[str, Any] = {"__name__": "answer"}
+            self._run(lambda: exec(self._code, names), lambda: "loading the file")
+            self._function = names.get(self.exercise.function)
+        function = self._function
+        if not callable(function):
+            raise AnswerFailed(f"line 1: the function {self.exercise.function} is missing")
+        # The function may sort or empty a list that it is given.
+        copies = [copy(each) if isinstance(each, list) else each for each in arguments]
+        return self._run(lambda: function(*copies), lambda: self._format_call(arguments))
 
-    def _look(self, number: int, frame: FrameType | None) -> None:
-        """End a call that was under way the last time, too."""
-        while frame is not None and frame.f_code.co_filename != self._path:
-            frame = frame.f_back
-        if frame is not None and self._calls == self._calls_seen:
-            raise self._failed(frame.f_lineno, f"{self._name} does not end")
-        self._calls_seen = self._calls
+    def _run(self, code: Callable[[], Any], describe: Callable[[], str]) -> Any:
+        """Run the student's code, and turn its exceptions into AnswerFailed."""
+        try:
+            return code()
+        except (Exception, SystemExit, _CallTimeout) as error:  # `exit(0)` must not pass for a successful check
+            lines = [line for frame, line in walk_tb(error.__traceback__) if frame.f_code.co_filename == self._path]
+            what = "does not return" if isinstance(error, _CallTimeout) else f"raises {type(error).__name__}: {error}"
+            raise AnswerFailed(f"line {lines[-1] if lines else 1}: {describe()} {what}") from None
 
-    def _last_line(self, arguments: tuple[Any, ...]) -> int:
-        """Return the line with which the function ends for these arguments."""
+    @contextmanager
+    def watchdog(self) -> Iterator[None]:
+        """Abort a call that hangs with AnswerFailed, and the whole block with EndlessRun if it does not finish."""
+        deadline = time.process_time() + RUN_CPU_SECONDS_MAX
+
+        def tick(number: int, frame: FrameType | None) -> None:
+            while frame is not None and frame.f_code.co_filename != self._path:
+                frame = frame.f_back
+            if frame is not None:
+                self._call_ticks += 1
+                if self._call_ticks >= CALL_TICKS_MAX:
+                    raise _CallTimeout
+            elif time.process_time() > deadline:
+                raise EndlessRun
+
+        handler = signal.signal(signal.SIGALRM, tick)
+        timer = signal.setitimer(signal.ITIMER_REAL, TICK_SECONDS, TICK_SECONDS)
+        try:
+            yield
+        finally:
+            signal.setitimer(signal.ITIMER_REAL, *timer)
+            signal.signal(signal.SIGALRM, handler)
+
+    def _return_line(self, arguments: Sequence[Any]) -> int:
+        """Return the line at which the function returns for these arguments."""
         lines = [1]
 
         def trace(frame: FrameType, event: str, argument: Any) -> Any:
@@ -70,13 +158,27 @@ class Answer:
                 lines.append(frame.f_lineno)
             return trace
 
-        assert self._function is not None
+        previous = sys.gettrace()
         sys.settrace(trace)
         try:
-            self._function(*arguments)
+            self._invoke(arguments)
         finally:
-            sys.settrace(None)
+            sys.settrace(previous)
         return lines[-1]
 
-    def _failed(self, line: int, why: str) -> AnswerFailed:
-        return AnswerFailed(f"line {line}: {why}")
+    def _format_call(self, arguments: Sequence[Any]) -> str:
+        pairs = (f"{name}={_format(value)}" for name, value in zip(self._names, arguments, strict=True))
+        return f"{self.exercise.function}({', '.join(pairs)})"
+
+
+class _CallTimeout(BaseException):
+    """Raised inside a call that hangs. The student's `except Exception` does not catch it."""
+
+
+def _format(value: Any) -> str:
+    """Format a value, with replicas named as in the traces."""
+    if isinstance(value, Member):
+        return f"r{value.replica}"
+    if isinstance(value, frozenset | set):
+        return "{" + ", ".join(sorted(map(_format, value))) + "}"
+    return repr(value)

@@ -115,19 +115,6 @@ class Exercise:
             ]
         )
 
-    def flaw_of(self, source: bytes) -> str:
-        """Return the line of the student's file that cannot be right, and why; empty if it may be right."""
-        try:
-            tree = ast.parse(source)
-        except SyntaxError as error:
-            return f"line {error.lineno or 1}: this is not Python: {error.msg}"
-        for node in tree.body:
-            if isinstance(node, ast.FunctionDef) and node.name == self.function:
-                if any(isinstance(each, ast.Return) for each in ast.walk(node)):
-                    return ""
-                return f"line {node.body[-1].lineno}: {self.function} returns nothing yet"
-        return f"line 1: the function {self.function} is missing"
-
     def rule_in(self, source: str) -> Rule:
         """Find MadKV's own rule in the source of its file: the shortest expression that contains all arguments.
 
@@ -150,23 +137,16 @@ class Exercise:
         begin, end = starts[node.lineno - 1] + node.col_offset, starts[node.end_lineno - 1] + node.end_col_offset
         return Rule(node.lineno, ast.unparse(node), begin, end)
 
-    def plant(self, answer: Path, copy: Path) -> Rule:
-        """Call the student's function instead of the rule in a copy of MadKV. Return the rule."""
+    def patch(self, copy: Path) -> Rule:
+        """Replace the rule with a call to the student's function, in a copy of MadKV. Return the rule."""
         path = copy / self.file
-        source = path.read_text(encoding="utf-8")
-        rule = self.rule_in(source)
+        source = path.read_bytes()
+        rule = self.rule_in(source.decode())
         call = f"{self.function}({', '.join(argument.code for argument in self.arguments)})"
-        text = source.encode()
-        loading = f"{self.function} = Answer({str(answer)!r}, {self.function!r}, {self.returns})"
-        path.write_bytes(
-            text[: rule.begin]
-            + call.encode()
-            + text[rule.end :]
-            + f"\n\nfrom tools.exercises.answer import Answer\n\n{loading}\n".encode()
-        )
+        path.write_bytes(source[: rule.begin] + call.encode() + source[rule.end :])
         return rule
 
 
 def exercises() -> list[Exercise]:
-    """Return all exercises in their order."""
+    """Return all exercises, ordered by number."""
     return [Exercise.load(path) for path in sorted(HERE.glob("*.toml"))]

@@ -83,7 +83,9 @@ def follower_needs_a_snapshot(scene: Scene) -> None:
     sessions: list[int] = []
     scene.leave_behind(follower, leader, lambda: sessions.append(scene.propose(OpenSession(CLIENT_ID), leader)))
     scene.network.holds = lambda message: False
-    assert scene.run_for(2.0, lambda: scene.world.counts["snapshots installed"] > 0), "clients make no progress"
+    if not scene.run_for(2.0, lambda: scene.world.counts["snapshots installed"] > 0):
+        assert core_of(follower).commit_index == core_of(leader).commit_index, "the follower does not catch up"
+        raise AssertionError  # The leader had not compacted its log, so the scene cannot go on.
     scene.run_for(SOON_SECONDS, scene.write(b"new", leader, sessions[0], 1))
     scene.run_for(SOON_SECONDS)
 

@@ -66,7 +66,7 @@ def follower_hears_nothing(scene: Scene) -> None:
     scene.world.note("one-way cut", lambda: f"{leader} to {follower}")
     scene.network.cut.add((leader.number, follower.number))
     scene.run_for(5.0)
-    assert core_of(leader).term == term, "clients make no progress while one replica begins elections again and again"
+    assert core_of(leader).term == term, "a healthy leader was deposed, and clients make no progress during elections"
 
 
 def change_voters(scene: Scene, leader: Machine, *voters: Machine) -> bool:

@@ -124,9 +124,10 @@ class Scene:
             leading = [machine for machine in among or self.machines if machine.is_up and self.leads(machine)]
             return max(leading, key=lambda machine: core_of(machine).term, default=None)
 
-        assert self.run_for(ELECTION_SECONDS_MAX, lambda: leader() is not None), (
-            "without a leader clients make no progress"
-        )
+        if not self.run_for(ELECTION_SECONDS_MAX, lambda: leader() is not None):
+            stuck = [each for each in among or self.machines if each.is_up and core_of(each).role is Role.LEADER]
+            why = f"{stuck[0]} leads, but commits no entry of its term" if stuck else "no leader is established"
+            raise AssertionError(f"{why}, so clients make no progress")
         found = leader()
         assert found is not None
         return found

@@ -80,7 +80,11 @@ PROMISES = (
         "A replica acknowledges and counts only entries that are on its disk (persistent state in Figure 2)",
         "A replica takes the newest entries of its log for stored, and has not given them to its disk yet.",
     ),
-    Promise(r"cuts its log|log is cut", "Entries stay in the log until their effects are in the tables on disk (7)"),
+    Promise(
+        r"cuts its log|log is cut",
+        "Entries stay in the log until their effects are in the tables on disk (7)",
+        "A replica discards log entries whose effects are not on its disk yet.",
+    ),
     Promise(r"ran an older version", "The format level is raised only when every replica can read the new one"),
     Promise(r"an older version", "An older version never gets to see data of a newer format level"),
     Promise(r"not its outcome", "A client is told the outcome of its own call (8)"),
