@@ -1,12 +1,12 @@
 python := quote(justfile_directory() / "justmod/python")
 just := quote(just_executable())
 
-# list this module
+# list this module's recipes
 [private]
 default:
     @exec {{ just }} --justfile {{ quote(justfile()) }} --list bench
 
-# measure the CPU time of a call, in the line client and in the server
+# measure the CPU time per request, in the line client and in the server
 [no-exit-message]
 [positional-arguments]
 cpu *options:
@@ -18,49 +18,49 @@ cpu *options:
 compare *options:
     @exec {{ python }} --with=peers -m tools.bench.compare "$@"
 
-# compare the speed with a million records and with ten thousand
+# compare performance with a million records and with ten thousand
 [no-exit-message]
 [positional-arguments]
 growth *options:
     @exec {{ python }} --with=bench -m tools.bench.growth "$@"
 
-# measure many calls in flight on one connection, in a closed loop or at a fixed rate
+# measure pipelined requests on one connection, in a closed loop or at a fixed rate
 [no-exit-message]
 [positional-arguments]
 load *options:
     @exec {{ python }} --with=peers -m tools.bench.load "$@"
 
-# measure what 1,000 watches cost a writer whose keys they do not watch
+# measure the overhead of 1,000 watches on writes to unwatched keys
 [no-exit-message]
 [positional-arguments]
 watchers *options:
     @exec {{ python }} -m tools.bench.watchers "$@"
 
-# measure wake-ups and CPU of an idle store
+# measure the wake-ups and CPU use of an idle store
 [no-exit-message]
 [positional-arguments]
 idle *options:
     @exec {{ python }} -m tools.bench.idle "$@"
 
-# measure how fast 50 clients count in one key by transactions
+# measure transactions under contention: 50 clients increment one key
 [no-exit-message]
 [positional-arguments]
 counting *options:
     @exec {{ python }} -m tools.bench.counting "$@"
 
-# measure transactions and scans over several partitions, alone and among busy writers
+# measure cross-partition transactions and scans, alone and with concurrent writers
 [no-exit-message]
 [positional-arguments]
 across *options:
     @exec {{ python }} -m tools.bench.across "$@"
 
-# measure 16 threads that share a blocking client, next to 16 clients
+# measure 16 threads that share one blocking client, compared with 16 clients
 [no-exit-message]
 [positional-arguments]
 threads *options:
     @exec {{ python }} -m tools.bench.threads "$@"
 
-# show where the time of a Put, Swap or Get goes: CPU by part of the code, and waits
+# profile a Put, Swap or Get: CPU time by component, and waiting time
 [no-exit-message]
 [positional-arguments]
 profile *options:

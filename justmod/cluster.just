@@ -1,9 +1,9 @@
 python := quote(justfile_directory() / "justmod/python")
 just := quote(just_executable())
 
-# The option root= (default ./backer.cluster) says which cluster is meant.
+# The option root= (default ./backer.cluster) selects the cluster.
 
-# list this module
+# list this module's recipes
 [private]
 default:
     @exec {{ just }} --justfile {{ quote(justfile()) }} --list cluster
@@ -14,7 +14,7 @@ default:
 up *options:
     @exec {{ python }} -m tools.recipes.operate up "$@"
 
-# how every node is; 1 when something is wrong; managers=HOST:PORT,... (all of them) for a cluster that was started by hand
+# show the status of every node, and exit with 1 if one is unhealthy; managers=HOST:PORT,... (all of them) for a cluster that was started by hand
 [no-exit-message]
 [positional-arguments]
 status *options:
@@ -26,31 +26,31 @@ status *options:
 kill-node node *options:
     @exec {{ python }} -m tools.recipes.operate kill-node "$@"
 
-# start a node again, on its directory as it is, and wait until it has caught up
+# restart a node on its existing directory, and wait until it has caught up
 [no-exit-message]
 [positional-arguments]
 start-node node *options:
     @exec {{ python }} -m tools.recipes.operate start-node "$@"
 
-# take a node's disk for lost, if its group can do without: have it replaced by an empty one, wait until that has caught up
+# replace a node's disk with an empty one, if its group keeps a quorum, and wait until it has caught up
 [no-exit-message]
 [positional-arguments]
 replace-disk node *options:
     @exec {{ python }} -m tools.recipes.operate replace-disk "$@"
 
-# restart every node, one after the other, so that clients notice nothing: leaders hand over first
+# restart the nodes one at a time without disrupting clients: leaders transfer leadership first
 [no-exit-message]
 [positional-arguments]
 rolling-restart *options:
     @exec {{ python }} -m tools.recipes.operate rolling-restart "$@"
 
-# end the cluster and remove the files that it made; keep=yes keeps them
+# stop the cluster and remove its files; keep=yes keeps them
 [no-exit-message]
 [positional-arguments]
 down *options:
     @exec {{ python }} -m tools.recipes.operate down "$@"
 
-# kill the leader of a partition again and again, and measure for how long no write is acknowledged; count=100
+# kill a partition's leader repeatedly, and measure how long writes are unavailable; count=100
 [no-exit-message]
 [positional-arguments]
 leaderkills *options:

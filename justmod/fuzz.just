@@ -1,12 +1,12 @@
 python := quote(justfile_directory() / "justmod/python")
 just := quote(just_executable())
 
-# list this module
+# list this module's recipes
 [private]
 default:
     @exec {{ just }} --justfile {{ quote(justfile()) }} --list fuzz
 
-# fuzz one door, guided by coverage; options: target= (see fuzz::targets) seconds=60 --keep
+# run coverage-guided fuzzing on one target; options: target= (see fuzz::targets) seconds=60 --keep
 [no-exit-message]
 [positional-arguments]
 run +options:
@@ -23,13 +23,13 @@ all *options:
 targets:
     @exec {{ python }} -m tools.fuzzing.run --list
 
-# leave out of the corpus what reaches nothing that others do not reach; options: target=
+# minimise the corpus: drop inputs that add no coverage; options: target=
 [no-exit-message]
 [positional-arguments]
 minimise *options:
     @exec {{ python }} --with=fuzz -m tools.fuzzing.run --minimise "$@"
 
-# send garbage to every port of a cluster while clients call it; options: seconds=60 seed=
+# send garbage to every port of a cluster under client load; options: seconds=60 seed=
 [no-exit-message]
 [positional-arguments]
 processes *options:

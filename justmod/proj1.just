@@ -2,71 +2,64 @@ python := quote(justfile_directory() / "justmod/python")
 just := quote(just_executable())
 logs := "/tmp/madkv-p1"
 
-# Trailing options are handed on word by word as "$@". Older versions of `just` want a default for them, which then
-# comes as one empty word: `set --` drops it. The tools see for themselves when the word in the address's place is an
-# option; so the options come right behind it.
+# Trailing options are passed through as "$@". Older versions of `just` require a default for them, which arrives as one
+# empty argument; `set --` drops it. The tools detect an option in the position of the address, so the options must
+# directly follow the address.
 
-# list this module
+# list this module's recipes
 [private]
 default:
     @exec {{ just }} --justfile {{ quote(justfile()) }} --list p1
 
-# install all that these recipes need
-[private]
+# install the dependencies of these recipes
 [no-exit-message]
 deps:
     @exec {{ python }} --with=report -c 'import sys; print("ready:", sys.prefix)'
 
-# make sure that MadKV itself is installed (nothing is compiled)
-[private]
+# install MadKV if necessary (there is nothing to compile)
 [no-exit-message]
 build:
     @exec {{ python }} -c 'import madkv, sys; print("ready: MadKV", madkv.__version__, "in", sys.prefix)'
 
-# remove caches and build products; data, logs and reports stay
+# remove caches and build artifacts; keep data, logs and reports
 [no-exit-message]
 clean:
     @exec {{ python }} -B -m tools.recipes.clean
 
-# end all MadKV processes of this checkout
+# stop all MadKV processes of this checkout
 [no-exit-message]
 kill:
     @exec {{ python }} -m tools.recipes.kill
 
-# start the server in this terminal
+# run the server in the foreground
 [no-exit-message]
 [positional-arguments]
 server listen="0.0.0.0:3777" *options="":
     @shift; [ "$*" ] || set --; exec {{ python }} -m tools.recipes.node run s0 madkv-server --listen {{ quote(listen) }} "$@" >&2
 
-# a client: type PUT, SWAP, GET, DELETE, SCAN or STOP, and read the answers
+# run the line client: PUT, SWAP, GET, DELETE, SCAN or STOP on stdin, responses on stdout
 [no-exit-message]
 [positional-arguments]
 client server="127.0.0.1:3777" *options="":
     @shift; [ "$*" ] || set --; exec {{ python }} -m madkv.client --server {{ quote(server) }} "$@"
 
-# testcase 1, without a log
-[private]
+# run testcase 1 against the running server, without a log
 [no-exit-message]
 test1 server="127.0.0.1:3777": (_test "1" server)
 
-# testcase 2, without a log
-[private]
+# run testcase 2 against the running server, without a log
 [no-exit-message]
 test2 server="127.0.0.1:3777": (_test "2" server)
 
-# testcase 3, without a log
-[private]
+# run testcase 3 against the running server, without a log
 [no-exit-message]
 test3 server="127.0.0.1:3777": (_test "3" server)
 
-# testcase 4, without a log
-[private]
+# run testcase 4 against the running server, without a log
 [no-exit-message]
 test4 server="127.0.0.1:3777": (_test "4" server)
 
-# testcase 5, without a log
-[private]
+# run testcase 5 against the running server, without a log
 [no-exit-message]
 test5 server="127.0.0.1:3777": (_test "5" server)
 
@@ -74,8 +67,7 @@ test5 server="127.0.0.1:3777": (_test "5" server)
 _test num server:
     @exec {{ python }} -m tools.course.testcase {{ num }} --module p1 --just {{ just }} --address {{ quote(server) }}
 
-# run the whole long-running service: in project 1, the server
-[private]
+# run the service in the foreground: in project 1, the server
 [no-exit-message]
 [positional-arguments]
 service listen="0.0.0.0:3777" *options="":
@@ -88,14 +80,14 @@ testcase num server="127.0.0.1:3777" *options="":
     @shift 2; [ "$*" ] || set --; exec {{ python }} -m tools.course.testcase {{ quote(num) }} --module p1 --just {{ just }} \
         --log {{ quote(logs / "tests/test" + num + ".log") }} --address {{ quote(server) }} "$@"
 
-# call the running server with NCLIS clients and check every answer; conflict=yes: all use the same keys
+# fuzz the running server with NCLIS clients and check every response; conflict=yes: they share their keys
 [no-exit-message]
 [positional-arguments]
 fuzz nclis conflict="no" server="127.0.0.1:3777" *options="":
     @shift 3; [ "$*" ] || set --; exec {{ python }} -m tools.course.fuzz {{ quote(nclis) }} {{ quote(conflict) }} --module p1 --just {{ just }} \
         --log {{ quote(logs / "fuzz/fuzz-" + nclis + "-" + conflict + ".log") }} --address {{ quote(server) }} "$@"
 
-# measure YCSB workload a to f with NCLIS clients against the running server
+# run YCSB workload a to f with NCLIS clients against the running server
 [no-exit-message]
 [positional-arguments]
 bench nclis wload server="127.0.0.1:3777" *options="":
@@ -103,13 +95,13 @@ bench nclis wload server="127.0.0.1:3777" *options="":
         --log {{ quote(logs / "bench/bench-" + nclis + "-" + replace(lowercase(wload), "/", "-") + ".log") }} \
         --address {{ quote(server) }} "$@"
 
-# make all results that the report needs, on a server of its own; quick=yes makes short ones
+# produce all results for the report, on a temporary server; quick=yes shortens the runs
 [no-exit-message]
 [positional-arguments]
 all *options:
     @exec {{ python }} --with=bench -m tools.bench.everything p1 --just {{ just }} "$@"
 
-# write the report with its plots to report/proj1.md; it lists missing results
+# write the report with its plots to report/proj1.md, and list any missing results
 [no-exit-message]
 [positional-arguments]
 report *options:

@@ -2,68 +2,63 @@ python := quote(justfile_directory() / "justmod/python")
 just := quote(just_executable())
 logs := "/tmp/madkv-p2"
 
-# Trailing options are handed on word by word as "$@". Older versions of `just` want a default for them, which then
-# comes as one empty word: `set --` drops it. The tools see for themselves when the word in the address's place is an
-# option; so the options come right behind it.
+# Trailing options are passed through as "$@". Older versions of `just` require a default for them, which arrives as one
+# empty argument; `set --` drops it. The tools detect an option in the position of the address, so the options must
+# directly follow the address.
 
-# list this module
+# list this module's recipes
 [private]
 default:
     @exec {{ just }} --justfile {{ quote(justfile()) }} --list p2
 
-# install all that these recipes need
-[private]
+# install the dependencies of these recipes
 [no-exit-message]
 deps:
     @exec {{ python }} --with=report -c 'import sys; print("ready:", sys.prefix)'
 
-# make sure that MadKV itself is installed (nothing is compiled)
-[private]
+# install MadKV if necessary (there is nothing to compile)
 [no-exit-message]
 build:
     @exec {{ python }} -c 'import madkv, sys; print("ready: MadKV", madkv.__version__, "in", sys.prefix)'
 
-# remove caches and build products; data, logs and reports stay
+# remove caches and build artifacts; keep data, logs and reports
 [no-exit-message]
 clean:
     @exec {{ python }} -B -m tools.recipes.clean
 
-# end all MadKV processes of this checkout
+# stop all MadKV processes of this checkout
 [no-exit-message]
 kill:
     @exec {{ python }} -m tools.recipes.kill
 
 # run the manager in the foreground; clients and servers reach it at 0.0.0.0:<man_port>
-[private]
 [no-exit-message]
 [positional-arguments]
 manager man_port="3666" servers="127.0.0.1:3777,127.0.0.1:3778,127.0.0.1:3779" backer_path=("./backer.m." + man_port) *options="":
     @shift 3; [ "$*" ] || set --; exec {{ python }} -m tools.recipes.node run m madkv-manager \
         --man-port {{ quote(man_port) }} --servers {{ quote(servers) }} --backer {{ quote(backer_path) }} "$@" >&2
 
-# run one server in the foreground; its id is the number of its partition
-[private]
+# run one server in the foreground; its id is its partition number
 [no-exit-message]
 [positional-arguments]
 server id="0" manager="127.0.0.1:3666" api_port="3777" backer_path=("./backer.s" + id) *options="":
     @shift 4; [ "$*" ] || set --; exec {{ python }} -m tools.recipes.node run s{{ quote(id) }} madkv-server --partition {{ quote(id) }} \
         --managers {{ quote(manager) }} --api-port {{ quote(api_port) }} --backer {{ quote(backer_path) }} "$@" >&2
 
-# a client: type PUT, SWAP, GET, DELETE, SCAN or STOP, and read the answers
+# run the line client: PUT, SWAP, GET, DELETE, SCAN or STOP on stdin, responses on stdout
 [no-exit-message]
 [positional-arguments]
 client manager="127.0.0.1:3666" *options="":
     @shift; [ "$*" ] || set --; exec {{ python }} -m madkv.client --managers {{ quote(manager) }} "$@"
 
-# start one node in this terminal: the manager m, or a server s0, s1, s2
+# run one node in the foreground: the manager m, or a server s0, s1, s2
 [no-exit-message]
 [positional-arguments]
 service node="s0" manager="127.0.0.1:3666" servers="127.0.0.1:3777,127.0.0.1:3778,127.0.0.1:3779" backer_prefix="./backer" *options="":
     @shift 4; [ "$*" ] || set --; exec {{ python }} -m tools.recipes.node p2 {{ quote(node) }} {{ quote(manager) }} \
         {{ quote(servers) }} {{ quote(backer_prefix) }} "$@" >&2
 
-# testcase 1, with a cluster of its own, without a log
-[private]
+# run testcase 1 on a temporary cluster, without a log
 [no-exit-message]
 test1: (_test "1")
 
@@ -71,14 +66,14 @@ test1: (_test "1")
 _test num:
     @exec {{ python }} -m tools.course.testcase {{ num }} --module p2 --just {{ just }}
 
-# run testcase 1 on a cluster of its own, step by step
+# run testcase 1 on a temporary cluster, step by step
 [no-exit-message]
 [positional-arguments]
 testcase num="1" *options="":
     @shift; [ "$*" ] || set --; exec {{ python }} -m tools.course.testcase {{ quote(num) }} --module p2 --just {{ just }} \
         --log {{ quote(logs / "tests/test" + num + ".log") }} "$@"
 
-# call the running service with 5 clients and check every answer; the first two words only name the log
+# fuzz the running service with 5 clients and check every response; the first two arguments only name the log
 [no-exit-message]
 [positional-arguments]
 fuzz nservers="1" crashing="no" manager="127.0.0.1:3666" *options="":
@@ -87,14 +82,14 @@ fuzz nservers="1" crashing="no" manager="127.0.0.1:3666" *options="":
     exec {{ python }} -m tools.course.fuzz 5 yes --module p2 --just {{ just }} \
         --log {{ quote(logs / "fuzz/fuzz-" + nservers + "-" + crashing + ".log") }} --address {{ quote(manager) }} "$@"
 
-# like fuzz, on a cluster of its own, with servers killed and started again
+# like fuzz, on a temporary cluster, while servers are killed and restarted
 [no-exit-message]
 [positional-arguments]
 crashfuzz nservers="3" crash="1" *options="":
     @shift 2; [ "$*" ] || set --; exec {{ python }} -m tools.faults.crashfuzz p2 {{ quote(nservers) }} {{ quote(crash) }} \
         --just {{ just }} --log {{ quote(logs / "fuzz/fuzz-" + nservers + "-yes.log") }} "$@"
 
-# measure YCSB workload a to f with NCLIS clients against the running service; the word after it only names the log
+# run YCSB workload a to f with NCLIS clients against the running service; the third argument only names the log
 [no-exit-message]
 [positional-arguments]
 bench nclis wload nservers="1" manager="127.0.0.1:3666" *options="":
@@ -102,13 +97,13 @@ bench nclis wload nservers="1" manager="127.0.0.1:3666" *options="":
         --log {{ quote(logs / "bench/bench-" + nclis + "-" + replace(lowercase(wload), "/", "-") + "-" + nservers + ".log") }} \
         --address {{ quote(manager) }} "$@"
 
-# make all results that the report needs, on clusters of their own; quick=yes makes short ones
+# produce all results for the report, on temporary clusters; quick=yes shortens the runs
 [no-exit-message]
 [positional-arguments]
 all *options:
     @exec {{ python }} --with=bench -m tools.bench.everything p2 --just {{ just }} "$@"
 
-# write the report with its plots to report/proj2.md; it lists missing results
+# write the report with its plots to report/proj2.md, and list any missing results
 [no-exit-message]
 [positional-arguments]
 report *options:

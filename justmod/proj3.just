@@ -2,39 +2,36 @@ python := quote(justfile_directory() / "justmod/python")
 just := quote(just_executable())
 logs := "/tmp/madkv-p3"
 
-# Trailing options are handed on word by word as "$@". Older versions of `just` want a default for them, which then
-# comes as one empty word: `set --` drops it. The tools see for themselves when the word in the address's place is an
-# option; so the options come right behind it.
+# Trailing options are passed through as "$@". Older versions of `just` require a default for them, which arrives as one
+# empty argument; `set --` drops it. The tools detect an option in the position of the address, so the options must
+# directly follow the address.
 
-# list this module
+# list this module's recipes
 [private]
 default:
     @exec {{ just }} --justfile {{ quote(justfile()) }} --list p3
 
-# install all that these recipes need
-[private]
+# install the dependencies of these recipes
 [no-exit-message]
 deps:
     @exec {{ python }} --with=report -c 'import sys; print("ready:", sys.prefix)'
 
-# make sure that MadKV itself is installed (nothing is compiled)
-[private]
+# install MadKV if necessary (there is nothing to compile)
 [no-exit-message]
 build:
     @exec {{ python }} -c 'import madkv, sys; print("ready: MadKV", madkv.__version__, "in", sys.prefix)'
 
-# remove caches and build products; data, logs and reports stay
+# remove caches and build artifacts; keep data, logs and reports
 [no-exit-message]
 clean:
     @exec {{ python }} -B -m tools.recipes.clean
 
-# end all MadKV processes of this checkout
+# stop all MadKV processes of this checkout
 [no-exit-message]
 kill:
     @exec {{ python }} -m tools.recipes.kill
 
 # run one manager in the foreground; clients and servers reach it at 0.0.0.0:<man_port>, the other managers at <p2p_port>
-[private]
 [no-exit-message]
 [positional-arguments]
 manager rep_id="0" man_port="3666" p2p_port="3606" peers="127.0.0.1:3607,127.0.0.1:3608" server_rf="3" servers="127.0.0.1:3777,127.0.0.1:3778,127.0.0.1:3779,127.0.0.1:3780,127.0.0.1:3781,127.0.0.1:3782" backer_path=("./backer.m." + rep_id) *options="":
@@ -43,7 +40,6 @@ manager rep_id="0" man_port="3666" p2p_port="3606" peers="127.0.0.1:3607,127.0.0
         --server-rf {{ quote(server_rf) }} --servers {{ quote(servers) }} --backer {{ quote(backer_path) }} "$@" >&2
 
 # run one server in the foreground: a replica of a partition
-[private]
 [no-exit-message]
 [positional-arguments]
 server part_id="0" rep_id="0" managers="127.0.0.1:3666,127.0.0.1:3667,127.0.0.1:3668" api_port="3777" p2p_port="3707" peers="127.0.0.1:3708,127.0.0.1:3709" backer_path=("./backer.s" + part_id + "." + rep_id) *options="":
@@ -51,36 +47,32 @@ server part_id="0" rep_id="0" managers="127.0.0.1:3666,127.0.0.1:3667,127.0.0.1:
         --replica {{ quote(rep_id) }} --managers {{ quote(managers) }} --api-port {{ quote(api_port) }} \
         --p2p-port {{ quote(p2p_port) }} --peers {{ quote(peers) }} --backer {{ quote(backer_path) }} "$@" >&2
 
-# a client: type PUT, SWAP, GET, DELETE, SCAN or STOP, and read the answers
+# run the line client: PUT, SWAP, GET, DELETE, SCAN or STOP on stdin, responses on stdout
 [no-exit-message]
 [positional-arguments]
 client managers="127.0.0.1:3666,127.0.0.1:3667,127.0.0.1:3668" *options="":
     @shift; [ "$*" ] || set --; exec {{ python }} -m madkv.client --managers {{ quote(managers) }} "$@"
 
-# start one node in this terminal: a manager m.0 to m.2, or a replica s0.0 to s1.2
+# run one node in the foreground: a manager m.0 to m.2, or a replica s0.0 to s1.2
 [no-exit-message]
 [positional-arguments]
 service node="s0.0" managers="127.0.0.1:3666,127.0.0.1:3667,127.0.0.1:3668" manager_p2ps="127.0.0.1:3606,127.0.0.1:3607,127.0.0.1:3608" server_rf="3" servers="127.0.0.1:3777,127.0.0.1:3778,127.0.0.1:3779,127.0.0.1:3780,127.0.0.1:3781,127.0.0.1:3782" server_p2ps="127.0.0.1:3707,127.0.0.1:3708,127.0.0.1:3709,127.0.0.1:3710,127.0.0.1:3711,127.0.0.1:3712" backer_prefix="./backer" *options="":
     @shift 7; [ "$*" ] || set --; exec {{ python }} -m tools.recipes.node p3 {{ quote(node) }} {{ quote(managers) }} \
         {{ quote(manager_p2ps) }} {{ quote(server_rf) }} {{ quote(servers) }} {{ quote(server_p2ps) }} {{ quote(backer_prefix) }} "$@" >&2
 
-# testcase 1, with a cluster of its own, without a log
-[private]
+# run testcase 1 on a temporary cluster, without a log
 [no-exit-message]
 test1: (_test "1")
 
-# testcase 2, with a cluster of its own, without a log
-[private]
+# run testcase 2 on a temporary cluster, without a log
 [no-exit-message]
 test2: (_test "2")
 
-# testcase 3, with a cluster of its own, without a log
-[private]
+# run testcase 3 on a temporary cluster, without a log
 [no-exit-message]
 test3: (_test "3")
 
-# testcase 4, with a cluster of its own, without a log
-[private]
+# run testcase 4 on a temporary cluster, without a log
 [no-exit-message]
 test4: (_test "4")
 
@@ -88,14 +80,14 @@ test4: (_test "4")
 _test num:
     @exec {{ python }} -m tools.course.testcase {{ num }} --module p3 --just {{ just }}
 
-# run testcase 1 to 4 on a cluster of its own, step by step
+# run testcase 1 to 4 on a temporary cluster, step by step
 [no-exit-message]
 [positional-arguments]
 testcase num="1" *options="":
     @shift; [ "$*" ] || set --; exec {{ python }} -m tools.course.testcase {{ quote(num) }} --module p3 --just {{ just }} \
         --log {{ quote(logs / "tests/test" + num + ".log") }} "$@"
 
-# call the running service with 5 clients and check every answer; the first two words only name the log
+# fuzz the running service with 5 clients and check every response; the first two arguments only name the log
 [no-exit-message]
 [positional-arguments]
 fuzz server_rf="5" crashing="no" managers="127.0.0.1:3666,127.0.0.1:3667,127.0.0.1:3668" *options="":
@@ -104,14 +96,14 @@ fuzz server_rf="5" crashing="no" managers="127.0.0.1:3666,127.0.0.1:3667,127.0.0
     exec {{ python }} -m tools.course.fuzz 5 yes --module p3 --just {{ just }} \
         --log {{ quote(logs / "fuzz/fuzz-" + server_rf + "-" + crashing + ".log") }} --address {{ quote(managers) }} "$@"
 
-# like fuzz, on a cluster of its own, with two of five replicas killed and started again
+# like fuzz, on a temporary cluster, while two of five replicas are killed and restarted
 [no-exit-message]
 [positional-arguments]
 crashfuzz server_rf="5" crash="" *options="":
     @shift 2; [ "$*" ] || set --; exec {{ python }} -m tools.faults.crashfuzz p3 {{ quote(server_rf) }} {{ quote(crash) }} \
         --just {{ just }} --log {{ quote(logs / "fuzz/fuzz-" + server_rf + "-yes.log") }} "$@"
 
-# measure YCSB workload a to f with NCLIS clients against the running service; the word after it only names the log
+# run YCSB workload a to f with NCLIS clients against the running service; the third argument only names the log
 [no-exit-message]
 [positional-arguments]
 bench nclis wload server_rf="3" managers="127.0.0.1:3666,127.0.0.1:3667,127.0.0.1:3668" *options="":
@@ -119,13 +111,13 @@ bench nclis wload server_rf="3" managers="127.0.0.1:3666,127.0.0.1:3667,127.0.0.
         --log {{ quote(logs / "bench/bench-" + nclis + "-" + replace(lowercase(wload), "/", "-") + "-" + server_rf + ".log") }} \
         --address {{ quote(managers) }} "$@"
 
-# make all results that the report needs, on clusters of their own; quick=yes makes short ones
+# produce all results for the report, on temporary clusters; quick=yes shortens the runs
 [no-exit-message]
 [positional-arguments]
 all *options:
     @exec {{ python }} --with=bench -m tools.bench.everything p3 --just {{ just }} "$@"
 
-# write the report with its plots to report/proj3.md; it lists missing results
+# write the report with its plots to report/proj3.md, and list any missing results
 [no-exit-message]
 [positional-arguments]
 report *options:

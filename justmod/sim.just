@@ -1,47 +1,54 @@
 python := quote(justfile_directory() / "justmod/python")
 just := quote(just_executable())
 
-# list this module
+# list this module's recipes
 [private]
 default:
     @exec {{ just }} --justfile {{ quote(justfile()) }} --list sim
 
-# simulate COUNT storms over replicated groups; first=SEED chooses the seeds
+# run COUNT simulations of Raft groups under random faults; first=SEED sets the first seed
+[group('tests')]
 [no-exit-message]
 [positional-arguments]
 run count *options:
     @exec {{ python }} -m tools.sim run "$@"
 
-# tell what happens with a seed; detail=messages: every message; page=yes: a page; mistake=NAME: with a known mistake
+# print the trace of a seed; detail=messages: every message; page=yes: as HTML; mistake=NAME: with a known bug
+[group('learning')]
 [no-exit-message]
 [positional-arguments]
 replay seed *options:
     @exec {{ python }} -m tools.mutations.replay "$@"
 
-# write all pages of docs/tour.md into a DIRECTORY (tour), with an index, to be read there or put on a web server
+# write the tour (docs/tour.md) as static HTML pages into DIRECTORY (default: tour)
+[group('learning')]
 [no-exit-message]
 [positional-arguments]
 tour *directory:
     @exec {{ python }} -m tools.mutations.tour "$@"
 
-# list the mistakes that `replay mistake=NAME` can plant, with the sections of the Raft paper
+# list the bugs that `replay mistake=NAME` can inject, with their sections in the Raft paper
+[group('learning')]
 [no-exit-message]
 mistakes:
     @exec {{ python }} -m tools.mutations.replay --list
 
-# plant known mistakes in a copy of the code, one at a time, and show which check catches each
+# mutation testing: inject known bugs into a copy of the code, one at a time, and show which check catches each
+[group('tests')]
 [no-exit-message]
 [positional-arguments]
 mutations *options:
     @exec {{ python }} --with=dev -m tools.mutations "$@"
 
-# open a page on which you drive simulated replicas and cause the faults; FILE is a saved session; port=N, open=no
+# open the laboratory, where you drive simulated replicas and inject faults; FILE is a saved session; port=N, open=no
+[group('learning')]
 [no-exit-message]
 [positional-arguments]
 lab *options:
-    @exec {{ python }} -m tools.lab "$@"
+    @MADKV_UNDER_JUST=1 exec {{ python }} -m tools.lab "$@"
 
-# list exercises in which you write one of Raft's rules; NUMBER: begin this one, or check your answer; page=yes: a page
+# list the exercises, in which you implement Raft's rules; NUMBER: start one, or check your answer; page=yes: as HTML
+[group('learning')]
 [no-exit-message]
 [positional-arguments]
 exercise *options:

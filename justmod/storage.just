@@ -1,18 +1,18 @@
 python := quote(justfile_directory() / "justmod/python")
 just := quote(just_executable())
 
-# list this module
+# list this module's recipes
 [private]
 default:
     @exec {{ just }} --justfile {{ quote(justfile()) }} --list storage
 
-# open IMAGES data files as power cuts could have left them; options: seed= first=
+# recover from IMAGES data files as a power loss could have left them; options: seed= first=
 [no-exit-message]
 [positional-arguments]
 crash images *options="":
     @shift; [ "$*" ] || set --; exec {{ python }} -m tools.storage.crash {{ quote(images) }} "$@"
 
-# kill a writing process ROUNDS times, and open its data each time; option: seed=
+# kill a writing process ROUNDS times, and verify its data each time; option: seed=
 [no-exit-message]
 [positional-arguments]
 kill rounds *options="":

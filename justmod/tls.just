@@ -1,12 +1,12 @@
 python := quote(justfile_directory() / "justmod/python")
 just := quote(just_executable())
 
-# list this module
+# list this module's recipes
 [private]
 default:
     @exec {{ just }} --justfile {{ quote(justfile()) }} --list tls
 
-# make a CA and the certificates of p1, p2 or p3's nodes, of clients and of an operator; options: addresses as the recipes take them, dir=./tls clients=client days=365 ca=
+# create a CA and certificates for the nodes of p1, p2 or p3, for clients and for an operator; options: addresses as the recipes take them, dir=./tls clients=client days=365 ca=
 [no-exit-message]
 [positional-arguments]
 make project="p3" *options="":

@@ -1,18 +1,16 @@
 python := quote(justfile_directory() / "justmod/python")
 just := quote(just_executable())
 
-# list this module
+# list this module's recipes
 [private]
 default:
     @exec {{ just }} --justfile {{ quote(justfile()) }} --list utils
 
-# make sure that the tools (runner, checker, report) are installed
-[private]
+# install the tools (runner, checker, report generator) if necessary
 build:
     @exec {{ python }} --with=report -c 'import tools.bench, tools.course, sys; print("ready:", sys.prefix)'
 
-# remove caches and other by-products of building and testing; logs, reports, ycsb/ and the environment stay
-[private]
+# remove caches and build and test artifacts; keep logs, reports, ycsb/ and .venv
 clean:
     @exec {{ python }} -B -m tools.recipes.clean
 

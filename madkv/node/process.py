@@ -2,13 +2,14 @@
 
 A process exits in one of these ways:
 
-* On SIGTERM or Ctrl-C, it shuts down within STOP_SECONDS_MAX and exits with status 0.
+* On SIGTERM or Ctrl-C, it shuts down within STOP_SECONDS_MAX and exits with status 0 (but see `sigint_status`).
 * If its machine is removed from the cluster, it prints one line, shuts down in the same way, and `status` is 3.
 * If its options or directory are invalid, it prints one line on stderr and exits with status 1, having changed nothing.
 * On a fatal error, such as a failed commit, it prints one line and exits immediately with status 1. It sends nothing
   more to clients or peers, since its state may be corrupt.
 """
 
+import atexit
 import logging
 import os
 import resource
@@ -37,6 +38,8 @@ STOP_SECONDS_MAX = 4.0
 """The shutdown timeout. The process then exits regardless, which is safe: every acknowledged write is durable."""
 EXIT_FAILED = 1
 EXIT_REMOVED = 3
+UNDER_JUST = "MADKV_UNDER_JUST"
+"""Set by the recipes that run a server in the foreground: see `sigint_status`."""
 OPEN_MAX = 10_240
 """The open-file limit that macOS grants every process."""
 
@@ -246,7 +249,10 @@ class Process(MultiService):
             if number == signal.SIGHUP:
                 self.reactor.callFromThread(self.reload_certificates)
                 continue
-            _arm_exit_timer(0)
+            status = sigint_status() if number == signal.SIGINT else 0
+            if status:
+                atexit.register(os._exit, status)  # twistd offers no other way to set the exit status
+            _arm_exit_timer(status)
             self.reactor.callFromThread(self._shut_down)
 
     def _shut_down(self) -> None:
@@ -254,6 +260,15 @@ class Process(MultiService):
             self._is_stopping = True
             self.log.info("shutting down after a signal")
             self.reactor.stop()
+
+
+def sigint_status() -> int:
+    """Return the exit status of a clean shutdown after SIGINT: 0, or 130 in a recipe.
+
+    `just` exits with 130 after Ctrl-C in either case, but prints an error if its child exits with 0. Its `[continue]`
+    attribute would prevent that, but versions before 1.54 reject it.
+    """
+    return 128 + signal.SIGINT if os.environ.get(UNDER_JUST) else 0
 
 
 def _arm_exit_timer(status: int) -> None:

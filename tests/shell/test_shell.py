@@ -1,5 +1,6 @@
 """`madkv shell` at a terminal and with pipes."""
 
+import contextlib
 import fcntl
 import os
 import pty
@@ -70,6 +71,13 @@ class Terminal:
             self.shown += os.read(self._master, 65536).decode()
         seen, self.shown = self.shown[: match.end()], self.shown[match.end() :]
         return seen
+
+    def read_rest(self) -> str:
+        """Return the remaining output of a program that has exited."""
+        with contextlib.suppress(OSError):  # Linux reports the end as EIO
+            while data := os.read(self._master, 65536):
+                self.shown += data.decode()
+        return self.shown
 
 
 @pytest.fixture(scope="module")

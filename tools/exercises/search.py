@@ -16,8 +16,8 @@ from tools.exercises.exercise import WIDTH, BadExercise, Exercise, Feedback
 from tools.mutations.lessons import TESTED
 from tools.mutations.replay import SCENES, SEEDS_TRIED, title_of
 from tools.scenes.scene import Scene
-from tools.sim.__main__ import be_silent
 from tools.sim.group_simulation import Storm
+from tools.sim.seeds import be_silent
 from tools.trace.recorder import Simulation
 from tools.trace.telling import record, tell
 

@@ -11,6 +11,7 @@ from twisted.internet import reactor as installed
 from twisted.internet.error import CannotListenError
 
 from madkv.local.options import whole
+from madkv.node.process import sigint_status
 from tools.common.entry_point import complain, run_tool
 from tools.common.options import Parser
 from tools.lab.server import LabSite
@@ -51,7 +52,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     if options.open == "yes" and has_display():
         reactor.callInThread(webbrowser.open, url)
     reactor.run()
-    return 0
+    return sigint_status()
 
 
 if __name__ == "__main__":

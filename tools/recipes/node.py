@@ -100,7 +100,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 def become(options: Sequence[str]) -> int:
     """Replace this process with twistd."""
     whole = [*twistd(), *options]
-    os.execv(whole[0], whole)
+    os.execve(whole[0], whole, os.environ | {"MADKV_UNDER_JUST": "1"})  # see madkv.node.process.sigint_status
 
 
 if __name__ == "__main__":

@@ -1,0 +1,80 @@
+"""The recipes as a user sees them in a terminal: the listings, and Ctrl-C."""
+
+import json
+import re
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from madkv.ports import free_ports
+from tests.processes import ROOT, free_address
+from tests.shell.test_shell import SECONDS_MAX, Terminal
+
+JUST = [str(Path(sys.executable).with_name("just")), "--justfile", str(ROOT / "Justfile")]
+COMMON = "deps build clean kill server client service fuzz bench report"
+COURSE_RECIPES = {
+    "": "tree p1 p2 p3 utils",
+    "p1": f"{COMMON} test1 test2 test3 test4 test5 testcase",
+    "p2": f"{COMMON} manager",
+    "p3": f"{COMMON} manager",
+    "utils": "build clean ycsb",
+}
+NODE_IS_UP = r"reactor class: .*\n.+\n"
+"""The first log line after twistd's banner."""
+
+
+def just(*arguments):
+    return subprocess.run([*JUST, *arguments], capture_output=True, text=True, check=True).stdout
+
+
+def listed(text):
+    return set(re.findall(r"^    (\w+)", text, re.M))
+
+
+@pytest.mark.parametrize("module", COURSE_RECIPES)
+def test_a_listing_shows_the_recipes_of_the_course(module):
+    assert listed(just(*module.split())) >= set(COURSE_RECIPES[module].split())
+
+
+def test_only_the_listing_recipes_and_helpers_are_hidden():
+    top = json.loads(just("--dump", "--dump-format", "json"))
+    recipes = [recipe for module in (top, *top["modules"].values()) for recipe in module["recipes"].values()]
+    assert {recipe["name"] for recipe in recipes if recipe["private"]} == {"default", "_test"}
+
+
+@pytest.mark.parametrize(("module", "names"), [("", {"sim"}), ("sim", {"lab", "tour", "exercise"})])
+def test_the_teaching_recipes_are_listed_under_learning(module, names):
+    assert listed(just(*module.split()).partition("[learning]\n")[2].partition("\n\n")[0]) >= names
+
+
+@pytest.mark.parametrize(
+    ("command", "ready"),
+    [
+        ("start --dir {data} --address {address}", "serving on"),
+        ("sim::lab open=no", r"http://127\.0\.0\.1:\d+"),
+        ("p1::server {address}", NODE_IS_UP),
+        *(
+            pytest.param(command, NODE_IS_UP, marks=pytest.mark.full)
+            for command in (
+                "p1::service {address}",
+                "p2::manager {port} {address} {data} --bind 127.0.0.1",
+                "p2::service m 127.0.0.1:{port} {address} {data} --bind 127.0.0.1",
+                "p3::manager 0 {port} {p2p} none 1 {address} {data} --bind 127.0.0.1",
+                "p3::server 0 0 {address} {port} {p2p} none {data} --bind 127.0.0.1",
+            )
+        ),
+    ],
+)
+def test_ctrl_c_stops_a_foreground_recipe_without_an_error(tmp_path, command, ready):
+    port, p2p = free_ports(2)
+    arguments = command.format(data=tmp_path / "data", address=free_address(), port=port, p2p=p2p).split()
+    with Terminal([*JUST, *arguments], tmp_path) as terminal:
+        try:
+            terminal.wait_for(ready)
+        finally:
+            terminal.type("\x03")
+        assert terminal.process.wait(SECONDS_MAX) == 128 + signal.SIGINT
+        assert not re.search("error|Traceback", terminal.read_rest())
