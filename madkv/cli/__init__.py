@@ -13,7 +13,7 @@ from importlib import import_module
 from madkv import __version__
 from madkv.cli import client_commands, operator_commands, store_commands
 from madkv.cli.options import DEFAULT_SERVER, add_tls
-from madkv.client.certificates import usual_files
+from madkv.client.certificates import default_tls_files
 from madkv.errors import MadKVError
 from madkv.tls import OPTIONS, VARIABLES, tls_files
 
@@ -47,7 +47,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     if getattr(options, "secret", None) and not options.join:
         parser.error("--secret goes with --join: copy the whole line of `madkv invite`")
     if options.command not in (*WITHOUT_TLS, "start"):
-        files = usual_files(getattr(options, "server", None), options.managers)
+        files = default_tls_files(getattr(options, "server", None), options.managers)
         if files is not None:  # inherited by every client and child process of this command
             os.environ |= dict(zip(VARIABLES, (files.ca, files.certificate, files.key), strict=True))
     try:
