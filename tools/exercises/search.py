@@ -13,13 +13,13 @@ from typing import Any
 from tools.common.transcript import Progress
 from tools.exercises.answer import Answer, AnswerFailed, EndlessRun
 from tools.exercises.exercise import WIDTH, BadExercise, Exercise, Feedback
-from tools.mutations.lessons import TESTED
+from tools.mutations.lessons import SANDBOX_SCRIPTS
 from tools.mutations.replay import SCENES, SEEDS_TRIED, title_of
 from tools.scenes.scene import Scene
-from tools.sim.group_simulation import Storm
-from tools.sim.seeds import be_silent
+from tools.sim.group_simulation import GroupSimulation
+from tools.sim.seeds import silence_logs
+from tools.trace.output import record, tell
 from tools.trace.recorder import Simulation
-from tools.trace.telling import record, tell
 
 SEARCH_SECONDS = 15.0
 
@@ -35,10 +35,10 @@ def attempts(exercise: Exercise) -> Iterator[Attempt]:
     own = [(name, seed) for seed in range(1, SEEDS_TRIED + 1) for name in exercise.scenes]
     for name, seed in [*own, *((name, 1) for name in SCENES)]:
         play: Any = SCENES[name]
-        if play not in TESTED:  # those are not simulations
+        if play not in SANDBOX_SCRIPTS:  # those are not simulations
             yield title_of(name), seed, partial(Scene, play, seed)
     for seed in count(1):
-        yield f"Random faults, seed {seed}.", seed, partial(Storm, seed)
+        yield f"Random faults, seed {seed}.", seed, partial(GroupSimulation, seed)
 
 
 def search(answer: Answer, options: Any) -> int:
@@ -48,7 +48,7 @@ def search(answer: Answer, options: Any) -> int:
         answer.check_examples()
     wrong_results = dict(answer.wrong_results)
     answer.install()
-    be_silent()
+    silence_logs()
     progress = Progress()
     deadline = time.monotonic() + SEARCH_SECONDS
     for done, (what, seed, prepare) in enumerate(attempts(exercise)):
@@ -90,11 +90,11 @@ def _print_failing_run(answer: Answer, attempt: Attempt, options: Any) -> None:
     """Repeat a run that has failed, this time with a recorder, and print its trace."""
     exercise, (what, seed, prepare) = answer.exercise, attempt
     with answer.watchdog():
-        story, failure = record(prepare(), seed)
+        trace, failure = record(prepare(), seed)
     if failure is None:
         raise AnswerFailed(f"{exercise.function} must always return the same result for the same arguments")
     print(f"With your {exercise.function}, this run fails:\n{what}\n")
-    tell(story, f"Exercise {exercise.number}: {exercise.title}. {what}", str(exercise), options)
+    tell(trace, f"Exercise {exercise.number}: {exercise.title}. {what}", str(exercise), options)
 
 
 def _reject(wrong_results: dict[Feedback, str]) -> int:
