@@ -1,11 +1,10 @@
-"""Workers save a report to a database, one at a time. The arguments are the path of the database and a worker's name.
+"""Workers save a report to a database, one at a time. Arguments: the database path and a worker name.
 
-A lock alone does not ensure this. A process can stop at any point, because its machine sleeps or you press Ctrl-Z. If
-it stops for too long, its lock ends, and another worker gets the lock. When the first worker continues, it would
-overwrite the new report, because it checked the lock before it stopped. So the database compares the locks' tokens.
+A lock alone does not guarantee this. A process can pause at any point, because its machine is suspended or you press
+Ctrl-Z. If the pause is long enough, its lock expires and another worker acquires it. On resuming, the first worker
+would overwrite the new report, because it checked the lock before the pause. So the database compares fencing tokens.
 
-To see this, run a worker with the additional argument `pause`, and then another one without it. Then continue the first
-worker with `fg`.
+To see this, run a worker with the extra argument `pause`, then another one without it. Then resume the first with `fg`.
 """
 
 import os
@@ -13,7 +12,7 @@ import signal
 import sqlite3
 import sys
 
-from madkv.client.blocking import BlockingClient
+from madkv import BlockingClient
 
 path, name, *options = sys.argv[1:]
 database = sqlite3.connect(path)

@@ -1,19 +1,18 @@
-"""A queue of commands that survives its workers.
+"""A queue of commands that survives worker failures.
 
     python examples/job_queue.py add 'echo hello' [SECONDS]
     python examples/job_queue.py work
 
-Any number of workers can run, on any machines. They take the jobs in order, and none before its SECONDS have passed. If
-a worker dies or its command fails, the job is done again, so write commands that can be repeated. A job that has failed
-three times is set aside under `jobs/failed/`.
+Any number of workers can run, on any machines. They take jobs in order, each no earlier than SECONDS after it was
+added. If a worker dies or its command fails, the job is retried, so commands must be idempotent. After three failures,
+a job is moved to `jobs/failed/`.
 """
 
 import subprocess
 import sys
 import time
 
-from madkv.client.blocking import BlockingClient
-from madkv.errors import LockLost, LockTaken
+from madkv import BlockingClient, LockLost, LockTaken
 
 TRIES_MAX = 3
 
@@ -25,7 +24,7 @@ def add(store, command, seconds=0.0):
 
 
 def take(store):
-    """Return the first job that is due and that no other worker does, and the lock on it."""
+    """Return the first due job that no other worker has locked, and its lock."""
     for key, _ in store.pairs(b"jobs/waiting/", b"jobs/waiting/%015d/~" % (1000 * time.time())):
         try:
             return key, store.lock(key.replace(b"waiting", b"locks"), seconds=5, wait=0).acquire()
@@ -38,7 +37,7 @@ def work(store, key, lock):
     number = key.rpartition(b"/")[2]
 
     def begin(txn):
-        """Count this try before it begins, because the worker may die."""
+        """Count this attempt before it starts, because the worker may die."""
         job = txn.get(key)
         if job is None:
             return None  # another worker has just finished it

@@ -1,16 +1,16 @@
-"""Allow each user a number of requests in a time, on all machines together.
+"""A fixed-window rate limiter per user, shared by all machines.
 
-`python examples/rate_limiter.py ada` makes twenty requests of Ada, and ten of them are allowed.
+`python examples/rate_limiter.py ada` makes twenty requests as Ada, ten of which are allowed.
 """
 
 import sys
 import time
 
-from madkv.client.blocking import BlockingClient
+from madkv import BlockingClient
 
 
 def is_allowed(store, user, requests=10, seconds=3600):
-    """Count a request. The counter of each period expires by itself, some time after the period."""
+    """Count a request. Each window's counter has a TTL, and expires some time after the window."""
     period = int(time.time()) // seconds
     return store.add(b"requests/%b/%d" % (user.encode(), period), seconds=2 * seconds) <= requests
 

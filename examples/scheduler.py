@@ -1,26 +1,25 @@
-"""Run each job on one of several machines, at its time.
+"""A distributed scheduler: run each job on one of several machines when it is due.
 
-Start this program on all machines. One of them leads and runs the jobs. If it dies, another one goes on after a few
-seconds. The store knows when each job is due next. So the new leader catches up the runs that were missed, or skips
-them, as the job says. No run begins twice; one whose leader dies is not repeated.
+Start this program on every machine. The elected leader runs the jobs; if it dies, another takes over within seconds.
+The store records when each job is next due, so the new leader catches up on missed runs or skips them, as the job
+specifies. Runs are at-most-once: one whose leader dies is not repeated.
 """
 
 import subprocess
 import sys
 import time
 
-from madkv.client.blocking import BlockingClient
-from madkv.errors import LockLost
+from madkv import BlockingClient, LockLost
 
 JOBS = [
-    # name, seconds between two runs, whether missed runs are caught up, command
+    # name, interval in seconds, whether to catch up on missed runs, command
     ("count", 1, True, "echo count"),
     ("report", 1, False, "echo report"),
 ]
 
 
 def begin(store, lock, name, seconds, catches_up):
-    """Return the time of the run that is due, and plan the next one. Return None if the job is not due."""
+    """Return the time of the due run and schedule the next one. Return None if the job is not due."""
     key = b"schedule/" + name.encode()
     now = int(time.time())
 

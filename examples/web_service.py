@@ -8,13 +8,13 @@ import asyncio
 import contextlib
 import sys
 
-from madkv.client.aio import AsyncClient
+from madkv import AsyncClient
 
 port = int(sys.argv[1])
 
 
 async def lead(store):
-    """Wait until this process is the leader. Then do the work that only one process may do."""
+    """Wait to become the leader, then do the work that only one process may do."""
     while True:
         async with store.lock(b"web/leader", value=b"%d" % port) as lock:
             while lock.is_held:

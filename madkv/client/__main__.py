@@ -1,4 +1,4 @@
-"""`python -m madkv.client`: the line interface. It has few imports, so that it starts fast."""
+"""`python -m madkv.client`: the entry point of the line interface. Imports are kept light for a fast start."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ try:
     from madkv.client.io.system import check_files, reports_reader_loss
     from madkv.client.line import EXIT_FAILED, STDIN, LineInterface, StdoutGone
     from madkv.errors import Abandoned, MadKVError, OutOfFiles
-except KeyboardInterrupt:  # the imports take most of the start
+except KeyboardInterrupt:  # imports account for most of the start-up time
     sys.exit(EXIT_INTERRUPTED)
 
 USAGE = (
     "usage: python -m madkv.client --server HOST:PORT | --managers HOST:PORT,HOST:PORT,... "
     "[-e | --exit-on-error] [--tls-ca FILE --tls-cert FILE --tls-key FILE]"
 )
-HELLO = "a client of {}; type GET <key> and the like, one call a line; STOP or Ctrl-D ends it"
+HELLO = "a client of {}; type one call per line, such as GET <key>; STOP or Ctrl-D exits"
 EXIT_USAGE = 2
 EXIT_ON_ERROR = "-e", "--exit-on-error"
 
@@ -39,9 +39,9 @@ if TYPE_CHECKING:
 
 
 class _Client(BlockingClient):
-    """The client of a process with one thread, without timeouts, copies, and signal handlers that return.
+    """A client for a single-threaded process with no timeouts, forks, or signal handlers that return.
 
-    It waits without limit for open files, because the line interface promises to retry forever.
+    It waits indefinitely for free file descriptors, because the line interface promises to retry forever.
     """
 
     def _new_calls(self) -> FastPath:
@@ -52,7 +52,7 @@ class _Client(BlockingClient):
         return calls
 
     def _call(self, operation: Callable[..., Answer], *arguments: Any, user: object = None) -> Answer:
-        """Do what BlockingClient does, without what this process does not need."""
+        """Run an operation like `BlockingClient._call`, without the bookkeeping for threads and forks."""
         calls = self._idle[0]
         try:
             return operation(calls, *arguments)
@@ -90,16 +90,16 @@ def _is_open(fd: int) -> bool:
 
 
 def _keep_stderr_open() -> None:
-    """Open /dev/null if stderr is closed. Otherwise a socket could get its number, and the server our errors."""
+    """Open /dev/null as stderr if that is closed. Otherwise a socket could become fd 2 and receive our errors."""
     if not _is_open(2):
         null = os.open(os.devnull, os.O_WRONLY)
         if null != 2:
             os.dup2(null, 2)
-            os.close(null)  # if stdout is closed, too, `null` may have its number, and would pass for it
+            os.close(null)  # if stdout is closed too, `null` may be fd 1, and would be mistaken for it
 
 
 def _without_tls(words: list[str]) -> list[str]:
-    """Return the words without the TLS options. Set the environment variables with the same meaning instead."""
+    """Remove the TLS options from the arguments, and set the equivalent environment variables."""
     rest = []
     while words:
         if words[0] in ("--tls-ca", "--tls-cert", "--tls-key") and len(words) > 1:
@@ -115,7 +115,7 @@ def main(arguments: list[str]) -> int:
     """Parse the command line and serve stdin. Importing argparse would double the start time."""
     _keep_stderr_open()
     if not (_is_open(0) and _is_open(1)):
-        _notice("stdin and stdout must be open")  # otherwise a socket could get the number, and the server our answers
+        _notice("stdin and stdout must be open")  # otherwise a socket could take the fd and receive our output
         return EXIT_FAILED
     if "--help" in arguments or "-h" in arguments:  # recipes pass it in place of the address
         from madkv.client import line
@@ -143,7 +143,7 @@ def main(arguments: list[str]) -> int:
             return LineInterface(client, exit_on_error=exit_on_error).run()
     except (StdoutGone, Abandoned):
         return EXIT_FAILED
-    except (MadKVError, OSError) as error:  # about stdin or stdout, or final: the client retries the others itself
+    except (MadKVError, OSError) as error:  # stdio errors and fatal ones; the client retries the rest
         _notice(str(error))
         return EXIT_FAILED
     except KeyboardInterrupt:

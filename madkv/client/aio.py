@@ -1,10 +1,10 @@
-"""The client for asyncio: its methods are coroutines, and many calls can be in flight at the same time.
+"""The asyncio client. Its methods are coroutines, and many calls can be in flight at once.
 
     async with AsyncClient("127.0.0.1:3777") as store:
         existed = await store.put(b"key", b"value")
 
-It does not need Twisted. A client works in one event loop at a time, and is not thread-safe. Calls that are in flight
-at the same time can take effect in any order. If their order matters, await one before you make the next.
+It does not need Twisted. A client works in one event loop at a time, and is not thread-safe. Concurrent calls can take
+effect in any order; if the order matters, await each call before making the next.
 """
 
 import asyncio
@@ -30,23 +30,27 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-_of_parents: list[object] = []
-"""The calls of clients from before a fork. They must not be collected: that would wake up the parent's event loop."""
+_inherited: list[object] = []
+"""Client state inherited through a fork, kept alive because collecting it would wake the parent's event loop."""
 
 
 class AsyncClient(InFlightClient):
-    """A client of a single server, or of a cluster, given by its managers (a list, or text with commas).
+    """An asyncio client for a single server or a cluster.
 
-    It retries each call until it has the answer, and each call takes effect exactly once. Calls about keys of different
-    partitions do not wait for one another. Up to 1,024 writes are in flight in each partition; further ones wait.
-    `notice` gets one line when calls begin to wait for a server; by default, this line is logged with the logger
-    `madkv`. All connections use TLS if `tls` or the environment variables name its files.
+    Each call is retried until it completes, and takes effect exactly once. Calls to different partitions do not block
+    each other. Up to 1,024 writes per partition are in flight; further writes are queued.
 
-    If a task that awaits a call is cancelled, or a timeout around the call ends, only this call is given up. A write
-    that is given up may have taken effect, or may still do so a moment later.
+    * `server`: the `HOST:PORT` of a server, or comma-separated addresses of any machines of a store.
+    * `managers`: instead of `server`, the addresses of a cluster's managers, as a list or a comma-separated string.
+    * `notice`: called with one line when calls start waiting for a server. By default the line goes to the `madkv`
+      logger.
+    * `tls`: the TLS files for all connections. By default they come from the environment variables, if set.
 
-    In a forked process, in a later event loop, and as a copy (`copy`, `deepcopy`, `pickle`), the client becomes a new
-    one with the same settings.
+    Cancelling a task, or a timeout around a call, abandons only that call. An abandoned write may have taken effect, or
+    may still do so shortly afterwards.
+
+    After a fork, in a later event loop, or when copied (`copy`, `deepcopy`, `pickle`), the client becomes a new client
+    with the same settings.
     """
 
     _own = ("_calls", "_loop", "_dropping")
@@ -59,7 +63,7 @@ class AsyncClient(InFlightClient):
         notice: Callable[[str], object] | None = None,
         tls: TLSFiles | None = None,
     ) -> None:
-        """Raises InvalidArgument for an invalid address, and for unusable TLS files."""
+        """Raises InvalidArgument for an invalid address or unusable TLS files."""
         super().__init__(server, managers, notice or logging.getLogger("madkv").warning)
         self._driver = AsyncioDriver(tls or default_tls_files(self._server, self._managers))
         self._begin()
@@ -72,7 +76,7 @@ class AsyncClient(InFlightClient):
     def _current_calls(self) -> CallsInFlight:
         loop = asyncio.get_running_loop()
         if self._calls.is_forked():
-            _of_parents.append((self._calls, self._dropping))
+            _inherited.append((self._calls, self._dropping))
             self._begin()
         elif self._loop is loop or self._calls.closed:
             return self._calls
@@ -81,9 +85,9 @@ class AsyncClient(InFlightClient):
                 raise InUse("another event loop uses this client; make one for each event loop")
             self._begin()
         self._loop = loop
-        self._dropping = _drop_at_end(self._calls)
+        self._dropping = _drop_on_shutdown(self._calls)
         try:
-            self._dropping.asend(None).send(None)  # runs it up to its `yield`
+            self._dropping.asend(None).send(None)  # advance it to its `yield`
         except StopIteration:
             pass
         return self._calls
@@ -94,20 +98,20 @@ class AsyncClient(InFlightClient):
     async def __aexit__(self, *_: object) -> None:
         await self.close()
 
-    # --- Operations, with their documentation in BaseClient -----------------------------------------------------------
+    # --- Operations, documented in BaseClient -------------------------------------------------------------------------
 
     async def get(self, key: bytes) -> bytes | None:
         calls = self._current_calls()
-        asked = calls.try_get(key)
-        if asked is None:
+        queued = calls.try_get(key)
+        if queued is None:
             return await calls.get(key)
-        place, answered = asked
+        target, waiter = queued
         try:
-            value: bytes | None = await answered
+            value: bytes | None = await waiter
             return value
         except calls.retryable as why:
-            failure = why.with_traceback(None)  # which would refer to this frame, and so to itself
-        return await calls.retry_get(key, place, failure)
+            failure = why.with_traceback(None)  # the traceback would form a cycle through this frame
+        return await calls.retry_get(key, target, failure)
 
     async def put(self, key: bytes, value: bytes, seconds: float | None = None) -> bool:
         if seconds is not None:
@@ -122,7 +126,7 @@ class AsyncClient(InFlightClient):
         return bool(await self._current_calls().execute_write(DELETE, key))
 
     def _written(self, kind: int, key: bytes, value: bytes) -> Awaitable[Any]:
-        """Make a write of any kind. `madkv.wire.transactions` describes those that have no method here."""
+        """Issue a write of any kind. `madkv.wire.transactions` describes the kinds that have no method here."""
         return self._current_calls().execute_write(kind, key, value)
 
     async def scan(self, start: bytes, end: bytes) -> list[tuple[bytes, bytes]]:
@@ -167,17 +171,17 @@ class AsyncClient(InFlightClient):
 
     async def close(self) -> None:
         calls = self._current_calls()
-        await asyncio.sleep(0)  # tasks that were created before this make their calls now
+        await asyncio.sleep(0)  # let tasks that were created earlier issue their calls
         await calls.close()
-        dropping, self._dropping = self._dropping, None  # another task may close the client at the same time
+        dropping, self._dropping = self._dropping, None  # another task may be closing the client concurrently
         if dropping is not None:
             await dropping.aclose()
 
 
-async def _drop_at_end(calls: CallsInFlight) -> AsyncGenerator[None]:
-    """Close the connections of a client that was not closed, when it is collected or its event loop ends.
+async def _drop_on_shutdown(calls: CallsInFlight) -> AsyncGenerator[None]:
+    """Close the connections of an unclosed client when it is garbage-collected or its event loop shuts down.
 
-    In both cases, the event loop closes this asynchronous generator in its own thread.
+    In both cases, the event loop finalises this asynchronous generator in its own thread.
     """
     try:
         yield
@@ -186,7 +190,7 @@ async def _drop_at_end(calls: CallsInFlight) -> AsyncGenerator[None]:
 
 
 class AsyncioDriver(Driver):
-    """The running event loop."""
+    """The Driver for the running asyncio event loop."""
 
     unreachable: tuple[type[Exception], ...] = (OSError,)
     cancelled: type[BaseException] = asyncio.CancelledError
@@ -209,8 +213,8 @@ class AsyncioDriver(Driver):
     def is_quiet(self, connection: AsyncConnection) -> bool:
         return is_quiet(connection.fileno())
 
-    def waiter(self, given_up: Callable[[Any], None] | None = None) -> "asyncio.Future[Any]":
-        """Return a new Future. Ignore `given_up`, because a task that is cancelled gives up its write itself."""
+    def waiter(self, on_cancel: Callable[[Any], None] | None = None) -> "asyncio.Future[Any]":
+        """Return a new Future. `on_cancel` is unused, because a cancelled task abandons its own write."""
         return asyncio.get_running_loop().create_future()
 
     def call_later(self, seconds: float, do: Callable[[], object]) -> Callable[[], object]:
@@ -221,13 +225,13 @@ class AsyncioDriver(Driver):
     ) -> "asyncio.Task[T]":
         """Run a coroutine as a task, which starts in the loop's next iteration."""
 
-        def ended(task: "asyncio.Task[T]") -> None:
-            # This cannot be in the coroutine itself: a task that is cancelled before it starts never runs it.
+        def on_done(task: "asyncio.Task[T]") -> None:
+            # This cannot be inside the coroutine, which never runs if the task is cancelled before it starts.
             error = asyncio.CancelledError() if task.cancelled() else task.exception()
             done(None if error is not None else task.result(), error)
 
         task = asyncio.get_running_loop().create_task(work)
-        task.add_done_callback(ended)
+        task.add_done_callback(on_done)
         return task
 
     def soon(self, do: Callable[[], None]) -> None:

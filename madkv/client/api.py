@@ -1,10 +1,10 @@
-"""The client for Twisted: its methods return Deferreds, and many calls can be in flight at the same time.
+"""The Twisted client. Its methods return Deferreds, and many calls can be in flight at once.
 
     client = TwistedClient(reactor, "127.0.0.1:3777")
     existed = await client.put(b"key", b"value")
 
-You may await a Deferred or ignore it. Calls that are in flight at the same time can take effect in any order. If their
-order matters, await one before you make the next.
+A call runs whether or not you await its Deferred. Concurrent calls can take effect in any order; if the order matters,
+await each call before making the next.
 """
 
 import os
@@ -39,18 +39,19 @@ log = Logger()
 
 
 class TwistedClient(InFlightClient):
-    """A client of a single server, or of a cluster, given by its managers (a list, or text with commas).
+    """A Twisted client for a single server or a cluster.
 
-    Its methods return a Deferred at once. Where their documentation says that they raise an error, the Deferred fails
-    with it.
+    Methods return a Deferred immediately; where their documentation says that they raise an error, the Deferred fails
+    with it. Each call is retried until it completes, and takes effect exactly once. Calls to different partitions do
+    not block each other.
 
-    The client retries each call until it has the answer, and each call takes effect exactly once. Calls about keys of
-    different partitions do not wait for one another. `reactor` can be any reactor with TCP and time. `notice` gets one
-    line when calls begin to wait for a server; by default, this line is logged. All connections use TLS if `tls` or the
-    environment variables name its files.
+    * `reactor`: any reactor that provides TCP and timers.
+    * `server`: the `HOST:PORT` of a server, or comma-separated addresses of any machines of a store.
+    * `managers`: instead of `server`, the addresses of a cluster's managers, as a list or a comma-separated string.
+    * `notice`: called with one line when calls start waiting for a server. By default the line is logged.
+    * `tls`: the TLS files for all connections. By default they come from the environment variables, if set.
 
-    In a forked process, and as a copy (`copy`, `deepcopy`, `pickle`), the client becomes a new one with the same
-    settings.
+    After a fork, or when copied (`copy`, `deepcopy`, `pickle`), the client becomes a new client with the same settings.
     """
 
     _own = ("_calls",)
@@ -64,7 +65,7 @@ class TwistedClient(InFlightClient):
         notice: Callable[[str], object] | None = None,
         tls: TLSFiles | None = None,
     ) -> None:
-        """Raises InvalidArgument for an invalid address, and for unusable TLS files."""
+        """Raises InvalidArgument for an invalid address or unusable TLS files."""
         super().__init__(server, managers, notice or _log)
         self._driver = ReactorDriver(reactor, tls or default_tls_files(self._server, self._managers))
         self._begin()
@@ -86,10 +87,10 @@ class TwistedClient(InFlightClient):
         return adapted
 
     def _deferred(self, work: Coroutine[Any, Any, T]) -> Deferred[T]:
-        """Run a call. Until it ends, its Deferred refers to this client, so that the client is not collected."""
-        return Deferred.fromCoroutine(work).addBoth(self._ended)
+        """Run a call. Its Deferred references this client until it fires, which keeps the client alive."""
+        return Deferred.fromCoroutine(work).addBoth(self._keep_alive)
 
-    def _ended(self, result: Any) -> Any:
+    def _keep_alive(self, result: Any) -> Any:
         return result
 
     def __del__(self) -> None:
@@ -97,33 +98,33 @@ class TwistedClient(InFlightClient):
         if calls is not None and calls.is_connected and not calls.is_forked():
             self._driver.run_from_any_thread(calls.drop)
 
-    # --- Operations, with their documentation in BaseClient -----------------------------------------------------------
+    # --- Operations, documented in BaseClient -------------------------------------------------------------------------
 
     def get(self, key: bytes) -> Deferred[bytes | None]:
         try:
             calls = self._current_calls()
-            asked = calls.try_get(key)
+            queued = calls.try_get(key)
         except InvalidArgument as error:
             return fail(error)
-        if asked is None:
+        if queued is None:
             return self._deferred(calls.get(key))
-        # This is the usual case: only the answer is outstanding. A coroutine would take as long as all the rest.
-        place, answered = asked
-        value: Deferred[bytes | None] = answered.addErrback(self._get_again, calls, key, place)
+        # The common case: only the response is outstanding. A coroutine would double the cost of the call.
+        target, waiter = queued
+        value: Deferred[bytes | None] = waiter.addErrback(self._retry_get, calls, key, target)
         return value
 
-    def _get_again(self, failure: Failure, calls: CallsInFlight, key: bytes, asked: ReplicaRef) -> Any:
-        """Retry a `get` that has failed at this replica, if a retry can succeed."""
+    def _retry_get(self, failure: Failure, calls: CallsInFlight, key: bytes, target: ReplicaRef) -> Any:
+        """Retry a `get` that failed on `target`, if the error is retryable."""
         if not isinstance(failure.value, calls.retryable):
             return failure
-        return self._deferred(calls.retry_get(key, asked, failure.value))
+        return self._deferred(calls.retry_get(key, target, failure.value))
 
     def _written(self, kind: int, key: bytes, value: bytes = b"") -> Deferred[Any]:
         try:
             waiter: Deferred[Any] = self._current_calls().write(kind, key, value).waiter
         except InvalidArgument as error:
             return fail(error)
-        return waiter.addBoth(self._ended)
+        return waiter.addBoth(self._keep_alive)
 
     def put(self, key: bytes, value: bytes, seconds: float | None = None) -> Deferred[bool]:
         if seconds is not None:
@@ -147,10 +148,10 @@ class TwistedClient(InFlightClient):
 
 
 class DeferredTransaction(TransactionAdapter):
-    """A `madkv.client.coordination.transactions.Transaction` whose reads return Deferreds."""
+    """The `txn` of the Twisted client: a `Transaction` whose reads return Deferreds."""
 
     def get(self, key: bytes) -> Deferred[bytes | None]:
-        """Return the value of a key; None if it does not exist."""
+        """Return the value of a key, or None if it does not exist."""
         return Deferred.fromCoroutine(self._transaction.get(key))
 
     def scan(self, start: bytes, end: bytes) -> Deferred[list[tuple[bytes, bytes]]]:
@@ -163,7 +164,7 @@ def _log(line: str) -> None:
 
 
 class ReactorDriver(Driver):
-    """A reactor."""
+    """The Driver for a Twisted reactor."""
 
     unreachable: tuple[type[Exception], ...] = (
         error.ConnectError,
@@ -196,11 +197,11 @@ class ReactorDriver(Driver):
         descriptor = connection.fileno()
         return descriptor is None or is_quiet(descriptor)
 
-    def waiter(self, given_up: Callable[[Any], None] | None = None) -> Deferred[Any]:
-        return Deferred(given_up)
+    def waiter(self, on_cancel: Callable[[Any], None] | None = None) -> Deferred[Any]:
+        return Deferred(on_cancel)
 
     def succeed(self, waiter: Deferred[Any], result: object) -> None:
-        """Fire a Deferred, unless it has fired. The coroutine that awaits it continues before this returns."""
+        """Fire a Deferred unless it has already fired. The awaiting coroutine resumes synchronously."""
         if not waiter.called:
             waiter.callback(result)
 
@@ -215,7 +216,7 @@ class ReactorDriver(Driver):
     def start(
         self, work: Coroutine[Any, Any, T], done: Callable[[T | None, BaseException | None], None]
     ) -> Deferred[None]:
-        """Start a coroutine, and run it until it waits."""
+        """Start a coroutine, running it synchronously until it first suspends."""
 
         def failed(failure: Failure) -> None:
             done(None, failure.value)
@@ -226,14 +227,14 @@ class ReactorDriver(Driver):
         self._reactor.callLater(0, do)
 
     async def connect(self, address: Address, try_seconds: float) -> RPCClientProtocol:
-        """Wait until the reactor runs, and connect to one of the addresses of a host.
+        """Wait until the reactor is running, then connect to one of a host's addresses.
 
-        Processes that are forked before the reactor runs would share a socket that exists already.
+        A socket created any earlier would be shared by processes that fork before starting the reactor.
         """
         if not getattr(self._reactor, "running", True):
             mark = process_mark()
             runs: Deferred[None] = Deferred()
-            # callWhenRunning would not work if a program uses asyncio's reactor, but runs its event loop itself.
+            # callWhenRunning never fires if a program uses the asyncio reactor but runs the event loop itself.
             self._reactor.callLater(0, runs.callback, None)
             await runs
             if process_mark() != mark:
@@ -243,7 +244,7 @@ class ReactorDriver(Driver):
         if self._tls is not None:
             from madkv.rpc.tls import Credentials
 
-            try:  # read the files again for each connection, so that long-lived clients use new certificates
+            try:  # reread the files for each connection, so that long-lived clients pick up renewed certificates
                 endpoint = Credentials(self._tls).connecting(endpoint, self._reactor, address)
             except InvalidArgument as error:
                 raise TLSError(str(error)) from None

@@ -1,13 +1,13 @@
-"""The base of all clients: their settings, their copies, and the documentation of their methods.
+"""The base class of all clients: settings, copying, and the API reference.
 
-Most methods are defined in each client. Their docstrings are here, where `help(store.put)` finds them for every client.
-A method with `@for_all_clients` is written here once.
+Most methods are implemented by each client but documented here, where `help(store.put)` finds them for all clients.
+Methods marked `@for_all_clients` are implemented here, once.
 """
 
 from __future__ import annotations
 
 TYPE_CHECKING = False
-if TYPE_CHECKING:  # the line client loads this module when it starts, and `typing` would double the time for it
+if TYPE_CHECKING:  # importing `typing` would double the line client's start-up time
     from collections.abc import Callable, Coroutine, Iterable
     from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar, overload
 
@@ -26,12 +26,12 @@ if TYPE_CHECKING:  # the line client loads this module when it starts, and `typi
     T = TypeVar("T")
 
     class _WithDeferreds(Protocol):
-        """The Deferred client."""
+        """The Twisted client, for type checkers."""
 
         def _deferred(self, work: Coroutine[Any, Any, T]) -> Deferred[T]: ...
 
     class for_all_clients(Generic[P, T]):
-        """The type of a method that is written once."""
+        """The static type of a shared method."""
 
         def __init__(self, method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> None: ...
         @overload
@@ -45,7 +45,7 @@ if TYPE_CHECKING:  # the line client loads this module when it starts, and `typi
 else:
 
     class for_all_clients:
-        """Make a coroutine method that is written once return its result as each client's other methods do."""
+        """A descriptor that adapts a shared coroutine method to each client's calling convention."""
 
         def __init__(self, method):
             self._method = method
@@ -58,8 +58,8 @@ else:
 class BaseClient:
     """A client of one store.
 
-    Copies of it by `copy`, `deepcopy` and `pickle` are new clients with the same settings. A subclass names the
-    attributes that belong to one client only in `_own`, and sets them in `_begin`.
+    `copy`, `deepcopy` and `pickle` produce new clients with the same settings. A subclass lists its per-instance
+    attributes in `_own`, and initialises them in `_begin`.
     """
 
     _own: tuple[str, ...] = ()
@@ -75,16 +75,16 @@ class BaseClient:
         self._notice = notice
 
     def _begin(self) -> None:
-        """Begin as a new client. Do not close or change anything that another copy uses."""
+        """Initialise fresh per-instance state, without closing or modifying anything that another copy uses."""
         raise NotImplementedError
 
     @staticmethod
     def _adapted(method: Callable[..., Coroutine[Any, Any, Any]]) -> Callable[..., Any]:
-        """Return a method that calls this coroutine method, and returns its result as the client's methods do."""
+        """Wrap a coroutine method so that it returns its result like this client's other methods."""
         return method
 
     def _current_calls(self) -> CallsInFlight:
-        """Return the client's calls in this process, and in this event loop or thread."""
+        """Return the client's CallsInFlight for the current process, and event loop or thread."""
         raise NotImplementedError
 
     def _ops(self) -> StoreOps:
@@ -107,27 +107,35 @@ class BaseClient:
     # --- One key ------------------------------------------------------------------------------------------------------
 
     def get(self, key: bytes) -> Any:
-        """Return the value of a key; None if it does not exist. Raises the errors of `put`, except OutcomeUnknown."""
+        """Return the value of a key, or None if it does not exist.
+
+        The read is linearizable. Raises the same errors as `put`, except OutcomeUnknown.
+        """
 
     def put(self, key: bytes, value: bytes, seconds: float | None = None) -> Any:
-        """Set the value of a key. Return whether the key existed.
+        """Set the value of a key, and return whether the key already existed.
 
-        With `seconds`, the key expires: it is deleted after this time, and at most two seconds later. Another write to
-        the key, except `add`, makes it stay, or begins a new time.
+        `seconds` is a TTL, from 1 second to 31 days: the key is deleted once it has elapsed, at most two seconds late.
+        Any later write to the key, except `add`, clears or replaces the TTL.
 
-        Raises InvalidArgument if the key or value is too long, or is not `bytes`. Then nothing was sent. Raises
-        OutcomeUnknown if the answer was lost, and the client was disconnected for longer than its session lives. Raises
-        Rejected or VersionMismatch if an address belongs to a node that this client cannot use, OutOfFiles if this
-        process has no open files left for a connection, and Abandoned if the client is closed before the answer comes.
+        Raises:
 
-        A blocking client with a timeout raises TimedOut, or WriteTimedOut if it had sent the write.
+        * InvalidArgument: the key or value is too long or not `bytes`. Nothing was sent.
+        * OutcomeUnknown: the response was lost, and the client stayed disconnected until its session expired.
+        * Rejected, VersionMismatch: an address belongs to a node that this client cannot use.
+        * OutOfFiles: the process has no file descriptor left for a connection.
+        * Abandoned: the client was closed before the response arrived.
+        * TimedOut: a blocking client's `timeout` elapsed; WriteTimedOut if the write had already been sent.
         """
 
     def swap(self, key: bytes, value: bytes) -> Any:
-        """Set the value of a key. Return its old value; None if it did not exist. Raises the errors of `put`."""
+        """Set the value of a key, and return its previous value, or None if it did not exist.
+
+        Raises the same errors as `put`.
+        """
 
     def delete(self, key: bytes) -> Any:
-        """Delete a key. Return whether it existed. Raises the errors of `put`."""
+        """Delete a key, and return whether it existed. Raises the same errors as `put`."""
 
     @for_all_clients
     async def _put_for(self, key: bytes, value: bytes, seconds: float) -> bool:
@@ -137,12 +145,13 @@ class BaseClient:
 
     @for_all_clients
     async def add(self, key: bytes, number: int = 1, seconds: float | None = None) -> int:
-        """Add an integer to the one in a key, and return the sum. An absent key counts as 0.
+        """Atomically add `number` to the integer in a key, and return the new value. A missing key counts as 0.
 
-        If this creates the key, it expires after `seconds`, as with `put`. Later calls do not change that time.
+        If this call creates the key, `seconds` is its TTL, as in `put`. Later calls leave the TTL unchanged.
 
-        `get` and `put` show and set it as text, such as `b"-5"`. If the key has another value, or the sum does not fit
-        into 64 bits, this raises InvalidArgument, and nothing changes. Raises the errors of `put`, too.
+        The integer is stored as decimal text, such as `b"-5"`, so `get` and `put` work on it. Raises InvalidArgument
+        and changes nothing if the key holds any other value, or if the result would overflow a signed 64-bit integer.
+        Otherwise raises the same errors as `put`.
         """
         from madkv.client.coordination.transactions import add
 
@@ -150,9 +159,10 @@ class BaseClient:
 
     @for_all_clients
     async def compare_and_swap(self, key: bytes, expected: bytes | None, value: bytes | None) -> bool:
-        """Set the value of a key if it has the expected value. Return whether it had. Raises the errors of `put`.
+        """Atomically set a key to `value` if its current value is `expected`, and return whether it was.
 
-        None stands for an absent key: `expected=None` creates the key, and `value=None` deletes it.
+        None stands for a missing key: `expected=None` creates the key, and `value=None` deletes it. Raises the same
+        errors as `put`.
         """
         from madkv.client.coordination.transactions import compare_and_swap
 
@@ -162,16 +172,16 @@ class BaseClient:
 
     @for_all_clients
     async def get_many(self, keys: Iterable[bytes]) -> dict[bytes, bytes | None]:
-        """Return the values of keys as they were at one point in time; None for those that did not exist.
+        """Return a dict of the values of `keys`, all as of one point in time. Missing keys map to None.
 
-        Raises the errors of `get`.
+        Raises the same errors as `get`.
         """
         return await self._current_calls().get_many(keys)
 
     def scan(self, start: bytes, end: bytes) -> Any:
-        """Return all pairs with start <= key <= end in key order, as they were at one point in time.
+        """Return a list of all pairs with start <= key <= end in key order, all as of one point in time.
 
-        The list needs memory for all pairs; `pairs` reads them page by page. Raises the errors of `get`.
+        The whole result is held in memory; use `pairs` to iterate over a large range. Raises the same errors as `get`.
         """
 
     def pairs(
@@ -183,63 +193,67 @@ class BaseClient:
         limit: int | None = None,
         reverse: bool = False,
     ) -> Any:
-        """Return an iterator over the pairs with start <= key <= end, or over those whose keys begin with `prefix`.
+        """Return an iterator over the pairs with start <= key <= end, or whose keys start with `prefix`.
 
-        The pairs are in key order, or with `reverse` in the opposite order, and there are at most `limit`. The client
-        reads them page by page, so it needs memory for one page only. Each page is newer than the one before: to get
-        all pairs as of one point in time, use `scan`. You may make other calls between two pairs, and stop at any pair.
+        It yields at most `limit` pairs in key order, descending if `reverse` is true, and holds only one page in
+        memory. Each page is read later than the one before; use `scan` for a consistent snapshot. You may make other
+        calls while iterating, and stop at any point.
 
-        Raises the errors of `get`. The timeout of a blocking client applies to each page. With the other clients, write
-        `async for`.
+        Raises the same errors as `get`. A blocking client's `timeout` applies to each page. With the asyncio and
+        Twisted clients, use `async for`.
         """
 
     @for_all_clients
     async def delete_range(
         self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None
     ) -> int:
-        """Delete the pairs with start <= key <= end, or those whose keys begin with `prefix`. Return their number.
+        """Delete the pairs with start <= key <= end, or whose keys start with `prefix`, and return their number.
 
-        This deletes up to 1,000 pairs at a time, and other clients can see the store in between. Raises the errors of
-        `put`.
+        This is not atomic: pairs are deleted in batches of up to 1,000, and other clients can observe the intermediate
+        states. At least one argument is required; `prefix=b""` deletes everything. Raises the same errors as `put`.
         """
         from madkv.client.coordination.transactions import delete_range
 
         return await delete_range(self._ops(), start, end, prefix)
 
     def watch(self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None) -> Any:
-        """Return an iterator over the current pairs of a range, and then over all changes to it, for which it waits.
+        """Return an endless iterator that yields the current pairs of a range, and then each change as it happens.
 
-        Give a `prefix`, or `start` and `end`, which belong to the range. Without arguments, the range has all keys.
+        Pass a `prefix`, or the inclusive bounds `start` and `end`; without arguments, all keys are watched.
 
-        Each `change` has a `key` and its new `value`, which is None if the key was deleted. If `change.is_start` is
-        true, all current pairs follow, and everything before is obsolete. This is the first item. It can come again
-        after a gap, for example if the client was disconnected for long. Otherwise no change is left out. The changes
-        to one key are in order. Changes in different partitions can be in another order. Iterate over
-        `watch(...).together()` to get lists of changes that were made at one moment, and first a list of all pairs.
+        Each `Change` has a `key` and its new `value`, which is None for a deletion. If `change.is_start` is true,
+        discard everything received so far: all current pairs follow. The first item is such a marker, and it recurs
+        after a gap, such as a long disconnection. Otherwise no change is skipped. Changes to one key arrive in order;
+        changes in different partitions may not. `watch(...).together()` yields lists instead: first all pairs, then
+        each set of changes that was applied atomically.
 
-        Raises InvalidArgument at once, and the errors of `get` while it waits. The timeout of a blocking client limits
-        the wait for a server, but not the wait for a change. With the other clients, write `async for`. You may cancel
-        a wait there, and continue later.
+        Raises InvalidArgument immediately, and the same errors as `get` during iteration. A blocking client's `timeout`
+        limits the wait for a server, not the wait for a change. With the asyncio and Twisted clients, use `async for`;
+        a cancelled wait can be resumed later without a gap.
         """
 
     def live_copy(self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None) -> Any:
-        """Return a copy of a range that follows all changes: `with store.live_copy(prefix=b"settings/") as settings:`.
+        """Return a context manager that keeps an in-memory copy of a range up to date.
 
-        `settings.pairs` is a mapping of all pairs, as they were at one moment in each partition. It needs no call to
-        the store, and any thread may read it. `settings.newer_than(pairs)` waits for the next change. With the Deferred
-        client and the asyncio client, write `async with`, and await `newer_than`.
+            with store.live_copy(prefix=b"settings/") as settings:
+                colour = settings.pairs[b"settings/colour"]
+
+        `settings.pairs` is an immutable mapping, consistent within each partition. Reading it involves no request, and
+        is safe from any thread. `settings.newer_than(pairs)` waits for the next change. With the asyncio and Twisted
+        clients, use `async with`, and await `newer_than`.
         """
 
     # --- Coordination -------------------------------------------------------------------------------------------------
 
     def transact(self, function: Callable[..., Any]) -> Any:
-        """Call `function(txn)` so that all that it reads and writes takes effect at one point. Return its result.
+        """Run `function(txn)` as a transaction, and return its result. All its reads and writes take effect atomically.
 
-        `txn` has the methods `get`, `scan`, `put` and `delete`. `txn.put` can bind a key to a lease or a lock. If
-        another client changes what the function has read, the function is called again. So it must not have other
-        effects.
+        `txn` has the methods `get`, `scan`, `put` and `delete`; `txn.put` can attach a key to a lease or lock. The keys
+        may belong to any partitions. Concurrency control is optimistic: if another client modifies something that the
+        function has read, the function is called again, so it must have no side effects. If it raises an exception,
+        nothing is written, and the exception propagates.
 
-        With the Deferred client and the asyncio client, pass a coroutine function, and await `txn.get` and `txn.scan`.
+        With the asyncio and Twisted clients, pass a coroutine function, and await `txn.get` and `txn.scan`.
         """
 
     def lock(
@@ -250,18 +264,22 @@ class BaseClient:
         wait: float | None = None,
         on_lost: Callable[[], object] | None = None,
     ) -> Any:
-        """Return a lock for `with store.lock(b"name") as lock:`. Only one client at a time can hold it.
+        """Return a distributed lock, for use as `with store.lock(b"name") as lock:`. Only one client can hold it.
 
-        While another client holds the lock, the block waits. After `wait` seconds it raises LockTaken, or its subclass
-        LockTimedOut if the store did not answer. An attempt may take a few seconds, also with `wait=0`.
+        * `name`: the key that represents the lock.
+        * `seconds`: the lock's TTL, from 1 second to a day. The client renews it in the background. If no renewal
+          reaches the store for this long, the lock expires and another client can acquire it. `lock.is_held` turns
+          False before that.
+        * `value`: what `lock_holder` reports to other clients.
+        * `wait`: how many seconds to wait for the lock; None for no limit. Entering the block then raises LockTaken, or
+          its subclass LockTimedOut if the store did not respond. One attempt may take a few seconds, even with
+          `wait=0`.
+        * `on_lost`: called if the lock is lost; a blocking client calls it in a separate thread. In the asyncio client,
+          `on_lost="cancel"` cancels the block, which then raises LockLost.
 
-        The client renews the lock in the background. If no renewal reaches the store for `seconds`, the lock ends, and
-        another client can get it. `lock.is_held` becomes False before that. Then the client calls `on_lost`; a blocking
-        client does so in a thread of its own. `lock.token` is higher for each new holder. If a resource refuses lower
-        tokens, a holder that has lost the lock without noticing cannot change it.
-
-        `lock_holder` shows `value` to other clients. With the Deferred client and the asyncio client, write
-        `async with`. In the asyncio client, `on_lost="cancel"` cancels the block, which then raises LockLost.
+        `lock.token` is a fencing token, which increases with each new holder. A resource that rejects lower tokens is
+        safe from a holder that has lost the lock without noticing. With the asyncio and Twisted clients, use `async
+        with`.
         """
 
     def semaphore(
@@ -273,36 +291,36 @@ class BaseClient:
         wait: float | None = None,
         on_lost: Callable[[], object] | None = None,
     ) -> Any:
-        """Return a place for `with store.semaphore(b"name", 3):`. At most `count` clients at a time have one.
+        """Return a permit, for use as `with store.semaphore(b"name", 3):`. At most `count` clients hold one at a time.
 
-        The others get theirs in the order in which they came. The keys of all begin with `name/`. The rest is the same
-        as for `lock`.
+        Waiting clients are served in FIFO order. Each holder and waiter owns a key under `name/`. The other arguments
+        and the methods are those of `lock`.
         """
 
     @for_all_clients
     async def lock_holder(self, name: bytes) -> tuple[int, bytes] | None:
-        """Return the token and the value of the client that holds a lock; None if no client holds it."""
+        """Return the fencing token and the value of a lock's current holder, or None if the lock is free."""
         from madkv.client.coordination.locks import lock_holder
 
         return await lock_holder(self._ops(), name)
 
     def lease(self, seconds: float = 10, on_lost: Callable[[], object] | None = None) -> Any:
-        """Return a lease for `with store.lease(10) as lease:`. The keys that `lease.put` writes are deleted at its end.
+        """Return a lease, for use as `with store.lease(10) as lease:`. Keys written by `lease.put` are deleted with it.
 
-        The lease ends with the block. It also ends if no renewal reaches the store for `seconds`, because the process
-        or its network has failed. See `lock` for `on_lost`. With the Deferred client and the asyncio client, write
-        `async with`.
+        The lease is revoked when the block exits. It expires if no renewal reaches the store for `seconds`, because the
+        process or its network has failed. See `lock` for `on_lost`. With the asyncio and Twisted clients, use `async
+        with`.
         """
 
     def close(self) -> Any:
         """Release all locks and leases, and close all sessions and connections.
 
-        Calls that were made before are sent, and can get their answers for a second. Then they raise Abandoned.
+        Calls made earlier are still sent, and have one second to complete before they raise Abandoned.
         """
 
 
 class InFlightClient(BaseClient):
-    """The methods that are the same in the Deferred client and the asyncio client."""
+    """The methods common to the asyncio and Twisted clients."""
 
     def _lock_ops(self) -> StoreOps:
         from madkv.client.coordination.store_ops import StoreOps

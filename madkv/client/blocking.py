@@ -1,9 +1,9 @@
-"""The blocking client: one call at a time on plain sockets.
+"""The blocking client: synchronous calls over plain sockets.
 
     with BlockingClient("127.0.0.1:3777") as store:
         store.put(b"key", b"value")
 
-It has few imports, so that programs that use it start fast.
+Imports are kept light, so that programs that use it start quickly.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from madkv.wire.codec import Pair
 from madkv.wire.writes import DELETE, PUT, SWAP
 
 CLOSE_POLL_SECONDS = 0.01
-"""How often `close` looks whether the calls of other threads have ended."""
+"""The interval at which `close` polls for other threads' calls to finish."""
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:  # importing typing would take as long as all other imports here
@@ -52,19 +52,25 @@ if TYPE_CHECKING:  # importing typing would take as long as all other imports he
     from madkv.client.io.event_loop import Connector
     from madkv.tls import TLSFiles
 
-    Answer = TypeVar("Answer")
+    Result = TypeVar("Answer")
 
 
 class BlockingClient(BaseClient):
-    """A client of a single server, or of a cluster, given by its managers (a list, or text with commas).
+    """A blocking client for a single server or a cluster.
 
-    It retries each call until it has the answer, and each call takes effect exactly once. With `timeout`, a call that
-    takes more seconds raises TimedOut. `notice` gets one line when a call begins to wait for a server; by default, this
-    line is logged as a warning. `abandon_fd` is a file descriptor from which another process reads: if that process
-    closes its end, calls raise Abandoned. All connections use TLS if `tls` or the environment variables name its files.
+    Each call is retried until it completes, and takes effect exactly once.
 
-    Threads can share a client. If a signal handler makes a call during another one of its thread, it raises InUse. In a
-    forked child, and as a copy (`copy`, `deepcopy`, `pickle`), it becomes a new client with the same settings.
+    * `server`: the `HOST:PORT` of a server, or comma-separated addresses of any machines of a store.
+    * `managers`: instead of `server`, the addresses of a cluster's managers, as a list or a comma-separated string.
+    * `notice`: called with one line when a call starts waiting for a server. By default the line is logged as a
+      warning.
+    * `abandon_fd`: a file descriptor that another process reads from. Once that process closes its end, calls raise
+      Abandoned.
+    * `tls`: the TLS files for all connections. By default they come from the environment variables, if set.
+    * `timeout`: the number of seconds after which a call raises TimedOut; None for no limit.
+
+    The client is thread-safe but not reentrant: a call from a signal handler that has interrupted another call raises
+    InUse. After a fork, or when copied (`copy`, `deepcopy`, `pickle`), it becomes a new client with the same settings.
     """
 
     _own = ("_background", "_idle", "_abandoned_sessions", "_process", "_taken")
@@ -79,7 +85,7 @@ class BlockingClient(BaseClient):
         tls: TLSFiles | None = None,
         timeout: float | None = None,
     ) -> None:
-        """Raises InvalidArgument for an invalid address or timeout, and for unusable TLS files."""
+        """Raises InvalidArgument for an invalid address or timeout, or unusable TLS files."""
         super().__init__(server, managers, notice or _log)
         self._connect = connector(tls or default_tls_files(self._server, self._managers))
         self._abandon_fd = abandon_fd
@@ -89,15 +95,15 @@ class BlockingClient(BaseClient):
 
     def _begin(self) -> None:
         self._idle: list[FastPath] = []
-        """The calls of threads that make none now, the last used ones at the end."""
+        """The pool of unused FastPaths, most recently used last."""
         self._taken: dict[object, tuple[FrameType, FastPath, list[None]]] = {}
-        """By user, which is usually a thread: the frame of its running call, its calls, and an item for the thread that
-        may take these after an exception of a signal handler. Then the frame no longer runs.
+        """Per user (usually a thread): the frame of its running call, its FastPath, and a one-item list with which
+        another thread can claim the FastPath once a signal handler's exception has unwound that frame.
         """
         self._abandoned_sessions: dict[tuple[int, int], bytes | None] = {}
         """See `madkv.client.core.groups.Groups.abandoned_sessions`."""
         self._background: Background | None = None
-        self._process = process_mark()  # do this last: if Ctrl-C interrupts this method, the next call repeats it
+        self._process = process_mark()  # last, so that the next call repeats this method if Ctrl-C interrupts it
 
     def _new_calls(self) -> FastPath:
         loop = Loop(self._connect, self._abandon_fd)
@@ -113,18 +119,18 @@ class BlockingClient(BaseClient):
             self.close()
         except InUse:
             if error is None:
-                raise  # otherwise the exception of the block is more important
+                raise  # otherwise the block's own exception takes precedence
 
     # --- Threads ------------------------------------------------------------------------------------------------------
 
-    def _call(self, operation: Callable[..., Answer], *arguments: Any, user: object = None) -> Answer:
-        """Return `operation(calls, *arguments)`, within the timeout, with calls that no other thread uses meanwhile.
+    def _call(self, operation: Callable[..., Result], *arguments: Any, user: object = None) -> Result:
+        """Return `operation(calls, *arguments)` within the timeout, with exclusive use of a FastPath.
 
-        `user` can have one call at a time. By default, this is the thread. A signal handler's exception can end this
-        method at any line. Then the calls stay in `_taken`.
+        Each `user`, by default the thread, can have one call at a time. A signal handler's exception can abort this
+        method at any line, which leaves the FastPath in `_taken`.
         """
         if self._process != process_mark():
-            self._leave_to_parent()
+            self._reset_after_fork()
         thread, frame, idle, taken = get_ident(), sys._getframe(), self._idle, self._taken
         if user is None:
             user = thread
@@ -137,24 +143,24 @@ class BlockingClient(BaseClient):
             taken.pop(user, None)
             idle.append(calls)
             raise
-        except BaseException:  # of a signal handler
-            taken[thread] = taken.pop(user)  # this thread's next call repairs these calls
+        except BaseException:  # raised by a signal handler
+            taken[thread] = taken.pop(user)  # this thread's next call rebuilds it
             raise
         finally:
-            del frame  # the frame refers to itself by this variable, and would keep the client alive
+            del frame  # this variable forms a cycle with the frame, which would keep the client alive
         taken.pop(user, None)
         idle.append(calls)
         return answer
 
     def _free_calls(self, thread: int, user: object) -> FastPath:
-        """Return those that this thread or user has left behind. If there are none, return any others, or new ones.
+        """Return the FastPath that this thread or user left behind, or else any available one, or a new one.
 
-        Raises InUse if one of their calls is running.
+        Raises InUse if this thread or user already has a call running.
         """
         taken = self._taken
         own = [(each, taken[each]) for each in (thread, user) if each in taken]
         for each, (frame, calls, claim) in own or list(taken.items()):
-            if _is_executed(frame):
+            if _is_running(frame):
                 if own and each == thread:
                     raise InUse("a signal handler has interrupted a call of this client, and cannot make another one")
                 if own:
@@ -163,12 +169,12 @@ class BlockingClient(BaseClient):
             try:
                 claim.pop()
             except IndexError:
-                continue  # another thread has taken them
+                continue  # another thread has claimed it
             return calls.rebuilt()
         return self._idle.pop() if self._idle else self._new_calls()
 
-    def _leave_to_parent(self) -> None:
-        """Begin as a new client, because this process was forked. This closes only the child's copies of sockets."""
+    def _reset_after_fork(self) -> None:
+        """Start afresh after a fork. This closes only the child's copies of the sockets."""
         for calls in [*self._idle, *(calls for _, calls, _ in self._taken.values())]:
             calls.loop.close()
         self._begin()
@@ -184,7 +190,7 @@ class BlockingClient(BaseClient):
     def _current_calls(self) -> CallsInFlight:
         return self._taken[get_ident()][1].calls
 
-    # --- Operations, with their documentation in BaseClient -----------------------------------------------------------
+    # --- Operations, documented in BaseClient -------------------------------------------------------------------------
 
     def get(self, key: bytes) -> bytes | None:
         check_key(key)
@@ -234,7 +240,7 @@ class BlockingClient(BaseClient):
         from madkv.client.coordination.watches import SingleChanges
 
         own = copy(self)
-        own._timeout = None  # it limits the wait for a server, but not the wait for a change
+        own._timeout = None  # the timeout limits the wait for a server, not the wait for a change
         return BlockingWatch(SingleChanges(start, end, prefix), self._timeout, own._call, own.close)
 
     def live_copy(
@@ -245,18 +251,18 @@ class BlockingClient(BaseClient):
 
         return BlockingLiveCopy(self._in_background, BatchedChanges(start, end, prefix))
 
-    def transact(self, function: Callable[[BlockingTransaction], Answer]) -> Answer:
+    def transact(self, function: Callable[[BlockingTransaction], Result]) -> Result:
         from madkv.client.coordination.blocking import transact_blocking
 
-        # The transaction is its own user, because the function may make other calls of this client.
-        answer: tuple[Answer, Exception | None] = self._call(transact_blocking, function, user=object())
+        # The transaction is a separate user, because the function may make other calls on this client.
+        answer: tuple[Result, Exception | None] = self._call(transact_blocking, function, user=object())
         result, error = answer
         try:
             if error is not None:
                 raise error
             return result
         finally:
-            del answer, error  # the traceback refers to this frame
+            del answer, error  # the traceback references this frame
 
     def lock(
         self,
@@ -289,11 +295,11 @@ class BlockingClient(BaseClient):
         return BlockingLease(self._in_background, seconds, on_lost)
 
     def _in_background(self) -> Background:
-        """Return the thread that renews locks and leases. The first call starts it."""
+        """Return the thread that renews locks and leases, starting it on first use."""
         from madkv.client.coordination.blocking import Background
 
         if self._process != process_mark():
-            self._leave_to_parent()
+            self._reset_after_fork()
         if self._background is None or not self._background.is_alive:
             self._background = Background(self._new_calls(), self._timeout)
         return self._background
@@ -302,14 +308,14 @@ class BlockingClient(BaseClient):
         thread = get_ident()
         if thread in self._taken:
             self._idle.append(self._free_calls(thread, thread))  # raises InUse in a signal handler
-        running = list(self._taken.values())  # They return their calls to the present list. So do this first.
+        running = list(self._taken.values())  # first, because running calls return their FastPaths to the old list
         idle, self._idle = self._idle, []
         background, self._background = self._background, None
         if background is not None:
             background.close()
-        ends = time.monotonic() + CLOSE_SECONDS_MAX
+        deadline = time.monotonic() + CLOSE_SECONDS_MAX
         for frame, calls, _ in running:
-            while _is_executed(frame) and time.monotonic() < ends:
+            while _is_running(frame) and time.monotonic() < deadline:
                 time.sleep(CLOSE_POLL_SECONDS)
             if calls not in idle:
                 calls.loop.abandon()
@@ -319,13 +325,13 @@ class BlockingClient(BaseClient):
 
 
 def _log(text: str) -> None:
-    import logging  # importing it at the start would take as long as all other imports here
+    import logging  # deferred: importing it takes as long as all other imports here
 
     logging.getLogger("madkv").warning(text)
 
 
 def _seconds(timeout: float) -> float:
-    """Return a valid timeout as a float. Raises InvalidArgument for others."""
+    """Return a timeout as a float. Raises InvalidArgument if it is invalid."""
     try:
         if timeout > 0:
             return float(timeout)
@@ -334,8 +340,8 @@ def _seconds(timeout: float) -> float:
     raise InvalidArgument(f"timeout must be a number of seconds above 0, or None for no limit; it is {timeout!r}")
 
 
-def _is_executed(frame: FrameType) -> bool:
-    """Return whether a thread or greenlet is executing the function of this frame."""
+def _is_running(frame: FrameType) -> bool:
+    """Return whether a thread or greenlet is still executing this frame."""
     try:
         frame.clear()
     except RuntimeError:
@@ -349,9 +355,9 @@ async def plain(loop: Loop, sock: socket.socket, address: Address, try_seconds: 
 
 
 def connector(tls: TLSFiles | None) -> Connector:
-    """Return a function that makes connections. They use TLS if `tls` or the environment variables name its files.
+    """Return a connection factory. It uses TLS if `tls` or the environment variables name the files.
 
-    Raises InvalidArgument for unusable files, and if only one or two of the three files are given.
+    Raises InvalidArgument if the files are unusable, or if only some of the three are given.
     """
     if tls is None and not any(variable in os.environ for variable in VARIABLES):
         return plain

@@ -8,7 +8,7 @@
     STOP                  ->  STOP, and the client exits
 
 Words are bytes, separated by any number of spaces (0x20 and nothing else). A line that begins with # is a comment. Only
-answers are written to stdout. Each line that the client cannot understand gets one line on stderr.
+answers are written to stdout. Each invalid line produces one line on stderr.
 """
 
 import os
@@ -41,19 +41,19 @@ _UTF16_MARKS = b"\xff\xfe", b"\xfe\xff"
 
 
 class StdoutGone(Exception):
-    """The process that reads the answers has closed its end."""
+    """The process reading stdout has closed its end."""
 
 
-class ForeignText(Exception):
-    """Stdin has an encoding that this client does not read, so all further lines would be invalid, too."""
+class UnsupportedEncoding(Exception):
+    """Stdin is in an unsupported encoding, so all further lines would be invalid too."""
 
 
 TYPE_CHECKING = False
-if TYPE_CHECKING:  # importing typing would take a tenth of the time to start
+if TYPE_CHECKING:  # importing typing would add a tenth to the start-up time
     from typing import Protocol
 
     class Store(Protocol):
-        """The client that executes the lines: a BlockingClient, or that of another store, for benchmarks."""
+        """The client that executes the calls: a BlockingClient or, in benchmarks, another store's client."""
 
         def put(self, key: bytes, value: bytes) -> bool: ...
         def swap(self, key: bytes, value: bytes) -> bytes | None: ...
@@ -63,14 +63,11 @@ if TYPE_CHECKING:  # importing typing would take a tenth of the time to start
 
 
 class LineInterface:
-    """Executes the calls on stdin with one client.
-
-    If `exit_on_error`, it ends at the first invalid line.
-    """
+    """Executes the calls on stdin with one client. With `exit_on_error`, it stops at the first invalid line."""
 
     def __init__(self, client: "Store", *, exit_on_error: bool = False) -> None:
         self._client = client
-        self._ends_at_refusal = exit_on_error
+        self._exit_on_error = exit_on_error
         self._poll = new_poll()
         self._poll.register(STDIN, READABLE)
         if reports_reader_loss(STDOUT):
@@ -84,17 +81,17 @@ class LineInterface:
                     raise InvalidArgument(f"more than {LINE_BYTES_MAX:,} bytes in one line")
                 answer = self._answer(line)
             except InvalidArgument as error:
-                self._complain(f"line {number}: {error}")
-                if self._ends_at_refusal:
+                self._report(f"line {number}: {error}")
+                if self._exit_on_error:
                     return EXIT_REFUSED
-            except ForeignText as error:
-                self._complain(f"line {number}: {error}")
+            except UnsupportedEncoding as error:
+                self._report(f"line {number}: {error}")
                 return EXIT_REFUSED
             except OutcomeUnknown as error:
-                self._complain(f"line {number}: {error}")
+                self._report(f"line {number}: {error}")
                 return EXIT_OUTCOME_UNKNOWN
             except (Rejected, VersionMismatch) as error:
-                self._complain(str(error))
+                self._report(str(error))
                 return EXIT_FAILED
             else:
                 if answer:
@@ -104,7 +101,7 @@ class LineInterface:
         return EXIT_OK
 
     def _answer(self, line: bytes) -> bytes:
-        """Execute one line. Return the answer to print, which is empty for a blank line or a comment."""
+        """Execute one line and return its output, which is empty for a blank line or a comment."""
         words = line.split(b" ")
         if b"" in words:
             words = [word for word in words if word]
@@ -115,7 +112,7 @@ class LineInterface:
         if expected is None:
             return self._answer_without_keyword(line, keyword)
         if len(words) != expected + 1:
-            _check_number(words, expected)
+            _check_arity(words, expected)
         client = self._client
         if keyword == b"GET":
             value = client.get(words[1])
@@ -133,18 +130,18 @@ class LineInterface:
         return b"STOP\n"
 
     def _answer_without_keyword(self, line: bytes, first: bytes) -> bytes:
-        """Do the same as `_answer` for a line whose first word is not a keyword."""
+        """Handle a line whose first word is not a keyword."""
         if first.startswith(_UTF8_MARK) and not first.startswith(2 * _UTF8_MARK):
             return self._answer(line.replace(_UTF8_MARK, b"", 1))
         if first.startswith(b"#"):
             return b""
         if encoding := _encoding_of(line):
-            raise ForeignText(f"the input is {encoding}, but must be UTF-8 or ASCII: save it as UTF-8")
+            raise UnsupportedEncoding(f"the input is {encoding}, but must be UTF-8 or ASCII: save it as UTF-8")
         shown = first[:SHOWN_BYTES].decode("ascii", "backslashreplace")
         raise InvalidArgument(f"unknown keyword {shown!r}; write PUT, SWAP, GET, DELETE, SCAN or STOP, and a space")
 
     def _lines(self) -> Iterator[bytes | None]:
-        """Yield lines without their ends; None for a line that is too long. The last line may lack its newline."""
+        """Yield lines without terminators, or None for an overlong line. The last line may lack its newline."""
         rest = b""
         skipping = False
         has_newline = False
@@ -165,7 +162,7 @@ class LineInterface:
                 yield line[:-1] if line.endswith(b"\r") else line
             if not data:
                 if not has_newline and any(b"\r" + keyword in rest for keyword in _WORDS):
-                    yield from rest.split(b"\r")  # all lines end with CR alone, as in old Macintosh files
+                    yield from rest.split(b"\r")  # CR-only line endings, as in classic Mac OS files
                 elif rest:
                     yield rest[:-1] if rest.endswith(b"\r") else rest
                 return
@@ -183,22 +180,22 @@ class LineInterface:
                 rest = rest[os.write(STDOUT, rest) :]
             except BrokenPipeError:
                 raise StdoutGone from None
-            except BlockingIOError:  # another process with the same terminal or pipe may have made it non-blocking
+            except BlockingIOError:  # another process sharing the terminal or pipe may have made it non-blocking
                 poll = new_poll()
                 poll.register(STDOUT, WRITABLE)
                 poll.poll()
 
-    def _complain(self, text: str) -> None:
+    def _report(self, text: str) -> None:
         try:
             os.write(STDERR, f"madkv: {text}\n".encode())
         except OSError:
-            pass  # stderr is closed, but stdout still gets the answers
+            pass  # stderr is closed, but stdout still works
 
 
-def _check_number(words: list[bytes], expected: int) -> None:
-    """Raise InvalidArgument for a line with a wrong number of words.
+def _check_arity(words: list[bytes], expected: int) -> None:
+    """Raise InvalidArgument if a line has the wrong number of words.
 
-    Further words after GET, SCAN and STOP, and a comment after DELETE, are ignored: they cannot be part of a value.
+    Extra words after GET, SCAN and STOP, and a comment after DELETE, are ignored: they cannot be part of a value.
     """
     usage = _USAGE[words[0]]
     if len(words) <= expected:
@@ -210,9 +207,9 @@ def _check_number(words: list[bytes], expected: int) -> None:
 
 
 def _encoding_of(line: bytes) -> str | None:
-    """Return the encoding of a line if a byte-order mark or zeros in every second byte show that it is not UTF-8."""
+    """Detect UTF-16 or UTF-32 from a byte-order mark or alternating zero bytes. Return None otherwise."""
     start = line[:8]
     has_zeros = len(start) >= 4 and any(start) and not (any(start[::2]) and any(start[1::2]))
     if not has_zeros and not (len(line) >= 4 and line.startswith(_UTF16_MARKS)):
         return None
-    return "UTF-32" if b"\0\0\0" in line else "UTF-16"  # in UTF-16, no character has three zeros in a row
+    return "UTF-32" if b"\0\0\0" in line else "UTF-16"  # UTF-16 text never has three zero bytes in a row

@@ -1,1 +1,1 @@
-"""The commands that use a store from a terminal or a shell script: `madkv shell`, `watch` and `lock`."""
+"""Commands for terminals and shell scripts: `madkv shell` and `madkv watch` (prompt.py), and `madkv lock` (lock.py)."""

@@ -1,7 +1,7 @@
-"""Ends a command and all processes that it has started, directly or not.
+"""Terminates a command and all its descendants.
 
-On Linux, this also finds processes whose parent has ended, if `adopt_orphans` was called before the command began. On
-other systems it finds those whose parents run, and the command's process group.
+On Linux this includes orphans, provided that `adopt_orphans` was called before the command started. Elsewhere it covers
+processes whose parents are still running, and the command's process group.
 """
 
 import os
@@ -18,7 +18,7 @@ _SET_CHILD_SUBREAPER = 36
 
 
 def adopt_orphans() -> None:
-    """Make this process the parent of its descendants whose parents end, where the system can do that."""
+    """Make this process a subreaper, which inherits its orphaned descendants, where the system supports that."""
     if sys.platform == "linux":
         import ctypes
 
@@ -26,21 +26,21 @@ def adopt_orphans() -> None:
 
 
 def terminate_tree(command: int, kill_at: float) -> list[int]:
-    """End the process `command`, the members of its group, and all descendants of these and of this process.
+    """Terminate the process `command`, its process group, and all descendants of these and of this process.
 
-    They get SIGTERM, and SIGKILL if they still run when `monotonic_seconds` reaches `kill_at`. Return the ids of those
-    that run on, because they belong to another user.
+    They receive SIGTERM, then SIGKILL if still running when `monotonic_seconds` reaches `kill_at`. Return the pids of
+    any survivors, which belong to another user.
     """
     tree = _Tree(command)
-    told: set[int] = set()
-    while (left := tree.look()) and (seconds := kill_at - monotonic_seconds()) > 0:
+    signalled: set[int] = set()
+    while (left := tree.scan()) and (seconds := kill_at - monotonic_seconds()) > 0:
         for pid in left:
-            if pid not in told:
+            if pid not in signalled:
                 _send(pid, signal.SIGTERM)
-                _send(pid, signal.SIGCONT)  # a stopped process would get SIGTERM too late
-        told.update(left)
+                _send(pid, signal.SIGCONT)  # a stopped process would handle SIGTERM too late
+        signalled.update(left)
         time.sleep(min(POLL_SECONDS, seconds))
-    while left := tree.look():
+    while left := tree.scan():
         if not sum(_send(pid, signal.SIGKILL) for pid in left):
             return sorted(left)
         time.sleep(POLL_SECONDS / 10)
@@ -48,14 +48,14 @@ def terminate_tree(command: int, kill_at: float) -> list[int]:
 
 
 class _Tree:
-    """The processes to end. Those that were found once stay in it when their parent ends."""
+    """The processes to terminate. Once found, a process stays in the set even if its parent exits."""
 
     def __init__(self, command: int) -> None:
         self._command = command
         self._found = {command}
 
-    def look(self) -> list[int]:
-        """Return those that run, each before its children. A script whose command ends first would begin the next."""
+    def scan(self) -> list[int]:
+        """Return the live processes, parents first: a script whose child died first would start its next command."""
         running = _running()
         own = os.getpid()
         self._found &= running.keys()
@@ -85,7 +85,7 @@ def _send(pid: int, number: int) -> bool:
 
 
 def _running() -> dict[int, tuple[int, int]]:
-    """Return the parent and the process group of each process that has not ended."""
+    """Return the parent and process group of each live process."""
     return _listed_by_linux() if os.path.exists("/proc/self/stat") else _listed_by_ps()
 
 
@@ -95,7 +95,7 @@ def _listed_by_linux() -> dict[int, tuple[int, int]]:
         try:
             with open(f"/proc/{name}/stat", "rb") as file:
                 state, parent, group = file.read().rpartition(b")")[2].split(None, 3)[:3]
-        except OSError:  # it has just ended
+        except OSError:  # it has just exited
             continue
         if state != b"Z":
             found[int(name)] = int(parent), int(group)

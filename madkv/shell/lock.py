@@ -1,12 +1,12 @@
-"""`madkv lock`: runs a command while this process holds a lock.
+"""`madkv lock`: runs a command while holding a lock.
 
-Two processes do this, so that the command does not outlive the lock if one of them is killed. The one that the user has
-started is the *front*. Its child, the *keeper*, holds the lock and starts the command. Each of them ends the command if
-the other one has ended.
+Two processes cooperate, so that the command cannot outlive the lock if one of them is killed. The *front* is the
+process that the user started. Its child, the *keeper*, holds the lock and starts the command. Each terminates the
+command if the other dies.
 
-In a terminal, the command is in the process group of the front, as if the front were the command: it can read from the
-terminal, and Ctrl-C and Ctrl-Z reach it. The keeper gets a session of its own when the command begins. So it renews the
-lock also while the command is suspended, and goes on if the whole group is killed.
+In a terminal, the command joins the front's process group, so it can read from the terminal and receives Ctrl-C and
+Ctrl-Z. The keeper moves to its own session when the command starts, so it keeps renewing the lock while the command is
+suspended, and survives if the whole group is killed.
 """
 
 import mmap
@@ -33,18 +33,18 @@ EXIT_TAKEN, EXIT_FAILED, EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND = 124, 125, 126, 12
 """The exit statuses that `timeout` and `env` use for the same cases."""
 EXIT_INTERRUPTED = 128 + signal.SIGINT
 TOKEN = "MADKV_LOCK_TOKEN"
-PASSED_ON = frozenset({signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGHUP})
+FORWARDED = frozenset({signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGHUP})
 FROM_TERMINAL = signal.SIGINT, signal.SIGQUIT
 POLL_SECONDS = 0.5
-"""The interval at which to check the lock, which can be lost before its time, and the other process."""
-TERM_PART, KILL_PART = 1 / 3, 1 / 20
-"""The command gets SIGTERM when only this part of the lock's period is left, and then SIGKILL."""
+"""The interval for checking the other process, and the lock, which can be lost before its TTL elapses."""
+TERM_FRACTION, KILL_FRACTION = 1 / 3, 1 / 20
+"""The fractions of the lock's TTL that remain when the command receives SIGTERM and SIGKILL."""
 _SENT_BY_KERNEL = 0x80
-"""SI_KERNEL of Linux."""
+"""Linux's SI_KERNEL."""
 
 
 class CommandState:
-    """What the keeper tells the front: the command that runs, and the time at which it must have ended."""
+    """Shared memory in which the keeper publishes the running command and its kill deadline to the front."""
 
     _FORMAT = struct.Struct("qd")
 
@@ -52,11 +52,11 @@ class CommandState:
         self._memory = mmap.mmap(-1, self._FORMAT.size)
 
     def write(self, command: int, kill_at: float) -> None:
-        """Set the process id of the command, or 0, and the time by `monotonic_seconds`."""
+        """Publish the command's pid (0 for none) and its deadline in `monotonic_seconds`."""
         self._FORMAT.pack_into(self._memory, 0, command, kill_at)
 
     def read(self) -> tuple[int, float]:
-        """Return what was written last."""
+        """Return the last published values."""
         command, kill_at = self._FORMAT.unpack_from(self._memory)
         return command, kill_at
 
@@ -66,38 +66,38 @@ def run_with_lock(
 ) -> int:
     """Run a command while holding a lock. Return the exit status."""
     shared = CommandState()
-    passed_on = {number for number in PASSED_ON if signal.getsignal(number) != signal.SIG_IGN}  # see `nohup`
-    signal.signal(signal.SIGCHLD, lambda number, frame: None)  # macOS drops a signal without a handler
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, {*passed_on, signal.SIGCHLD})
+    forwarded = {number for number in FORWARDED if signal.getsignal(number) != signal.SIG_IGN}  # see `nohup`
+    signal.signal(signal.SIGCHLD, lambda number, frame: None)  # macOS discards a signal that has no handler
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, {*forwarded, signal.SIGCHLD})
     adopt_orphans()
     front = os.getpid()
     keeper = os.fork()
     if keeper:
         try:
-            return _Front(keeper, passed_on, shared).run()
+            return _Front(keeper, forwarded, shared).run()
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, before)
     status = EXIT_FAILED
     try:
         adopt_orphans()  # the setting is not inherited
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-        command = Keeper(words, front, passed_on, shared)
+        command = Keeper(words, front, forwarded, shared)
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
         status = _keep(command, name, server, managers, seconds, wait)
-    except _Ended as ended:
-        if ended.number != signal.SIGINT:
-            _die_of(ended.number)
+    except _Interrupted as interrupted:
+        if interrupted.number != signal.SIGINT:
+            _die_of(interrupted.number)
         status = EXIT_INTERRUPTED
     except BaseException:
         traceback.print_exc()
     finally:
-        os._exit(status)  # the rest of the program belongs to the front
+        os._exit(status)  # only the front runs the rest of the program
 
 
 def _keep(
     command: "Keeper", name: str, server: str | None, managers: str | None, seconds: float, wait: float | None
 ) -> int:
-    """Get the lock and run the command. Return the exit status."""
+    """Acquire the lock and run the command. Return the exit status."""
     value = f"{socket.gethostname()}:{command.front}".encode()
     try:
         with (
@@ -107,14 +107,14 @@ def _keep(
             return command.run(lock)
     except MadKVError as error:
         say(str(error))
-        return EXIT_TAKEN if type(error) is LockTaken else EXIT_FAILED  # a LockTimedOut is an outage of the store
+        return EXIT_TAKEN if type(error) is LockTaken else EXIT_FAILED  # LockTimedOut means a store outage
     except OSError as error:
         say(f"cannot run {command.words[0]}: {error.strerror}")
         return EXIT_NOT_FOUND if isinstance(error, FileNotFoundError) else EXIT_NOT_EXECUTABLE
 
 
-class _Ended(BaseException):
-    """A signal has ended the wait for the lock."""
+class _Interrupted(BaseException):
+    """A signal has interrupted the wait for the lock."""
 
     def __init__(self, number: int) -> None:
         super().__init__()
@@ -124,71 +124,71 @@ class _Ended(BaseException):
 class Keeper:
     """Runs the command in the process that holds the lock."""
 
-    def __init__(self, words: Sequence[str], front: int, passed_on: set[signal.Signals], shared: CommandState) -> None:
-        """Let signals end the wait for the lock, and the end of the front as well."""
+    def __init__(self, words: Sequence[str], front: int, forwarded: set[signal.Signals], shared: CommandState) -> None:
+        """Arrange for signals, or the front's exit, to interrupt the wait for the lock."""
         self.words = words
         self.front = front
-        self._passed_on = passed_on
+        self._forwarded = forwarded
         self._shared = shared
         self._process: subprocess.Popen[bytes] | None = None
         self._early: list[int] = []  # signals that arrived before the command was started
         self._has_terminal = _has_terminal()
         self._has_lock = threading.Event()
         self._is_lost = False
-        for each in passed_on:
-            signal.signal(each, self._end_wait)
-        threading.Thread(target=self._wait_with_front, daemon=True).start()
+        for each in forwarded:
+            signal.signal(each, self._interrupt_wait)
+        threading.Thread(target=self._watch_front, daemon=True).start()
 
-    def _end_wait(self, number: int, frame: FrameType | None) -> None:
-        for each in self._passed_on:  # `timeout` and terminals send a signal to both processes
+    def _interrupt_wait(self, number: int, frame: FrameType | None) -> None:
+        for each in self._forwarded:  # `timeout` and terminals send a signal to both processes
             signal.signal(each, signal.SIG_IGN)
-        raise _Ended(number)
+        raise _Interrupted(number)
 
-    def _wait_with_front(self) -> None:
+    def _watch_front(self) -> None:
         block_signals()
         while not self._has_lock.wait(POLL_SECONDS):
-            if self._is_alone:
+            if self._is_orphaned:
                 os.kill(os.getpid(), signal.SIGTERM)
                 return
 
     @property
-    def _is_alone(self) -> bool:
-        """Whether the front has ended."""
+    def _is_orphaned(self) -> bool:
+        """Whether the front has exited."""
         return os.getppid() != self.front
 
     def run(self, lock: BlockingLock) -> int:
         """Run the command. Return its exit status as a shell does. Raises OSError if it cannot be started."""
-        for each in self._passed_on:
-            signal.signal(each, self._pass_on)
+        for each in self._forwarded:
+            signal.signal(each, self._forward)
         self._has_lock.set()
         environment = {**os.environ, TOKEN: str(lock.token)}
         if self._has_terminal:
-            signal.signal(signal.SIGTSTP, lambda number, frame: None)  # Ctrl-Z until `setsid`; not for the command
+            signal.signal(signal.SIGTSTP, lambda number, frame: None)  # ignore Ctrl-Z until `setsid`; reset on exec
             process = subprocess.Popen(self.words, env=environment, process_group=os.getpgrp())
-            os.setsid()  # With a group in the same session, Ctrl-Z could stop a command that no shell can continue.
+            os.setsid()  # otherwise Ctrl-Z could stop a command that no shell can resume
         else:
             os.setsid()
-            # The command gets a process group, so that signals reach its children, too.
+            # Give the command its own process group, so that signals also reach its children.
             process = subprocess.Popen(self.words, env=environment, process_group=0)
         self._process = process
         self._shared.write(process.pid, _kill_at(lock))
         for number in self._early:
             self._send(number)
-        has_ended = threading.Event()
-        guard = threading.Thread(target=self._guard, args=(lock, process.pid, has_ended), daemon=True)
+        exited = threading.Event()
+        guard = threading.Thread(target=self._guard, args=(lock, process.pid, exited), daemon=True)
         guard.start()
         while process.returncode is None:
-            pid, status = os.wait()  # also for orphans that this process has adopted
+            pid, status = os.wait()  # also reaps adopted orphans
             if pid == process.pid:
                 process.returncode = os.waitstatus_to_exitcode(status)
-        has_ended.set()
+        exited.set()
         guard.join()
         self._shared.write(0, 0.0)
         if self._is_lost:
             return EXIT_FAILED
         return 128 - process.returncode if process.returncode < 0 else process.returncode
 
-    def _pass_on(self, number: int, frame: FrameType | None) -> None:
+    def _forward(self, number: int, frame: FrameType | None) -> None:
         if self._process is None:
             self._early.append(number)
         elif self._process.returncode is None:
@@ -203,33 +203,33 @@ class Keeper:
                 os.killpg(self._process.pid, number)
         except ProcessLookupError:
             pass
-        except PermissionError:  # for example with `sudo`; keep the lock until the command ends
+        except PermissionError:  # for example under `sudo`; keep the lock until the command exits
             say(f"cannot send {signal.Signals(number).name} to the command: it runs as another user")
 
-    def _guard(self, lock: BlockingLock, command: int, has_ended: threading.Event) -> None:
-        """End the command before another client can get the lock, or if the front has ended."""
+    def _guard(self, lock: BlockingLock, command: int, exited: threading.Event) -> None:
+        """Terminate the command before another client can acquire the lock, or when the front exits."""
         block_signals()
-        while not self._is_alone and (seconds := lock.seconds_left - TERM_PART * lock.seconds) > 0:
+        while not self._is_orphaned and (seconds := lock.seconds_left - TERM_FRACTION * lock.seconds) > 0:
             self._shared.write(command, _kill_at(lock))
-            if has_ended.wait(min(seconds, POLL_SECONDS)):
+            if exited.wait(min(seconds, POLL_SECONDS)):
                 return
         self._is_lost = True
-        say(f"{'`madkv lock` has ended' if self._is_alone else f'{lock.shown} may be lost'}: ending the command")
-        _end(command, _kill_at(lock))
+        say(f"{'`madkv lock` has exited' if self._is_alone else f'{lock.shown} may be lost'}: terminating the command")
+        _terminate(command, _kill_at(lock))
 
 
 class _Front:
-    """Passes signals on to the keeper, and returns its exit status."""
+    """Forwards signals to the keeper, and returns its exit status."""
 
-    def __init__(self, keeper: int, passed_on: set[signal.Signals], shared: CommandState) -> None:
-        """The signals to pass on must be blocked, and SIGCHLD, too."""
+    def __init__(self, keeper: int, forwarded: set[signal.Signals], shared: CommandState) -> None:
+        """The forwarded signals and SIGCHLD must be blocked."""
         self._keeper = keeper
-        self._passed_on = passed_on
+        self._forwarded = forwarded
         self._shared = shared
         self._is_interrupted = False
 
     def run(self) -> int:
-        """Wait for the keeper. Return its exit status, or end in the same way."""
+        """Wait for the keeper. Return its exit status, or die of the same signal."""
         status = os.waitstatus_to_exitcode(self._wait())
         if status == EXIT_INTERRUPTED and self._is_interrupted:
             _die_of(signal.SIGINT)  # otherwise a shell would continue its script
@@ -237,51 +237,51 @@ class _Front:
             return status
         command, kill_at = self._shared.read()
         if command:
-            say("the process that holds the lock has ended: ending the command")
-            _end(command, kill_at)
-        if -status in self._passed_on:  # before the command began
+            say("the process that holds the lock has exited: terminating the command")
+            _terminate(command, kill_at)
+        if -status in self._forwarded:  # before the command started
             _die_of(-status)
         return EXIT_FAILED
 
     def _wait(self) -> int:
         while True:
-            number, is_from_terminal = _next_signal({*self._passed_on, signal.SIGCHLD})
+            number, is_from_terminal = _next_signal({*self._forwarded, signal.SIGCHLD})
             if number == signal.SIGCHLD:
                 pid, status = os.waitpid(self._keeper, os.WNOHANG)
                 if pid:
                     return status
             elif is_from_terminal:
-                self._is_interrupted = True  # the terminal has sent it to the command, too
+                self._is_interrupted = True  # the terminal has already sent it to the command
             else:
                 os.kill(self._keeper, number)
 
 
 def say(line: str) -> None:
-    """Write a line to stderr, if possible. An error must not keep the command alive."""
-    if sys.stderr is not None:  # otherwise another file may have its number
+    """Write a line to stderr, ignoring errors, which must not keep the command alive."""
+    if sys.stderr is not None:  # otherwise another file may have taken fd 2
         with suppress(OSError):
             os.write(sys.stderr.fileno(), f"madkv: {line}\n".encode(errors="backslashreplace"))
 
 
 def _kill_at(lock: BlockingLock) -> float:
-    return monotonic_seconds() + lock.seconds_left - KILL_PART * lock.seconds
+    return monotonic_seconds() + lock.seconds_left - KILL_FRACTION * lock.seconds
 
 
-def _end(command: int, kill_at: float) -> None:
+def _terminate(command: int, kill_at: float) -> None:
     if left := terminate_tree(command, kill_at):
-        say(f"cannot end these processes, which run as another user: {', '.join(map(str, left))}")
+        say(f"cannot terminate these processes, which run as another user: {', '.join(map(str, left))}")
 
 
 def _die_of(number: int) -> NoReturn:
-    """End this process by a signal."""
+    """Terminate this process with a signal."""
     signal.signal(number, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {number})
     os.kill(os.getpid(), number)
-    raise AssertionError("the signal has not ended this process")
+    raise AssertionError("the signal did not terminate this process")
 
 
 def _next_signal(numbers: set[signal.Signals]) -> tuple[int, bool]:
-    """Wait for one of these signals, which are blocked. Return it, and whether the terminal has sent it."""
+    """Wait for one of these blocked signals. Return it, and whether it came from the terminal."""
     if sys.platform != "linux":
         number = signal.sigwait(numbers)
         return number, number in FROM_TERMINAL and _is_in_foreground()

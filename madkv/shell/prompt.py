@@ -24,7 +24,7 @@ EXIT_FAILED = 2
 
 
 def show(data: bytes) -> str:
-    """Return bytes as text that can be typed at the prompt, in quotes if necessary. Escape bytes that are not text."""
+    """Format bytes as they would be typed at the prompt, quoted if necessary, with non-text bytes escaped."""
     text = data.replace(b"\\", b"\\\\").decode("utf-8", "backslashreplace")
     text = "".join(c if c.isprintable() else _escaped(c) for c in text)
     if text and set(" '\"").isdisjoint(text):
@@ -33,7 +33,7 @@ def show(data: bytes) -> str:
 
 
 def _escaped(text: str) -> str:
-    """Escape characters as the bytes that they are in the store, since other bytes are escaped like this, too."""
+    """Escape characters as their UTF-8 bytes, consistently with bytes that are not text."""
     if text.isascii():
         return text.encode("unicode_escape").decode()
     return "".join(f"\\x{byte:02x}" for byte in text.encode("utf-8", "surrogateescape"))
@@ -45,12 +45,12 @@ def _escape_unencodable(error: UnicodeError) -> tuple[str, int]:
 
 
 ESCAPED = "madkv.escaped"
-"""The error handler for output: escape the characters that a terminal cannot encode."""
+"""The codec error handler for output, which escapes characters that the terminal cannot encode."""
 codecs.register_error(ESCAPED, _escape_unencodable)
 
 
-def line_of(change: Change) -> str:
-    """Return a change as a line."""
+def format_change(change: Change) -> str:
+    """Format a change as one line."""
     if change.key is None:
         return "START"
     if change.value is None:
@@ -59,7 +59,7 @@ def line_of(change: Change) -> str:
 
 
 class Shell(cmd.Cmd):
-    """The prompt. Each command makes one call. The docstrings of the commands are their help texts."""
+    """The interactive prompt. Each command makes one call, and its docstring is its help text."""
 
     prompt = "madkv> "
     doc_header = "Commands (help <command> tells more):"
@@ -71,8 +71,7 @@ class Shell(cmd.Cmd):
         self.intro = f"MadKV at {where}. Type help for the commands, Ctrl-D to leave."
 
     def _words(self, line: str, usage: str) -> list[bytes] | None:
-        """Return the words of a line without quotes and escapes. If their number is wrong, show the usage and return
-        None."""
+        """Split a line into unquoted arguments. If their number is wrong, print the usage and return None."""
         words = self._split(line, usage)
         if words is not None and len(words) != len(usage.split()) - 1:
             self._say(f"usage: {usage}")
@@ -122,18 +121,18 @@ class Shell(cmd.Cmd):
             self._say("deleted" if self._client.delete(words[0]) else "(the key did not exist)")
 
     def do_cas(self, line: str) -> None:
-        """cas KEY EXPECTED VALUE: set the value of a key if it has the expected one, and say whether it had."""
+        """cas KEY EXPECTED VALUE: set the value of a key if its current value is EXPECTED, and say whether it was."""
         if words := self._words(line, "cas KEY EXPECTED VALUE"):
             was_expected = self._client.compare_and_swap(words[0], words[1], words[2])
             self._say("replaced" if was_expected else "(the key has another value, or does not exist)")
 
     def do_add(self, line: str) -> None:
-        """add KEY VALUE: create a key, and say whether it existed already. An existing key keeps its value."""
+        """add KEY VALUE: create a key, and say whether it already existed. An existing key keeps its value."""
         if words := self._words(line, "add KEY VALUE"):
             self._say("new" if self._client.compare_and_swap(words[0], None, words[1]) else "(the key exists already)")
 
     def do_increment(self, line: str) -> None:
-        """increment KEY [NUMBER]: add a number, usually 1, to the one in a key, and show the sum."""
+        """increment KEY [NUMBER]: add NUMBER (default 1) to the integer in a key, and show the result."""
         usage = "increment KEY [NUMBER]"
         words = self._split(line, usage)
         if words is not None and len(words) in (1, 2):
@@ -145,7 +144,7 @@ class Shell(cmd.Cmd):
             self._say(f"usage: {usage}")
 
     def do_lock_holder(self, line: str) -> None:
-        """lock_holder NAME: show the token and the value of the client that holds a lock."""
+        """lock_holder NAME: show the fencing token and the value of a lock's holder."""
         if words := self._words(line, "lock_holder NAME"):
             holder = self._client.lock_holder(words[0])
             self._say("(no client holds the lock)" if holder is None else f"{holder[0]}  {show(holder[1])}")
@@ -194,25 +193,25 @@ class Shell(cmd.Cmd):
             self._say(f"usage: {usage}")
 
     def do_watch(self, line: str) -> None:
-        """watch START END | PREFIX: show the pairs that `scan` shows, and then each change. Ctrl-C ends it."""
+        """watch START END | PREFIX: show the pairs as `scan` does, and then each change. Ctrl-C stops it."""
         usage = "watch START END | PREFIX"
         words = self._split(line, usage)
         if words is not None and len(words) in (1, 2):
             bounds = {"prefix": words[0]} if len(words) == 1 else {"start": words[0], "end": words[1]}
             try:
                 for change in self._client.watch(**bounds):
-                    self._say(line_of(change))
+                    self._say(format_change(change))
             except KeyboardInterrupt:
                 self._say("")
         elif words is not None:
             self._say(f"usage: {usage}")
 
     def do_exit(self, line: str) -> bool:
-        """exit: leave. Ctrl-D does the same."""
+        """exit: leave the shell. Ctrl-D does the same."""
         return True
 
     def do_EOF(self, line: str) -> bool:
-        """Ctrl-D: leave."""
+        """Ctrl-D: leave the shell."""
         self._say("")
         return True
 
@@ -221,7 +220,7 @@ class Shell(cmd.Cmd):
         return False
 
     def default(self, line: str) -> None:
-        """Run a command in upper case, as in the line interface. Skip comments, and refuse all other lines."""
+        """Accept upper-case commands, as in the line interface. Skip comments, and reject anything else."""
         word, _, rest = line.partition(" ")
         if word.startswith("#"):
             return
@@ -231,15 +230,15 @@ class Shell(cmd.Cmd):
             self._say(f"no command {word!r}; help shows all commands")
 
     def completenames(self, text: str, *ignored: object) -> list[str]:
-        """Return the commands that begin with `text`, without `EOF`, which stands for Ctrl-D."""
+        """Complete command names, except `EOF`, which stands for Ctrl-D."""
         return [f"{name} " for name in super().completenames(text, *ignored) if name != "EOF"]
 
     def completedefault(self, text: str, *ignored: object) -> list[str]:
-        """Return the keys of earlier commands that begin with `text`."""
+        """Complete the keys used in earlier commands."""
         return sorted(f"{key} " for key in self._keys if key.startswith(text))
 
     def get_names(self) -> list[str]:
-        """Return the names for help and completion, without that of Ctrl-D."""
+        """Return the names for help and completion, without the Ctrl-D handler."""
         return [name for name in super().get_names() if name != "do_EOF"]
 
     def precmd(self, line: str) -> str:
@@ -247,7 +246,7 @@ class Shell(cmd.Cmd):
         return line.removeprefix("\ufeff")
 
     def onecmd(self, line: str) -> bool:
-        """Run one command. After an error, show it and return to the prompt. Ctrl-C gives up the current call."""
+        """Run one command, printing any error. Ctrl-C abandons the current call."""
         try:
             return bool(super().onecmd(line))
         except MadKVError as error:
@@ -259,7 +258,7 @@ class Shell(cmd.Cmd):
 
 @contextlib.contextmanager
 def _line_editing() -> Iterator[None]:
-    """Edit lines with readline if the platform has it. Keep the history in a file if there is a home directory."""
+    """Enable readline if it is available, and persist the history if there is a home directory."""
     try:
         import readline
     except ImportError:
@@ -283,7 +282,7 @@ def _line_editing() -> Iterator[None]:
 
 
 def run_shell(server: str | None, managers: str | None = None) -> int:
-    """Run the shell until the user leaves. Return the exit status. Takes the address of a server or of managers."""
+    """Run the shell against a server or managers until the user leaves. Return the exit status."""
     if sys.stdin is None or sys.stdout is None:
         print("madkv: stdin and stdout must be open", file=sys.stderr)
         return EXIT_FAILED
@@ -326,7 +325,7 @@ def watch(prefix: str, server: str | None, managers: str | None) -> int:
             server, managers=managers, notice=lambda text: print(f"madkv: {text}", file=sys.stderr), abandon_fd=reader
         )
         for change in client.watch(prefix=os.fsencode(prefix)):
-            print(line_of(change), flush=True)
+            print(format_change(change), flush=True)
     except (Abandoned, BrokenPipeError):
         os.dup2(os.open(os.devnull, os.O_WRONLY), STDOUT)  # Python flushes stdout when it exits
         return 1

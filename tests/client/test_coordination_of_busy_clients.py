@@ -218,10 +218,10 @@ async def test_a_blocking_client_renews_a_lock_over_a_slow_line() -> None:
     def use(store: BlockingClient) -> None:
         with store.lock(b"lock", seconds=1000) as lock:
             grant = lock._grants[0]
-            due = grant.ends = grant.ends - 500
+            due = grant.expires_at = grant.expires_at - 500
             lock._background.soon(lambda: (lock._renewals.pop(grant)(), lock._renew(grant)))
             ends = time.monotonic() + SECONDS_MAX
-            while grant.ends == due:
+            while grant.expires_at == due:
                 assert time.monotonic() < ends
                 time.sleep(0.01)
 

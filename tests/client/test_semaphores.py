@@ -47,7 +47,7 @@ def test_a_client_that_waits_comes_before_later_ones(group: Group) -> None:
 
     def look() -> None:
         if holder.is_held:
-            holder._grants[0].ends = group.time + 10
+            holder._grants[0].expires_at = group.time + 10
             group.renew(holder._grants[0].number)
             assert len(steps.background) == 1
             group.renew(waiting._grants[0].number)  # as the background does

@@ -1,4 +1,4 @@
-"""Locks and leases of the asyncio client. If they are lost, they can cancel their `async with` block."""
+"""Locks and leases for the asyncio client, which can cancel their `async with` block when they are lost."""
 
 import asyncio
 from collections.abc import Callable
@@ -13,15 +13,15 @@ CANCEL = "cancel"
 
 
 class AsyncioLease(AsyncLease):
-    """A lease. If `on_lost` is "cancel" and it is lost, its block is cancelled and raises LeaseLost."""
+    """A lease. With `on_lost="cancel"`, losing it cancels its block, which raises LeaseLost."""
 
     def __init__(self, new_ops: Callable[[], StoreOps], *options: Any) -> None:
-        """See Lease and Lock for the options, of which `on_lost` is the last."""
+        """See Lease and Lock for the options; `on_lost` comes last."""
         *others, on_lost = options
         self._cancels = on_lost == CANCEL
         super().__init__(new_ops, *others, self._cancel if self._cancels else on_lost)
-        self._task: asyncio.Task[Any] | None = None  # that runs the block
-        self._requests = 0  # to cancel it, from others
+        self._task: asyncio.Task[Any] | None = None  # the task that runs the block
+        self._requests = 0  # cancellation requests from elsewhere
         self._is_cancelled = False
 
     async def __aenter__(self) -> Self:
@@ -35,9 +35,9 @@ class AsyncioLease(AsyncLease):
     async def __aexit__(self, *raised: Any) -> None:
         task, self._task = self._task, None
         is_lost = False
-        if task is not None and self._is_cancelled:  # as asyncio.timeout does it
+        if task is not None and self._is_cancelled:  # same logic as asyncio.timeout
             is_lost = task.uncancel() <= self._requests and asyncio.CancelledError in raised
-        await self._end()
+        await self._release()
         if is_lost:
             raise self.lost(f"{self.shown} was lost") from raised[1]
 
@@ -53,8 +53,8 @@ class AsyncioLease(AsyncLease):
 
 
 class AsyncioLock(AsyncioLease, AsyncLock):
-    """A lock. If `on_lost` is "cancel" and it is lost, its block is cancelled and raises LockLost."""
+    """A lock. With `on_lost="cancel"`, losing it cancels its block, which raises LockLost."""
 
 
 class AsyncioSemaphore(AsyncioLock, AsyncSemaphore):
-    """A place in a semaphore. If `on_lost` is "cancel" and it is lost, its block is cancelled and raises LockLost."""
+    """A semaphore permit. With `on_lost="cancel"`, losing it cancels its block, which raises LockLost."""

@@ -1,6 +1,6 @@
-"""Watches, transactions, locks and leases of the blocking client.
+"""Watches, transactions, locks, leases and live copies for the blocking client.
 
-A thread in the background gets and renews the locks and leases, so that they last while the program works.
+A background thread acquires and renews locks and leases, so that they stay alive while the program is busy.
 """
 
 import signal
@@ -32,7 +32,7 @@ T = TypeVar("T")
 
 
 class BlockingWatch(Generic[Item]):
-    """An iterator over the changes of a range. It has connections of its own."""
+    """An iterator over the changes to a range, with its own connections."""
 
     def __init__(
         self,
@@ -41,19 +41,17 @@ class BlockingWatch(Generic[Item]):
         call: Callable[..., None],
         close: Callable[[], None],
     ) -> None:
-        """`call` and `close` are methods of a client that only this watch uses. `wait_timeout` limits waits for
-        servers.
-        """
+        """`call` and `close` belong to a client dedicated to this watch. `wait_timeout` limits waits for servers."""
         self._watched = watched
         self._patience = wait_timeout
         self._call = call
         self.close = close
-        """Close the connections of this watch. Reading the next change would open new ones."""
+        """Close this watch's connections. Reading another change reopens them."""
         self._calls: FastPath | None = None
         self._watch = Watch(lambda: self._calls.calls, watched)  # type: ignore[union-attr]
 
     def together(self) -> "BlockingWatch[list[Change]]":
-        """Do the same as `Watch.together`."""
+        """Return an iterator over lists of changes that were applied atomically. See `Watch.together`."""
         return BlockingWatch(self._watched.together(), self._patience, self._call, self.close)
 
     def __iter__(self) -> Self:
@@ -73,14 +71,14 @@ class BlockingWatch(Generic[Item]):
 
 
 class BlockingTransaction(TransactionAdapter):
-    """A `madkv.client.coordination.transactions.Transaction` without `await`."""
+    """The `txn` of the blocking client: a `Transaction` with synchronous reads."""
 
     def __init__(self, transaction: Transaction, run: Callable[[Coroutine[Any, Any, Any]], Any]) -> None:
         super().__init__(transaction)
         self._run = run
 
     def get(self, key: bytes) -> bytes | None:
-        """Return the value of a key; None if it does not exist."""
+        """Return the value of a key, or None if it does not exist."""
         value: bytes | None = self._run(self._transaction.get(key))
         return value
 
@@ -91,9 +89,9 @@ class BlockingTransaction(TransactionAdapter):
 
 
 def transact_blocking(calls: FastPath, function: Callable[[BlockingTransaction], Any]) -> tuple[Any, Exception | None]:
-    """Run a transaction of a blocking client. Return its result, or the exception that the function has raised.
+    """Run a blocking client's transaction. Return its result, or the exception that the function raised.
 
-    The exception of a signal handler that interrupts a call to the store is raised, because `calls` need repair then.
+    A signal handler's exception during a call to the store is raised instead, because `calls` must then be rebuilt.
     """
     free = [None]  # empty while a call is in flight, and after it was interrupted
     failures: list[Exception] = []
@@ -124,9 +122,9 @@ def transact_blocking(calls: FastPath, function: Callable[[BlockingTransaction],
                 result.close()
             raise InvalidArgument("pass a plain function to a blocking client, not a coroutine function")
         if calls.loop.deadline is not None and time.monotonic() >= calls.loop.deadline:
-            late = TimedOut("the function of the transaction took too long")
-            transaction.failures.append(late)  # so nothing is sent any more
-            raise late
+            timeout = TimedOut("the function of the transaction took too long")
+            transaction.failures.append(timeout)  # prevents any further requests
+            raise timeout
         return result
 
     try:
@@ -138,14 +136,14 @@ def transact_blocking(calls: FastPath, function: Callable[[BlockingTransaction],
             raise
         return None, error
     finally:
-        failures.clear()  # their tracebacks refer to this frame
+        failures.clear()  # their tracebacks reference this frame
 
 
 class _Exit:
-    """The method `__exit__` of a lock or lease, as a new object for each `with` statement.
+    """A descriptor that creates a new `__exit__` object for each `with` statement on a lock or lease.
 
-    The exception of a signal handler can end the statement before `__exit__` runs. But then nothing refers to this
-    object any more, and the lock is released.
+    A signal handler's exception can abort the statement before `__exit__` runs. That drops the last reference to the
+    object, and a weakref callback releases the lock.
     """
 
     def __get__(self, lease: "BlockingLease | None", owner: type) -> Callable[..., None]:
@@ -161,28 +159,28 @@ def _leave(lease: "BlockingLease", *_: object) -> None:
 
 
 class BlockingLease(Lease):
-    """A lease as a `with` block. The client's background thread gets and renews it."""
+    """A lease as a context manager. The client's background thread acquires and renews it."""
 
     __exit__ = _Exit()
 
     def __init__(self, new_background: "Callable[[], Background]", *options: Any) -> None:
         """`new_background` returns the client's thread in this process. See Lease and Lock for the options."""
         super().__init__(*options)
-        if (on_lost := self._on_lost) is not None:  # in a thread of its own, so that it may release this lock
+        if (on_lost := self._on_lost) is not None:  # run it in its own thread, so that it may release this lock
             self._on_lost = lambda: threading.Thread(target=on_lost, name="madkv on_lost", daemon=True).start()
         self._new_background = new_background
         self._background: Background
         self._entering: SingleFlight | None = None
-        self._leaving: tuple[int, Callable[[], object]] = 0, lambda: None  # of the last `with`: its thread, its method
+        self._leaving: tuple[int, Callable[[], object]] = 0, lambda: None  # the last `with`'s thread and `__exit__`
         self._block: object = None
 
     def __enter__(self) -> Self:
         return self.acquire()
 
     def acquire(self) -> Self:
-        """Do the same as the beginning of a `with` block, and return this object. Call `release` at the end.
+        """Acquire the lock or lease without a `with` block, and return it. Call `release` when done.
 
-        Keep the object until then: if the program drops it, it ends at the next renewal.
+        Keep a reference until then: if the object is garbage-collected, it is released at the next renewal.
         """
         self._check_free()
         background = self._background = self._new_background()
@@ -201,45 +199,45 @@ class BlockingLease(Lease):
             raise self.lost(f"{self.shown} was given up by another thread") from None
         except MadKVError:
             raise
-        except BaseException:  # of a signal handler; `self._block` notices only those in a `with` statement
+        except BaseException:  # raised by a signal handler; `self._block` covers only `with` statements
             background.start(self._give_up(entering))
             raise
         return self
 
     async def _enter(self, entering: SingleFlight) -> None:
-        self._check_free()  # two threads can try to enter at the same moment
+        self._check_free()  # two threads may try to enter simultaneously
         self._entering = entering
         await self._begin()
 
     async def _give_up(self, entering: SingleFlight | None) -> None:
-        """End this lease if it was entered by `entering`, also while a thread waits for that."""
+        """Release this lease if `entering` acquired it, and cancel `entering` if it is still in progress."""
         if entering is not None:
             await entering.cancel()
         if entering is self._entering:
-            await self._end()
+            await self._release()
 
     def release(self) -> None:
-        """End this lock or lease. If another thread waits for it in `acquire` or `with`, that thread gets an error.
+        """Release the lock or lease. Do nothing if it was not acquired, or is already released.
 
-        Do nothing if it has not begun, or has ended already.
+        If another thread is waiting for it in `acquire` or `with`, that thread gets LockLost or LeaseLost.
         """
         if self._entering is None:
             return  # it was never used
         background, timeout = self._background, self._background.calls.wait_timeout
         if background.calls.is_forked() or background.calls.closed:
-            self._block = None  # it belongs to the parent process, or has ended with the client
+            self._block = None  # it belongs to the parent process, or was released with the client
             return
         seconds = RELEASE_SECONDS_MAX if timeout is None else min(timeout, RELEASE_SECONDS_MAX)
         try:
             background.run(self._give_up(self._entering), seconds)
         except (TimedOut, Abandoned):
-            pass  # the thread goes on, or has ended
-        self._block = None  # do this last: after an exception of a signal handler, it ends the lease
+            pass  # the thread keeps trying, or has stopped
+        self._block = None  # last: if a signal handler raises earlier, its callback releases the lease
 
     def wait_until_lost(self, timeout: float | None = None) -> bool:
-        """Wait until this process may no longer hold it (see `is_held`). Return False after `timeout` seconds.
+        """Wait until `is_held` is False, including by a release in another thread, and return True.
 
-        It also returns when another thread has released it.
+        Return False if `timeout` seconds elapse first.
         """
         try:
             return not self.is_held or self._background.run(self._until_lost(timeout))
@@ -247,39 +245,39 @@ class BlockingLease(Lease):
             return True
 
     def put(self, key: bytes, value: bytes) -> None:
-        """Set the value of a key that the store deletes when this lease or lock ends.
+        """Set the value of a key and attach it to this lease or lock, so that it is deleted on release or expiry.
 
-        After another write to the key, the store keeps it. Raises LeaseLost or LockLost if this has ended.
+        Any later write to the key detaches it. Raises LeaseLost or LockLost if this is no longer held.
         """
         self.check()
         self._background.run(self._put(key, value))
 
     async def number_for(self, key: bytes) -> int:
-        """Do the same as `Lease.number_for`, from the thread of a transaction."""
+        """Run `Lease.number_for` from a transaction's thread."""
         self.check()
         return self._background.run(super().number_for(key))
 
     async def confirm(self) -> None:
-        """Do the same as `Lease.confirm`, from the thread of a transaction."""
+        """Run `Lease.confirm` from a transaction's thread."""
         self.check()
         self._background.run(super().confirm())
 
 
 class BlockingLock(BlockingLease, Lock):
-    """A lock as a `with` block."""
+    """A lock as a context manager."""
 
     def set_value(self, value: bytes) -> None:
-        """Change the value that `lock_holder` shows. The token stays. Raises LockLost if the lock has ended."""
+        """Change the value that `lock_holder` reports, keeping the token. Raises LockLost if the lock is not held."""
         self.check()
         self._background.run(self._set_value(value))
 
 
 class BlockingSemaphore(BlockingLock, Semaphore):
-    """A place in a semaphore as a `with` block."""
+    """A semaphore permit as a context manager."""
 
 
 class BlockingLiveCopy(LiveCopy):
-    """A live copy as a `with` block. The client's background thread follows the changes."""
+    """A live copy as a context manager. The client's background thread applies the changes."""
 
     def __init__(self, new_background: "Callable[[], Background]", watched: WatchedRange[Any]) -> None:
         """`new_background` returns the client's thread in this process."""
@@ -294,7 +292,7 @@ class BlockingLiveCopy(LiveCopy):
         self.close()
 
     def start(self) -> Self:
-        """Do the same as the beginning of a `with` block, and return this object. Call `close` at the end."""
+        """Load the range and start following it without a `with` block. Return this object; call `close` when done."""
         self._background = self._new_background()
         try:
             self._background.run(self._start(), self._background.calls.wait_timeout)
@@ -306,54 +304,54 @@ class BlockingLiveCopy(LiveCopy):
         return self
 
     def close(self) -> None:
-        """End this copy. Closing the client does this, too."""
+        """Stop following changes. Closing the client also does this."""
         if self._calls is not None and not self._calls.is_forked():
             try:
-                self._background.run(self._end(), RELEASE_SECONDS_MAX)
+                self._background.run(self._close_async(), RELEASE_SECONDS_MAX)
             except (TimedOut, Abandoned):
-                pass  # the thread has ended, or will do it
+                pass  # the thread has stopped, or will finish the job
 
     def newer_than(self, pairs: Mapping[bytes, bytes], timeout: float | None = None) -> Mapping[bytes, bytes]:
-        """Return the current pairs if they are not the mapping `pairs`. Otherwise wait for the next change.
+        """Return the current pairs, first waiting for a change if they are still the mapping `pairs`.
 
-        So no change is missed between a look at `pairs` and this call. After `timeout` seconds, return the same mapping
-        again. Raises the errors of `pairs`.
+        No change can be missed between reading `pairs` and this call. After `timeout` seconds, return the same mapping.
+        Raises the same errors as the `pairs` property.
         """
         newest = self.pairs
         return self._background.run(self._newer(pairs, timeout)) if newest is pairs else newest
 
 
 class Background:
-    """The thread, and its loop. The thread ends when this object is collected or closed."""
+    """The background thread and its event loop. The thread stops when this object is closed or garbage-collected."""
 
     def __init__(self, calls: FastPath, wait_timeout: float | None) -> None:
-        """Start the thread, which makes these calls. `wait_timeout` is the client's timeout."""
+        """Start the thread, which takes over `calls`. `wait_timeout` is the client's timeout."""
         self.calls = calls.calls
         self.calls.wait_timeout = wait_timeout
         self._loop = loop = calls.loop
-        self._door = _Waker(loop)
+        self._waker = _Waker(loop)
         self._stopped = Waiter()
         own = threading.get_native_id()
         self._thread = threading.Thread(target=_serve, args=(calls, self._stopped, own), name="madkv", daemon=True)
         self._thread.start()
 
     def run(self, work: Coroutine[Any, Any, T], seconds: float | None = None) -> T:
-        """Run a coroutine in the thread, and return its result. After `seconds`, raise TimedOut; the work continues.
+        """Run a coroutine in the thread and return its result. After `seconds`, raise TimedOut but leave it running.
 
-        Raises Abandoned if the thread has ended.
+        Raises Abandoned if the thread has stopped.
         """
         outcome: deque[tuple[T, BaseException | None]] = deque()
-        has_ended = threading.Event()
+        finished = threading.Event()
 
-        def ended(result: Any, error: BaseException | None) -> None:
+        def on_done(result: Any, error: BaseException | None) -> None:
             outcome.append((result, error))
-            has_ended.set()
+            finished.set()
 
         if not self.is_alive:
             work.close()
             raise Abandoned(CLOSED)
-        self.soon(partial(self._loop.start, work, ended))
-        while not has_ended.wait(ABANDON_POLL_SECONDS if seconds is None else seconds):
+        self.soon(partial(self._loop.start, work, on_done))
+        while not finished.wait(ABANDON_POLL_SECONDS if seconds is None else seconds):
             if seconds is not None:
                 raise TimedOut("no answer in time")
             if not self.is_alive:
@@ -365,23 +363,23 @@ class Background:
 
     @property
     def is_alive(self) -> bool:
-        """Whether the thread runs."""
+        """Whether the thread is running."""
         return self._thread.is_alive()
 
     def start(self, work: Coroutine[Any, Any, None]) -> None:
-        """Run a coroutine in the thread. Do not wait for it."""
+        """Run a coroutine in the thread without waiting for it."""
         self.soon(partial(self._loop.start, work, ignore_result))
 
     def soon(self, do: Callable[[], object]) -> None:
         """Call a function in the thread."""
-        self._door.pass_in(do)
+        self._waker.submit(do)
 
     def close(self) -> None:
-        """Release all locks and leases, and end the thread."""
+        """Release all locks and leases, and stop the thread."""
         try:
             self.run(self.calls.close(), RELEASE_SECONDS_MAX)
         except (TimedOut, Abandoned):
-            pass  # the thread goes on, or has ended
+            pass  # the thread keeps trying, or has stopped
         finally:
             self.soon(partial(self._loop.succeed, self._stopped, None))
 
@@ -392,44 +390,44 @@ class Background:
 
 
 class _Waker:
-    """Passes functions from other threads to a loop, as one of its files."""
+    """Passes callbacks from other threads to a loop, and wakes it through a socket pair."""
 
     wants = READABLE
 
     def __init__(self, loop: Loop) -> None:
         self._loop = loop
-        self.socket, self._outside = socket.socketpair()
+        self.socket, self._wake_socket = socket.socketpair()
         self.socket.setblocking(False)
-        self._outside.setblocking(False)
+        self._wake_socket.setblocking(False)
         self._waiting: deque[Callable[[], object]] = deque()
         loop.files[self.socket.fileno()] = self
 
-    def pass_in(self, do: Callable[[], object]) -> None:
-        """Let the loop call a function. Any thread may call this."""
+    def submit(self, do: Callable[[], object]) -> None:
+        """Schedule a callback on the loop. Safe to call from any thread."""
         self._waiting.append(do)
         try:
-            self._outside.send(b"\0")
+            self._wake_socket.send(b"\0")
         except OSError:
-            pass  # the loop will wake up because of earlier functions, or has ended
+            pass  # a wake-up is already pending, or the loop has stopped
 
     def on_events(self, events: int) -> None:
-        """Let the loop call the functions that have arrived. An error of one does not stop the others."""
+        """Move the queued callbacks to the loop, where an error in one does not stop the others."""
         self.socket.recv(READ_BYTES)
         while self._waiting:
             self._loop.soon(self._waiting.popleft())
 
 
 def _serve(calls: FastPath, stopped: Waiter, creator: int) -> None:
-    """Run the loop of these calls until they are no longer needed."""
-    if threading.get_native_id() != creator:  # with gevent, this runs in the thread that has created it
+    """Run the loop until `stopped` completes."""
+    if threading.get_native_id() != creator:  # under gevent, this runs in the creating thread
         block_signals()
     while not stopped.is_done:
         try:
             calls.loop.wait(stopped)
-        except Exception:  # The thread that waits for the coroutine gets this error, too.
+        except Exception:  # the thread that waits for the coroutine also receives this error
             pass
-        except (KeyboardInterrupt, SystemExit) as error:  # with gevent, which runs signal handlers in any greenlet
-            start_new_thread(_raise, (error,))  # gevent passes it to the main greenlet
+        except (KeyboardInterrupt, SystemExit) as error:  # gevent runs signal handlers in any greenlet
+            start_new_thread(_raise, (error,))  # gevent forwards it to the main greenlet
 
 
 def _raise(error: BaseException) -> None:
@@ -437,7 +435,8 @@ def _raise(error: BaseException) -> None:
 
 
 def block_signals() -> None:
-    """Block signals in this thread, so that the main thread gets them. It runs the handlers, and might not wake up
-    otherwise."""
+    """Block signals in this thread, so that they go to the main thread, which runs the handlers and might otherwise not
+    wake up.
+    """
     if hasattr(signal, "pthread_sigmask"):  # not on Windows
         signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())

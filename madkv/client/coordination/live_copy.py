@@ -1,7 +1,7 @@
-"""Live copies: the pairs of a range in the memory of a program, which follow all changes. Pure, for all clients.
+"""Live copies: an in-memory replica of a range that follows all changes. No I/O; shared by all clients.
 
-A live copy reads a watch whose changes come together. After each change it makes a new mapping, and never changes one
-that it has shown. So a reader in any thread sees a state of each partition, without a lock.
+A live copy consumes a batched watch. It publishes a new mapping after each change and never mutates a published one, so
+readers in any thread see a consistent state of each partition without locking.
 """
 
 from collections.abc import Callable, Mapping
@@ -20,23 +20,23 @@ Pairs = Mapping[bytes, bytes]
 class LiveCopy:
     """The current pairs of a range."""
 
-    def __init__(self, calls_here: Callable[[], CallsInFlight], watched: WatchedRange[Any]) -> None:
-        """`calls_here` returns the client's calls in this process and event loop."""
-        self._calls_here = calls_here
+    def __init__(self, current_calls: Callable[[], CallsInFlight], watched: WatchedRange[Any]) -> None:
+        """`current_calls` returns the client's CallsInFlight for this process and event loop."""
+        self._current_calls = current_calls
         self._watched = watched
         self._calls: CallsInFlight | None = None
-        self._watch: Watch[list[Change]] | None = None  # None while this is closed
+        self._watch: Watch[list[Change]] | None = None  # None while closed
         self._stop: Callable[[], object] = lambda: None
-        self._pairs: Pairs | None = None  # None until all existing pairs were read
+        self._pairs: Pairs | None = None  # None until the initial load is complete
         self._error: Exception | None = InvalidArgument("this live copy was not started: use it in a `with` block")
         self._waiters = Waiters()
 
     @property
     def pairs(self) -> Pairs:
-        """The current pairs, as a mapping that never changes. Any thread may read it.
+        """The current pairs, as an immutable mapping that any thread may read.
 
-        If several partitions own the range, this is a state of each of them; otherwise, it is a state of the store.
-        Raises the error that has ended this copy: Abandoned after `close`, otherwise one of the errors of `get`.
+        It is a consistent snapshot of each partition that owns part of the range. Raises the error that stopped this
+        copy: Abandoned after `close`, otherwise one of the errors of `get`.
         """
         error, calls, pairs = self._error, self._calls, self._pairs
         if error is not None:
@@ -47,22 +47,22 @@ class LiveCopy:
 
     @property
     def seconds_silent(self) -> float:
-        """How long a partition of the range has not answered. It answers every ten seconds, also without changes.
+        """The longest time since any partition of the range responded. Even an idle one responds every ten seconds.
 
-        Meanwhile, `pairs` stays as it is. It follows again as soon as the partition can be reached.
+        While a partition is unreachable, `pairs` keeps its last state; it catches up once the partition is back.
         """
         _, calls, watch = self.pairs, self._calls, self._watch
         return 0.0 if calls is None or watch is None else calls.driver.now() - watch.heard_from_all
 
     async def _start(self) -> None:
-        """Return when all existing pairs were read."""
+        """Start following the range, and wait for the initial load."""
         if self._watch is not None and self._calls is not None and not self._calls.is_forked():
             raise InUse("this live copy was started already")
-        calls = self._calls = self._calls_here()
+        calls = self._calls = self._current_calls()
         self._pairs = self._error = None
         self._waiters = Waiters()
         watch = self._watch = Watch(lambda: calls.for_live_copies, self._watched.together())
-        self._stop = calls.driver.start(self._follow(watch), partial(self._ended, watch)).cancel
+        self._stop = calls.driver.start(self._follow(watch), partial(self._on_done, watch)).cancel
         try:
             await self._newer(None)
         except BaseException:
@@ -83,33 +83,33 @@ class LiveCopy:
                         pairs[key] = value
             if watch is self._watch:
                 self._pairs = MappingProxyType(pairs.copy())
-                self._waiters.tell(driver)
+                self._waiters.wake_all(driver)
 
-    def _ended(self, watch: Watch[list[Change]], _: None, error: BaseException | None) -> None:
+    def _on_done(self, watch: Watch[list[Change]], _: None, error: BaseException | None) -> None:
         if watch is self._watch and self._calls is not None:
             final = self._calls.final_error(error or Abandoned())
             self._close(final if isinstance(final, Exception) else None)
 
     def _close(self, why: Exception | None = None) -> None:
-        """End this copy, unless it has ended, or belongs to the parent process."""
+        """Stop this copy, unless it has already stopped or belongs to the parent process."""
         if self._watch is not None and self._calls is not None and not self._calls.is_forked():
             self._watch = None
             self._error = why or Abandoned("this live copy was closed")
             self._stop()
-            self._waiters.tell(self._calls.driver)
+            self._waiters.wake_all(self._calls.driver)
 
-    async def _end(self) -> None:
+    async def _close_async(self) -> None:
         self._close()
 
     async def _newer(self, pairs: Pairs | None, seconds: float | None = None) -> Pairs:
-        """Return the current pairs. Wait while they are still `pairs`, for at most `seconds`."""
+        """Return the current pairs, waiting up to `seconds` while they are still `pairs`."""
         if self._error is None and self._pairs is pairs and self._calls is not None:
             await self._waiters.wait(self._calls.driver, seconds)
         return self.pairs
 
 
 class AsyncLiveCopy(LiveCopy):
-    """A live copy as an `async with` block, in the Deferred client and the asyncio client."""
+    """A live copy as an asynchronous context manager, for the asyncio and Twisted clients."""
 
     async def __aenter__(self) -> Self:
         await self._start()
@@ -119,16 +119,16 @@ class AsyncLiveCopy(LiveCopy):
         self._close()
 
     async def start(self) -> Self:
-        """Do the same as the beginning of an `async with` block, and return this object. Call `close` at the end."""
+        """Load the range and start following it without `async with`. Return this object; call `close` when done."""
         return await self.__aenter__()
 
     async def close(self) -> None:
-        """End this copy. Closing the client does this, too."""
-        await self._end()
+        """Stop following changes. Closing the client also does this."""
+        await self._close_async()
 
     async def newer_than(self, pairs: Pairs) -> Pairs:
-        """Return the current pairs if they are not the mapping `pairs`. Otherwise wait for the next change.
+        """Return the current pairs, first waiting for a change if they are still the mapping `pairs`.
 
-        So no change is missed between a look at `pairs` and this call. Raises the errors of `pairs`.
+        No change can be missed between reading `pairs` and this call. Raises the same errors as the `pairs` property.
         """
         return await self._newer(pairs)

@@ -1,16 +1,15 @@
-"""Leases and locks: keys that are deleted when their owner fails. Pure, and shared by all clients.
+"""Leases and locks: keys that are deleted when their owner fails. No I/O; shared by all clients.
 
-**Leases.** The group that owns a key grants a lease for some seconds. A transaction can bind keys to the lease. The
-group deletes these keys when the lease ends: when its owner revokes it, or does not renew it in time. The client sends
-a renewal three times in each period. It measures the period from the moment at which it *sent* the last renewal that
-was answered. So the owner never relies on a lease that has ended.
+**Leases.** The group that owns a key grants a lease with a TTL, and transactions can attach keys to it. The group
+deletes those keys when the lease is revoked or expires. The client renews it three times per TTL, and measures the TTL
+from when it *sent* the last acknowledged renewal, so the owner never relies on an expired lease.
 
-**Locks.** The name of the lock is a key. If the key is absent, the client gets a lease. Then it writes the key, bound
-to this lease, if the key is still absent. The group puts the number of this transaction before the value: it is the
-lock's fencing token. The number of the lease cannot be the token, because the client with the older lease can get the
-lock later.
+**Locks.** A lock's name is a key. If the key is absent, the client obtains a lease, then writes the key attached to
+that lease, provided that it is still absent. The group prefixes the value with the number of this transaction, which is
+the lock's fencing token. The lease number cannot serve as the token, because a client with an older lease can acquire
+the lock later.
 
-Renewals refer to the lease or lock only weakly. So one that the program drops without a release ends at the next one.
+Renewals hold only a weak reference, so a lease or lock that the program drops is revoked at the next renewal.
 """
 
 import math
@@ -47,72 +46,72 @@ from madkv.wire.transactions import Change, Checks, decode_number, encode_number
 from madkv.wire.writes import GRANT, RENEW, REVOKE
 
 CLOCK_ERROR = 0.001
-"""The part of a measured time by which two clocks can differ while they are being adjusted."""
-LATE = "no answer in time"
+"""The maximum relative drift between two clocks while they are being slewed."""
+NO_RESPONSE = "no answer in time"
 NUMBER_BYTES = len(encode_number(0))
 
 
 class Grant:
-    """A lease that one group has granted."""
+    """A lease granted by one group."""
 
-    def __init__(self, key: bytes, number: int, ends: float) -> None:
+    def __init__(self, key: bytes, number: int, expires_at: float) -> None:
         self.key = key
-        """The key for which it was granted. The owner of this key is the group."""
+        """The key for which it was granted, which identifies the group."""
         self.number = number
-        self.ends = ends
-        """The time, by `StoreOps.now`, until which the lease is certain to exist."""
+        self.expires_at = expires_at
+        """The time, by `StoreOps.now`, until which the lease is guaranteed to exist."""
 
 
 class Lease:
-    """The lease of one owner. It has a Grant for each partition in which it has keys."""
+    """One owner's lease. It holds a Grant for each partition in which it has keys."""
 
     lost: type[MadKVError] = LeaseLost
 
     _new_ops: Callable[[], StoreOps]
-    """Returns the calls of the client when the lease begins."""
+    """A factory for the client's StoreOps, called on each acquisition."""
 
     def __init__(self, seconds: float, on_lost: Callable[[], object] | None = None) -> None:
-        """`on_lost` is called once if `is_held` becomes False before the release. Raises InvalidArgument."""
+        """`on_lost` is called once if `is_held` turns False before the release. Raises InvalidArgument."""
         check_seconds("seconds", seconds, LEASE_SECONDS_MIN, LEASE_SECONDS_MAX)
         if on_lost is not None and not callable(on_lost):
             raise InvalidArgument(f"on_lost must be a function or None; it is {on_lost!r}")
         self.seconds = seconds * (1 - CLOCK_ERROR)
-        """How long the lease is certain to exist after each renewal."""
+        """How long the lease is guaranteed to last after each renewal."""
         self._ttl_ms = math.ceil(1000 * seconds)
         self._ops: StoreOps | None = None
         self._process: object = None
-        self._has_begun = False  # False while it is being acquired
+        self._is_acquired = False  # False while it is being acquired
         self._grants: list[Grant] = []
-        self._renewals: dict[Grant, Callable[[], object]] = {}  # functions that end them
+        self._renewals: dict[Grant, Callable[[], object]] = {}  # their cancel functions
         self._on_lost = on_lost
-        self._is_to_call = False  # whether `on_lost` has to be called if this is lost
-        self._waiters = Waiters()  # of `_until_lost`
-        self._stop_looking: Callable[[], object] = lambda: None
+        self._must_notify = False  # whether a loss must still call `on_lost`
+        self._waiters = Waiters()  # callers of `_until_lost`
+        self._cancel_check: Callable[[], object] = lambda: None
 
     def __reduce__(self) -> str:
         raise TypeError("a lease or a lock belongs to one owner in one process, and cannot be copied")
 
     @property
     def is_held(self) -> bool:
-        """Whether this process is certain to hold it.
+        """Whether this process is guaranteed to hold the lock or lease.
 
-        This is False as soon as it may have ended, and in a forked process. It can become True again if the store did
-        not answer for some time and then confirms the lease.
+        This is False as soon as it may have expired, and in a forked child. It can turn True again if the store
+        confirms the lease after an outage.
         """
         return self.seconds_left > 0
 
     @property
     def seconds_left(self) -> float:
-        """How long it is certain to last if no further renewal reaches the store; 0 if it may have ended."""
-        grants = self._grants  # before `_has_begun`, since another thread may end it meanwhile
+        """How long it is guaranteed to last without another renewal; 0 if it may have expired."""
+        grants = self._grants  # read before `_is_acquired`, since another thread may release it in between
         ops = self._ops
-        if not self._has_begun or ops is None or ops.process_mark() != self._process:
+        if not self._is_acquired or ops is None or ops.process_mark() != self._process:
             return 0.0
         now = ops.now()
-        return max(0.0, min([grant.ends - now for grant in grants], default=self.seconds))
+        return max(0.0, min([grant.expires_at - now for grant in grants], default=self.seconds))
 
     def check(self) -> None:
-        """Raise LockLost, or LeaseLost for a lease, unless it `is_held`."""
+        """Raise LockLost (LeaseLost for a lease) unless `is_held` is True."""
         if not self.is_held:
             raise self.lost(f"{self.shown} is not held by this process, or may have ended")
 
@@ -124,18 +123,18 @@ class Lease:
     # --- Grants and renewals ------------------------------------------------------------------------------------------
 
     def _check_free(self) -> None:
-        """Raise InUse if this process uses it already."""
+        """Raise InUse if this process is already using it."""
         if self._ops is not None and self._ops.process_mark() == self._process:
             raise InUse(f"{self.shown} is in use already")
 
     async def _begin(self) -> None:
         self._check_free()
-        self._has_begun = False  # it is True in a process that was forked during the block
+        self._is_acquired = False  # still True in a process that was forked inside the block
         self._ops = self._new_ops()
         self._process = self._ops.process_mark()
         self._grants, self._renewals = [], {}
         ops = self._ops
-        ops.at_close[WeakMethod(self._end, ops.at_close.pop)] = None
+        ops.at_close[WeakMethod(self._release, ops.at_close.pop)] = None
         try:
             await self._acquire(ops)
             if self._ops is not ops:
@@ -143,14 +142,14 @@ class Lease:
             for grant in self._grants:
                 self._renew(grant)
         except BaseException:
-            await self._end()
+            await self._release()
             raise
-        self._has_begun = True
-        self._is_to_call = self._on_lost is not None
-        self._look()
+        self._is_acquired = True
+        self._must_notify = self._on_lost is not None
+        self._check_loss()
 
     async def _acquire(self, ops: StoreOps) -> None:
-        """Get what the owner needs before its block begins."""
+        """Acquire whatever the owner needs before its block starts; nothing for a plain lease."""
 
     async def _put(self, key: bytes, value: bytes) -> None:
         check_key(key)
@@ -161,11 +160,11 @@ class Lease:
             self.check()
 
     async def number_for(self, key: bytes) -> int:
-        """Return the number under which the group of a key knows this. Raises LeaseLost or LockLost."""
+        """Return this lease's number in the group that owns `key`. Raises LeaseLost or LockLost."""
         return (await self._grant_for(key))[0].number
 
     async def confirm(self) -> None:
-        """Ask the store whether this still exists. Raises LeaseLost or LockLost if it does not."""
+        """Check with the store that the lease still exists. Raises LeaseLost or LockLost if it does not."""
         ops = self._ops
         for grant in list(self._grants):
             if ops is not None:
@@ -173,7 +172,7 @@ class Lease:
         self.check()
 
     async def _grant_for(self, key: bytes) -> tuple[Grant, StoreOps]:
-        """Return the grant of the group that owns a key, and the client's calls. Get it if there is none."""
+        """Return the grant from the group that owns `key`, requesting one if necessary, and the client's StoreOps."""
         self.check()
         ops = self._ops
         assert ops is not None
@@ -183,25 +182,25 @@ class Lease:
             if ops.group_of(grant.key) == group:
                 break
         else:
-            while not await self._make_certain(grant := await self._grant(ops, key), ops):
+            while not await self._ensure_valid(grant := await self._grant(ops, key), ops):
                 await _revoke(grant, ops)
                 self.check()
-            if self._ops is not ops:  # another task has ended this lease, and did not know of this grant
+            if self._ops is not ops:  # another task released the lease without knowing of this grant
                 await _revoke(grant, ops)
                 raise self.lost(f"{self.shown} has ended")
             self._grants.append(grant)
             self._renew(grant)
-            self._look()
+            self._check_loss()
         return grant, ops
 
-    async def _end(self, seconds_max: float | None = None) -> None:
-        """Revoke all grants. A forked process does nothing, because they belong to its parent."""
-        self._has_begun = self._is_to_call = False
+    async def _release(self, seconds_max: float | None = None) -> None:
+        """Revoke all grants. Do nothing in a forked child, because they belong to the parent."""
+        self._is_acquired = self._must_notify = False
         ops, self._ops = self._ops, None
         if ops is None or ops.process_mark() != self._process:
             return
-        ops.at_close.pop(WeakMethod(self._end), None)
-        self._tell(ops)
+        ops.at_close.pop(WeakMethod(self._release), None)
+        self._notify_loss(ops)
         for stop in self._renewals.values():
             stop()
         grants, self._grants = self._grants, []
@@ -214,99 +213,101 @@ class Lease:
         return Grant(key, number, sent + self.seconds)
 
     def _renew(self, grant: Grant) -> None:
-        """Renew a grant in the background from now on."""
+        """Start renewing a grant in the background."""
         assert self._ops is not None
         if grant not in self._renewals:
-            self._renewals[grant] = self._ops.begin(partial(_keep, ref(self), self.seconds, grant))
+            self._renewals[grant] = self._ops.begin(partial(_keep_alive, ref(self), self.seconds, grant))
 
-    async def _give_back(self, grant: Grant, ops: StoreOps) -> None:
-        """Revoke a grant that is of no use."""
+    async def _discard(self, grant: Grant, ops: StoreOps) -> None:
+        """Revoke a grant that is no longer needed."""
         self._renewals.pop(grant, lambda: None)()
         await _revoke(grant, ops)
         if grant in self._grants:
             self._grants.remove(grant)
 
-    async def _make_certain(self, grant: Grant, ops: StoreOps) -> bool:
-        """Renew a new grant if late answers have left little of it. Return whether it is certain to exist."""
-        if grant.ends - self.seconds / 2 > ops.now():
+    async def _ensure_valid(self, grant: Grant, ops: StoreOps) -> bool:
+        """Renew a new grant if slow responses have used up much of its TTL. Return whether it is guaranteed to
+        exist.
+        """
+        if grant.expires_at - self.seconds / 2 > ops.now():
             return True
-        return await self._renew_once(grant, ops) and grant.ends > ops.now()
+        return await self._renew_once(grant, ops) and grant.expires_at > ops.now()
 
     async def _renew_once(self, grant: Grant, ops: StoreOps) -> bool:
-        """Renew a grant. Return whether it still exists and has its purpose."""
+        """Renew a grant. Return whether both it and whatever it protects still exist."""
         sent = ops.now()
-        is_kept = await ops.write(RENEW, grant.key, encode_number(grant.number)) and await self._is_kept(ops)
-        if is_kept:
-            grant.ends = sent + self.seconds
+        is_intact = await ops.write(RENEW, grant.key, encode_number(grant.number)) and await self._is_intact(ops)
+        if is_intact:
+            grant.expires_at = sent + self.seconds
         else:
             self._lose(grant)
-        return is_kept
+        return is_intact
 
-    async def _is_kept(self, ops: StoreOps) -> bool:
-        """Return whether the purpose of the lease still exists."""
+    async def _is_intact(self, ops: StoreOps) -> bool:
+        """Return whether whatever the lease protects still exists."""
         return True
 
-    # --- The loss -----------------------------------------------------------------------------------------------------
+    # --- Loss detection -----------------------------------------------------------------------------------------------
 
     def _lose(self, grant: Grant) -> None:
-        """Note that a grant has ended."""
-        grant.ends = 0.0
-        self._look()
+        """Record that a grant has expired or was revoked."""
+        grant.expires_at = 0.0
+        self._check_loss()
 
-    def _look(self) -> None:
-        """Tell the program if this is not held any more. Otherwise look again when it may have ended."""
+    def _check_loss(self) -> None:
+        """Notify the program if the lease is no longer held. Otherwise check again when it could expire."""
         ops, left = self._ops, self.seconds_left
-        if ops is None or not (self._is_to_call or self._waiters):
+        if ops is None or not (self._must_notify or self._waiters):
             return
-        self._stop_looking()
+        self._cancel_check()
         if left > 0:
-            look = WeakMethod(self._look)
-            self._stop_looking = ops.driver.call_later(left, lambda: (again := look()) and again())
+            check = WeakMethod(self._check_loss)
+            self._cancel_check = ops.driver.call_later(left, lambda: (again := check()) and again())
         else:
-            self._tell(ops)
+            self._notify_loss(ops)
 
-    def _tell(self, ops: StoreOps) -> None:
-        """Tell the program that this has ended."""
-        self._stop_looking()
-        if self._is_to_call and self._on_lost is not None:
+    def _notify_loss(self, ops: StoreOps) -> None:
+        """Notify the program that the lease is no longer held."""
+        self._cancel_check()
+        if self._must_notify and self._on_lost is not None:
             ops.driver.call_later(0, self._on_lost)
-        self._is_to_call = False
-        self._waiters.tell(ops.driver)
+        self._must_notify = False
+        self._waiters.wake_all(ops.driver)
 
     async def _until_lost(self, seconds: float | None = None) -> bool:
-        """Return True when this is not held any more, or False after some seconds."""
+        """Return True once the lease is no longer held, or False after `seconds`."""
         ops = self._ops
         if ops is None or not self.is_held:
             return True
-        await self._waiters.wait(ops.driver, seconds, self._look)
+        await self._waiters.wait(ops.driver, seconds, self._check_loss)
         return not self.is_held
 
 
-async def _keep(owner: Callable[[], Lease | None], seconds: float, grant: Grant, ops: StoreOps) -> None:
-    """Renew a grant until its owner ends it or has lost it. Revoke it if the program has dropped the owner."""
+async def _keep_alive(owner: Callable[[], Lease | None], seconds: float, grant: Grant, ops: StoreOps) -> None:
+    """Renew a grant until it is released or lost. Revoke it if its owner has been garbage-collected."""
     while True:
-        is_cut_off = await ops.rest(max(0.0, grant.ends - seconds * 2 / 3 - ops.now()))
+        is_disconnected = await ops.rest(max(0.0, grant.expires_at - seconds * 2 / 3 - ops.now()))
         lease = owner()
         if lease is None:
             await _revoke(grant, ops)
             return
-        try:  # A signal handler's exception in this thread can end a renewal, so limit its time.
-            if not await ops.within(0 if is_cut_off else seconds / 2, lease._renew_once(grant, ops)):
-                if grant in lease._grants:  # otherwise the owner has ended it during this renewal
+        try:  # a signal handler's exception in this thread can strand a renewal, so limit its duration
+            if not await ops.within(0 if is_disconnected else seconds / 2, lease._renew_once(grant, ops)):
+                if grant in lease._grants:  # otherwise the owner released it during this renewal
                     ops.notice(f"{lease.shown} was lost")
                 return
         except Abandoned:
             return
         except MadKVError:
-            if is_cut_off:
-                lease._lose(grant)  # the server has probably ended, with all that it had in memory
+            if is_disconnected:
+                lease._lose(grant)  # the in-memory server has probably exited, and its state is gone
             lease = None
             await ops.pause(min(RETRY_SECONDS_MAX, seconds / 10))
         lease = None
 
 
 class Lock(Lease):
-    """A lock: a key that only one client at a time can own."""
+    """A lock: a key that only one client can own at a time."""
 
     lost = LockLost
 
@@ -318,7 +319,7 @@ class Lock(Lease):
         wait: float | None,
         on_lost: Callable[[], object] | None = None,
     ) -> None:
-        """See the `lock` method of the clients. Raises InvalidArgument."""
+        """See `BaseClient.lock`. Raises InvalidArgument."""
         super().__init__(seconds, on_lost)
         check_key(name)
         check_value(value)
@@ -326,14 +327,14 @@ class Lock(Lease):
             check_seconds("wait", wait, 0, math.inf)
         self.name = name
         self.token = 0
-        """The fencing token: a number that is higher than those of all earlier holders of this lock."""
+        """The fencing token, which is greater than that of every earlier holder of this lock."""
         self.entry = b""
-        """The value of the key `name` while this client holds the lock: the token and the lock's value."""
+        """The value stored under `name` while this client holds the lock: the token, then the lock's value."""
         self._entry_token = 0  # the token of the transaction that wrote `entry`
         self._value = value
         self._wait = None if wait == math.inf else wait
-        self._watched = name, name + b"\0"  # a change in this range can end the wait
-        self._holder: bytes | None = None  # what another client has stored, while this one waits for it
+        self._watched = name, name + b"\0"  # a change in this range may free the lock
+        self._holder: bytes | None = None  # the current holder's entry, while this client waits
 
     @property
     def shown(self) -> str:
@@ -344,35 +345,35 @@ class Lock(Lease):
         """Wait for the lock. Raises LockTaken after `wait` seconds."""
         self._holder = None
         if self._wait is None:
-            await self._wait_for_turn(ops, None)
+            await self._wait_until_acquired(ops, None)
         else:
             try:
-                await ops.within(self._wait, self._wait_for_turn(ops, ops.now() + self._wait))
+                await ops.within(self._wait, self._wait_until_acquired(ops, ops.now() + self._wait))
             except TimedOut as why:
                 raise self._refusal(str(why)) from None
 
-    async def _wait_for_turn(self, ops: StoreOps, ends: float | None) -> None:
+    async def _wait_until_acquired(self, ops: StoreOps, deadline: float | None) -> None:
         position: bytes | None = None
-        while not await self._take(ops, ends):
-            seconds = WATCH_SECONDS_MAX if ends is None else ends - ops.now()
+        while not await self._try_acquire(ops, deadline):
+            seconds = WATCH_SECONDS_MAX if deadline is None else deadline - ops.now()
             if seconds <= 0:
-                raise self._refusal(LATE)
+                raise self._refusal(NO_RESPONSE)
             if position is not None and seconds < 1:
                 await ops.pause(seconds)
-            else:  # the first call only returns a position, so check the lock once more: it may have been released
+            else:  # the first watch only returns a position, so check the lock again: it may have been released
                 position = await ops.watch(*self._watched, position, int(min(seconds, WATCH_SECONDS_MAX)))
 
     def _refusal(self, why: str) -> LockTaken:
-        """Return the error after the last attempt. `why` says what has happened if the lock was not known as taken."""
+        """Return the error for a failed acquisition. `why` is the reason to give if no holder was seen."""
         if self._holder is None:
             return LockTimedOut(f"cannot get {self.shown}: {why}")
         value = shown(self._holder[NUMBER_BYTES:])
         return LockTaken(f"{self.shown} is taken" + (f": {value}" if value else " by another client"))
 
-    async def _take(self, ops: StoreOps, ends: float | None) -> bool:
-        """Get the lock if it is free. Return whether this succeeded.
+    async def _try_acquire(self, ops: StoreOps, deadline: float | None) -> bool:
+        """Acquire the lock if it is free, and return whether that succeeded.
 
-        If the store answers so late that the grant has ended, try again until `ends`.
+        If the store responds so late that the grant has expired, retry until `deadline`.
         """
         while (holder := await ops.get(self.name)) is None:
             self._holder = None
@@ -384,15 +385,15 @@ class Lock(Lease):
             if verdict.is_done:
                 self.token = self._entry_token = verdict.token
                 self.entry = encode_number(self.token) + self._value
-                if await self._make_certain(grant, ops):
+                if await self._ensure_valid(grant, ops):
                     return True
-            await self._give_back(grant, ops)
-            if ends is not None and ops.now() > ends:
+            await self._discard(grant, ops)
+            if deadline is not None and ops.now() > deadline:
                 return False
         self._holder = holder
         return False
 
-    async def _is_kept(self, ops: StoreOps) -> bool:
+    async def _is_intact(self, ops: StoreOps) -> bool:
         """Return whether this client still owns the key. An operator may have deleted it."""
         return self._is_own(await ops.get(self.name))
 
@@ -415,7 +416,7 @@ class Lock(Lease):
             checks.value_check(self.name, expected)
             verdict = await execute(ops, checks, [Change(self.name, entry, grant.number)])
             if verdict.is_done:
-                if verdict.token > self._entry_token:  # otherwise a later call was answered first
+                if verdict.token > self._entry_token:  # otherwise a later call has completed first
                     self.entry, self._entry_token = entry, verdict.token
                 return
             found = await ops.get(self.name)
@@ -427,7 +428,7 @@ class Lock(Lease):
 
 
 class AsyncLease(Lease):
-    """A lease as an `async with` block, in the Deferred client and the asyncio client."""
+    """A lease as an asynchronous context manager, for the asyncio and Twisted clients."""
 
     def __init__(self, new_ops: Callable[[], StoreOps], *options: Any) -> None:
         """See Lease and Lock for the options."""
@@ -438,38 +439,38 @@ class AsyncLease(Lease):
         return await self.acquire()
 
     async def __aexit__(self, *_: object) -> None:
-        await self._end()
+        await self._release()
 
     async def acquire(self) -> Self:
-        """Do the same as the beginning of an `async with` block, and return this object. Call `release` at the end.
+        """Acquire the lock or lease without `async with`, and return it. Call `release` when done.
 
-        Keep the object until then: if the program drops it, it ends at the next renewal.
+        Keep a reference until then: if the object is garbage-collected, it is released at the next renewal.
         """
         await self._begin()
         return self
 
     async def release(self) -> None:
-        """End this lock or lease. Do nothing if it has not begun, or has ended already."""
-        if self._has_begun:
-            await self._end()
+        """Release the lock or lease. Do nothing if it was not acquired, or is already released."""
+        if self._is_acquired:
+            await self._release()
 
     async def wait_until_lost(self) -> None:
-        """Return when this process may no longer hold it (see `is_held`), also after its release."""
+        """Wait until `is_held` is False, whether through loss or release."""
         await self._until_lost()
 
     async def put(self, key: bytes, value: bytes) -> None:
-        """Set the value of a key that the store deletes when this lease or lock ends.
+        """Set the value of a key and attach it to this lease or lock, so that it is deleted on release or expiry.
 
-        After another write to the key, the store keeps it. Raises LeaseLost or LockLost if this has ended.
+        Any later write to the key detaches it. Raises LeaseLost or LockLost if this is no longer held.
         """
         await self._put(key, value)
 
 
 class AsyncLock(AsyncLease, Lock):
-    """A lock as an `async with` block, in the Deferred client and the asyncio client."""
+    """A lock as an asynchronous context manager, for the asyncio and Twisted clients."""
 
     async def set_value(self, value: bytes) -> None:
-        """Change the value that `lock_holder` shows. The token stays. Raises LockLost if the lock has ended."""
+        """Change the value that `lock_holder` reports, keeping the token. Raises LockLost if the lock is not held."""
         await self._set_value(value)
 
 
@@ -478,7 +479,7 @@ async def _revoke(grant: Grant, ops: StoreOps) -> None:
 
 
 async def lock_holder(ops: StoreOps, name: bytes) -> tuple[int, bytes] | None:
-    """Return the token and the value of the client that holds a lock; None if no client holds it."""
+    """Return the fencing token and the value of a lock's current holder, or None if the lock is free."""
     check_key(name)
     entry = await ops.get(name)
     if entry is None:

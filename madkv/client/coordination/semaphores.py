@@ -1,9 +1,9 @@
-"""Semaphores: locks that a limited number of clients can hold at the same time. Pure, and shared by all clients.
+"""Semaphores: locks that a limited number of clients can hold at once. No I/O; shared by all clients.
 
-Each client that waits for a place or has one owns a key below the name of the semaphore, which is bound to its lease.
-The value begins with the token of the transaction that wrote it. Tokens grow in the order of the log. So a client has
-a place if fewer than `count` keys have lower tokens: later clients cannot come before it, and earlier ones disappear at
-some time. This is also the order in which clients get places.
+Each holder or waiter owns a key under the semaphore's name, attached to its lease. The value starts with the token of
+the transaction that wrote it, and tokens increase in log order. A client holds a permit if fewer than `count` keys have
+lower tokens: later clients cannot overtake it, and earlier ones eventually leave. Permits are therefore granted in FIFO
+order.
 """
 
 from typing import Any
@@ -20,10 +20,10 @@ SUFFIX = b"/%016x"
 
 
 class Semaphore(Lock):
-    """A place in a semaphore. Its `name` is the key of this place."""
+    """A semaphore permit. Its `name` is the permit's own key."""
 
     def __init__(self, name: bytes, count: int, *options: Any) -> None:
-        """See the `semaphore` method of the clients, and Lock for the other options. Raises InvalidArgument."""
+        """See `BaseClient.semaphore`, and Lock for the other options. Raises InvalidArgument."""
         super().__init__(name, *options)
         check_key(name + SUFFIX % 0)
         if not isinstance(count, int) or count < 1:
@@ -37,8 +37,8 @@ class Semaphore(Lock):
         """Its name in messages."""
         return f"the semaphore {shown(self._semaphore)}"
 
-    async def _take(self, ops: StoreOps, ends: float | None) -> bool:
-        """Wait in the queue from the first call on. Return whether this client has a place now."""
+    async def _try_acquire(self, ops: StoreOps, deadline: float | None) -> bool:
+        """Join the queue on the first call. Return whether this client now holds a permit."""
         while True:
             if not self._grants:
                 await self._join(ops)
@@ -52,15 +52,15 @@ class Semaphore(Lock):
                 if len(earlier) >= self._count:
                     self._holder = earlier[0]
                     return False
-                if await self._make_certain(self._grants[0], ops):
+                if await self._ensure_valid(self._grants[0], ops):
                     return True
-            # The store has not answered for too long, or an operator has deleted the key.
-            await self._give_back(self._grants[0], ops)
-            if ends is not None and ops.now() > ends:
+            # The store was unreachable for too long, or an operator deleted the key.
+            await self._discard(self._grants[0], ops)
+            if deadline is not None and ops.now() > deadline:
                 return False
 
     async def _join(self, ops: StoreOps) -> None:
-        """Get a lease, and write the key that is bound to it."""
+        """Obtain a lease, and write this client's key attached to it."""
         await ops.ensure_map()
         last = self._semaphore + SUFFIX % (2**64 - 1)
         if len({group for group, _, _ in ops.subranges(self._watched[0], last)}) > 1:
@@ -71,8 +71,8 @@ class Semaphore(Lock):
         change = Change(self.name, self._value, grant.number, is_stamped=True)
         self.token = self._entry_token = (await execute(ops, Checks(), [change])).token
         self.entry = encode_number(self.token) + self._value
-        self._renew(grant)  # also while it waits
+        self._renew(grant)  # even while waiting
 
 
 class AsyncSemaphore(AsyncLock, Semaphore):
-    """A place in a semaphore as an `async with` block, in the Deferred client."""
+    """A semaphore permit as an asynchronous context manager, for the asyncio and Twisted clients."""

@@ -1,12 +1,12 @@
-"""The calls that transactions and locks make to the store, as coroutines. Pure.
+"""The store operations that transactions and locks are built on, and a transaction's use of turns. No I/O.
 
-**Turns.** After a conflict, the client reads all keys together that the function has read with `get`, at one moment. A
-transaction that only reads usually succeeds then. One that writes also takes a turn for the keys in conflict: the
-leader holds other writes to them back (`madkv.server.txn.turns`). For CONTENDED_SECONDS, the client's next transactions
-take a turn for these keys at once, instead of another conflict.
+**Turns.** After a conflict, the client atomically prefetches all keys that the function read with `get`, which is
+usually enough for a read-only transaction to succeed. One that writes also takes a turn for the conflicting keys,
+during which the leader defers other writes to them (`madkv.server.txn.turns`). For CONTENDED_SECONDS afterwards, the
+client's transactions take a turn for these keys up front, rather than conflict again.
 
-If a transaction has keys of several groups, it takes a turn for all of them, group by group. All clients do this in the
-same order of groups, so no two transactions wait for each other.
+A cross-partition transaction takes a turn for all its keys, one group at a time. All clients use the same group order,
+which prevents deadlock.
 """
 
 from collections import defaultdict
@@ -39,10 +39,10 @@ BackgroundJob = Callable[["StoreOps"], Coroutine[Any, Any, object]]
 
 
 class StoreOps:
-    """The calls of one client. They raise the errors of the client's own methods."""
+    """One client's store operations, as coroutines. They raise the same errors as the client's methods."""
 
     def __init__(self, client: CallsInFlight, is_for_locks: bool = False) -> None:
-        """Use the connections for locks, or the client's ordinary ones."""
+        """Use the dedicated lock connections if `is_for_locks`, otherwise the client's ordinary ones."""
         self._client = client
         self._calls = calls = client.for_locks if is_for_locks else client
         self._is_for_locks = is_for_locks
@@ -62,7 +62,7 @@ class StoreOps:
 
     @property
     def ordinary(self) -> "StoreOps":
-        """The client's ordinary calls."""
+        """The same operations on the client's ordinary connections."""
         return StoreOps(self._client)
 
     def group_of(self, key: bytes) -> int:
@@ -70,13 +70,13 @@ class StoreOps:
         return self._calls.router.group_of(key)
 
     def subranges(self, start: bytes, end: bytes) -> list[tuple[int, bytes, bytes | None]]:
-        """Divide a range among the groups that own it. See `Router.pieces`."""
+        """Split a range by group. See `Router.subranges`."""
         return self._calls.router.subranges(start, None, end)
 
     async def peek(self, key: bytes) -> bytes | None:
-        """Return the value of a key, which may be old if another replica leads already: check it later.
+        """Read a key without confirming leadership. The value may be stale, so the caller must validate it later.
 
-        The leader does not ask the others, which would take about as long as the rest of this call.
+        This skips the leader's quorum round, which would roughly double the latency.
         """
         calls = self._calls
         connection = calls.ready_connection(calls.router.group_of(key))
@@ -89,29 +89,29 @@ class StoreOps:
         return await calls.get(key)
 
     async def write(self, kind: int, key: bytes, value: bytes) -> Any:
-        """Make a write. If this coroutine is cancelled, give up the write."""
-        # First come the renewals, and then the locks for which a lease exists already.
+        """Execute a write. Cancelling this coroutine abandons it."""
+        # On the lock connections, renewals and acquisitions that already have a lease take priority over new grants.
         turns, turn = self._turns.numbers, 0
         if turns:
             group = self.group_of(key)
             turn = turns.get(group, 0)
-            self._turns.release(but=group)  # those for keys that this attempt has not used
+            self._turns.release(but=group)  # turns for keys that this attempt did not use
         return await self._calls.execute_write(kind, key, value, turn, self._is_for_locks and kind != GRANT)
 
     async def execute_two_phase(self, rw_sets: dict[int, ReadWriteSet], recovery_seconds: int) -> Verdict:
-        """Execute a transaction with keys of several groups. See `madkv.client.coordination.two_phase`."""
+        """Execute a cross-partition transaction. See `madkv.client.coordination.two_phase`."""
         try:
             return await execute_two_phase(self._calls, rw_sets, recovery_seconds, self._turns.numbers)
         finally:
-            # Also after a conflict: if the turn in one group is over, the others would only hold back the next client.
+            # Even after a conflict: once the turn in one group is over, the others would only delay the next client.
             self.end_turn()
 
-    def note_unfinished(self, what: str) -> None:
-        """Note what a call has done before it was cancelled."""
+    def note_partial_effect(self, what: str) -> None:
+        """Record what a call had done before it was cancelled."""
         self._calls.partial_effect = self._calls.partial_effect or what
 
     async def rest(self, seconds: float) -> bool:
-        """Wait, and look at the connection from time to time."""
+        """Sleep, but return True early if the connection to a server without managers closes."""
         connection = self._calls.ready_connection(0) if self._calls.router.is_single else None
         while connection is not None and seconds > LOCK_POLL_SECONDS:
             await self.pause(LOCK_POLL_SECONDS)
@@ -122,19 +122,21 @@ class StoreOps:
         return False
 
     async def watch(self, start: bytes, before: bytes, position: bytes | None, seconds: int) -> bytes:
-        """Wait for a change of a range, on a connection for calls whose answers take long."""
+        """Wait for a change to a range, on a long-poll connection. Return the new position."""
         fields = WatchRange(start, before, position, seconds).request()
         return await self._client.for_watches.read(codec.WATCH, start, fields, _position_in)
 
     async def within(self, seconds: float, work: Coroutine[Any, Any, T]) -> T:
-        """Run a coroutine for a limited time."""
+        """Run a coroutine with a timeout. After `seconds`, it is cancelled as soon as a group is unreachable, and in
+        any case after a grace period. Raises TimedOut.
+        """
         driver, on_unreachable = self._calls.driver, self._calls.on_unreachable
         running = SingleFlight(driver, lambda: work)
-        is_late = False
+        timed_out = False
 
         def give_up() -> None:
-            nonlocal is_late
-            is_late = True
+            nonlocal timed_out
+            timed_out = True
             driver.start(running.cancel(), ignore_result)
 
         stops = [
@@ -145,7 +147,7 @@ class StoreOps:
             result: T = await running.wait()
             return result
         except Abandoned:
-            if is_late:
+            if timed_out:
                 waited_for = self._calls.last_wait
                 raise TimedOut(f"no answer in time from {waited_for}" if waited_for else "no answer in time") from None
             raise
@@ -156,16 +158,16 @@ class StoreOps:
             await running.cancel()
 
     def begin(self, work: BackgroundJob) -> Callable[[], object]:
-        """Run `work` in the background."""
+        """Run `work` in the background, and return a function that cancels it."""
         return self._calls.driver.start(work(self), ignore_result).cancel
 
     async def finish(self, works: list[BackgroundJob], seconds_max: float) -> None:
-        """Run all of `works` in the background, and wait for them for at most `seconds_max`."""
+        """Run `works` in the background, and wait up to `seconds_max` for all of them."""
         driver = self._calls.driver
         is_done = driver.waiter()
         left = len(works)
 
-        def notify(*_: object) -> None:
+        def on_done(*_: object) -> None:
             nonlocal left
             left -= 1
             if not left:
@@ -173,14 +175,14 @@ class StoreOps:
 
         stop = driver.call_later(seconds_max, lambda: driver.succeed(is_done, None))
         for work in works:
-            driver.start(work(self), notify)
+            driver.start(work(self), on_done)
         try:
             await is_done
         finally:
             stop()
 
     def random(self) -> float:
-        """Return a random number."""
+        """Return a random number from 0 to 1."""
         return self._calls.driver.new_client_id()[0] / 255
 
 
@@ -189,54 +191,53 @@ def _position_in(answer: Box) -> bytes:
 
 
 Prefetched = dict[bytes, tuple[int | None, bytes | None]]
-"""Values that were read ahead, each with the number of its call. The values of one call are from the same moment.
+"""Prefetched values, each tagged with the number of its request. Values from one request are mutually consistent.
 
-The number is None if the leader has not asked the other replicas whether it still leads. Such a value may be old, and
-must be checked.
+The tag is None if the leader did not confirm its leadership. Such a value may be stale, and must be validated.
 """
 
 
 class Turn:
-    """The turn of one transaction, through all its attempts."""
+    """One transaction's turn, across all its attempts."""
 
     def __init__(self, ops: StoreOps) -> None:
         self._ops = ops
         self._ranges: list[Range] = []
 
     async def expect(self, first: Range) -> Prefetched:
-        """Take a turn if there was a conflict lately about what an attempt reads first."""
+        """Take a turn up front if the range that an attempt reads first was recently contended."""
         until, ranges = self._ops.contended.get(first, (0.0, []))
         if until <= self._ops.now():
             return {}
         self._ranges = ranges
         prefetched = await self._read([start or b"\0" for start, _ in ranges], ranges)
-        if until <= self._ops.now():  # the turn came late, so others want the same keys
+        if until <= self._ops.now():  # the turn was slow to arrive, so the keys are still contended
             self._remember(ranges)
         return prefetched
 
-    async def after_conflict(self, about: list[Range], keys: list[bytes], needs_turn: bool) -> Prefetched:
-        """Read the keys of the last attempt, in a turn for the ranges `about` if it is needed."""
+    async def after_conflict(self, conflicts: list[Range], keys: list[bytes], needs_turn: bool) -> Prefetched:
+        """Prefetch the keys of the last attempt, taking a turn for `conflicts` if `needs_turn`."""
         if not needs_turn:
-            return await self._read(keys or [about[0][0]], [])
-        self._ranges = [*self._ranges, *[each for each in about if each not in self._ranges]][-TURN_RANGES_MAX:]
+            return await self._read(keys or [conflicts[0][0]], [])
+        self._ranges = [*self._ranges, *[each for each in conflicts if each not in self._ranges]][-TURN_RANGES_MAX:]
         prefetched = await self._read(keys, self._ranges)
-        self._remember(about)
+        self._remember(conflicts)
         return prefetched
 
     def _remember(self, ranges: list[Range]) -> None:
-        """Let the client's next transactions that begin with one of these ranges take a turn for all of them."""
+        """Make upcoming transactions that start with one of these ranges take a turn for all of them."""
         contended = self._ops.contended
         if len(contended) >= CONTENDED_MAX:
             contended.clear()
         contended.update(dict.fromkeys(ranges, (self._ops.now() + CONTENDED_SECONDS, ranges)))
 
     async def _read(self, keys: list[bytes], ranges: list[Range]) -> Prefetched:
-        """Read keys, and take a turn for the ranges in their groups."""
+        """Read keys, taking a turn for the ranges in each group."""
         group_of = self._ops.group_of
         by_group: defaultdict[int, tuple[list[bytes], list[Range]]] = defaultdict(lambda: ([], []))
         for each in ranges:
             by_group[group_of(each[0])][1].append(each)
-        for key in sorted(keys, key=lambda key: key_range(key) not in ranges):  # only the first call has the turn
+        for key in sorted(keys, key=lambda key: key_range(key) not in ranges):  # only the first request has the turn
             by_group[group_of(key)][0].append(key)
         prefetched: Prefetched = {}
         for _, (own, held) in sorted(by_group.items()):

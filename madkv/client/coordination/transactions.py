@@ -1,12 +1,12 @@
-"""Transactions: a function reads and writes keys, and all of this takes effect at one point.
+"""Transactions with optimistic concurrency control, and the single-request operations built like them.
 
-Pure, and shared by all clients. Reads go to the store at once, while writes stay in the client. At the end, one write
-(TRANSACT) contains digests of what the function has read, and its writes. If something that it has read was changed,
-the group refuses the TRANSACT, and the client calls the function again. If the keys belong to several groups, each
-checks and changes its own, as `madkv.client.coordination.two_phase` describes.
+No I/O; shared by all clients. Reads go to the store immediately, while writes are buffered in the client. On commit,
+one TRANSACT write carries digests of the read set, and the write set. If anything in the read set has changed, the
+group rejects it, and the client calls the function again. Keys in several groups need two-phase commit; see
+`madkv.client.coordination.two_phase`.
 
-Until then, the function can see values from different moments, and fail because of them. So if it raises an exception,
-the client checks its reads before it passes the exception on.
+Before validation, the function can see inconsistent values, and fail because of them. So if it raises an exception, the
+client validates its reads before propagating the exception.
 """
 
 import gc
@@ -59,23 +59,25 @@ T = TypeVar("T")
 
 FIRST_KEY = b"\0"
 CONFLICTS_BEFORE_TURN = 3
-"""A transaction that only reads usually succeeds without a turn, which would delay writers."""
-PATIENCE_SECONDS_MAX = 30
-"""How long the groups of a transaction wait for each other at most. They begin with a second, and double it."""
-CONFLICTS_TOLD = 100
-"""The user gets a notice after this number of conflicts, and then after ten times as many."""
+"""The conflicts after which a read-only transaction takes a turn. It usually succeeds without one, which spares
+writers.
+"""
+RECOVERY_SECONDS_MAX = 30
+"""The upper bound of a cross-partition transaction's recovery timeout, which starts at one second and doubles."""
+CONFLICTS_BEFORE_NOTICE = 100
+"""The number of conflicts at which the user is first notified; each further notice takes ten times as many."""
 
 
-_CODE = (
+_DEFERRED_CODE = (
     *(AsyncGenerator, Awaitable, Generator, chain, filter, map, zip),
     *(BuiltinMethodType, CellType, FunctionType, MethodType, partial, tuple),
 )
-"""What runs later, or belongs to such code: its functions and variables, but not the attributes of objects."""
+"""The types that `_escapes` traverses: deferred code with its functions and variables, but not object attributes."""
 
 
 @runtime_checkable
 class Lease(Protocol):
-    """A lease or a lock, as far as transactions use it. `madkv.client.coordination.locks` describes the methods."""
+    """The interface of a lease or lock that transactions use; see `madkv.client.coordination.locks`."""
 
     def check(self) -> None: ...
     async def number_for(self, key: bytes) -> int: ...
@@ -83,57 +85,57 @@ class Lease(Protocol):
 
 
 class Transaction:
-    """The store as the function of a transaction sees it, including its own writes.
+    """A transaction's view of the store, which includes its own writes.
 
-    If the function reads a key or a range twice, it gets the same result.
+    Reads are repeatable: reading a key or range twice gives the same result.
     """
 
     def __init__(
         self, ops: StoreOps, turn: Turn, prefetched: Prefetched | None = None, recovery_seconds: int = 1
     ) -> None:
-        """`prefetched` has what was read after a conflict; None for the first attempt.
+        """`prefetched` holds the values read after a conflict; None on the first attempt.
 
-        `recovery_seconds` is how long the groups wait for each other if there are several.
+        `recovery_seconds` is the recovery timeout, if the transaction spans partitions.
         """
         self._ops = ops
         self._patience_seconds = recovery_seconds
         self._turn = turn
         self._prefetched = prefetched
-        self._moments: set[int | None] = set()  # the calls whose values the function has read; see Ahead
-        self._first: bytes | None = None  # the first key that the function has used
-        self._peeked: bytes | None = None  # the last key whose value may have been old
-        self._values: dict[bytes, bytes | None] = {}  # what `get` has read
-        self._ranges: dict[tuple[bytes, bytes], list[Pair]] = {}  # what `scan` has read
-        self._seen: dict[bytes, bytes | None] = {}  # the value of each key when the function read it first
+        self._moments: set[int | None] = set()  # the requests whose values the function has read; see Prefetched
+        self._first: bytes | None = None  # the first key that the function used
+        self._peeked: bytes | None = None  # the last key whose value may have been stale
+        self._values: dict[bytes, bytes | None] = {}  # the read set of `get`
+        self._ranges: dict[tuple[bytes, bytes], list[Pair]] = {}  # the read set of `scan`
+        self._seen: dict[bytes, bytes | None] = {}  # each key's value when the function first read it
         self._written: dict[bytes, bytes | None] = {}
-        self._leases: dict[bytes, Lease | None] = {}  # of written keys; None for the one that a key has already
+        self._leases: dict[bytes, Lease | None] = {}  # for written keys; None keeps the key's current lease
         self._written_bytes = 0  # the size of `_written`
-        self._read_bytes = 0  # what the reads cost a replica that checks them: see Checks.read_bytes
-        self._has_ended = False
+        self._read_bytes = 0  # the cost of validating the reads; see Checks.read_bytes
+        self._is_finished = False
         self.failures: list[Exception] = []
-        """What the store's own calls have raised."""
+        """The errors raised by requests to the store, as opposed to the function."""
         self.reads = 0
-        """How many reads wait for their answers."""
+        """The number of outstanding reads."""
         self.is_executed = False
-        """Whether the store has executed the checks and writes."""
+        """Whether the store has validated the reads and applied the writes."""
 
     async def get(self, key: bytes) -> bytes | None:
-        """Return the value of a key; None if it does not exist."""
+        """Return the value of a key, or None if it does not exist."""
         check_key(key)
         self._use(key)
         if key in self._written:
             return self._written[key]
         if not self._is_seen(key):
             if self._prefetched is None:
-                self._prefetched = await self._asked(self._turn.expect(key_range(key)))
+                self._prefetched = await self._tracked(self._turn.expect(key_range(key)))
             if key in self._prefetched:
                 moment, value = self._prefetched[key]
                 self._moments.add(moment)
             else:
-                value = await self._asked(self._ops.peek(key))
+                value = await self._tracked(self._ops.peek(key))
                 self._peeked = key
                 self._moments.add(-1 - len(self._moments))
-            if key not in self._values:  # another task may have read it meanwhile
+            if key not in self._values:  # another task may have read it in the meantime
                 self._values[key] = value
                 self._seen.setdefault(key, value)
                 if value is not None:
@@ -143,14 +145,14 @@ class Transaction:
     async def scan(self, start: bytes, end: bytes) -> list[Pair]:
         """Return all pairs with start <= key <= end in key order."""
         check_scan(start, end)
-        if start > end or not end:  # no key is empty
+        if start > end or not end:  # keys are never empty
             return []
         self._use(start)
         if (start, end) not in self._ranges:
             if self._prefetched is None:
-                self._prefetched = await self._asked(self._turn.expect((start or b"\0", end + b"\0")))
+                self._prefetched = await self._tracked(self._turn.expect((start or b"\0", end + b"\0")))
             pairs, read_bytes = await self._read_range(start, end)
-            if (start, end) not in self._ranges:  # another task may have read it meanwhile
+            if (start, end) not in self._ranges:  # another task may have read it in the meantime
                 self._count_read(read_bytes)
                 self._seen.update([pair for pair in pairs if not self._is_seen(pair[0])])
                 self._ranges[start, end] = pairs
@@ -158,19 +160,19 @@ class Transaction:
         return sorted((key, value) for key, value in view.items() if value is not None and start <= key <= end)
 
     async def _read_range(self, start: bytes, end: bytes) -> tuple[list[Pair], int]:
-        """Return the pairs of a range, and what they cost. Stop when this is more than a transaction may read."""
+        """Return the pairs of a range and their cost. Stop early once the transaction's read limit is exceeded."""
         read_bytes = RANGE_READ_BYTES
         pairs: list[Pair] = []
         rest: PageRange | None = PageRange(start, end + b"\0")
         while rest is not None and self._read_bytes + read_bytes <= TRANSACTION_READ_BYTES_MAX:
-            page, rest = await self._asked(self._ops.page(rest))
+            page, rest = await self._tracked(self._ops.page(rest))
             self._moments.add(-1 - len(self._moments))
             pairs += page
             read_bytes += sum([PAIR_READ_BYTES + len(key) + len(value) for key, value in page])
         return pairs, read_bytes
 
-    async def _asked(self, call: Awaitable[T]) -> T:
-        """Return the result of a call to the store. Note its error."""
+    async def _tracked(self, call: Awaitable[T]) -> T:
+        """Await a request to the store, recording any error in `failures`."""
         self.reads += 1
         try:
             return await call
@@ -181,7 +183,7 @@ class Transaction:
             self.reads -= 1
 
     def _count_read(self, read_bytes: int) -> None:
-        """Add to what the transaction has read. Raises InvalidArgument if it is too much."""
+        """Add to the size of the read set. Raises InvalidArgument if that exceeds the limit."""
         self._read_bytes += read_bytes
         if self._read_bytes > TRANSACTION_READ_BYTES_MAX:
             raise InvalidArgument(
@@ -189,11 +191,11 @@ class Transaction:
             )
 
     def put(self, key: bytes, value: bytes, lease: Lease | None = None, keep_lease: bool = False) -> None:
-        """Set the value of a key when the transaction ends.
+        """Set the value of a key when the transaction commits.
 
-        If you give a `lease` or a lock, the store deletes the key when this ends. With `keep_lease`, a key that is
-        bound to a lease stays so, and a key that expires keeps its time. If it does not exist any more, the transaction
-        raises LeaseLost. Without both, the key stays.
+        With `lease` (a lease or a lock), the key is attached to it, and deleted on its release or expiry. With
+        `keep_lease`, the key keeps its current lease or TTL; if the key no longer exists, the transaction raises
+        LeaseLost. With neither, the key is permanent.
         """
         check_key(key)
         check_value(value)
@@ -209,7 +211,7 @@ class Transaction:
             self._leases.pop(key, None)
 
     def delete(self, key: bytes) -> None:
-        """Remove a key when the transaction ends."""
+        """Delete a key when the transaction commits."""
         check_key(key)
         self._write(key, None)
         self._leases.pop(key, None)
@@ -226,35 +228,35 @@ class Transaction:
         return key in self._seen or any(start <= key <= end for start, end in self._ranges)
 
     def _use(self, key: bytes) -> None:
-        """Check that the transaction has not ended. The group of the first key will decide it."""
-        if self._has_ended:
+        """Check that the transaction is still open. The group of the first key used becomes the coordinator."""
+        if self._is_finished:
             raise InvalidArgument("this transaction has ended: use it only in the function that it was given to")
         if self._first is None:
             self._first = key
 
     async def end(self, is_failed: bool = False) -> bytes | None:
-        """Make all writes, or none if `is_failed`. Return None, or a key that was changed after the function read it.
+        """Commit, or only validate the reads if `is_failed`. Return a conflicting key, or None on success.
 
-        Raises InvalidArgument if the transaction exceeds a limit, and LeaseLost or LockLost if a lease has ended.
+        Raises InvalidArgument if the transaction exceeds a limit, and LeaseLost or LockLost if a lease is gone.
         """
-        self._has_ended = True
+        self._is_finished = True
         if is_failed and self._read_bytes > TRANSACTION_READ_BYTES_MAX:
-            return None  # the group would refuse to check these reads, so the function's exception stands
+            return None  # the group would refuse to validate these reads, so the function's exception stands
         self._count_read(0)  # the function may have caught the error
         written = {} if is_failed else self._written
         if not written and len(self._moments) < 2 and None not in self._moments:
-            # What one call has read was valid together, at the moment of that call.
+            # Values from a single request were consistent at the time of that request.
             is_valid = self._peeked is None or await self._ops.get(self._peeked) == self._values[self._peeked]
             return None if is_valid else self._peeked
         leases = {key: await _number(lease, key) for key, lease in self._leases.items()} if written else {}
         rw_sets = self._rw_sets(written, leases)
-        if not rw_sets:  # the function has caught the error of a read, and writes nothing
+        if not rw_sets:  # the function caught a read's error, and wrote nothing
             return None
         if len(rw_sets) == 1:
             [rw_set] = rw_sets.values()
             verdict = await execute(self._ops, *rw_set)
         else:
-            verdict = await _execute_across(self._ops, rw_sets, self._patience_seconds)
+            verdict = await _execute_two_phase(self._ops, rw_sets, self._patience_seconds)
         if verdict.lost_lease:
             await self._raise_loss(verdict.lost_lease)
         self.is_executed = verdict.is_done
@@ -272,9 +274,9 @@ class Transaction:
         raise InvalidArgument("the lease belongs to another store")
 
     def _rw_sets(self, written: dict[bytes, bytes | None], leases: dict[bytes, int]) -> dict[int, ReadWriteSet]:
-        """Return what the transaction has read and writes in each group. The one that decides comes first.
+        """Split the read and write sets by group, with the coordinator first.
 
-        `leases` has the numbers of the leases to which keys are bound.
+        `leases` maps attached keys to their lease numbers.
         """
         group_of = self._ops.group_of
         rw_sets: defaultdict[int, ReadWriteSet] = defaultdict(lambda: (Checks(), []))
@@ -288,13 +290,13 @@ class Transaction:
                 rw_sets[group][0].range_check(begin, before, own)
         for key, value in written.items():
             rw_sets[group_of(key)][1].append(Change(key, value, leases.get(key, 0)))
-        if not any(coordinator):  # the function has failed, so it only reads
+        if not any(coordinator):  # the function failed, so there are only reads
             del rw_sets[next(iter(rw_sets))]
         return rw_sets
 
     @property
     def writes(self) -> bool:
-        """Return whether the function has written anything."""
+        """Whether the function has written anything."""
         return bool(self._written)
 
     def keys_read(self) -> list[bytes]:
@@ -302,7 +304,7 @@ class Transaction:
         return list(self._values)
 
     def contended(self, conflict: bytes) -> list[Range]:
-        """Return the ranges for which the next attempt needs a turn after a conflict about this key."""
+        """Return the ranges for which the next attempt needs a turn, after a conflict on this key."""
         ranges = [key_range(key) for key in {**self._values, **self._written}]
         for start, end in self._ranges:
             ranges += [(begin or b"\0", before or end + b"\0") for _, begin, before in self._ops.subranges(start, end)]
@@ -311,13 +313,13 @@ class Transaction:
         return [self._range_of(conflict)]
 
     def _range_of(self, conflict: bytes) -> Range:
-        """Return what was read from this key on: a range, or the key alone."""
+        """Return the scanned range from this key onwards, or just the key if no scan covered it."""
         ends = [end for start, end in self._ranges if start <= conflict <= end]
         return (conflict, max(ends) + b"\0") if ends else key_range(conflict)
 
 
 class TransactionAdapter:
-    """A transaction as the functions of one client get it. Subclasses define `get` and `scan`."""
+    """The base of the client-specific `txn` wrappers. Subclasses define `get` and `scan`."""
 
     def __init__(self, transaction: Transaction) -> None:
         self._transaction = transaction
@@ -330,15 +332,15 @@ async def _number(lease: Lease | None, key: bytes) -> int:
 
 
 async def execute(ops: StoreOps, checks: Checks, changes: list[Change]) -> Verdict:
-    """Make all changes at one point if all checks are true there. Raises InvalidArgument if a limit is exceeded."""
+    """Atomically validate `checks` and apply `changes`. Raises InvalidArgument if a limit is exceeded."""
     data = encode_transaction(checks, changes)
     _check_size(len(data))
     key = checks[0].key if checks else changes[0][0]
     return decode_verdict(await ops.write(TRANSACT, key, data))
 
 
-async def _execute_across(ops: StoreOps, rw_sets: dict[int, ReadWriteSet], recovery_seconds: int) -> Verdict:
-    """Do the same with keys of several groups."""
+async def _execute_two_phase(ops: StoreOps, rw_sets: dict[int, ReadWriteSet], recovery_seconds: int) -> Verdict:
+    """Like `execute`, for keys in several groups."""
     _check_size(sum([len(encode_transaction(*rw_set)) + PREPARE_BYTES for rw_set in rw_sets.values()]))
     try:
         return await ops.execute_two_phase(rw_sets, recovery_seconds)
@@ -356,12 +358,12 @@ def _check_size(size_bytes: int) -> None:
 
 
 async def transact(ops: StoreOps, function: Callable[[Transaction], Awaitable[T] | T]) -> T:
-    """Call a function with a Transaction until no other client changes what it reads. Return its result.
+    """Call a function with a Transaction, retrying on conflict, and return its result.
 
     The function may return an awaitable.
     """
     await ops.ensure_map()
-    conflicts, tell_at, seconds = 0, CONFLICTS_TOLD, CONFLICT_SECONDS_MIN
+    conflicts, notice_at, seconds = 0, CONFLICTS_BEFORE_NOTICE, CONFLICT_SECONDS_MIN
     recovery_seconds = 1
     turn = Turn(ops)
     transaction = Transaction(ops, turn)
@@ -371,21 +373,21 @@ async def transact(ops: StoreOps, function: Callable[[Transaction], Awaitable[T]
                 result = await _call(function, transaction)
             except (Exception, SystemExit) as error:
                 is_final = isinstance(error, ops.cancelled) or any(error is each for each in transaction.failures)
-                ends = ops.now() + recovery_seconds
+                deadline = ops.now() + recovery_seconds
                 if is_final or (conflict := await transaction.end(is_failed=True)) is None:
                     raise
             else:
-                ends = ops.now() + recovery_seconds
+                deadline = ops.now() + recovery_seconds
                 if (conflict := await transaction.end()) is None:
                     return result
             conflicts += 1
-            if ops.now() >= ends:  # otherwise a slow disk could end every attempt
-                recovery_seconds = min(2 * recovery_seconds, PATIENCE_SECONDS_MAX)
-            if conflicts == tell_at:
+            if ops.now() >= deadline:  # otherwise a slow disk could make every attempt time out
+                recovery_seconds = min(2 * recovery_seconds, RECOVERY_SECONDS_MAX)
+            if conflicts == notice_at:
                 ops.notice(
                     f"a transaction has had {conflicts:,} conflicts and is tried again; the last key: {shown(conflict)}"
                 )
-                tell_at *= 10
+                notice_at *= 10
             await ops.pause(seconds * ops.random())
             seconds = min(2 * seconds, CONFLICT_SECONDS_MAX)
             needs_turn = transaction.writes or conflicts >= CONFLICTS_BEFORE_TURN
@@ -397,28 +399,28 @@ async def transact(ops: StoreOps, function: Callable[[Transaction], Awaitable[T]
 
 
 async def _call(function: Callable[[Transaction], Awaitable[T] | T], transaction: Transaction) -> T:
-    """Return the function's result. Raises InvalidArgument if a part of the function has not run yet.
+    """Return the function's result. Raises InvalidArgument if some of its work is still deferred.
 
-    A function with `yield`, for example, returns at once, and would read and write when it is too late. Other iterators
-    and coroutines are valid results.
+    A generator function, for example, returns immediately, and would read and write after the commit. Iterators and
+    coroutines that do not use the transaction are valid results.
     """
     returned = function(transaction)
     result: T = await returned if isinstance(returned, Awaitable) else returned
     results = result if isinstance(result, (list, tuple)) else (result,)
-    late = [each for each in results if _is_late(each, transaction)]
-    for each in late:
+    escaping = [each for each in results if _escapes(each, transaction)]
+    for each in escaping:
         if isinstance(each, (Generator, Coroutine)):
             each.close()
-    if late:
+    if escaping:
         raise InvalidArgument(
-            f"the function of a transaction returned a {type(late[0]).__name__} that would use the transaction "
+            f"the function of a transaction returned a {type(escaping[0]).__name__} that would use the transaction "
             "after its end: write the function without `yield`, and let it wait for each of its calls"
         )
     return result
 
 
-def _is_late(result: object, transaction: Transaction) -> bool:
-    """Return whether a part of the result is still to be computed, by code that has the transaction as a variable."""
+def _escapes(result: object, transaction: Transaction) -> bool:
+    """Return whether the result contains deferred code that references the transaction."""
     if isinstance(result, Awaitable) and transaction.reads:
         return True
     seen: set[int] = set()
@@ -427,22 +429,22 @@ def _is_late(result: object, transaction: Transaction) -> bool:
         each = waiting.pop()
         if each is transaction or (isinstance(each, TransactionAdapter) and each._transaction is transaction):
             return True
-        has_begun = getattr(each, "gi_suspended", False)  # then it may have read all that it needs
-        if isinstance(each, _CODE) and not has_begun and id(each) not in seen:
+        has_started = getattr(each, "gi_suspended", False)  # then it may have done all its reads already
+        if isinstance(each, _DEFERRED_CODE) and not has_started and id(each) not in seen:
             seen.add(id(each))
             waiting += gc.get_referents(each)
     return False
 
 
 async def add(calls: CallsInFlight, key: bytes, number: int, seconds: float | None) -> int:
-    """See the method `add` of the clients."""
+    """Implement `BaseClient.add`."""
     if not isinstance(number, int) or not -(2**63) <= number < 2**63:
         raise InvalidArgument("the number to add must be an integer from -2**63 to 2**63-1")
     return int(await calls.execute_write(ADD, key, encode_addition(number, 0 if seconds is None else _ttl_ms(seconds))))
 
 
 async def put_for(calls: CallsInFlight, key: bytes, value: bytes, seconds: float) -> bool:
-    """Set the value of a key that expires. See the method `put` of the clients."""
+    """Implement `BaseClient.put` for a key with a TTL."""
     check_value(value)
     expiring = encode_expiring(value, _ttl_ms(seconds))
     if len(expiring) > VALUE_BYTES_MAX:
@@ -456,7 +458,7 @@ def _ttl_ms(seconds: float) -> int:
 
 
 async def compare_and_swap(ops: StoreOps, key: bytes, expected: bytes | None, value: bytes | None) -> bool:
-    """Set the value of a key if it has the expected one. Return whether it had. None stands for an absent key."""
+    """Implement `BaseClient.compare_and_swap`."""
     check_key(key)
     for each in (expected, value):
         if each is not None:
@@ -467,7 +469,7 @@ async def compare_and_swap(ops: StoreOps, key: bytes, expected: bytes | None, va
 
 
 async def delete_range(ops: StoreOps, start: bytes | None, end: bytes | None, prefix: bytes | None) -> int:
-    """Delete the pairs with start <= key <= end, or those whose keys begin with `prefix`. Return their number.
+    """Implement `BaseClient.delete_range`.
 
     Raises InvalidArgument if no bound is given, because a forgotten argument must not delete everything.
     """
@@ -481,7 +483,7 @@ async def delete_range(ops: StoreOps, start: bytes | None, end: bytes | None, pr
             outcome = await ops.write(DELETE_RANGE, following, encode_range_delete(before))
         except ops.cancelled:
             if deleted:
-                ops.note_unfinished(f"{deleted:,} pairs of the range were deleted")
+                ops.note_partial_effect(f"{deleted:,} pairs of the range were deleted")
             raise
         count, following = decode_deleted(outcome)
         deleted += count

@@ -1,11 +1,11 @@
-"""Transactions whose keys belong to several groups. Pure. `madkv.wire.two_phase` describes the messages.
+"""The client side of two-phase commit, for cross-partition transactions. `madkv.wire.two_phase` has the messages.
 
-One group decides. The client first reserves a number for its COMMIT there, which names the transaction. Then each other
-group gets its part by PREPARE, checks it, and locks its keys. When all parts are ready, COMMIT makes the transaction,
-and the others make their changes.
+One group is the coordinator. The client first reserves a sequence number there for its COMMIT, which serves as the
+transaction id. It then sends PREPARE to each participant, which validates its reads and locks its keys. Once all are
+prepared, COMMIT decides the transaction, and the participants apply their writes.
 
-Until the client sends COMMIT, it can drop the transaction for any reason and try again. After that, it repeats COMMIT
-until it has the answer, always with the same number, in the same session. If it stops at any point, the servers end the
+Until it sends COMMIT, the client may abort for any reason and retry. After that, it resends COMMIT until it has the
+response, always with the same number in the same session. If the client fails at any point, the servers recover the
 transaction.
 """
 
@@ -34,24 +34,25 @@ from madkv.wire.two_phase import (
 from madkv.wire.writes import COMMIT, PREPARE
 
 ReadWriteSet = tuple[Checks, list[Change]]
-"""What a transaction has read and changes in one group."""
+"""A transaction's read set and write set in one group."""
 CONCURRENT_MAX = SESSION_CALLS_MAX // 4
-"""How many transactions of a client may be on their way. Their COMMITs have places in the sessions of the client before
-their PREPAREs have. If they filled these sessions, no transaction could go on."""
+"""The maximum number of concurrent two-phase commits per client. COMMITs reserve session slots before their PREPAREs
+do, so if they filled the sessions, no transaction could make progress.
+"""
 
 
 class TwoPhaseState:
-    """What the transactions of one client share."""
+    """The state shared by one client's two-phase commits: the concurrency limit and the known coordinators."""
 
     def __init__(self, driver: Driver) -> None:
         self.coordinators: set[int] = set()
-        """The groups that can decide, as far as this client knows."""
+        """The groups known to support coordinating."""
         self._driver = driver
         self._free = CONCURRENT_MAX
         self._waiting: deque[Any] = deque()
 
     async def enter(self) -> None:
-        """Wait for a place. `leave` returns it."""
+        """Wait for a free slot. `leave` releases it."""
         if self._free:
             self._free -= 1
             return
@@ -67,7 +68,7 @@ class TwoPhaseState:
             raise
 
     def leave(self) -> None:
-        """Pass a place on."""
+        """Release a slot, handing it to the next waiter."""
         if self._waiting:
             self._driver.succeed(self._waiting.popleft(), None)
         else:
@@ -77,11 +78,11 @@ class TwoPhaseState:
 async def execute_two_phase(
     calls: CallsInFlight, rw_sets: Mapping[int, ReadWriteSet], recovery_seconds: int, turns: Mapping[int, int]
 ) -> Verdict:
-    """Make all changes at one point if all checks are true there. The first group decides.
+    """Atomically validate all read sets and apply all write sets. The first group is the coordinator.
 
-    If a group does not answer or is busy, the verdict is a conflict: try again. `recovery_seconds` is how long the
-    others wait before they ask for the outcome. `turns` has the transaction's turns by group. Raises Rejected if the
-    format level of a group is too low.
+    If a group is unresponsive or busy, the verdict is a conflict, and the caller should retry. `recovery_seconds` is
+    how long participants wait before they query the outcome. `turns` maps groups to the transaction's turns. Raises
+    Rejected if a group's format level is too low.
     """
     two_phase: TwoPhaseState = calls.two_phase or TwoPhaseState(calls.driver)
     calls.two_phase = two_phase
@@ -99,12 +100,10 @@ async def _execute(
     recovery_seconds: int,
     turns: Mapping[int, int],
 ) -> Verdict:
-    coordinator, *others = rw_sets
+    coordinator, *participants = rw_sets
     commit = _write(calls, COMMIT, rw_sets[coordinator])
     commit.turn = turns.get(coordinator, 0)
-    if (
-        coordinator not in two_phase.coordinators
-    ):  # a group of an older level could not tell the others what it has decided
+    if coordinator not in two_phase.coordinators:  # a group at an older level could not answer status queries
         try:
             await calls.with_retries(coordinator, lambda: commit.key, _check_level)
         except WrongPartition:
@@ -115,22 +114,22 @@ async def _execute(
     transaction: TransactionId | None = None
     try:
         transaction = TransactionId(coordinator, *await writer.reserve(commit))
-        for group in others:
+        for group in participants:
             prepare = _write(calls, PREPARE, rw_sets[group])
             prepare.value = encode_prepare(PreparedTransaction(transaction, recovery_seconds, *rw_sets[group]))
             prepare.turn = turns.get(group, 0)
             prepares.append(prepare)
             calls.writer(group).add(prepare)
-        await _all_ready(calls, prepares, recovery_seconds)
+        await _all_prepared(calls, prepares, recovery_seconds)
     except (Exception, calls.driver.cancelled) as error:
         for write in (commit, *prepares):
             write.give_up()
         if transaction is not None:
-            _end(calls, RESOLVE_ABORT, transaction, others)
-        if isinstance(error, _NotReady):
+            _resolve(calls, RESOLVE_ABORT, transaction, participants)
+        if isinstance(error, _NotPrepared):
             return error.verdict
         raise
-    commit.value = encode_commit(others, *rw_sets[coordinator])
+    commit.value = encode_commit(participants, *rw_sets[coordinator])
     writer.send_reserved(commit)
     try:
         outcome = await commit.waiter
@@ -138,12 +137,12 @@ async def _execute(
         calls.give_up(commit)
         raise
     verdict = _verdict(commit, outcome)
-    _end(calls, RESOLVE_COMMIT if verdict.is_done else RESOLVE_ABORT, transaction, others)
+    _resolve(calls, RESOLVE_COMMIT if verdict.is_done else RESOLVE_ABORT, transaction, participants)
     return verdict
 
 
 async def _check_level(caller: Caller) -> None:
-    """Raise TooOld unless the group can decide transactions."""
+    """Raise TooOld unless the group can act as a coordinator."""
     try:
         await caller.call(codec.SETTLE, blob(b"steps", b""))
     except Rejected as why:
@@ -158,44 +157,44 @@ def _write(calls: CallsInFlight, kind: int, rw_set: ReadWriteSet) -> Write:
 
 
 def _verdict(write: Write, outcome: bytes | None) -> Verdict:
-    """Return the verdict of a group. If there is none, or it names no key, return a conflict about the write's key."""
+    """Return a group's verdict. If there is none, or it names no key, return a conflict on the write's key."""
     verdict = Verdict(conflict=b"") if outcome is None else decode_verdict(outcome)
     return Verdict(conflict=write.key) if verdict.conflict == b"" else verdict
 
 
-class _NotReady(MadKVError):
-    """A group has refused its part of a transaction, or has not answered in time."""
+class _NotPrepared(MadKVError):
+    """A participant refused to prepare, or did not respond in time."""
 
     def __init__(self, verdict: Verdict) -> None:
         super().__init__()
         self.verdict = verdict
 
 
-async def _all_ready(calls: CallsInFlight, prepares: list[Write], seconds_max: float) -> None:
-    """Wait until all parts are ready. Raises _NotReady as soon as one is not."""
+async def _all_prepared(calls: CallsInFlight, prepares: list[Write], seconds_max: float) -> None:
+    """Wait until all participants are prepared. Raises _NotPrepared as soon as one fails."""
     driver = calls.driver
 
-    async def is_ready(prepare: Write) -> None:
+    async def await_prepared(prepare: Write) -> None:
         try:
             verdict = _verdict(prepare, await prepare.waiter)
         except OutcomeUnknown:
             verdict = _verdict(prepare, None)
         if not verdict.is_done:
-            raise _NotReady(verdict)
+            raise _NotPrepared(verdict)
 
     def give_up() -> None:
-        for prepare in prepares:  # those that have answered are not affected
-            driver.fail(prepare.waiter, _NotReady(_verdict(prepare, None)))
+        for prepare in prepares:  # no effect on those that have responded
+            driver.fail(prepare.waiter, _NotPrepared(_verdict(prepare, None)))
 
     stop = driver.call_later(seconds_max, give_up)
     try:
-        await driver.gather([is_ready(prepare) for prepare in prepares])
+        await driver.gather([await_prepared(prepare) for prepare in prepares])
     finally:
         stop()
 
 
-def _end(calls: CallsInFlight, action: int, transaction: TransactionId, groups: list[int]) -> None:
-    """Let groups end their parts. If this does not reach them, they ask for the outcome."""
+def _resolve(calls: CallsInFlight, action: int, transaction: TransactionId, groups: list[int]) -> None:
+    """Tell participants to commit or abort. If the message is lost, they query the coordinator."""
     steps = blob(b"steps", encode_steps([(action, transaction)]))
     for group in groups:
         calls.send_oneway(group, codec.SETTLE, steps)

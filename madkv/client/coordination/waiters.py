@@ -1,4 +1,4 @@
-"""Coroutines of one client that wait for the same event. Pure."""
+"""A condition variable for the coroutines of one client."""
 
 from collections.abc import Callable
 from functools import partial
@@ -8,7 +8,7 @@ from madkv.client.core.driver import Driver
 
 
 class Waiters:
-    """The coroutines that wait. It is false without any."""
+    """The coroutines waiting for one event. Falsy when empty."""
 
     def __init__(self) -> None:
         self._waiting: dict[Any, None] = {}
@@ -17,12 +17,12 @@ class Waiters:
         return len(self._waiting)
 
     async def wait(
-        self, driver: Driver, seconds: float | None = None, begun: Callable[[], object] = lambda: None
+        self, driver: Driver, seconds: float | None = None, on_waiting: Callable[[], object] = lambda: None
     ) -> None:
-        """Wait until `tell` is called, for at most `seconds`. `begun` is called when the wait has begun."""
+        """Wait up to `seconds` for `wake_all`. `on_waiting` is called once the waiter is registered."""
         waiter = driver.waiter()
         self._waiting[waiter] = None
-        begun()
+        on_waiting()
         stop = None if seconds is None else driver.call_later(seconds, partial(driver.succeed, waiter, None))
         try:
             await waiter
@@ -31,8 +31,8 @@ class Waiters:
             if stop is not None:
                 stop()
 
-    def tell(self, driver: Driver) -> None:
-        """End all waits."""
+    def wake_all(self, driver: Driver) -> None:
+        """Wake all waiting coroutines."""
         waiting, self._waiting = self._waiting, {}
         for waiter in waiting:
             driver.succeed(waiter, None)

@@ -1,13 +1,12 @@
-"""Watches: the changes of a range. Pure, and shared by all clients.
+"""Watches: the change stream of a range. No I/O; shared by all clients.
 
-Each partition has its own log, so the client watches each partition separately. First it gets a position in the log.
-Then it reads the current pairs page by page, and continues with the changes after the position. If a page is newer than
-the position, the client skips the changes that the page contains. Servers keep a limited number of changes. So after
-each page, the client reads the changes to the earlier pages. It reports those that are older than the page before the
-page. So after each page, and after each later log entry, all that was reported is as of one moment.
+Each partition has its own log, and is watched separately. The client first obtains a log position, then reads the
+current pairs page by page, and continues with the changes after that position, skipping those that a newer page already
+reflects. Servers retain only a limited change history, so after each page the client fetches the changes to the earlier
+pages, and reports those that predate the page before the page itself. Thus, after each page and each later log entry,
+everything reported so far is consistent as of one moment.
 
-If a server no longer has all changes after the position, or if keys have moved to other partitions, the watch starts
-again.
+The watch restarts if a server has discarded changes after the position, or if keys have moved to other partitions.
 """
 
 from bisect import bisect_right
@@ -40,11 +39,11 @@ LAST_KEY = b"\xff" * KEY_BYTES_MAX
 
 Item = TypeVar("Item")
 KeyRange = tuple[bytes, bytes | None]
-"""The first key of a range, and the key before which it ends; None if it has no end."""
+"""A half-open key range; the upper bound is None if it is unbounded."""
 
 
 class Change(NamedTuple):
-    """An item of a watch: the new value of a key, or a start."""
+    """An item of a watch: a key's new value, or a start marker."""
 
     key: bytes | None
     value: bytes | None
@@ -52,7 +51,7 @@ class Change(NamedTuple):
 
     @property
     def is_start(self) -> bool:
-        """Whether all current pairs follow, and everything before is obsolete. Then `key` and `value` are None."""
+        """Whether this is a start marker: discard earlier items, as all current pairs follow. Its fields are None."""
         return self.key is None
 
 
@@ -61,25 +60,25 @@ TOO_OLD = "a server is too old for watches: upgrade all nodes"
 
 
 class GroupWatch:
-    """The keys of a watch that one partition owns."""
+    """One partition's share of a watch."""
 
-    def __init__(self, group: int, start: bytes, before: bytes | None, pieces: list[KeyRange]) -> None:
-        """`pieces` are the partition's ranges within the watched range, in key order."""
+    def __init__(self, group: int, start: bytes, before: bytes | None, subranges: list[KeyRange]) -> None:
+        """`subranges` are the partition's ranges within the watched range, in key order."""
         self.group = group
         self._start = start
         self._before = before
-        self._first_key = pieces[0][0]
+        self._first_key = subranges[0][0]
         self._position: bytes | None = None
-        self._unread = deque(pieces)  # the ranges whose pages were not read yet
+        self._unread = deque(subranges)  # the ranges not yet paged through
         self._is_page_next = True
-        self._page: list[Change] | None = None  # the last page, until the older changes to the earlier ones are known
-        # The first key of each page, and the index of the log entry after which the page was read.
+        self._page: list[Change] | None = None  # the last page, buffered until older changes have been fetched
+        # For each page: its first key, and the log index at which it was read.
         self._starts: list[bytes] = []
         self._indexes: list[int] = []
 
     @property
     def key(self) -> bytes:
-        """A key of the next call. The client compares it with the map to find out if the partition still owns it."""
+        """A key of the next request, which is checked against the map to see whether the partition still owns it."""
         return self._unread[0][0] if self._unread else self._first_key
 
     @property
@@ -88,7 +87,7 @@ class GroupWatch:
         return not self._unread and self._page is None
 
     def request(self) -> tuple[bytes, bytes]:
-        """Return the command and arguments of the next call. The client may repeat it until `take` gets its answer."""
+        """Return the command and fields of the next request. It may be retried until `take` receives its response."""
         if self._position is None:
             return codec.WATCH, WatchRange(self._start, self._before).request()
         if not self._unread:
@@ -99,41 +98,41 @@ class GroupWatch:
             return codec.PAGE, PageRange(begin, before).request()
         return codec.WATCH, WatchRange(self._start, begin, self._position).request()
 
-    def take(self, answer: Box) -> list[list[Change]] | None:
-        """Return the pages and the log entries in an answer; None if the client has missed some. Raises ProtocolError.
+    def take(self, response: Box) -> list[list[Change]] | None:
+        """Return the pages and log entries in a response, or None if changes were missed. Raises ProtocolError.
 
-        After each page and each entry, everything that was returned is as of one moment.
+        After each page and each entry, everything returned so far is consistent as of one moment.
         """
-        if b"index" in answer:
-            return self._take_page(answer)
-        position = codec.take_answer_field(answer, b"position")
-        if b"fresh" in answer:
+        if b"index" in response:
+            return self._take_page(response)
+        position = codec.take_answer_field(response, b"position")
+        if b"fresh" in response:
             if self._position is not None:
                 return None
             self._position = position
             return []
-        entries = decode_changes(codec.take_answer_blob(answer, b"changes"))
+        entries = decode_changes(codec.take_answer_blob(response, b"changes"))
         self._position = position
         found: list[list[Change]] = []
         for index, changed in entries:
             if self._indexes and index > self._indexes[-1]:
-                found += self._take_out_page()
+                found += self._flush_page()
                 if not self._unread:
                     self._starts, self._indexes = [], []
-            if news := [Change(*each) for each in changed if not self._is_shown(index, each[0])]:
-                found.append(news)
-        if b"more" not in answer:
-            found += self._take_out_page()
+            if unseen := [Change(*each) for each in changed if not self._is_reflected(index, each[0])]:
+                found.append(unseen)
+        if b"more" not in response:
+            found += self._flush_page()
         self._is_page_next = self._page is None
         return found
 
-    def _take_out_page(self) -> list[list[Change]]:
+    def _flush_page(self) -> list[list[Change]]:
         page, self._page = self._page, None
         return [] if page is None else [page]
 
-    def _take_page(self, answer: Box) -> list[list[Change]]:
-        pairs = codec.decode_pairs(codec.take_answer_blob(answer, b"pairs"))
-        index, rest = codec.take_answer_integer(answer, b"index"), answer.get(b"rest")
+    def _take_page(self, response: Box) -> list[list[Change]]:
+        pairs = codec.decode_pairs(codec.take_answer_blob(response, b"pairs"))
+        index, rest = codec.take_answer_integer(response, b"index"), response.get(b"rest")
         begin, before = self._unread[0]
         if rest is not None and rest <= begin:
             raise ProtocolError("a page ends before it begins")
@@ -145,15 +144,15 @@ class GroupWatch:
             self._unread[0] = rest, before
         self._is_page_next = False
         self._page = [Change(*pair) for pair in pairs]
-        return self._take_out_page() if len(self._starts) == 1 else []
+        return self._flush_page() if len(self._starts) == 1 else []
 
-    def _is_shown(self, index: int, key: bytes) -> bool:
-        """Return whether a page already contains what this log entry did to a key."""
+    def _is_reflected(self, index: int, key: bytes) -> bool:
+        """Return whether a page already reflects this log entry's change to a key."""
         return bool(self._starts) and index <= self._indexes[bisect_right(self._starts, key) - 1]
 
 
 class WatchedRange(Generic[Item]):
-    """The state of one watch: the calls that its client makes, and the items for its user."""
+    """The state of one watch: its per-partition progress, and the items buffered for the reader."""
 
     def __init__(self, start: bytes | None, end: bytes | None, prefix: bytes | None) -> None:
         """Raises InvalidArgument."""
@@ -161,57 +160,57 @@ class WatchedRange(Generic[Item]):
         self._start, self._before = range_of(start, end, prefix)
         if self._before is not None and self._before <= self._start:
             raise InvalidArgument("the range of this watch ends before it starts")
-        self._pieces: list[tuple[int, bytes, bytes | None]] = []
+        self._subranges: list[tuple[int, bytes, bytes | None]] = []
         self.changes: deque[Item] = deque()
-        """The items that the user has not read yet."""
-        self.parts: list[GroupWatch] = []
-        """One for each partition that owns a part of the range."""
+        """The items not yet consumed by the reader."""
+        self.group_watches: list[GroupWatch] = []
+        """One GroupWatch for each partition that overlaps the range."""
 
     def together(self) -> "BatchedChanges":
-        """Return a new watch of the same range."""
+        """Return a new, batched watch of the same range."""
         return BatchedChanges(*self._bounds)
 
     def follow(self, router: Router) -> None:
-        """Start again if other partitions own the keys now."""
-        pieces = router.subranges(self._start, self._before, LAST_KEY)
-        if pieces != self._pieces:
-            self._begin(pieces)
+        """Restart if the range's partitioning has changed."""
+        subranges = router.subranges(self._start, self._before, LAST_KEY)
+        if subranges != self._subranges:
+            self._begin(subranges)
 
-    def begin_again(self) -> None:
-        """Start, and read all pairs again."""
-        self._begin(self._pieces)
+    def restart(self) -> None:
+        """Restart, reading all pairs again."""
+        self._begin(self._subranges)
 
-    def _begin(self, pieces: list[tuple[int, bytes, bytes | None]]) -> None:
+    def _begin(self, subranges: list[tuple[int, bytes, bytes | None]]) -> None:
         self.changes.clear()
         owned: dict[int, list[KeyRange]] = {}
-        for group, begin, before in pieces:
+        for group, begin, before in subranges:
             owned.setdefault(group, []).append((begin, before))
-        self.parts = [GroupWatch(group, self._start, self._before, ranges) for group, ranges in owned.items()]
-        self._pieces = pieces  # do this last: after an earlier Ctrl-C, `follow` starts again
+        self.group_watches = [GroupWatch(group, self._start, self._before, ranges) for group, ranges in owned.items()]
+        self._subranges = subranges  # last, so that `follow` restarts after an earlier Ctrl-C
 
-    def take(self, part: GroupWatch, answer: Box) -> None:
-        """Process the answer to a part's request. Raises ProtocolError."""
-        if part in self.parts:  # otherwise, the watch has started again since the request
-            found = part.take(answer)
+    def take(self, group_watch: GroupWatch, response: Box) -> None:
+        """Process the response to a partition's request. Raises ProtocolError."""
+        if group_watch in self.group_watches:  # otherwise the watch has restarted since the request
+            found = group_watch.take(response)
             if found is None:
-                self.begin_again()
+                self.restart()
             elif found:
                 self._add(found)
 
     def _add(self, found: list[list[Change]]) -> None:
-        """Add the pages and log entries of a part."""
+        """Buffer one partition's pages and log entries."""
         raise NotImplementedError
 
 
 class SingleChanges(WatchedRange[Change]):
-    """A watch whose items are changes."""
+    """A watch that yields individual changes."""
 
-    def _begin(self, pieces: list[tuple[int, bytes, bytes | None]]) -> None:
+    def _begin(self, subranges: list[tuple[int, bytes, bytes | None]]) -> None:
         self._has_start = False
-        super()._begin(pieces)
+        super()._begin(subranges)
 
     def _add(self, found: list[list[Change]]) -> None:
-        if not self._has_start:  # not earlier, so that the user hears of all changes after it to the first page
+        if not self._has_start:  # no earlier, so that the reader sees every later change to the first page
             self._has_start = True
             self.changes.append(START)
         for together in found:
@@ -219,11 +218,11 @@ class SingleChanges(WatchedRange[Change]):
 
 
 class BatchedChanges(WatchedRange[list[Change]]):
-    """A watch whose items are lists: first a start with all existing pairs, then the changes of one log entry each."""
+    """A watch that yields lists: first a start marker with all existing pairs, then one list per log entry."""
 
-    def _begin(self, pieces: list[tuple[int, bytes, bytes | None]]) -> None:
-        self._existing: dict[Any, bytes] | None = {}  # None after the start
-        super()._begin(pieces)
+    def _begin(self, subranges: list[tuple[int, bytes, bytes | None]]) -> None:
+        self._existing: dict[Any, bytes] | None = {}  # None once the first list is complete
+        super()._begin(subranges)
 
     def _add(self, found: list[list[Change]]) -> None:
         if self._existing is None:
@@ -234,38 +233,38 @@ class BatchedChanges(WatchedRange[list[Change]]):
                 del self._existing[key]
             else:
                 self._existing[key] = value
-        if all(part.is_read for part in self.parts):
+        if all(group_watch.is_read for group_watch in self.group_watches):
             self.changes.append([START, *starmap(Change, sorted(self._existing.items()))])
             self._existing = None
 
 
 class Watch(Generic[Item]):
-    """An asynchronous iterator over the changes of a range, for one reader at a time.
+    """An asynchronous iterator over the changes to a range, for one reader at a time.
 
-    It makes calls only while its reader waits for a change. So the reader can stop at any moment. If a wait is
-    cancelled, no change is lost: the next wait continues at the same place.
+    It issues requests only while the reader is waiting, so the reader can stop at any time. Cancelling a wait loses no
+    changes: the next wait resumes at the same position.
     """
 
-    def __init__(self, calls_here: Callable[[], CallsInFlight], watched: WatchedRange[Item]) -> None:
-        """`calls_here` returns the client's calls in this process and event loop."""
-        self._calls_here = calls_here
+    def __init__(self, current_calls: Callable[[], CallsInFlight], watched: WatchedRange[Item]) -> None:
+        """`current_calls` returns the client's CallsInFlight for this process and event loop."""
+        self._current_calls = current_calls
         self._watched = watched
         self._calls: CallsInFlight | None = None
-        self._asked: set[GroupWatch] = set()
-        self._heard: dict[int, float] = {}  # when each group has answered last
+        self._in_flight: set[GroupWatch] = set()
+        self._responded_at: dict[int, float] = {}  # when each group last responded
         self._error: BaseException | None = None
-        self._reader: object = None  # the wait for the next change, if there is one
+        self._reader: object = None  # identifies the wait in progress, if any
         self._waiter: object = None
-        self._is_taking = False  # remains True if a signal handler's exception interrupts the processing of an answer
+        self._is_processing = False  # stays True if a signal handler's exception interrupts response processing
 
     def together(self) -> "Watch[list[Change]]":
-        """Return an iterator over lists of the changes that belong together.
+        """Return an iterator over lists of changes that were applied atomically.
 
-        The first list has a change with `is_start`, and all existing pairs. Each further list has the changes that one
-        partition has made at one moment, for example by a transaction. If the watch has to start again, a list like the
-        first one comes. So after each list, a copy is a state of each partition.
+        The first list holds a start marker and all existing pairs. Each later list holds the changes that one partition
+        applied at one moment, such as those of a transaction. If the watch has to restart, it yields a list like the
+        first. After each list, a local copy is therefore consistent within each partition.
         """
-        return Watch(self._calls_here, self._watched.together())
+        return Watch(self._current_calls, self._watched.together())
 
     def __aiter__(self) -> Self:
         return self
@@ -276,81 +275,85 @@ class Watch(Generic[Item]):
         return self._watched.changes.popleft()
 
     async def news(self) -> list[Item]:
-        """Wait until there is a change, and return all that have come."""
+        """Wait for a change, and return all buffered items."""
         await self.ready()
         changes = self._watched.changes
         return [changes.popleft() for _ in range(len(changes))]
 
     @property
     def heard_from_all(self) -> float:
-        """The time since which every group has answered."""
-        return min([self._heard.get(part.group, 0.0) for part in self._watched.parts], default=0.0)
+        """The oldest of the groups' last response times."""
+        return min(
+            [self._responded_at.get(group_watch.group, 0.0) for group_watch in self._watched.group_watches], default=0.0
+        )
 
     async def ready(self) -> None:
-        """Wait until there is a change."""
-        calls = self._calls_here().for_watches
+        """Wait until an item is buffered."""
+        calls = self._current_calls().for_watches
         if calls is not self._calls:  # for example in a forked process
-            self._calls, self._asked, self._reader = calls, set(), None
-            if self._is_taking:
-                self._watched.begin_again()  # some changes may be lost
-                self._is_taking = False
+            self._calls, self._in_flight, self._reader = calls, set(), None
+            if self._is_processing:
+                self._watched.restart()  # changes may have been lost
+                self._is_processing = False
         if self._reader is not None:
             raise InUse("another task waits for the next change of this watch; make a watch for each reader")
         self._reader = reader = object()
-        self._error = None  # of a call that failed while no reader waited; it is made again
+        self._error = None  # a request that failed while no reader was waiting is simply reissued
         try:
             while not self._watched.changes:
                 await self._wait(calls)
         finally:
-            if self._reader is reader:  # otherwise this was interrupted, and ends during a later wait
+            if self._reader is reader:  # otherwise this wait was interrupted, and is unwinding during a later one
                 self._reader = None
 
     async def _wait(self, calls: CallsInFlight) -> None:
-        """Make the next call of each part that has none in flight, and wait for one answer."""
+        """Issue the next request for each partition that has none in flight, and wait for one response."""
         if self._error is not None:
             error, self._error = self._error, None
             raise error
         await calls.ensure_map()
         self._watched.follow(calls.router)
         waiter = self._waiter = calls.driver.waiter()
-        for part in self._watched.parts:
-            if part not in self._asked:
-                self._asked.add(part)
-                calls.driver.start(self._ask(calls, part), partial(self._answered, calls, part))
+        for group_watch in self._watched.group_watches:
+            if group_watch not in self._in_flight:
+                self._in_flight.add(group_watch)
+                calls.driver.start(self._poll(calls, group_watch), partial(self._on_response, calls, group_watch))
         await waiter
 
-    async def _ask(self, calls: CallsInFlight, part: GroupWatch) -> None:
-        """Make the next call of a part. Stop its retries if the reader no longer waits, or the part is obsolete."""
+    async def _poll(self, calls: CallsInFlight, group_watch: GroupWatch) -> None:
+        """Issue a partition's next request. Stop retrying once the reader has left or the watch has restarted."""
 
         def is_wanted() -> bool:
-            return self._reader is not None and part in self._watched.parts
+            return self._reader is not None and group_watch in self._watched.group_watches
 
         async def attempt(connection: Caller) -> None:
             try:
-                answer = await connection.call(*part.request())
+                response = await connection.call(*group_watch.request())
             except UnknownCommand:
                 raise Rejected(TOO_OLD) from None
-            self._is_taking = True
+            self._is_processing = True
             try:
-                self._watched.take(part, answer)
+                self._watched.take(group_watch, response)
             except ProtocolError:
-                self._is_taking = False
+                self._is_processing = False
                 raise
-            self._is_taking = False
-            self._heard[part.group] = calls.driver.now()
+            self._is_processing = False
+            self._responded_at[group_watch.group] = calls.driver.now()
 
         try:
-            await calls.with_retries(part.group, lambda: part.key if is_wanted() else None, attempt)
+            await calls.with_retries(group_watch.group, lambda: group_watch.key if is_wanted() else None, attempt)
         except WrongPartition:
             pass  # `follow` will find the new owner
         except Abandoned:
             if is_wanted():
                 raise
 
-    def _answered(self, calls: CallsInFlight, part: GroupWatch, result: None, error: BaseException | None) -> None:
+    def _on_response(
+        self, calls: CallsInFlight, group_watch: GroupWatch, result: None, error: BaseException | None
+    ) -> None:
         if calls is not self._calls:
             return
-        self._asked.discard(part)
+        self._in_flight.discard(group_watch)
         if error is not None:
             self._error = calls.final_error(error)
         calls.driver.succeed(self._waiter, None)

@@ -1,7 +1,6 @@
-"""The interface between the calls of a client and their event loop: Twisted's, asyncio's, or `sockets.Loop`.
+"""The interface between the client core and an event loop: Twisted's, asyncio's, or `io.event_loop.Loop`.
 
-Pure. A *waiter* is an object of the event loop's framework that one coroutine can await once, such as a Deferred or a
-Future.
+A *waiter* is the event loop's one-shot future, such as a Deferred or a Future. One coroutine can await it, once.
 """
 
 from __future__ import annotations
@@ -9,7 +8,7 @@ from __future__ import annotations
 from functools import partial
 
 TYPE_CHECKING = False
-if TYPE_CHECKING:  # the line client loads this module when it starts, and `typing` would double the time for it
+if TYPE_CHECKING:  # importing `typing` would double the line client's start-up time
     from collections.abc import Awaitable, Callable, Coroutine
     from typing import Any, Protocol, TypeVar
 
@@ -19,79 +18,79 @@ if TYPE_CHECKING:  # the line client loads this module when it starts, and `typi
     T = TypeVar("T")
 
     class TaskHandle(Protocol):
-        """A coroutine that runs in the background."""
+        """A handle to a background coroutine."""
 
         def cancel(self) -> object:
-            """Raise the driver's `cancelled` where the coroutine waits."""
+            """Raise the driver's `cancelled` at the coroutine's current await."""
 else:
     Protocol = object
 
 
 class Driver(Protocol):
-    """The methods of the reactor or event loop that the client uses. Subclasses have all except `together`."""
+    """The event loop operations that the client needs. Subclasses implement everything except `gather`."""
 
     unreachable: tuple[type[Exception], ...]
-    """The errors of `connect`, and of a call whose connection is lost. A retry may succeed."""
+    """The retryable errors raised by `connect`, and by a request whose connection is lost."""
     cancelled: type[BaseException]
-    """The error in a coroutine that is cancelled."""
+    """The exception raised in a cancelled coroutine."""
 
     def process_mark(self) -> object:
         """Return a value that differs between a process and every process forked from it."""
 
     def new_client_id(self) -> bytes:
-        """Return a random id that no other client has."""
+        """Return a random, unique client id."""
 
     def now(self) -> float:
-        """Return `system.monotonic_seconds`."""
+        """Return `system.monotonic_seconds()`."""
 
     def is_quiet(self, connection: Any) -> bool:
-        """Return whether a connection has no unread data, not even the end of the stream."""
+        """Return whether a connection has nothing to read, not even EOF."""
 
-    def waiter(self, given_up: Callable[[Any], None] | None = None) -> Any:
-        """Return a new waiter, which waits until `succeed` or `fail` is called with it.
+    def waiter(self, on_cancel: Callable[[Any], None] | None = None) -> Any:
+        """Return a new waiter, to be completed by `succeed` or `fail`.
 
-        If the waiter itself can be cancelled, this calls `given_up`.
+        If the framework supports cancelling the waiter itself, doing so calls `on_cancel`.
         """
 
     def succeed(self, waiter: Any, result: object) -> None:
-        """Return the result to the coroutine that awaits the waiter, unless the coroutine was cancelled."""
+        """Resume the coroutine that awaits `waiter` with a result, unless it was cancelled."""
 
     def fail(self, waiter: Any, error: BaseException) -> None:
-        """Raise the error in the coroutine that awaits the waiter, unless the coroutine was cancelled."""
+        """Raise an error in the coroutine that awaits `waiter`, unless it was cancelled."""
 
     def call_later(self, seconds: float, do: Callable[[], object]) -> Callable[[], object]:
-        """Call `do` after some seconds. Return a function that prevents this, and may be called at any time."""
+        """Schedule `do` after a delay. Return a cancel function, which is safe to call at any time."""
 
     def start(self, work: Coroutine[Any, Any, T], done: Callable[[T | None, BaseException | None], None]) -> TaskHandle:
-        """Run a coroutine in the background. `done` gets its result or its error, also if it was cancelled."""
+        """Run a coroutine in the background. `done` receives its result or error, including cancellation."""
 
     def soon(self, do: Callable[[], None]) -> None:
         """Call `do` in the next iteration of the reactor or event loop."""
 
     def connect(self, address: Address, try_seconds: float) -> Awaitable[Caller]:
-        """Connect to one of the addresses of a host within CONNECT_SECONDS_MAX."""
+        """Connect to one of a host's addresses within CONNECT_SECONDS_MAX."""
 
-    async def gather(self, works: list[Coroutine[Any, Any, T]]) -> list[T]:
-        """Run coroutines concurrently, and return their results in order. If one raises an error, cancel the others."""
-        if not works:
+    async def gather(self, coroutines: list[Coroutine[Any, Any, T]]) -> list[T]:
+        """Run coroutines concurrently and return their results in order. If one fails, cancel the others."""
+        if not coroutines:
             return []
-        results: list[Any] = [None] * len(works)
-        all_ended = self.waiter()
-        left = len(works)
+        results: list[Any] = [None] * len(coroutines)
+        all_done = self.waiter()
+        left = len(coroutines)
 
-        def ended(at: int, result: T | None, error: BaseException | None) -> None:
+        def on_done(at: int, result: T | None, error: BaseException | None) -> None:
             nonlocal left
             results[at] = result
             left -= 1
             if error is not None:
-                self.fail(all_ended, error)
+                self.fail(all_done, error)
             elif not left:
-                self.succeed(all_ended, None)
+                self.succeed(all_done, None)
 
-        running = [self.start(work, partial(ended, at)) for at, work in enumerate(works)]
+        running = [self.start(work, partial(on_done, at)) for at, work in enumerate(coroutines)]
         try:
-            await all_ended
-        except GeneratorExit:  # the loop is not used again, and Python may have removed the coroutines already
+            await all_done
+        except GeneratorExit:  # the loop is being discarded, and Python may have finalised the coroutines already
             raise
         except BaseException:
             for each in running:

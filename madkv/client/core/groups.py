@@ -1,7 +1,7 @@
-"""How a call reaches the groups of a store: connections, retries, waits, and the partition map. Pure.
+"""Connection management and the retry loop: how a call reaches a group, and how the partition map is fetched.
 
-A `Driver` runs these coroutines, measures time and makes connections. router.py decides where a call goes next. All
-calls to an address share one connection.
+A `Driver` runs these coroutines, keeps time and opens connections. router.py and retry.py make the decisions. All calls
+to one address share a connection.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from madkv.partitions import MANAGERS, group_name
 from madkv.wire import codec
 
 TYPE_CHECKING = False
-if TYPE_CHECKING:  # the line client loads this module when it starts, and `typing` would double the time for it
+if TYPE_CHECKING:  # importing `typing` would double the line client's start-up time
     from collections.abc import Awaitable, Callable, Coroutine
     from typing import Any, TypeVar
 
@@ -29,25 +29,25 @@ if TYPE_CHECKING:  # the line client loads this module when it starts, and `typi
 
     T = TypeVar("T")
     Failed = tuple[int, Exception]
-    """A replica at which a try failed, and why."""
+    """The replica on which an attempt failed, and the error."""
 
 CLOSED = "the client was closed before this call had its answer"
 FORKED = "this call was made before a fork, by the parent process"
 
 
 class SingleFlight:
-    """Work that runs once for all callers that wait for its result. The first caller starts it with its arguments."""
+    """An operation that runs once for all concurrent callers. The first caller starts it, with its arguments."""
 
     def __init__(self, driver: Driver, start: Callable[..., Coroutine[Any, Any, Any]]) -> None:
         self._driver = driver
         self._start = start
-        self._waiting: dict[Any, None] = {}  # in the order of arrival
+        self._waiting: dict[Any, None] = {}  # in arrival order
         self._work: TaskHandle | None = None
         self.is_running = False
-        self._given_up = False
+        self._is_cancelled = False
 
     async def wait(self, *arguments: Any, seconds_max: float | None = None) -> Any:
-        """Return the result of the running work, or None after `seconds_max`. Start the work if it is not running.
+        """Start the operation unless it is running, and return its result, or None after `seconds_max`.
 
         Cancelling one caller does not affect the others.
         """
@@ -58,7 +58,7 @@ class SingleFlight:
             stop = self._driver.call_later(seconds_max, lambda: self._driver.succeed(waiter, None))
         try:
             if not self.is_running:
-                self.is_running, self._given_up = True, False
+                self.is_running, self._is_cancelled = True, False
                 self._work = self._driver.start(self._start(*arguments), self._done)
             return await waiter
         finally:
@@ -67,10 +67,10 @@ class SingleFlight:
                 stop()
 
     async def cancel(self) -> None:
-        """Cancel the work if it is running, and wait for its end. Callers that wait for it get Abandoned."""
+        """Cancel the operation if it is running, and wait for it to stop. Waiting callers get Abandoned."""
         if not self.is_running or self._work is None:
             return
-        self._given_up = True
+        self._is_cancelled = True
         self._work.cancel()
         if self.is_running:
             try:
@@ -80,7 +80,7 @@ class SingleFlight:
 
     def _done(self, result: Any, error: BaseException | None) -> None:
         self.is_running = False
-        if error is not None and (self._given_up or isinstance(error, self._driver.cancelled)):
+        if error is not None and (self._is_cancelled or isinstance(error, self._driver.cancelled)):
             error = Abandoned(CLOSED)
         waiting, self._waiting = self._waiting, {}
         for waiter in waiting:
@@ -91,10 +91,10 @@ class SingleFlight:
 
 
 class Link:
-    """The connection to one address, which is made again if it is lost.
+    """The connection to one address, re-established on demand.
 
-    All calls share its time limit. If a connection is closed because no answer came in time, the next one to the same
-    address waits twice as long, up to ATTEMPT_SECONDS_MAX. So a server that is slow for all clients can still answer.
+    All calls share its timeout. After a connection times out, the next one to the same address has twice the timeout,
+    up to ATTEMPT_SECONDS_MAX, so that a server that is slow for every client can still respond.
     """
 
     def __init__(
@@ -103,29 +103,30 @@ class Link:
         address: Address,
         to: str,
         first_try_seconds: float,
-        greeted: Callable[[Box], None],
-        told: Callable[[Box], object],
+        on_hello: Callable[[Box], None],
+        on_push: Callable[[Box], object],
     ) -> None:
-        """`to` is the group that should answer. `greeted` checks the answer to the handshake, and raises an error if
-        another node has answered. `told` gets what the node tells without a call."""
+        """`to` names the expected group. `on_hello` validates the handshake response, and raises if the wrong node
+        responded. `on_push` receives the node's unsolicited messages.
+        """
         self._driver = driver
         self._address = address
         self._to = to
         self._first_try_seconds = first_try_seconds
-        self._greeted = greeted
-        self._told = told
-        self._last: Caller | None = None  # the last connection, including one whose handshake failed
+        self._on_hello = on_hello
+        self._on_push = on_push
+        self._last: Caller | None = None  # the latest connection, even if its handshake failed
         self.connecting = SingleFlight(driver, self._connect)
         """The connection attempt."""
         self.connection: Caller | None = None
-        """The last connection with a complete handshake. It may be closed."""
+        """The latest connection that completed its handshake. It may have closed since."""
 
     async def _connect(self) -> Caller:
         last, seconds = self._last, self._first_try_seconds
         if last is not None and last.is_overdue:
             seconds = min(2 * last.try_seconds, ATTEMPT_SECONDS_MAX)
         connection = await self._driver.connect(self._address, seconds)
-        self._last, connection.told = connection, self._told
+        self._last, connection.told = connection, self._on_push
         try:
             hello = await connection.call(codec.HELLO, codec.hello_fields(self._to) + codec.integer(b"news", 1))
             if connection.certified is not None:
@@ -133,7 +134,7 @@ class Link:
 
                 check_hello(connection.certified, hello)
             connection.takes_writes = codec.take_writes_version(hello)
-            self._greeted(hello)
+            self._on_hello(hello)
         except BaseException:
             await connection.abort()
             raise
@@ -154,17 +155,17 @@ class Link:
 
 
 class TaskTracker:
-    """Counts the coroutines that work on calls, and the `with` blocks that do."""
+    """Counts the coroutines and `with` blocks that are working on calls, so that `close` can wait for them."""
 
     def __init__(self, driver: Driver) -> None:
         self._driver = driver
         self._waiters: list[Any] = []
         self.count = 0
         self.is_given_up = False
-        """Whether `until` no longer waits."""
+        """Whether `until` has stopped waiting."""
 
     def start(self, work: Coroutine[Any, Any, None]) -> None:
-        """Run a coroutine in the background. It handles its errors itself."""
+        """Run a coroutine in the background. It must handle its own errors."""
         self.__enter__()
         self._driver.start(work, self.__exit__)
 
@@ -176,67 +177,68 @@ class TaskTracker:
         self.notify()
 
     def notify(self) -> None:
-        """Let `until` look again, because a call may have ended."""
+        """Make `until` re-evaluate its condition, because a call may have finished."""
         if not self._waiters:
             return
         waiters, self._waiters = self._waiters, []
 
-        def look() -> None:
+        def wake() -> None:
             for waiter in waiters:
                 self._driver.succeed(waiter, None)
 
-        self._driver.soon(look)  # its caller may have to make the call again, and does so first
+        self._driver.soon(wake)  # deferred, so that the caller can reissue its call first
 
-    async def until(self, is_so: Callable[[], bool]) -> None:
-        """Wait for something that becomes true when a call ends."""
-        while not self.is_given_up and not is_so():
+    async def until(self, condition: Callable[[], bool]) -> None:
+        """Wait for a condition that can become true only when a call finishes."""
+        while not self.is_given_up and not condition():
             waiter = self._driver.waiter()
             self._waiters.append(waiter)
             await waiter
 
 
 class Groups:
-    """The groups of one store, as one client reaches them from one process and one event loop."""
+    """One client's connections to a store's groups, within one process and one event loop."""
 
     def __init__(self, driver: Driver, router: Router, notice: Callable[[str], object]) -> None:
-        """`notice` gets one line each time that calls begin to wait for a group."""
+        """`notice` receives one line whenever calls start waiting for a group."""
         self.driver = driver
         self.router = router
         self.notice = notice
         self.retryable: tuple[type[Exception], ...] = (*driver.unreachable, *RETRYABLE)
-        """Errors after which a retry can succeed."""
+        """The retryable errors, including the driver's connection errors."""
         self.tasks = TaskTracker(driver)
         self.closed = False
-        """Whether the user has closed the client. Calls that were made before that can still get their answers."""
+        """Whether the user has closed the client. Earlier calls can still complete."""
         self.is_dropped = False
-        """Whether all calls have ended, because the client was closed or collected."""
+        """Whether all calls have been terminated, because the client was closed or garbage-collected."""
         self._mark = driver.process_mark()
         self._links: dict[tuple[int, int, Address], Link] = {}  # by group, replica and address
-        self._map_fetch = SingleFlight(driver, self._learn_map)
-        self._map_refresh = SingleFlight(driver, self._look_at_map)
+        self._map_fetch = SingleFlight(driver, self._fetch_map)
+        self._map_refresh = SingleFlight(driver, self._refresh_map)
         self._pauses: dict[Any, None] = {}
-        self._busy_since: dict[str, float] = {}  # the last notice about a busy group, and its time
-        self._waited_for: dict[int, float] = {}  # groups that a notice has named, and that have not answered since
+        self._busy_since: dict[str, float] = {}  # the last notice about a busy group, and when it was given
+        self._waited_for: dict[int, float] = {}  # groups named in a notice that have not responded since
         self.last_wait = ""
-        """For whom a call has waited last, and why."""
+        """The node that a call last waited for, and the reason."""
         self.partial_effect = ""
-        """What a call that was cancelled has done already, or may still do."""
+        """A description of what a cancelled call has already done, or may still do."""
         self.abandoned_sessions: dict[tuple[int, int], bytes | None] | None = None
-        """By group and index: the sessions of all threads in which a write was given up, with the server's boot id.
+        """The sessions of all threads that contain an abandoned write: (group, index) -> the server's boot id.
 
-        They are closed before the next write in another session. None if the given-up write may take effect after that.
+        They are closed before the next write in another session. None if the client allows an abandoned write to take
+        effect after later ones.
         """
         self.wait_timeout: float | None = None
-        """How long a call may wait for a group that does not answer. Then it raises TimedOut. None for ever."""
+        """How long a call may wait for an unresponsive group before it raises TimedOut; None for no limit."""
         self.wait_started_at = 0.0
-        """The time before which waiting does not count."""
+        """The earliest time from which `wait_timeout` is counted."""
         self.turns = count(1)
-        """The numbers of the client's turns."""
+        """The source of this client's turn numbers."""
         self.on_unreachable: dict[Callable[[], None], None] = {}
-        """Functions to call each time that no replica of a group could be reached."""
+        """Callbacks to run whenever no replica of a group is reachable."""
 
     def session(self, group: int) -> Session:
-        """Return the client's session at a group."""
+        """Return the client's session with a group."""
         raise NotImplementedError
 
     async def with_retries(
@@ -247,11 +249,11 @@ class Groups:
         note_pause: Callable[[Any], object] = lambda pause: None,
         failed: Failed | None = None,
     ) -> T:
-        """Call `attempt` with a connection until it returns, and return its result.
+        """Call `attempt` with a connection, retrying until it succeeds, and return its result.
 
-        Raises WrongPartition if the group does not own the key that it refused. `key_of` returns that key, or None if
-        no caller waits any more, which ends the retries. `note_pause` gets the waiter of each wait between two tries,
-        which can be fired to end the wait early, and then None. `failed` is a first try that has failed already.
+        Raises WrongPartition if the group does not own the key that it refused. `key_of` returns that key, or None once
+        no caller is waiting, which stops the retries. `note_pause` receives the waiter of each backoff, which can be
+        fired to cut it short, and then None. `failed` describes a first attempt that has already failed.
         """
         if self.router.abandoned_since and not self._is_over() and self.router.is_refresh_due(group, self.driver.now()):
             self.driver.start(self._map_refresh.wait(), ignore_result)
@@ -294,26 +296,26 @@ class Groups:
         return key is None or self.router.group_of(key) == group
 
     def is_forked(self) -> bool:
-        """Return whether this process is a fork of the one that made these calls. It must not continue them."""
+        """Return whether this process was forked from the one that issued these calls. It must not continue them."""
         return self.driver.process_mark() != self._mark
 
     def _is_over(self) -> bool:
         return self.is_dropped
 
     def final_error(self, error: BaseException) -> BaseException:
-        """Return the error for the caller if this error has ended its call."""
+        """Translate the error that terminated a call into the one that its caller should see."""
         return Abandoned(CLOSED) if isinstance(error, self.driver.cancelled) else error
 
     def _abandoned(self) -> Abandoned:
         return Abandoned(FORKED if self.is_forked() else CLOSED)
 
     def _failed(self, tries: RetryState, why: Exception) -> float:
-        """Return the result of `RetryState.failed`. Notify the user if a wrong node answered."""
-        why.__traceback__ = None  # it refers to the frames of the caller, which would keep a waiting client alive
+        """Return the result of `RetryState.failed`, and notify the user if the wrong node responded."""
+        why.__traceback__ = None  # it references the caller's frames, which would keep a waiting client alive
         seconds = tries.failed(why)
-        news = tries.warning(why)
-        if news is not None:
-            self.notice(news)
+        warning_line = tries.warning(why)
+        if warning_line is not None:
+            self.notice(warning_line)
         return seconds
 
     async def _wait(
@@ -323,9 +325,9 @@ class Groups:
         seconds: float,
         note_pause: Callable[[Any], object] = lambda pause: None,
     ) -> None:
-        """Wait before the next try. Notify the user, unless a notice has named the group since its last answer.
+        """Back off before the next attempt. Notify the user, unless already done since the group last responded.
 
-        If a group is too busy for some calls, and answers others, the same line comes every NOTICE_THROTTLE_SECONDS.
+        If a group is too busy for some calls but serves others, the notice repeats every SAME_NOTICE_SECONDS.
         """
         now = self.driver.now()
         self.last_wait = f"{tries.target()}: {why}"
@@ -338,7 +340,7 @@ class Groups:
                     self._busy_since = {line: now}
         if tries.is_unreachable:
             for give_up in list(self.on_unreachable):
-                self.driver.soon(give_up)  # it may cancel the coroutine that runs now, which has to wait for that
+                self.driver.soon(give_up)  # deferred, because it may cancel the running coroutine
         if self.wait_timeout is not None:
             seconds_left = max(self._waited_for[tries.group], self.wait_started_at) + self.wait_timeout - now
             if seconds_left <= 0:
@@ -354,7 +356,7 @@ class Groups:
             await self._map_refresh.wait()
 
     async def pause(self, seconds: float, note_pause: Callable[[Any], object] = lambda pause: None) -> None:
-        """Wait, but stop when the client is closed."""
+        """Sleep, waking early if the client is closed."""
         if self._is_over():
             return
         pause = self.driver.waiter()
@@ -369,9 +371,10 @@ class Groups:
             self._pauses.pop(pause, None)
 
     def ready_connection(self, group: int) -> Any:
-        """Return a connection on which a call to the group can be sent at once.
+        """Return a connection on which a request to the group can be sent immediately.
 
-        Return None if the client must connect first, or if `with_retries` has to note that the group answers again.
+        Return None if the client must connect first, or if `with_retries` has to record that the group is responding
+        again.
         """
         router = self.router
         replica = router.preferred(group)
@@ -382,7 +385,7 @@ class Groups:
         return connection
 
     def send_oneway(self, group: int, command: bytes, fields: bytes) -> None:
-        """Send a call whose answer is not needed, if there is a connection to the group."""
+        """Send a request that needs no response, if there is a connection to the group."""
         replica = self.router.preferred(group)
         link = self._links.get((group, replica, self.router.addresses(group)[replica]))
         if link is not None and link.connection is not None and link.connection.open:
@@ -391,32 +394,32 @@ class Groups:
     # --- The map, and connections -------------------------------------------------------------------------------------
 
     async def ensure_map(self) -> None:
-        """Wait until the client knows which partition owns which keys."""
+        """Wait until the client has a partition map."""
         if self.router.map is None:
             await self._map_fetch.wait()
 
     async def await_newer_map(self) -> None:
-        """Wait until the client has the map that a server has told it to ask for.
+        """Wait for the newer map that a server has announced.
 
-        If only addresses have changed, the present map may still work, and managers may be down. So a client that has a
-        map from them tries it again soon, and gets the new one in the background.
+        If only addresses have changed, the current map may still work, and the managers may be down. So a client that
+        already has a map from them soon retries with it, while the fetch continues in the background.
         """
         has_map = self.router.map is not None and self.router.map.epoch
         await self._map_fetch.wait(seconds_max=FIRST_ATTEMPT_SECONDS if has_map else None)
 
-    async def _learn_map(self) -> None:
-        """Ask the managers until one of them returns a current map."""
-        await self.with_retries(MANAGERS, lambda: b"", self._ask_for_map)
+    async def _fetch_map(self) -> None:
+        """Query the managers until one returns a current map."""
+        await self.with_retries(MANAGERS, lambda: b"", self._request_map)
 
-    async def _look_at_map(self) -> None:
-        """Ask one manager for the map. If it does not answer, keep the current map."""
-        asked = RetryState(self.router, MANAGERS).choose()
+    async def _refresh_map(self) -> None:
+        """Query one manager for the map, and keep the current map if it does not respond."""
+        manager = RetryState(self.router, MANAGERS).choose()
         try:
-            await self._ask_for_map(await self._link(MANAGERS, asked).connecting.wait())
+            await self._request_map(await self._link(MANAGERS, manager).connecting.wait())
         except self.retryable:
-            self.router.fail_over(MANAGERS, asked, (asked + 1) % len(self.router.addresses(MANAGERS)))
+            self.router.fail_over(MANAGERS, manager, (manager + 1) % len(self.router.addresses(MANAGERS)))
 
-    async def _ask_for_map(self, connection: Caller) -> None:
+    async def _request_map(self, connection: Caller) -> None:
         try:
             self.router.update_map(await connection.call(codec.GET_MAP, b""))
         finally:
@@ -425,8 +428,8 @@ class Groups:
     def is_intact(self, connection: Caller) -> bool:
         """Return whether the connection is open on both sides.
 
-        The event loop may not have noticed yet that the other side closed it, for example in a process image that was
-        just resumed. A write that is sent on a broken connection would count as possibly executed.
+        The event loop may not have noticed yet that the peer closed it, for example in a process image that was just
+        resumed. A write sent on a broken connection would have to be treated as possibly executed.
         """
         return connection.open and (not connection.is_idle or self.driver.is_quiet(connection))
 
@@ -435,7 +438,7 @@ class Groups:
         link = self._links.get((group, replica, address))
         if link is None:
 
-            def greeted(hello: Box) -> None:
+            def on_hello(hello: Box) -> None:
                 if self._is_over() or self.is_forked():
                     raise self._abandoned()
                 boot = self.router.check_hello(group, replica, hello)
@@ -448,10 +451,10 @@ class Groups:
             first_try_seconds = RetryState(self.router, group).try_seconds
             to = "" if self.router.is_single else group_name(group)
             link = self._links[group, replica, address] = Link(
-                self.driver, address, to, first_try_seconds, greeted, self.router.learn_managers
+                self.driver, address, to, first_try_seconds, on_hello, self.router.learn_managers
             )
         return link
 
 
 def ignore_result(result: object, error: BaseException | None) -> None:
-    """Do nothing at the end of a coroutine that handles its own errors."""
+    """Discard the result of a coroutine that handles its own errors."""

@@ -1,6 +1,6 @@
-"""The calls of one client, and how it ends. All clients share this module, and many calls can be in flight.
+"""The entry point of the client core: issues a client's concurrent calls, and shuts the client down.
 
-Pure: a `Driver` runs these coroutines. groups.py, writer.py, session.py and router.py contain the rules.
+Shared by all clients. No I/O: a `Driver` runs these coroutines.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from madkv.wire.outcomes import ASK_AGAIN, decode_outcomes
 from madkv.wire.writes import REVOKE
 
 TYPE_CHECKING = False
-if TYPE_CHECKING:  # the line client loads this module when it starts, and `typing` would double the time for it
+if TYPE_CHECKING:  # importing `typing` would double the line client's start-up time
     from collections.abc import Callable, Coroutine, Iterable
     from typing import Any, TypeVar
 
@@ -37,14 +37,14 @@ if TYPE_CHECKING:  # the line client loads this module when it starts, and `typi
 
     T = TypeVar("T")
     Get = tuple[bytes, Any]
-    """A key, and the waiter that gets its value."""
+    """A key, and the waiter for its value."""
 
 ReplicaRef = tuple[int, int]
-"""A group, and the number of one of its replicas."""
+"""A group and a replica number."""
 
 
 class GetBatcher:
-    """The gets of one client on one connection. Each gets its value, or the first error; nothing is retried here."""
+    """Batches a client's gets on one connection. Each get yields its value or the first error; there are no retries."""
 
     def __init__(self, groups: Groups, caller: Caller) -> None:
         self.caller = caller
@@ -52,9 +52,9 @@ class GetBatcher:
         self._queue: list[Get] = []
 
     def add(self, key: bytes) -> Any:
-        """Send a get in the next iteration of the event loop, with others that are made until then. Return its waiter.
+        """Queue a get for the batch that is sent in the next event loop iteration, and return its waiter.
 
-        A get that was given up is answered in vain. This costs less than looking for it.
+        An abandoned get is still sent: that is cheaper than searching the queue for it.
         """
         waiter = self._groups.driver.waiter()
         if not self._queue:
@@ -64,28 +64,28 @@ class GetBatcher:
 
     @property
     def is_due(self) -> bool:
-        """Whether gets will be sent in the next iteration of the event loop."""
+        """Whether a batch is scheduled for the next event loop iteration."""
         return bool(self._queue)
 
     def _send_queue(self) -> None:
         if self._groups.is_forked():
-            return  # the parent process made these gets before a fork, and sends them
+            return  # these gets predate a fork, and the parent process sends them
         queue, self._queue = self._queue, []
         self._send(queue, READ_KEYS_MAX)
 
-    def _send(self, gets: list[Get], together: int) -> None:
-        """Send gets, so many in each message."""
-        for at in range(0, len(gets), together):
-            message = gets[at : at + together]
+    def _send(self, gets: list[Get], batch_size: int) -> None:
+        """Send gets in batches of `batch_size`."""
+        for at in range(0, len(gets), batch_size):
+            message = gets[at : at + batch_size]
             fields = blob(b"keys", encode_keys([key for key, _ in message]))
-            self.caller.post(codec.READ, fields, partial(self._answered, message))
+            self.caller.post(codec.READ, fields, partial(self._on_response, message))
 
-    def _answered(self, gets: list[Get], answer: Box | Exception) -> None:
+    def _on_response(self, gets: list[Get], response: Box | Exception) -> None:
         driver = self._groups.driver
         self._groups.tasks.notify()
         try:
-            answer = codec.raise_if_error(answer, codec.READ)
-            outcomes = decode_outcomes(codec.take_answer_blob(answer, b"outcomes"), len(gets))
+            response = codec.raise_if_error(response, codec.READ)
+            outcomes = decode_outcomes(codec.take_answer_blob(response, b"outcomes"), len(gets))
         except Exception as error:
             for _, waiter in gets:
                 driver.fail(waiter, error)
@@ -99,8 +99,8 @@ class GetBatcher:
             else:
                 driver.succeed(get[1], outcome)
         if left:
-            # Send them apart from new gets, with as many in each message as were answered in this one. A large value
-            # behind new gets in each message would never get its turn.
+            # Resend them separately from new gets, in batches as large as the number answered this time. A large value
+            # that always came after new gets in its batch would starve.
             self._send(left, max(1, len(gets) - len(left)))
 
 
@@ -114,23 +114,23 @@ class CallsInFlight(Groups):
         managers: str | Iterable[str | Address] | None,
         notice: Callable[[str], object],
     ) -> None:
-        """`notice` gets one line each time that calls begin to wait for a group."""
+        """`notice` receives one line whenever calls start waiting for a group."""
         super().__init__(driver, Router(server, managers), notice)
         self.router.jitter = jitter_of(driver.new_client_id())
         self._errors: tuple[type[Exception], ...] = (MadKVError, *driver.unreachable)
         self._writers: dict[int, Writer] = {}
         self._gets: dict[int, GetBatcher] = {}
-        self._unrouted: dict[Write, None] = {}  # writes that wait for the map
+        self._unrouted: dict[Write, None] = {}  # writes waiting for the partition map
         self._dedicated: dict[str, CallsInFlight] = {}
         self.at_close: dict[Callable[[], Callable[[float], Coroutine[Any, Any, None]] | None], None] = {}
         """Weak references to coroutine functions that release the locks when the user closes the client."""
         self.contended: dict[Range, tuple[float, list[Range]]] = {}
-        """See `madkv.client.coordination.store_ops.StoreOps`."""
+        """Recently contended ranges; see `madkv.client.coordination.store_ops.Turn`."""
         self.two_phase: Any = None
-        """What the transactions across groups share. See `madkv.client.coordination.two_phase`."""
+        """State shared by cross-partition transactions; see `madkv.client.coordination.two_phase`."""
 
     def rebuilt(self, driver: Driver) -> CallsInFlight:
-        """Return calls of the same client that replace these, after an exception has interrupted them at any line."""
+        """Return a replacement for this object, after an asynchronous exception has left it inconsistent."""
         new = CallsInFlight(driver, *self.router.store, self.notice)
         new.router = self.router
         new.wait_timeout, new.abandoned_sessions = self.wait_timeout, self.abandoned_sessions
@@ -141,9 +141,9 @@ class CallsInFlight(Groups):
     # --- Operations ---------------------------------------------------------------------------------------------------
 
     def write(self, kind: int, key: bytes, value: bytes = b"", is_urgent: bool = False) -> Write:
-        """Make a write, and return it. Await its `waiter`, or call its `give_up`. Raises InvalidArgument.
+        """Issue a write and return it. Await its `waiter`, or call its `give_up`. Raises InvalidArgument.
 
-        Urgent writes are sent before the others that wait.
+        Urgent writes jump the queue.
         """
         check_key(key)
         check_value(value)
@@ -158,7 +158,7 @@ class CallsInFlight(Groups):
     async def execute_write(
         self, kind: int, key: bytes, value: bytes = b"", turn: int = 0, is_urgent: bool = False
     ) -> Any:
-        """Make a write, and return its outcome. If this coroutine is cancelled, give up the write."""
+        """Issue a write and return its outcome. Cancelling this coroutine abandons the write."""
         write = self.write(kind, key, value, is_urgent)
         write.turn = turn
         try:
@@ -168,41 +168,40 @@ class CallsInFlight(Groups):
             raise
 
     def give_up(self, write: Write) -> None:
-        """Give up a write because its caller no longer waits. Note in `partial_effect` if it may have been executed."""
+        """Abandon a write whose caller has stopped waiting. Set `partial_effect` if it may have been executed."""
         if write.sent_in is not None and write.writer is not None:
             self.partial_effect = MAY_STILL_APPLY
             write.writer.note_abandoned()
         write.give_up()
 
     def route(self, write: Write) -> None:
-        """Pass a write to the partition that owns its key, once the map is known."""
+        """Hand a write to the partition that owns its key, once the map is known."""
         if self.router.map is not None:
             self.writer(self.router.group_of(write.key)).add(write)
             return
         write.queue = self._unrouted
         self._unrouted[write] = None
         if len(self._unrouted) == 1:
-            self.tasks.start(self._place_all())
+            self.tasks.start(self._route_all())
 
-    async def _place_all(self) -> None:
+    async def _route_all(self) -> None:
         try:
             await self._map_fetch.wait()
         except (Exception, self.driver.cancelled) as error:
             self._abandon(self._unrouted, self.final_error(error))
             if not isinstance(error, (*self._errors, self.driver.cancelled)):
-                raise  # of a signal handler, or a fault in this code
+                raise  # raised by a signal handler, or a bug
             return
-        homeless = list(self._unrouted)
+        unrouted = list(self._unrouted)
         self._unrouted.clear()
-        for write in homeless:
+        for write in unrouted:
             self.route(write)
 
     def try_get(self, key: bytes) -> tuple[ReplicaRef, Any] | None:
-        """Ask for the value of a key at once, together with others that are asked for now.
+        """Queue a batched get on an open connection. Raises InvalidArgument.
 
-        Return the replica that is asked, and a waiter that gets the value or an error. After one of the `retryable`
-        errors, call `retry_get`. Return None if the client has to learn the map or to connect first: then call `get`.
-        Raises InvalidArgument.
+        Return the target replica and a waiter for the value; if that fails with a `retryable` error, call `retry_get`.
+        Return None if the client must first fetch the map or connect; then call `get`.
         """
         check_key(key)
         if self.router.map is None:
@@ -216,10 +215,10 @@ class CallsInFlight(Groups):
             gets = self._gets[group] = GetBatcher(self, caller)
         return (group, self.router.preferred(group)), gets.add(key)
 
-    async def retry_get(self, key: bytes, asked: ReplicaRef, why: Exception) -> bytes | None:
-        """Return the value of a key for which this replica was asked first, but `why` was the answer."""
-        group, replica = asked
-        is_moved = self.router.group_of(key) != group  # then the failure says nothing about the present owner
+    async def retry_get(self, key: bytes, target: ReplicaRef, why: Exception) -> bytes | None:
+        """Retry a get whose first attempt, on `target`, failed with `why`."""
+        group, replica = target
+        is_moved = self.router.group_of(key) != group  # then the failure says nothing about the new owner
         failed = None if is_moved else (replica, why)
         return await self.read(codec.GET, key, field(b"key", key), codec.take_value, failed)
 
@@ -227,19 +226,19 @@ class CallsInFlight(Groups):
         """Return the value of a key."""
         return await self.query_key(key, codec.GET, codec.take_value)
 
-    async def query_key(self, key: bytes, command: bytes, answer_in: Callable[[Box], T]) -> T:
-        """Send a command whose only argument is a key. Return `answer_in(answer)`."""
+    async def query_key(self, key: bytes, command: bytes, parse: Callable[[Box], T]) -> T:
+        """Send a command whose only argument is a key, and return `parse(response)`."""
         check_key(key)
         self._check_open()
-        return await self.read(command, key, field(b"key", key), answer_in)
+        return await self.read(command, key, field(b"key", key), parse)
 
     async def read(
-        self, command: bytes, key: bytes, fields: bytes, answer_in: Callable[[Box], T], failed: Failed | None = None
+        self, command: bytes, key: bytes, fields: bytes, parse: Callable[[Box], T], failed: Failed | None = None
     ) -> T:
-        """Send a call to the group that owns `key`, and return `answer_in(answer)`. See `with_retries` for `failed`."""
+        """Send a request to the owner of `key`, and return `parse(response)`. See `with_retries` for `failed`."""
 
         async def attempt(connection: Caller) -> T:
-            return answer_in(await connection.call(command, fields))
+            return parse(await connection.call(command, fields))
 
         with self.tasks:
             while True:
@@ -250,10 +249,10 @@ class CallsInFlight(Groups):
                 except WrongPartition:
                     failed = None  # another group owns the key now
 
-    async def page(self, asked: PageRange) -> tuple[list[codec.Pair], PageRange | None]:
-        """Return the first pairs of a range, and the rest of the range; None at its end."""
+    async def page(self, page_range: PageRange) -> tuple[list[codec.Pair], PageRange | None]:
+        """Return the first page of a range, and the remaining range, or None if there is none."""
         self._check_open()
-        return await self.read(codec.PAGE, asked.first_key, asked.request(), asked.take)
+        return await self.read(codec.PAGE, page_range.first_key, page_range.request(), page_range.take)
 
     async def scan(self, start: bytes, end: bytes) -> list[codec.Pair]:
         """Return all pairs with start <= key <= end, as of one point in time."""
@@ -263,8 +262,8 @@ class CallsInFlight(Groups):
             return []
         with self.tasks:
             await self.ensure_map()
-            pieces: list[GroupRead] = [RangeRead(*piece, end) for piece in self.router.subranges(start, None, end)]
-            return [pair for piece in await read_atomically(self, pieces) for pair in piece.pairs]
+            reads: list[GroupRead] = [RangeRead(*read, end) for read in self.router.subranges(start, None, end)]
+            return [pair for read in await read_atomically(self, reads) for pair in read.pairs]
 
     async def get_many(self, keys: Iterable[bytes]) -> dict[bytes, bytes | None]:
         """Return the values of keys, as of one point in time."""
@@ -275,31 +274,31 @@ class CallsInFlight(Groups):
         self._check_open()
         with self.tasks:
             await self.ensure_map()
-            for part in await read_atomically(self, keys_by_group(self.router, values)):
-                values.update(part.pairs)
+            for group_read in await read_atomically(self, keys_by_group(self.router, values)):
+                values.update(group_read.pairs)
         return values
 
     @property
     def for_watches(self) -> CallsInFlight:
-        """The calls of watches, which have their own connections because their answers can take long."""
-        return self._calls_apart("watches")
+        """The calls of watches, on dedicated connections because they are long polls."""
+        return self._dedicated_calls("watches")
 
     @property
     def for_live_copies(self) -> CallsInFlight:
-        """The calls of live copies, which wait for servers without limit."""
-        calls = self._calls_apart("copies")
+        """The calls of live copies, which wait for servers indefinitely."""
+        calls = self._dedicated_calls("copies")
         calls.wait_timeout = None
         return calls
 
     @property
     def for_locks(self) -> CallsInFlight:
-        """The calls that get and renew locks and leases.
+        """The calls that acquire and renew locks and leases.
 
-        They have their own connections and sessions, because they must not wait behind thousands of other calls.
+        They use dedicated connections and sessions, so that they never queue behind thousands of other calls.
         """
-        return self._calls_apart("locks")
+        return self._dedicated_calls("locks")
 
-    def _calls_apart(self, purpose: str) -> CallsInFlight:
+    def _dedicated_calls(self, purpose: str) -> CallsInFlight:
         calls = self._dedicated.get(purpose)
         if calls is None:
             calls = self._dedicated[purpose] = CallsInFlight(self.driver, *self.router.store, self.notice)
@@ -315,7 +314,7 @@ class CallsInFlight(Groups):
             raise self._abandoned()
 
     def _abandon(self, queue: dict[Write, None], error: BaseException) -> None:
-        """Fail all writes of a queue."""
+        """Fail all writes in a queue."""
         writes = list(queue)
         queue.clear()
         for write in writes:
@@ -323,7 +322,7 @@ class CallsInFlight(Groups):
         for write in writes:
             self.driver.fail(write.numbered or write.waiter, error)
 
-    # --- Sessions, and the end ----------------------------------------------------------------------------------------
+    # --- Sessions and shutdown ----------------------------------------------------------------------------------------
 
     def writer(self, group: int) -> Writer:
         writer = self._writers.get(group)
@@ -335,19 +334,20 @@ class CallsInFlight(Groups):
         return self.writer(group).session
 
     async def close(self, waited_seconds: float = 0.0) -> None:
-        """Release all locks, wait for the answers to all calls, and close all sessions and connections.
+        """Release all locks, wait for outstanding calls, and close all sessions and connections.
 
-        Calls that have no answer after CLOSE_SECONDS_MAX raise Abandoned. `waited_seconds` of these have passed.
+        Calls still outstanding after CLOSE_SECONDS_MAX raise Abandoned. `waited_seconds` of that time have already
+        elapsed.
         """
         self.closed = True
         if self.is_forked():
             return
         stop = self.driver.call_later(max(0.0, CLOSE_SECONDS_MAX - waited_seconds), self._abort)
         try:
-            works = [self._release_locks(), self._end_calls()]
+            coroutines = [self._release_locks(), self._drain()]
             if (watches := self._dedicated.get("watches")) is not None:
-                works.append(watches.drop())
-            await self.driver.gather(works)
+                coroutines.append(watches.drop())
+            await self.driver.gather(coroutines)
         finally:
             stop()
             self._give_up()
@@ -355,21 +355,21 @@ class CallsInFlight(Groups):
 
     async def _release_locks(self) -> None:
         if (calls := self._dedicated.get("locks")) is not None:
-            calls.closed = True  # it still revokes leases
+            calls.closed = True  # revocations are still accepted
             for writer in calls._writers.values():
                 writer.give_up_grants(self._abandoned())
             releases = [each() for each in list(self.at_close)]
             await self.driver.gather([release(CLOSE_SECONDS_MAX) for release in releases if release is not None])
             await calls.close()
 
-    async def _end_calls(self) -> None:
-        """Wait for the answers to all calls. Close each session when its last write has ended."""
+    async def _drain(self) -> None:
+        """Wait for all outstanding calls. Close each session once its last write has finished."""
         await self.tasks.until(lambda: not self._unrouted)
         closing = [self._close_session(*each) for each in self._writers.items()]
         await self.driver.gather([self.tasks.until(lambda: not self._has_calls()), *closing])
 
     def _has_calls(self) -> bool:
-        """Return whether a call waits for its answer."""
+        """Return whether any call is outstanding."""
         connections = [link.connection for link in self._links.values()]
         return (
             self.tasks.count > 0
@@ -379,7 +379,7 @@ class CallsInFlight(Groups):
         )
 
     def _give_up(self) -> None:
-        """End all calls that still wait."""
+        """Fail all queued calls and stop all retries."""
         self.is_dropped = self.tasks.is_given_up = True
         for queue in (self._unrouted, *(writer.queue for writer in self._writers.values())):
             self._abandon(queue, self._abandoned())
@@ -390,7 +390,7 @@ class CallsInFlight(Groups):
         self.tasks.notify()
 
     def _abort(self) -> None:
-        """End all calls, and close the connections on which they wait."""
+        """Fail all calls, and close the connections on which they are waiting."""
         self._give_up()
         for calls in (self, *self._dedicated.values()):
             for link in calls._links.values():
@@ -398,10 +398,10 @@ class CallsInFlight(Groups):
                     link.connection.abort()
 
     async def drop(self) -> None:
-        """Close all connections, unless another process uses them."""
+        """Close all connections, unless they belong to the parent process."""
         self.is_dropped = True
         if not self.is_forked():
-            # Await only what is necessary: when an event loop ends, a task may not run again.
+            # Await only what is necessary: during event loop shutdown, a task may never be resumed.
             if used := [link for link in self._links.values() if link.is_used]:
                 await self.driver.gather([link.close() for link in used])
             await self._map_fetch.cancel()

@@ -1,4 +1,4 @@
-"""The iterators that `pairs` returns. Each page is a read of its own. Pure."""
+"""The paginating iterators that `pairs` returns. Each page is a separate read."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ if TYPE_CHECKING:
     from madkv.wire import codec
 
     class Calls(Protocol):
-        """The part of a client's calls that reads a page."""
+        """The subset of CallsInFlight that reads a page."""
 
-        def page(self, asked: PageRange) -> Awaitable[tuple[list[codec.Pair], PageRange | None]]: ...
+        def page(self, remaining: PageRange) -> Awaitable[tuple[list[codec.Pair], PageRange | None]]: ...
 
 
 class Pages:
-    """The pairs of a range that were read but not returned yet, and the rest of the range.
+    """The buffered pairs of a range, and its unread remainder.
 
-    It changes only when a page arrives. So an iterator can continue after a failed call.
+    The state changes only when a page arrives, so an iterator can resume after a failed call.
     """
 
     def __init__(
@@ -33,18 +33,18 @@ class Pages:
         """Raises InvalidArgument."""
         if limit is not None and (type(limit) is not int or limit < 1):
             raise InvalidArgument(f"limit must be an integer above 0, or None for all pairs; it is {limit!r}")
-        asked = PageRange(*range_of(start, end, prefix), bool(reverse), limit)
-        self.left = None if asked.is_empty else asked
-        """The range that is left to read; None if there is none."""
+        remaining = PageRange(*range_of(start, end, prefix), bool(reverse), limit)
+        self.left = None if remaining.is_empty else remaining
+        """The unread remainder of the range; None when exhausted."""
         self.ready: deque[codec.Pair] = deque()
 
     def add(self, pairs: list[codec.Pair], left: PageRange | None) -> None:
-        """Add a page, in one step that Ctrl-C cannot interrupt: otherwise the page could be missing or come again."""
+        """Append a page in a single step, so that Ctrl-C cannot cause it to be lost or repeated."""
         self.__dict__.update(ready=self.ready + deque(pairs), left=left)
 
 
 class PairsIterator:
-    """The iterator that `pairs` of the blocking client returns."""
+    """The iterator returned by `BlockingClient.pairs`."""
 
     def __init__(self, pages: Pages, read_page: Callable[[], None]) -> None:
         self._pages = pages
@@ -63,13 +63,13 @@ class PairsIterator:
 
 
 class AsyncPairs:
-    """The iterator that `pairs` of the Deferred client and the asyncio client returns."""
+    """The asynchronous iterator returned by `pairs` of the asyncio and Twisted clients."""
 
     def __init__(self, pages: Pages, calls: Callable[[], Calls]) -> None:
-        """`calls` returns the client's calls."""
+        """`calls` returns the client's current CallsInFlight."""
         self._pages = pages
         self._calls = calls
-        self._reading: object = None  # the client's calls while one of them reads a page
+        self._reading: object = None  # the CallsInFlight that is reading a page, if any
 
     def __aiter__(self) -> Self:
         return self
@@ -77,15 +77,15 @@ class AsyncPairs:
     async def __anext__(self) -> codec.Pair:
         pages = self._pages
         while not pages.ready:
-            asked = pages.left
-            if asked is None:
+            remaining = pages.left
+            if remaining is None:
                 raise StopAsyncIteration
             calls = self._calls()
-            if self._reading is calls:  # in a forked process, the calls are others
+            if self._reading is calls:  # a forked process has a different CallsInFlight
                 raise InUse("another task waits for the next pair of this iterator")
             self._reading = calls
             try:
-                pages.add(*await calls.page(asked))
+                pages.add(*await calls.page(remaining))
             finally:
                 self._reading = None
         return pages.ready.popleft()

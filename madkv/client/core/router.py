@@ -1,13 +1,11 @@
-"""Decides where a call goes next, and how long it waits before a retry. Pure, with few imports for the line client.
+"""Request routing: the partition map, each group's last known leader, and the check of a node's identity. No I/O.
 
-The managers have the partition map, which says which partition owns a key. Each partition is a group of replicas with
-one leader, and so are the managers. A call goes to the last known leader. If that replica refuses the call, cannot be
-reached, or has been replaced by another node, the call goes at once to the leader that the replica named, or to the
-next replica. The call waits only after it has tried all replicas, and longer each time. If the leader is busy, the call
-waits at once.
+The managers serve the partition map, which assigns each key to a partition. Each partition is a replicated group with
+one leader, and so are the managers. A call goes to the group's last known leader; retry.py decides what happens if that
+fails.
 
-The client asks for the map before its first call, and again if a group refuses a key because of a newer map. While a
-call waits for a group, the client also asks from time to time, because the replicas may have new addresses.
+The client fetches the map before its first call, and again when a group refuses a key because of a newer map. It also
+refreshes the map periodically while a call waits for a group, because the replicas may have new addresses.
 """
 
 from collections.abc import Iterable
@@ -33,16 +31,17 @@ FIRST_EPOCH = 1
 
 
 class Router:
-    """The groups of one store, as far as this client knows them.
+    """This client's view of a store's groups.
 
-    A server in memory has no managers. Its map is one partition with one replica, and never changes. The client begins
-    with such a map if it has one address. If a node of a cluster answers there, it becomes the first manager to ask.
+    An in-memory server has no managers; its map is a fixed single partition with one replica. A client that is given
+    one address starts with such a map. If a cluster node responds there, that address becomes the first manager to
+    query.
     """
 
     def __init__(self, server: str | Address | None, managers: str | Iterable[str | Address] | None) -> None:
-        """Take the address of the server or of the managers: a list, or text with commas. Raises InvalidArgument.
+        """Take the address of a server or the managers' addresses (a list or a comma-separated string).
 
-        `server` may also be text with several addresses: only a cluster has them.
+        A comma-separated `server` implies a cluster, and is treated as `managers`. Raises InvalidArgument.
         """
         if (server is None) == (managers is None):
             raise InvalidArgument("give the client either a server or the managers")
@@ -50,27 +49,27 @@ class Router:
             server, managers = None, server
         self.is_single = managers is None
         self.map: PartitionMap | None = None
-        """None until a manager has sent it."""
+        """The partition map; None until a manager has sent it."""
         self.sole_address: Address | None = None
-        """Where this client has found a server that may be the only one."""
+        """The address at which this client reached a server that may be the cluster's only one."""
         self.jitter = 1.0
-        """A factor for all waits: see `jitter_of`."""
+        """The factor applied to all backoff delays; see `retry.jitter_of`."""
         self.abandoned_since: dict[int, float] = {}
-        """By group: when a caller first gave up a call, since the group or a manager has answered."""
+        """Per group: when a caller first abandoned a call since the group or a manager last responded."""
         self._epoch_needed = 0
         self._managers: list[Address] = []
-        self._next: dict[int, int] = {}  # by group: the replica to which a call goes first
-        self._wrong_nodes: dict[tuple[int, int], str] = {}  # by group and replica: the last error about a wrong node
+        self._preferred: dict[int, int] = {}  # per group: the replica to try first
+        self._wrong_nodes: dict[tuple[int, int], str] = {}  # per replica: the last wrong-node error
         if server is not None:
-            self.map = PartitionMap(0, "", [b""], [0], [[parse_address(_text_of(server))]])
+            self.map = PartitionMap(0, "", [b""], [0], [[parse_address(_format_address(server))]])
         elif managers is not None:
             if not isinstance(managers, str):
-                managers = ",".join(map(_text_of, managers))
+                managers = ",".join(map(_format_address, managers))
             self._managers = parse_addresses(managers)
 
     @property
     def store(self) -> tuple[Address | None, list[Address] | None]:
-        """Return the arguments for another Router of this store."""
+        """The arguments for constructing another Router for this store."""
         return (self.addresses(0)[0], None) if self.is_single else (None, self._managers)
 
     # --- The map ------------------------------------------------------------------------------------------------------
@@ -81,23 +80,22 @@ class Router:
         return self.map.partition_of(key)
 
     def subranges(self, start: bytes, before: bytes | None, end: bytes) -> list[tuple[int, bytes, bytes | None]]:
-        """Return the pieces of a scan from `start` to `end`, without the keys from `before` on (None: with all keys).
+        """Split the range from `start` to `end` by partition, leaving out keys from `before` on (None: no limit).
 
-        A piece is the partition, the first key, and the key before which it ends, or None for the end of the scan. See
-        PartitionMap.pieces.
+        Each item is (partition, first key, exclusive upper bound or None for the end of the scan).
         """
         assert self.map is not None
-        pieces = self.map.pieces(start, end)
+        found = self.map.pieces(start, end)
         if before is not None:
-            pieces = [piece for piece in pieces if piece[1] < before]
-            group, begin, following = pieces[-1]
-            pieces[-1] = group, begin, before if following is None or following > before else following
-        return pieces
+            found = [subrange for subrange in found if subrange[1] < before]
+            group, begin, following = found[-1]
+            found[-1] = group, begin, before if following is None or following > before else following
+        return found
 
     def needs_newer_map(self, epoch: int) -> bool:
-        """Return whether the client needs a newer map, because a group refused a key by the map of this epoch.
+        """Note that a group refused a key under the map of `epoch`, and return whether the client's map is stale.
 
-        If not, the group has an older map than the client.
+        False means that the group's map is the older one.
         """
         if self.map is None or epoch <= self.map.epoch or self.is_single:
             return False
@@ -105,9 +103,9 @@ class Router:
         return True
 
     def is_refresh_due(self, group: int, now: float) -> bool:
-        """Return whether to ask one manager for the map, because users have given up all calls to a group for a while.
+        """Return whether to refresh the map because callers have been abandoning all calls to a group for a while.
 
-        See `RetryState.should_refresh_map` for a call that is not given up.
+        `RetryState.should_refresh_map` covers calls that keep waiting.
         """
         since = self.abandoned_since.get(group)
         if since is None or now - since < MAP_REFRESH_SECONDS_MIN:
@@ -115,22 +113,21 @@ class Router:
         del self.abandoned_since[group]
         return True
 
-    def update_map(self, answer: Box) -> None:
-        """Use the map in a manager's answer from now on.
+    def update_map(self, response: Box) -> None:
+        """Adopt the map in a manager's response.
 
-        Raises ProtocolError if the client needs a newer map, and Rejected if the map is of another cluster than before.
+        Raises ProtocolError if it is older than required, and Rejected if it belongs to a different cluster.
         """
-        partitions = PartitionMap.decode(codec.take_answer_blob(answer, b"map"))
-        present = self.map
-        if present is not None and present.cluster not in ("", partitions.cluster):
-            raise Rejected(f"the managers are of cluster {partitions.cluster}, but were of {present.cluster} before")
+        partitions = PartitionMap.decode(codec.take_answer_blob(response, b"map"))
+        current = self.map
+        if current is not None and current.cluster not in ("", partitions.cluster):
+            raise Rejected(f"the managers are of cluster {partitions.cluster}, but were of {current.cluster} before")
         if partitions.epoch < self._epoch_needed:
             raise ProtocolError(f"its partition map has epoch {partitions.epoch}, not yet {self._epoch_needed}")
         self._epoch_needed = partitions.epoch
         if self.sole_address is not None and [len(each) for each in partitions.replicas] == [1]:
-            partitions.replicas[0][0] = (
-                self.sole_address
-            )  # in a container, for example, the server may not know this address
+            # A server in a container, for example, may not know this address.
+            partitions.replicas[0][0] = self.sole_address
         self.map = partitions
 
     # --- Groups and their replicas ------------------------------------------------------------------------------------
@@ -143,28 +140,28 @@ class Router:
         return self.map.replicas[group]
 
     def preferred(self, group: int) -> int:
-        """Return the replica to which a call to the group goes first."""
-        return self._next.get(group, 0)
+        """Return the replica to try first."""
+        return self._preferred.get(group, 0)
 
     def learn_managers(self, box: Box) -> list[Address]:
-        """Note the managers that a node names, and return them. Raises ProtocolError."""
+        """Record and return the managers that a node reports. Raises ProtocolError."""
         known = codec.take_managers(box)
         self._managers += [address for address in known if address not in self._managers]
         return known
 
     def fail_over(self, group: int, replica: int, to: int) -> None:
-        """Send further calls to replica `to`, because `replica` failed. Change nothing if they go elsewhere already."""
-        if self._next.get(group, 0) == replica:
-            self._next[group] = to
+        """Redirect calls from the failed `replica` to replica `to`, unless they have been redirected already."""
+        if self._preferred.get(group, 0) == replica:
+            self._preferred[group] = to
 
     def is_new_wrong_node(self, group: int, replica: int, what: str) -> bool:
-        """Return whether this error about a wrong node in place of this replica was not reported yet."""
+        """Record a wrong-node error for this replica, and return whether it has not been reported yet."""
         is_new = self._wrong_nodes.get((group, replica)) != what
         self._wrong_nodes[group, replica] = what
         return is_new
 
     def describe(self, group: int, replica: int) -> str:
-        """Return a replica's name and address for messages. For a manager, they name all managers."""
+        """Return a replica's name and address for messages. For the managers' group, list all addresses."""
         if group == MANAGERS:
             one = "the manager" if len(self._managers) == 1 else "the managers"
             return f"{one} at {','.join(map(show_address, self._managers))}"
@@ -175,10 +172,10 @@ class Router:
         return f"s{group} at {where}" if len(addresses) == 1 else f"s{group}.{replica} at {where}"
 
     def check_hello(self, group: int, replica: int, hello: Box) -> bytes:
-        """Check a replica's answer to the handshake, and return its boot id.
+        """Validate a replica's handshake response and return its boot id.
 
-        Raises Rejected if another node answered, VersionMismatch, and ProtocolError. The last one also means that the
-        node does not know its cluster yet.
+        Raises Rejected if the wrong node responded, VersionMismatch, or ProtocolError, which also covers a node that
+        does not know its cluster yet.
         """
         boot = codec.take_boot(hello)
         role, node, cluster = (shown(hello.get(name, b"")) for name in (b"role", b"node", b"cluster"))
@@ -203,10 +200,10 @@ class Router:
             what = f"manager {node}" if is_manager else "a server without managers"
             raise Rejected(f"{where} is {what}, but the managers have it as a server of partition {group}")
         elif not cluster:
-            # It could still join another cluster, and then execute calls on this connection that are not for it.
+            # It could still join another cluster, and then execute requests that were not meant for it.
             raise ProtocolError(f"{node} is starting")
         elif node not in (f"s{group}.{replica}", f"s{group}") and self.addresses(group).count(at) > 1:
-            raise NotLeader(f"no machine has number {replica} now")  # The map has another replica in its place.
+            raise NotLeader(f"no machine has number {replica} now")  # the map lists another replica in its slot
         elif node not in (f"s{group}.{replica}", f"s{group}"):
             raise Rejected(f"{where} is {node}, but the managers have it as s{group}.{replica}: check their --servers")
         if self.map is not None and cluster and self.map.cluster not in ("", cluster):
@@ -214,8 +211,8 @@ class Router:
         return boot
 
 
-def _text_of(address: str | Address) -> str:
-    """Return an address as text. Raises InvalidArgument if it is neither text nor a pair of a host and a port."""
+def _format_address(address: str | Address) -> str:
+    """Format an address. Raises InvalidArgument unless it is a string or a (host, port) pair."""
     if isinstance(address, str):
         return address
     try:

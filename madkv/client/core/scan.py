@@ -1,16 +1,14 @@
-"""Reads of many keys as of one point in time, divided among the groups that own the keys: `scan` and `get_many`.
+"""Atomic multi-key reads across groups: `scan` and `get_many`. No I/O.
 
-Pure, with few imports for the line client.
+A read may need several responses, each from a different moment and tagged with a position in its group's log. The
+client first reads everything. It then queries all groups concurrently for the changes after their positions, applies
+them, and repeats until a round reports none. No group changed the data between its last reported change and that final
+round, so the whole result was current just before the round started.
 
-Some reads take several answers, which show different moments. Each answer has its position in the log of its group. So
-the client first reads everything. Then it asks all groups at once what was changed after their positions, applies that,
-and asks again, until no group has news. Between its last news and this last question, no group has changed what was
-read. So at the moment before the question, all of it was right.
+If other clients write so often that every round reports changes, the client takes a turn as a transaction would, and
+the leaders briefly defer those writes (`madkv.server.txn.turns`).
 
-If other clients write so often that there are always news, the leaders hold their writes back for a moment, as in the
-turn of a transaction (`madkv.server.txn.turns`).
-
-Servers of earlier versions send no position. Their pages stay as they are.
+Older servers send no position; their pages are used as they are.
 """
 
 from __future__ import annotations
@@ -32,133 +30,135 @@ if TYPE_CHECKING:
     from madkv.wire.pending_calls import Caller
 
 RESPONSES_MAX = 16
-"""After this many answers, the client asks for changes before it reads on. Servers keep a limited number of them."""
+"""The number of responses after which the client fetches changes before reading on, since servers retain only so
+many.
+"""
 ROUNDS_WITHOUT_TURN = 3
-"""After this many rounds with news, the leaders hold writes back."""
+"""The number of rounds with changes after which the client takes a turn."""
 TOO_OLD = "a server is too old for get_many: upgrade all nodes"
 
 
 class GroupRead:
-    """What a read needs from one group. The calls of all parts are made at the same time."""
+    """The share of an atomic read that one group serves. All groups are queried concurrently."""
 
     __slots__ = (
-        *("_answers", "_before", "_changed", "_first", "_is_read", "_position"),
+        *("_responses", "_before", "_changed", "_first", "_is_read", "_position"),
         *("connection", "done", "group", "has_changes"),
     )
 
     def __init__(self, group: int, first: bytes, before: bytes) -> None:
-        """All keys of this part are in the range from `first` until before `before`."""
+        """All keys lie in the half-open range from `first` to `before`."""
         self.group = group
         self._first = first
         self._before = before
         self.done = False
-        """Whether the part is known as it was at one moment."""
+        """Whether the data is complete and consistent as of one moment."""
         self.has_changes = False
-        """Whether something was read or has changed since `start_round`."""
+        """Whether anything was read or has changed since `start_round`."""
         self.connection: Caller | None = None
-        """Where the last call was made."""
+        """The connection used for the latest request."""
         self._reset()
 
     def _reset(self) -> None:
         self._is_read = False
-        self._answers = 0  # those that have come since everything was as of one moment
+        self._responses = 0  # received since the data was last consistent
         self._position: bytes | None = None
-        self._changed: dict[bytes, bytes | None] = {}  # all changes after the first answer
+        self._changed: dict[bytes, bytes | None] = {}  # all changes since the first response
 
     @property
     def begin(self) -> bytes:
-        """A key of the next call."""
+        """A key of the next request, for routing."""
         raise NotImplementedError
 
     @property
     def pairs(self) -> list[Any]:
-        """The keys and values that were read, with all changes that are known."""
+        """The pairs read so far, with all known changes applied."""
         raise NotImplementedError
 
     @property
     def range(self) -> tuple[bytes, bytes]:
-        """The range that has all keys of this part."""
+        """The half-open range that contains all keys of this read."""
         return self._first, self._before
 
     def start_round(self) -> None:
-        """Ask for news in the next call."""
+        """Start a validation round: the next request fetches changes."""
         self.has_changes = False
         self.done = self._position is None
 
     @property
     def _needs_changes(self) -> bool:
-        return self._position is not None and (self._is_read or self._answers >= RESPONSES_MAX)
+        return self._position is not None and (self._is_read or self._responses >= RESPONSES_MAX)
 
     def request(self) -> tuple[bytes, bytes]:
-        """Return the command and the fields of the next call."""
+        """Return the command and fields of the next request."""
         if not self._needs_changes:
             return self._reading()
         from madkv.wire.changes import WatchRange
 
         return codec.WATCH, WatchRange(self._first, self._before, self._position).request()
 
-    def take(self, answer: Box) -> None:
-        """Take the answer to `request`. Raises ProtocolError if it is invalid, and WrongPartition."""
+    def take(self, response: Box) -> None:
+        """Process the response to `request`. Raises ProtocolError if it is invalid, and WrongPartition."""
         if self._needs_changes:
-            self._take_changes(answer)
+            self._take_changes(response)
             return
-        self._is_read = self._take_values(answer)
-        if not self._answers:
-            self._position = answer.get(b"position")
-        self._answers += 1
+        self._is_read = self._take_values(response)
+        if not self._responses:
+            self._position = response.get(b"position")
+        self._responses += 1
         self.has_changes = True
-        self.done = self._is_read and (self._answers == 1 or self._position is None)
+        self.done = self._is_read and (self._responses == 1 or self._position is None)
 
-    def _take_changes(self, answer: Box) -> None:
+    def _take_changes(self, response: Box) -> None:
         from madkv.wire.changes import decode_changes
 
-        if b"fresh" in answer:  # the server does not have all changes, or owns other keys now
+        if b"fresh" in response:  # the server has discarded some changes, or its ranges have changed
             self.begin_again()
             return
-        entries = decode_changes(codec.take_answer_blob(answer, b"changes"))
-        self._position = codec.take_answer_field(answer, b"position")
+        entries = decode_changes(codec.take_answer_blob(response, b"changes"))
+        self._position = codec.take_answer_field(response, b"position")
         for _, changed in entries:
-            news = self._own(changed)
-            self._changed.update(news)
-            self.has_changes = self.has_changes or bool(news)
-        if b"more" not in answer:
-            self._answers, self.done = 1, self._is_read
+            relevant = self._own(changed)
+            self._changed.update(relevant)
+            self.has_changes = self.has_changes or bool(relevant)
+        if b"more" not in response:
+            self._responses, self.done = 1, self._is_read
 
     def begin_again(self) -> None:
-        """Read everything again."""
+        """Discard everything and read it again."""
         self._reset()
 
     def restart(self) -> None:
-        """Drop what cannot be continued on another connection."""
+        """Discard the state that cannot be resumed on another connection."""
 
     def refused(self) -> None:
-        """Note that the group does not own `begin`, and perhaps other keys."""
+        """Record that the group does not own `begin`, and possibly other keys."""
         if self._needs_changes:
             self.begin_again()
 
     def divided(self, router: Router) -> list[GroupRead]:
-        """Return parts for the present owners of what the group has refused, and before them this part for the rest."""
+        """Split after a refusal: return this read for any keys it has covered, then reads for the rest's new owners."""
         raise NotImplementedError
 
     def _reading(self) -> tuple[bytes, bytes]:
-        """Return a call that reads further values."""
+        """Return the request that reads more values."""
         raise NotImplementedError
 
-    def _take_values(self, answer: Box) -> bool:
-        """Add the values in an answer. Return whether they were the last ones."""
+    def _take_values(self, response: Box) -> bool:
+        """Add the values in a response, and return whether they were the last."""
         raise NotImplementedError
 
     def _own(self, changed: list[tuple[bytes, bytes | None]]) -> list[tuple[bytes, bytes | None]]:
-        """Return the changes that concern this part."""
+        """Return the changes that affect this read."""
         return changed
 
 
 class RangeRead(GroupRead):
-    """The part of a scan that one group answers, from `begin` until before `before`, or to `end` if `before` is None.
+    """One group's share of a scan: from `begin` up to but excluding `before`, or through `end` if `before` is None.
 
-    The answer comes in pages. A group can own fewer or more keys than the map says. If it owns fewer, the next request
-    asks it for the rest, and the group refuses it with the epoch of its map. If it owns more, its answers for further
-    keys are dropped, because another piece covers them.
+    Responses are paginated. A group may own fewer or more keys than the map says. If fewer, the next request is for the
+    remainder, which the group refuses with its map's epoch. If more, the extra pairs are dropped, because another
+    RangeRead covers them.
     """
 
     __slots__ = ("_begin", "_cursor", "_end", "_kept", "_limit", "_pairs")
@@ -168,13 +168,13 @@ class RangeRead(GroupRead):
         self._limit = before
         self._end = end
         self._pairs: list[codec.Pair] = []
-        self._kept = 0  # pairs before `begin`
+        self._kept = 0  # the number of pairs before `begin`
         self._cursor: bytes | None = None
         super().__init__(group, begin, end + b"\0" if before is None else before)
 
     @property
     def begin(self) -> bytes:
-        """The first key of the range that is being read. Pages of this range may have arrived already."""
+        """The first key of the range being read, some pages of which may have arrived already."""
         return self._begin
 
     @property
@@ -188,9 +188,9 @@ class RangeRead(GroupRead):
         fields = field(b"start", self._begin) + field(b"end", self._end)
         return codec.SCAN, fields if self._cursor is None else fields + field(b"cursor", self._cursor)
 
-    def _take_values(self, answer: Box) -> bool:
-        page, cursor = codec.take_page(answer)
-        limit, until = self._limit, answer.get(b"until")
+    def _take_values(self, response: Box) -> bool:
+        page, cursor = codec.take_page(response)
+        limit, until = self._limit, response.get(b"until")
         if limit is not None and page and page[-1][0] >= limit:
             self._pairs += [pair for pair in page if pair[0] < limit]
             return True
@@ -208,7 +208,7 @@ class RangeRead(GroupRead):
         return False
 
     def restart(self) -> None:
-        """Drop the pages from `begin` on, to read them again."""
+        """Discard the pages from `begin` on, so that they are read again."""
         del self._pairs[self._kept :]
         self._cursor = None
         if self._begin == self._first:
@@ -220,10 +220,10 @@ class RangeRead(GroupRead):
 
     def refused(self) -> None:
         super().refused()
-        self.restart()  # the group may still own a part of it, and other groups the rest
+        self.restart()  # the group may still own some of the range, and other groups the rest
 
     def divided(self, router: Router) -> list[GroupRead]:
-        rest = [RangeRead(*piece, self._end) for piece in router.subranges(self._begin, self._limit, self._end)]
+        rest = [RangeRead(*subrange, self._end) for subrange in router.subranges(self._begin, self._limit, self._end)]
         if self._begin == self._first:
             return [*rest]
         self._before = self._limit = self._begin
@@ -233,7 +233,7 @@ class RangeRead(GroupRead):
 
 
 class KeysRead(GroupRead):
-    """The keys of `get_many` that one group owns."""
+    """One group's share of a `get_many`."""
 
     __slots__ = ("_all", "_left", "_values")
 
@@ -254,20 +254,20 @@ class KeysRead(GroupRead):
         keys = blob(b"keys", encode_keys(self._left[:READ_KEYS_MAX]))
         return codec.READ, keys + field(b"positioned", b"True")
 
-    def _take_values(self, answer: Box) -> bool:
-        if b"position" not in answer:
+    def _take_values(self, response: Box) -> bool:
+        if b"position" not in response:
             raise TooOld(TOO_OLD)
-        asked, rest = self._left[:READ_KEYS_MAX], self._left[READ_KEYS_MAX:]
-        outcomes = decode_outcomes(codec.take_answer_blob(answer, b"outcomes"), len(asked))
+        requested, rest = self._left[:READ_KEYS_MAX], self._left[READ_KEYS_MAX:]
+        outcomes = decode_outcomes(codec.take_answer_blob(response, b"outcomes"), len(requested))
         for at, outcome in enumerate(outcomes):
             if isinstance(outcome, MadKVError):
                 self._left = self._left[at:] + self._left[:at]
                 raise outcome
         answered: dict[bytes, Any] = {
-            key: each for key, each in zip(asked, outcomes, strict=True) if each is not ASK_AGAIN
+            key: each for key, each in zip(requested, outcomes, strict=True) if each is not ASK_AGAIN
         }
         self._values.update(answered)
-        self._left = [key for key in asked if key not in answered] + rest
+        self._left = [key for key in requested if key not in answered] + rest
         return not self._left
 
     def begin_again(self) -> None:
@@ -289,64 +289,64 @@ class KeysRead(GroupRead):
 
 
 def keys_by_group(router: Router, keys: Iterable[bytes]) -> list[GroupRead]:
-    """Return the parts of a `get_many`."""
+    """Split a `get_many` by group."""
     owned: dict[int, list[bytes]] = {}
     for key in keys:
         owned.setdefault(router.group_of(key), []).append(key)
     return [KeysRead(group, each) for group, each in owned.items()]
 
 
-async def read_atomically(groups: Groups, parts: list[GroupRead]) -> list[GroupRead]:
-    """Make the calls of all parts until they show the same point in time. Return the parts, which may be others."""
-    parts = await _read_all(groups, parts)
+async def read_atomically(groups: Groups, reads: list[GroupRead]) -> list[GroupRead]:
+    """Run all reads until they reflect one point in time. Return them; reads whose keys moved are replaced."""
+    reads = await _read_all(groups, reads)
     turns: Turns | None = None
     rounds = 0
     try:
-        while len(parts) > 1:
-            for part in parts:
-                part.start_round()
-            parts = await _read_all(groups, parts)
-            if not any(part.has_changes for part in parts):
+        while len(reads) > 1:
+            for read in reads:
+                read.start_round()
+            reads = await _read_all(groups, reads)
+            if not any(read.has_changes for read in reads):
                 break
             rounds += 1
             if not rounds % ROUNDS_WITHOUT_TURN:
                 from madkv.client.core.turns import Turns
 
                 turns = turns or Turns(groups)
-                whole = min([part.range[0] for part in parts]), max([part.range[1] for part in parts])
-                keys = {part.group: part.begin or b"\0" for part in parts}
-                for _, key in sorted(keys.items()):  # as transactions do: otherwise the two could wait for each other
+                whole = min([read.range[0] for read in reads]), max([read.range[1] for read in reads])
+                keys = {read.group: read.begin or b"\0" for read in reads}
+                for _, key in sorted(keys.items()):  # same order as transactions, to avoid deadlock
                     await turns.values([key], [whole])
     finally:
         if turns is not None:
             turns.release()
-    return parts
+    return reads
 
 
-async def _read_all(groups: Groups, parts: list[GroupRead]) -> list[GroupRead]:
-    if len(parts) == 1:
-        return await _read(groups, parts[0])
-    return [part for found in await groups.driver.gather([_read(groups, each) for each in parts]) for part in found]
+async def _read_all(groups: Groups, reads: list[GroupRead]) -> list[GroupRead]:
+    if len(reads) == 1:
+        return await _read(groups, reads[0])
+    return [read for found in await groups.driver.gather([_read(groups, each) for each in reads]) for read in found]
 
 
-async def _read(groups: Groups, part: GroupRead) -> list[GroupRead]:
-    """Make the calls of a part until it is done. Return it, and further ones if other groups own some of its keys."""
+async def _read(groups: Groups, read: GroupRead) -> list[GroupRead]:
+    """Run one read to completion. Return it, plus additional reads if other groups own some of its keys."""
 
     async def attempt(connection: Caller) -> None:
         if groups.router.is_single:
-            part.restart()  # a cursor is valid once, on the connection that it came from
+            read.restart()  # a cursor is single-use, and tied to its connection
         try:
-            part.connection = connection
-            while not part.done:
-                part.take(await connection.call(*part.request()))
+            read.connection = connection
+            while not read.done:
+                read.take(await connection.call(*read.request()))
         except WrongPartition:
-            part.refused()
+            read.refused()
             raise
 
-    if part.done:
-        return [part]
+    if read.done:
+        return [read]
     try:
-        await groups.with_retries(part.group, lambda: part.begin, attempt)
-        return [part]
+        await groups.with_retries(read.group, lambda: read.begin, attempt)
+        return [read]
     except WrongPartition:
-        return await _read_all(groups, part.divided(groups.router))
+        return await _read_all(groups, read.divided(groups.router))

@@ -1,26 +1,23 @@
-"""The client's side of exactly-once calls: which calls wait for an answer, and what to do if an answer was lost.
+"""Client sessions for exactly-once writes: outstanding calls, and what to do when a response is lost.
 
-Pure, and shared by all clients: no I/O, clock or random numbers. It has few imports, because the line client loads it
-when it starts.
+Shared by all clients; no I/O, clock or randomness. Imports are kept light for the line client's start-up.
 
-**Retries.** A write keeps its sequence number through all retries. The floor is the lowest number whose answer is
-outstanding. If the server does not know the session, it has not executed this attempt. But it may have executed an
-earlier attempt whose answer was lost. The client can no longer find that out, so the outcome of the call is unknown. If
-no earlier attempt can have been executed, the client makes the call in a new session. If an in-memory server restarts,
-it is empty and has a new boot id, and the client makes all outstanding calls again.
+**Retries.** A write keeps its sequence number across retries, so the server can deduplicate it. The floor is the lowest
+number still awaiting a response. A server that does not know the session has not executed this attempt, but it may have
+executed an earlier one whose response was lost. The client can no longer find out, so the call's outcome is unknown. If
+no earlier attempt can have been executed, the client resends the call in a new session. A restarted in-memory server is
+empty and has a new boot id, so the client resends all outstanding calls.
 
-**Clusters.** There is one Session for each partition. All replicas of a partition know the same sessions. If a group
-answers that it no longer owns the key of a call, it has not executed this attempt. If no earlier attempt can have been
-executed, the client makes a new call at the group that owns the key. Otherwise the call could take effect twice, and
-the first group no longer answers for the key: the outcome is unknown.
+**Clusters.** There is one Session per partition, known to all its replicas. A group that no longer owns a call's key
+has not executed this attempt. If no earlier attempt can have been executed, the client issues a new call to the new
+owner. Otherwise the write could be applied twice, and the old owner no longer serves the key: the outcome is unknown.
 
-**Copies.** The memory of a client can be copied without a fork, for example by resuming one process image several
-times. Two copies must not share a session, or each would get the answers that were recorded for the other. A copy has
-lost all its connections. So if a client has to connect to a group again, and has no other connection to it, it
-continues there with a new client id and a new session. Only calls that may have been executed already keep the old
-session until they have their answers. The old session stays open on the server, because another copy may use it. The
-exception is a session in which the caller gave up a write: the client closes it before it opens the next one, so that
-this write cannot take effect after later ones.
+**Clones.** A client's memory can be cloned without a fork, for example by resuming one process image several times. Two
+clones must not share a session, or each would receive the responses recorded for the other. A clone has lost all its
+connections, so whenever a client reconnects to a group and has no other connection to it, it switches to a new client
+id and session. Only calls that may already have been executed stay in the old session until they complete. The old
+session is left open on the server, because another clone may be using it. The exception is a session with an abandoned
+write: the client closes it before opening the next, so that the write cannot take effect after later ones.
 """
 
 from collections import OrderedDict
@@ -28,32 +25,33 @@ from collections import OrderedDict
 from madkv.errors import MadKVError, OutcomeUnknown
 from madkv.limits import SESSION_CALLS_MAX
 
-_UNKNOWN = "the session ended while the answer to this call was outstanding: the call may or may not have taken effect"
+_UNKNOWN = "the session expired before this call received its response: the call may or may not have taken effect"
 
 _MOVED = (
-    "the key moved to another partition while the answer to this call was outstanding: "
+    "the key moved to another partition before this call received its response: "
     "the call may or may not have taken effect"
 )
 
 
 class Call:
-    """A write that waits for its answer."""
+    """A write that awaits its response."""
 
     __slots__ = ("reserved_in", "sent_in", "sequence", "uncertain")
 
     def __init__(self) -> None:
         self.sequence = 0
         self.reserved_in: int | None = None
-        """The incarnation of the session in which the call must be sent, because servers know it by its number there.
-        None if it may be sent in another one."""
+        """The session incarnation in which the call must be sent, because servers identify it by its number there; None
+        if any will do.
+        """
         self.sent_in: int | None = None
-        """The incarnation of the session in which an unanswered attempt may have been executed; None if none may."""
+        """The session incarnation in which an unacknowledged attempt may have been executed; None if there is none."""
         self.uncertain = False
         """Whether an attempt before the current one may have been executed."""
 
 
 class Session:
-    """The calls of one client, and the server-side session in which they are made."""
+    """A client's outstanding calls to one group, and the server-side session that they belong to."""
 
     def __init__(self) -> None:
         self.client_id = b""
@@ -61,18 +59,19 @@ class Session:
         self.index: int | None = None
         """The index of the open session; None if there is none."""
         self.to_close: int | None = None
-        """The index of an earlier session in which a write was given up. Close it, then set this to None, before you
-        open the next session."""
+        """The index of an earlier session with an abandoned write. Close it and reset this to None before opening the
+        next session.
+        """
         self.boot: bytes | None = None
         """The boot id of the last server; None before the first connection."""
-        self._incarnation = 0  # counts the sessions, because their indexes may repeat after a restart of the server
+        self._incarnation = 0  # counts sessions, because indexes may repeat after a server restart
         self._next_sequence = 1
-        self._waiting: OrderedDict[int, Call] = OrderedDict()  # by sequence number; finds the first key in O(1)
-        self._next_client_id: bytes | None = None  # replaces `client_id` when no call needs the current session
-        self._is_one_given_up = False  # whether a write of the current session ended without its answer
+        self._waiting: OrderedDict[int, Call] = OrderedDict()  # by sequence number; the first key is O(1)
+        self._next_client_id: bytes | None = None  # replaces `client_id` once no call needs this session
+        self._has_abandoned_write = False  # in the current session
 
     def rebuilt(self) -> "Session":
-        """Return a Session that continues after an exception at any line. It closes this one before it begins."""
+        """Return a replacement after an asynchronous exception. It closes this session before opening its own."""
         new = Session()
         new.boot = self.boot
         new.to_close = self.to_close if self.index is None else self.index
@@ -80,31 +79,31 @@ class Session:
 
     @property
     def floor(self) -> int:
-        """The lowest sequence number whose answer is outstanding."""
+        """The lowest sequence number still awaiting a response."""
         return next(iter(self._waiting), self._next_sequence)
 
     @property
     def full(self) -> bool:
-        """Whether a further call must wait until other calls have their answers.
+        """Whether a new call must wait for outstanding ones to complete.
 
-        The session is also full while the client waits to continue with its next client id. Copies of the client would
-        otherwise give their next calls the same number in the same session.
+        The session also counts as full while a switch of client id is pending. Otherwise clones of the client would use
+        the same sequence number in the same session.
         """
         return self._next_client_id is not None or self._next_sequence - self.floor >= SESSION_CALLS_MAX
 
     @property
     def is_free(self) -> bool:
-        """Whether a session is open, and no call waits in it."""
+        """Whether a session is open and has no outstanding calls."""
         return self.index is not None and not self._waiting and self._next_client_id is None
 
     @property
     def oldest(self) -> Call | None:
-        """The waiting call with the lowest sequence number."""
+        """The outstanding call with the lowest sequence number."""
         return next(iter(self._waiting.values()), None)
 
     @property
     def waiting(self) -> list[Call]:
-        """The calls that wait for their answers and have a number, the oldest first."""
+        """The outstanding calls that have a sequence number, oldest first."""
         return list(self._waiting.values())
 
     def begin(self) -> Call:
@@ -114,53 +113,53 @@ class Session:
         return call
 
     def add(self, call: Call) -> None:
-        """Give a call the next sequence number."""
+        """Assign the next sequence number to a call."""
         assert not self.full
         call.sequence = sequence = self._next_sequence
         self._next_sequence = sequence + 1
         self._waiting[sequence] = call
 
     def next_fast_sequence(self) -> int:
-        """Return the next sequence number, for a call that is sent at once while no other waits.
+        """Allocate a sequence number for a fast-path call, which is sent while no other is outstanding.
 
-        If its answer does not come at once, call `adopt_fast`.
+        If it does not complete on the fast path, call `adopt_fast`.
         """
         sequence = self._next_sequence
         self._next_sequence = sequence + 1
         return sequence
 
     def adopt_fast(self, call: Call) -> None:
-        """Add a call that was sent with the last number of `next_fast_sequence`."""
+        """Start tracking the call that was sent with the last `next_fast_sequence`."""
         call.sequence = self._next_sequence - 1
         self._waiting[call.sequence] = call
         self.sending(call)
 
     def reserve(self, call: Call) -> int | None:
-        """Let a call with a number be valid in this session alone. Return the session's index; None if it has none."""
+        """Pin a numbered call to this session. Return the session's index, or None if it is not open."""
         call.reserved_in = self._incarnation
         return self.index
 
     def is_void(self, call: Call) -> bool:
-        """Return whether a call has lost its reserved number, and was certainly not executed. Then do not send it."""
+        """Return whether a call has lost its reserved number without being executed. Such a call must not be sent."""
         is_lost = not call.sequence or call.reserved_in != self._incarnation
         return call.reserved_in is not None and call.sent_in is None and is_lost
 
     def answered(self, call: Call) -> None:
-        """Note that the answer to the call has arrived. Call `end` afterwards."""
+        """Record that the call's response has arrived. Call `finish` afterwards."""
         call.sent_in = None
 
     def finish(self, call: Call) -> None:
-        """Forget a call. If it was sent and not `answered`, its caller has given it up."""
+        """Forget a call. One that was sent but not `answered` counts as abandoned."""
         if call.sent_in == self._incarnation:  # do this first: Ctrl-C may interrupt at any point
-            self._is_one_given_up = True
+            self._has_abandoned_write = True
         if call.sequence:
             del self._waiting[call.sequence]
         self._use_next_client_id()
 
     def release_numbers(self) -> None:
-        """Take back the numbers of all calls that were certainly not executed, so that they do not hold the floor.
+        """Withdraw the numbers of all calls that were certainly not executed, so that they do not hold back the floor.
 
-        `add` such a call again before it is sent. Its `sequence` is 0 until then.
+        Such a call has `sequence` 0, and must be passed to `add` again before it is sent.
         """
         for sequence, call in list(self._waiting.items()):
             if call.sent_in is None:
@@ -169,10 +168,9 @@ class Session:
         self._use_next_client_id()
 
     def connected(self, boot: bytes, client_id: bytes | None = None) -> None:
-        """Note a new connection. `boot` is the server's boot id, which is empty if sessions survive its restart.
+        """Record a new connection. `boot` is the server's boot id, which is empty if sessions survive restarts.
 
-        `client_id` is a new random id with which the client continues. Omit it if the client has another unbroken
-        connection to the group.
+        `client_id` is a fresh random id to switch to. Omit it if the client has another intact connection to the group.
         """
         if self.boot is not None and boot != self.boot:
             self._reset()
@@ -185,11 +183,11 @@ class Session:
             self._use_next_client_id()
 
     def opened(self, index: int) -> None:
-        """Note that the server opened a session for this client id."""
+        """Record that the server has opened a session for this client id."""
         self.index = index
 
     def sending(self, call: Call) -> None:
-        """Note that the call is about to be sent in the open session.
+        """Record that the call is about to be sent in the open session.
 
         Raises OutcomeUnknown if an attempt in an earlier session may have been executed.
         """
@@ -199,12 +197,12 @@ class Session:
         call.sent_in = self._incarnation
 
     def not_executed(self, call: Call) -> None:
-        """Note that the server refused the current attempt."""
+        """Record that the server refused the current attempt."""
         if not call.uncertain:
             call.sent_in = None
 
     def lost(self, call: Call, index: int | None) -> None:
-        """Note that the server refused the current attempt because it does not know session `index`.
+        """Record that the server refused the current attempt because it does not know session `index`.
 
         Raises OutcomeUnknown if an earlier attempt may have been executed.
         """
@@ -215,16 +213,15 @@ class Session:
         call.sent_in = None
 
     def moved(self, call: Call) -> None:
-        """Note that the group refused the current attempt (`not_executed`) because it no longer owns the call's key.
+        """Check that a call can be rerouted after its group refused it (`not_executed`) for no longer owning the key.
 
-        Raises OutcomeUnknown if an earlier attempt may have been executed. Otherwise the client may make the call at
-        another group.
+        Raises OutcomeUnknown if an earlier attempt may have been executed.
         """
         if call.sent_in is not None:
             raise OutcomeUnknown(_MOVED)
 
     def refused(self, call: Call, why: MadKVError) -> None:
-        """Note that no server accepts the call, for example because a server of another cluster has the address now.
+        """Handle a call that no server accepts, for example because another cluster's server now has the address.
 
         Raises OutcomeUnknown if an earlier attempt may have been executed.
         """
@@ -232,16 +229,16 @@ class Session:
             raise OutcomeUnknown(f"{why}; an earlier attempt of this call may have taken effect") from None
 
     def _use_next_client_id(self) -> None:
-        """Start a new session with the next client id, unless a call can get its answer only in the current one."""
+        """Switch to the next client id and a new session, unless a call can complete only in the current one."""
         if self._next_client_id is None or any(call.sent_in == self._incarnation for call in self._waiting.values()):
             return
-        if self._is_one_given_up and self.index is not None:
+        if self._has_abandoned_write and self.index is not None:
             self.to_close = self.index
         self._reset()
 
     def _reset(self) -> None:
         self.index = None
         self._incarnation += 1
-        self._is_one_given_up = False
-        if self._next_client_id is not None:  # do this last: after an earlier Ctrl-C, `_use_next_client_id` runs again
+        self._has_abandoned_write = False
+        if self._next_client_id is not None:  # last, so that `_use_next_client_id` reruns after an earlier Ctrl-C
             self.client_id, self._next_client_id = self._next_client_id, None

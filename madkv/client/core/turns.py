@@ -1,4 +1,4 @@
-"""Turns: the leaders hold other writes to some keys back for a moment (`madkv.server.txn.turns`). Pure."""
+"""The client side of turns, in which a leader briefly defers other writes to some keys (`madkv.server.txn.turns`)."""
 
 from typing import Any
 
@@ -10,17 +10,17 @@ from madkv.wire.turns import Range, read_request, take_values
 
 
 class Turns:
-    """The turns of one transaction or scan, with at most one in each group."""
+    """The turns of one transaction or scan, at most one per group."""
 
     def __init__(self, groups: Groups) -> None:
         self._groups = groups
         self.numbers: dict[int, int] = {}
-        """By group: the number that this client has given to the turn."""
+        """Per group: the number that this client assigned to the turn."""
 
     async def values(self, keys: list[bytes], ranges: list[Range]) -> dict[bytes, bytes | None]:
-        """Return the values of keys as of one moment, and take a turn if there are `ranges`.
+        """Read keys atomically, and take a turn for `ranges`, if any.
 
-        All keys belong to one group. Those that it does not own are missing in the result.
+        All keys must map to one group. Keys that it turns out not to own are missing from the result.
         """
         groups, first = self._groups, keys[0]
         group = groups.router.group_of(first)
@@ -41,7 +41,7 @@ class Turns:
             return {}
 
     def release(self, but: int | None = None) -> None:
-        """End all turns, except that in the group `but`."""
+        """Release all turns, except the one in group `but`."""
         for group in [group for group in self.numbers if group != but]:
             turn = self.numbers.pop(group)
             caller = self._groups.ready_connection(group)

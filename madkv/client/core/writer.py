@@ -1,8 +1,7 @@
-"""The writes of one client at one partition. Writes that are made together are sent in one message.
+"""Delivers one client's write batches to one partition: opens the session, dispatches outcomes, and retries. No I/O.
 
-Pure, like inflight.py. A write waits in the queue until its session is not full. Then it gets a sequence number, which
-it keeps through all retries. One coroutine handles all writes of a message. If the group refuses some of them, or the
-message is lost, the coroutine retries those. session.py contains the rules.
+write_queue.py forms the batches. If the group refuses some writes of a batch, or the request is lost, one coroutine
+retries those writes. session.py decides when a retry is safe.
 """
 
 from __future__ import annotations
@@ -45,7 +44,7 @@ from madkv.wire.writes import (
 )
 
 TYPE_CHECKING = False
-if TYPE_CHECKING:  # the line client loads this module when it starts, and `typing` would double the time for it
+if TYPE_CHECKING:  # importing `typing` would double the line client's start-up time
     from collections.abc import Callable, Iterator
     from typing import Any
 
@@ -53,25 +52,26 @@ if TYPE_CHECKING:  # the line client loads this module when it starts, and `typi
     from madkv.wire.pending_calls import Caller
 
 BYTES_OUTCOME_KINDS = frozenset((SWAP, TRANSACT, GRANT, DELETE_RANGE, PREPARE, COMMIT, ADD))
-"""Kinds of writes whose outcome is not a bool."""
+"""The kinds of write whose outcome is not a bool."""
 TWO_PHASE_KINDS = frozenset((PREPARE, COMMIT))
-"""Parts of transactions across groups, which must not be made at another group. If theirs is busy, or does not own the
-keys, their outcome is None: the client drops the transaction, and tries again."""
+"""The writes of two-phase commit, which must not be rerouted. If their group is busy or does not own the keys, their
+outcome is None, and the client aborts and retries the transaction.
+"""
 MAY_STILL_APPLY = "the write may have taken effect, or may still do so, but not after a later one to the same key"
 
 
 class Writer(WriteQueue):
-    """The writer."""
+    """Sends the batches of its queue, and retries each write until it has an outcome."""
 
     def __init__(self, groups: Groups, group: int, route: Callable[[Write], None]) -> None:
-        """`route` passes a write to the partition that owns its key."""
+        """`route` hands a write to the partition that owns its key."""
         super().__init__(groups, group)
         self._route = route
         self._errors: tuple[type[Exception], ...] = (MadKVError, *groups.driver.unreachable)
         self._opening = SingleFlight(groups.driver, self._open)
 
     async def reserve(self, write: Write) -> tuple[int, int]:
-        """Give a write its number without sending it. Return the session in which it will be sent, and the number."""
+        """Assign a sequence number to a write without sending it. Return its session and that number."""
         session: int | None = None
         while session is None:
             if self._caller() is None:
@@ -79,53 +79,50 @@ class Writer(WriteQueue):
             write.numbered = self._driver.waiter()
             self.add(write)
             session, number = await write.numbered
-            if session is None:  # it has ended meanwhile
+            if session is None:  # the session was lost in the meantime
                 self.finish(write)
         return session, number
 
     def send_reserved(self, write: Write) -> None:
-        """Send a write that has its number."""
+        """Send a write whose number was assigned by `reserve`."""
         self._send([write])
 
-    def _send(self, message: list[Write]) -> None:
+    def _send(self, batch: list[Write]) -> None:
         index, floor, caller = self.session.index, self.session.floor, self._caller()
-        if index is None or caller is None or self.session.is_void(message[0]):
-            self._groups.tasks.start(self._deliver(message))
+        if index is None or caller is None or self.session.is_void(batch[0]):
+            self._groups.tasks.start(self._deliver(batch))
         else:
-            # This is the usual case: only the answer is outstanding, so a callback is enough, and faster.
-            self._sending(message)
+            # The common case: only the response is outstanding, so a callback suffices and is faster than a coroutine.
+            self._sending(batch)
             replica = self._groups.router.preferred(self._group)
-            answered = partial(self.answered, index, floor, replica, message)
-            caller.post(codec.WRITE, _fields(index, floor, message), answered)
+            answered = partial(self.answered, index, floor, replica, batch)
+            caller.post(codec.WRITE, _fields(index, floor, batch), answered)
 
     def _caller(self) -> Caller | None:
-        """Return the connection on which writes can be sent at once in the open session; None if there is none."""
+        """Return a connection on which writes can be sent immediately in the open session, or None."""
         caller: Caller | None = self._groups.ready_connection(self._group)
         if (
             self.session.index is None
             or caller is None
             or caller.takes_writes < codec.ADD_VERSION
             or not self._groups.is_intact(caller)
-            or self._others_late()
+            or self._other_abandoned_sessions()
         ):
             return None
         return caller
 
-    def answered(self, index: int, floor: int, replica: int, writes: list[Write], answer: Box | Exception) -> None:
-        """Process the answer to a message with these writes, or the reason for none."""
-        why = self._settle(index, floor, writes, self._outcomes(answer, len(writes)))
+    def answered(self, index: int, floor: int, replica: int, writes: list[Write], response: Box | Exception) -> None:
+        """Handle the response to a batch, or the error that prevented one."""
+        why = self._dispatch_outcomes(index, floor, writes, self._outcomes(response, len(writes)))
         if writes:
             failed = None if why is None or isinstance(why, UnknownSession) else (replica, why)
             self._groups.tasks.start(self._deliver(writes, failed))
         self._groups.tasks.notify()
 
-    # --- Messages -----------------------------------------------------------------------------------------------------
+    # --- Delivery -----------------------------------------------------------------------------------------------------
 
     async def _deliver(self, writes: list[Write], failed: tuple[int, Exception] | None = None) -> None:
-        """Retry until each of these writes has its answer or has moved to another partition.
-
-        See `Groups.with_retries` for `failed`.
-        """
+        """Retry until each write has an outcome or has been rerouted. See `Groups.with_retries` for `failed`."""
 
         def note_pause(pause: Any) -> None:
             self._pauses += 1 if pause is not None else -1
@@ -144,15 +141,15 @@ class Writer(WriteQueue):
                     )
                 except WrongPartition:
                     failed = None
-                    self._leave(writes)
+                    self._reroute(writes)
         except (Exception, self._driver.cancelled) as error:
             for write in _waiting(writes):
-                self._fail(write, self._final(write, error))
+                self._fail(write, self._final_error(write, error))
             if not isinstance(error, (*self._errors, self._driver.cancelled)):
-                raise  # of a signal handler, or a fault in this code
+                raise  # raised by a signal handler, or a bug
 
-    def _final(self, write: Write, error: BaseException) -> BaseException:
-        """Return the error for the caller of a write that is not tried again."""
+    def _final_error(self, write: Write, error: BaseException) -> BaseException:
+        """Return the error for the caller of a write that will not be retried."""
         if isinstance(error, (OutOfFiles, *WRONG_NODE_ERRORS)):
             try:
                 self.session.refused(write, error)
@@ -163,8 +160,8 @@ class Writer(WriteQueue):
             return WriteTimedOut(f"{error}; {MAY_STILL_APPLY}")
         return self._groups.final_error(error)
 
-    def _leave(self, writes: list[Write]) -> None:
-        """Pass on the writes whose keys belong to another partition now. This group refused them."""
+    def _reroute(self, writes: list[Write]) -> None:
+        """Reroute the refused writes whose keys now belong to another partition."""
         kept: list[Write] = []
         for write in _waiting(writes):
             if self._groups.router.group_of(write.key) == self._group:
@@ -176,16 +173,16 @@ class Writer(WriteQueue):
                 self._fail(write, unknown)
             else:
                 if write.kind in TWO_PHASE_KINDS:
-                    self._end_unexecuted(write)
+                    self._finish_unexecuted(write)
                 else:
                     self.finish(write)
                     self._route(write)
         writes[:] = kept
 
     async def _attempt(self, caller: Caller, writes: list[Write]) -> None:
-        """Send the writes, and open a session first if necessary. Remove those that have ended from the list.
+        """Send the writes, opening a session first if necessary, and remove the finished ones from the list.
 
-        Raises the error that makes the others wait. If this is WrongPartition, the refused writes come first in the
+        Raises the error that makes the rest back off. If it is WrongPartition, the refused writes come first in the
         list.
         """
         session = self.session
@@ -196,36 +193,36 @@ class Writer(WriteQueue):
             writes[:] = self._sending(writes)
             if not writes:
                 return
-            why = self._settle(index, floor, writes, await self._ask(caller, index, floor, writes))
+            why = self._dispatch_outcomes(index, floor, writes, await self._request(caller, index, floor, writes))
             if isinstance(why, UnknownSession):
                 sessions_lost += 1
-                if sessions_lost > 1:  # the server has lost a new session, too: wait before opening the next one
+                if sessions_lost > 1:  # the server lost a fresh session too: back off before opening another
                     raise ProtocolError(str(why))
             elif why is not None:
                 raise why
 
     async def _open_on(self, caller: Caller) -> int:
-        """Return the index of the open session. Open one if there is none."""
-        while (index := self.session.index) is None or self._others_late():
+        """Return the index of the open session, opening one if necessary."""
+        while (index := self.session.index) is None or self._other_abandoned_sessions():
             await self._opening.wait(caller)
             if not caller.open:
                 raise ProtocolError("the connection is closed")
         return index
 
-    def _settle(self, index: int, floor: int, writes: list[Write], outcomes: list[Any]) -> Exception | None:
-        """Return the outcomes to the callers. Only the writes that must be sent again stay in the list.
+    def _dispatch_outcomes(self, index: int, floor: int, writes: list[Write], outcomes: list[Any]) -> Exception | None:
+        """Deliver outcomes to their callers, leaving only the writes that must be resent in the list.
 
-        Return the error because of which they have to wait; None if they can be sent at once.
+        Return the error that calls for a backoff, or None if they can be resent immediately.
         """
         session = self.session
         why: Exception | None = None
         refused: list[Write] = []  # because another group owns the key
         left: list[Write] = []
-        is_held_up = False
-        self.is_due = True  # callers may make further writes now: they are sent together at the end of this method
+        is_floor_blocked = False
+        self.is_due = True  # callers may issue more writes now; they are flushed as one batch below
         for write, outcome in zip(writes, outcomes, strict=True):
             if write.writer is not self:
-                continue  # the caller has given it up meanwhile
+                continue  # abandoned in the meantime
             if outcome is ASK_AGAIN:
                 left.append(write)
             elif type(outcome) is Locked:
@@ -240,9 +237,8 @@ class Writer(WriteQueue):
                 session.answered(write)
                 self.finish(write)
                 if self._groups.abandoned_sessions:
-                    self._groups.abandoned_sessions.pop(
-                        (self._group, index), None
-                    )  # the floor is higher than all earlier writes
+                    # The floor has passed all earlier writes.
+                    self._groups.abandoned_sessions.pop((self._group, index), None)
                 if write.kind == GRANT:
                     write.undo = partial(self._revoke, write.key, outcome)
                     if write.is_given_up:
@@ -251,7 +247,7 @@ class Writer(WriteQueue):
             elif isinstance(outcome, WrongPartition):
                 session.not_executed(write)
                 if write.kind in TWO_PHASE_KINDS and write.sent_in is None:
-                    self._end_unexecuted(write)
+                    self._finish_unexecuted(write)
                 else:
                     refused.append(write)
                     why = outcome
@@ -264,16 +260,16 @@ class Writer(WriteQueue):
                     left.append(write)
                     why = why or outcome
             elif isinstance(outcome, Rejected) and write.kind > DELETE:
-                # The group's format level is too low. It never falls, so no earlier attempt was executed either.
+                # The group's format level is too low. It never decreases, so no earlier attempt was executed either.
                 session.answered(write)
                 self._fail(write, outcome)
             elif isinstance(outcome, self._groups.retryable):
                 if isinstance(outcome, Refused):
                     session.not_executed(write)
                     if write.kind in TWO_PHASE_KINDS and isinstance(outcome, Busy) and write.sent_in is None:
-                        self._end_unexecuted(write)
+                        self._finish_unexecuted(write)
                         continue
-                    is_held_up = is_held_up or (isinstance(outcome, Busy) and write.sequence == floor)
+                    is_floor_blocked = is_floor_blocked or (isinstance(outcome, Busy) and write.sequence == floor)
                 left.append(write)
                 why = why or outcome
             else:
@@ -282,32 +278,32 @@ class Writer(WriteQueue):
         for write in [write for write in writes if write.is_given_up and write.sent_in is None]:
             self.finish(write)
             writes.remove(write)
-        if is_held_up:
-            # The server executes the oldest write even if the session's records are full. So there is another reason,
-            # such as the number of leases, and it may last. The other writes of the session must not wait for that.
+        if is_floor_blocked:
+            # The server executes the oldest write even if the session's response cache is full, so the cause is
+            # something else that may persist, such as the lease limit. It must not block the session's other writes.
             session.release_numbers()
             self._wake_oldest()
         self.is_due = False
         if self.queue:
-            self._send_queue()
+            self._flush()
         if not writes or (isinstance(why, Busy) and floor < session.floor == writes[0].sequence):
-            # The session's records were full on the server. Now the next message has a higher floor, which frees some
-            # of them, and the server executes the oldest write in any case.
+            # The session's response cache on the server was full. The next request has a higher floor, which frees some
+            # of it, and the server executes the oldest write in any case.
             return None
         return why
 
     def _sending(self, writes: list[Write]) -> list[Write]:
-        """Return the writes that can be sent in the open session. Fail the others, because their outcome is unknown."""
+        """Return the writes that can be sent in the open session. Fail or requeue the others."""
         sending = []
         for write in _waiting(writes):
             if write.kind == GRANT and write.sent_in is None and self._groups.closed:
                 self._fail(write, Abandoned(CLOSED))
                 continue
             if self.session.is_void(write):
-                self._end_unexecuted(write)
+                self._finish_unexecuted(write)
                 continue
             if not write.sequence:
-                if self.session.full:  # let it wait in the queue, before all others
+                if self.session.full:  # requeue it at the front
                     write.writer, write.queue = None, self.queue
                     self.queue[write] = None
                     self.queue.move_to_end(write, last=False)
@@ -333,30 +329,30 @@ class Writer(WriteQueue):
         if not self._groups.is_dropped:
             self._groups.tasks.start(work())
 
-    async def _ask(self, caller: Caller, index: int, floor: int, writes: list[Write]) -> list[Any]:
-        """Send the writes. Return an outcome or an error for each."""
+    async def _request(self, caller: Caller, index: int, floor: int, writes: list[Write]) -> list[Any]:
+        """Send the writes, and return an outcome or an error for each."""
         if caller.takes_writes < codec.WRITES_VERSION:
-            return await self._driver.gather([self._ask_alone(caller, index, floor, write) for write in writes])
+            return await self._driver.gather([self._request_unbatched(caller, index, floor, write) for write in writes])
         if caller.takes_writes < codec.ADD_VERSION and any(write.kind >= ADD for write in writes):
             known = [write for write in writes if write.kind < ADD]
-            outcomes = iter(await self._ask(caller, index, floor, known) if known else ())
+            outcomes = iter(await self._request(caller, index, floor, known) if known else ())
             what = "counters and keys that expire"
             refusal = Rejected(f"the server runs an older version of MadKV, without {what}: upgrade it")
             return [refusal if write.kind >= ADD else next(outcomes) for write in writes]
         try:
-            answer: Box | Exception = await caller.call(codec.WRITE, _fields(index, floor, writes))
+            response: Box | Exception = await caller.call(codec.WRITE, _fields(index, floor, writes))
         except self._errors as error:
-            answer = error
-        return self._outcomes(answer, len(writes))
+            response = error
+        return self._outcomes(response, len(writes))
 
-    def _outcomes(self, answer: Box | Exception, count: int) -> list[Any]:
+    def _outcomes(self, response: Box | Exception, count: int) -> list[Any]:
         try:
-            return take_write_outcomes(codec.raise_if_error(answer, codec.WRITE), count)
+            return take_write_outcomes(codec.raise_if_error(response, codec.WRITE), count)
         except self._errors as error:
-            return [error.with_traceback(None)] * count  # the traceback refers to frames that refer to the error
+            return [error.with_traceback(None)] * count  # the traceback would form a reference cycle
 
-    async def _ask_alone(self, caller: Caller, index: int, floor: int, write: Write) -> Any:
-        """Send one write to a server of the first release, which accepts only one in each message."""
+    async def _request_unbatched(self, caller: Caller, index: int, floor: int, write: Write) -> Any:
+        """Send one write to a first-release server, which does not accept batches."""
         if write.kind > DELETE:
             return Rejected(
                 "the server runs an older version of MadKV, without transactions, leases and range deletes: upgrade it"
@@ -368,11 +364,11 @@ class Writer(WriteQueue):
             return error
 
     async def _open(self, caller: Caller) -> None:
-        session, late = self.session, self._groups.abandoned_sessions or {}
-        for index in self._others_late():
-            if late.get((self._group, index)) == session.boot:  # otherwise the server has restarted without it
+        session, abandoned = self.session, self._groups.abandoned_sessions or {}
+        for index in self._other_abandoned_sessions():
+            if abandoned.get((self._group, index)) == session.boot:  # otherwise a restart has discarded the session
                 await caller.call(codec.CLOSE_SESSION, codec.integer(b"session", index))
-            late.pop((self._group, index), None)
+            abandoned.pop((self._group, index), None)
         if session.index is not None:
             return
         if session.to_close is not None:
@@ -391,7 +387,7 @@ def _fields(index: int, floor: int, writes: list[Write]) -> bytes:
 
 
 def _waiting(writes: list[Write]) -> Iterator[Write]:
-    """Yield the writes that still wait. A caller can give up its write when the write before it ends."""
+    """Lazily yield the outstanding writes. Finishing one write can make a caller abandon the next."""
     return (write for write in writes if write.writer is not None)
 
 

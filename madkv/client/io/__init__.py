@@ -1,1 +1,5 @@
-"""The clients' sockets and event loops."""
+"""The clients' I/O: sockets, TLS and event loops.
+
+For the blocking client, start with fast_path.py, which falls back on event_loop.py. aio_connection.py serves the
+asyncio client; the Twisted client uses `madkv.rpc`.
+"""

@@ -1,4 +1,4 @@
-"""The connections of the asyncio client."""
+"""Connections for the asyncio client."""
 
 import asyncio
 import socket
@@ -15,14 +15,14 @@ if TYPE_CHECKING:
 
 
 class CallLost(ConnectionError):
-    """The connection was lost while a call waited for its answer. The call may have been executed."""
+    """The connection was lost with a request outstanding. The request may have been executed."""
 
 
 class AsyncConnection(asyncio.Protocol, Caller):
-    """A connection to a server. The answers to its calls are Futures.
+    """A connection to a server, whose responses are Futures.
 
-    It reads answers while it still has calls to send. Otherwise both sides could wait forever, because a server stops
-    reading calls while its answers are not read.
+    It keeps reading responses while it has requests to send. Otherwise the two sides could deadlock, because a server
+    stops reading requests while its responses go unread.
     """
 
     lost = CallLost
@@ -46,7 +46,7 @@ class AsyncConnection(asyncio.Protocol, Caller):
         return descriptor
 
     def abort(self) -> "asyncio.Future[None]":
-        """Close the connection. The result is done when it is closed and all calls on it have failed."""
+        """Close the connection. The Future completes once it is closed and all its requests have failed."""
         self.drop("the connection was closed")
         return asyncio.shield(self._is_lost)
 
@@ -59,26 +59,26 @@ class AsyncConnection(asyncio.Protocol, Caller):
             self._why_closed = why
             self._transport.abort()
 
-    # --- Methods that asyncio calls -----------------------------------------------------------------------------------
+    # --- asyncio.Protocol ---------------------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Open the connection for calls."""
+        """Start accepting requests."""
         self._transport = transport
         self.open = True
 
     def data_received(self, data: bytes) -> None:
-        """Pass the answers in this data to their calls."""
+        """Dispatch the responses in this data."""
         try:
             self.received(data)
         except ProtocolError as error:
             self.drop(str(error))
 
     def eof_received(self) -> None:
-        """Close the connection, because the server would not read any further calls."""
+        """Close the connection, because the server will not read any more requests."""
         self.drop("closed by the other side")
 
     def connection_lost(self, why: Exception | None) -> None:
-        """Fail all calls in flight."""
+        """Fail all outstanding requests."""
         self.open = False
         if self.certified is not None and isinstance(why, OSError):
             from madkv.client.io.tls import why_lost
@@ -89,7 +89,7 @@ class AsyncConnection(asyncio.Protocol, Caller):
 
 
 async def connect(address: Address, try_seconds: float, tls: TLSFiles | None = None) -> AsyncConnection:
-    """Connect to one of the addresses of a host. Raises OSError, including TimeoutError, and TLSError."""
+    """Connect to one of a host's addresses. Raises OSError (including TimeoutError) or TLSError."""
     try:
         async with asyncio.timeout(CONNECT_SECONDS_MAX):
             if tls is not None:
@@ -102,10 +102,10 @@ async def connect(address: Address, try_seconds: float, tls: TLSFiles | None = N
 async def _connected(
     address: Address, try_seconds: float, tls: "ssl.SSLContext | None" = None
 ) -> tuple[asyncio.Transport, AsyncConnection]:
-    """Connect a socket, and then create the connection on it.
+    """Connect a socket, then attach the protocol to it.
 
-    `create_connection` could try several addresses itself, but uvloop lacks `happy_eyeballs_delay`, and in asyncio it
-    fails with eager tasks before Python 3.13.1.
+    `create_connection` could try several addresses itself, but uvloop lacks `happy_eyeballs_delay`, and in asyncio that
+    option fails with eager tasks before Python 3.13.1.
     """
     loop = asyncio.get_running_loop()
     host, port = address
@@ -124,9 +124,9 @@ async def _connected(
 
 
 async def _connect_first(found: list[Any]) -> socket.socket:
-    """Return the first socket that connects to one of the addresses of a host. Raises the first OSError.
+    """Race connections to a host's addresses, and return the first socket to connect. Raises the first OSError.
 
-    Each attempt starts NEXT_ADDRESS_SECONDS after the one before, or as soon as that one fails.
+    Each attempt starts NEXT_ADDRESS_SECONDS after the previous one, or as soon as that one fails.
     """
     attempts: set[asyncio.Task[socket.socket]] = set()
     failures: list[OSError] = []
@@ -159,7 +159,7 @@ def _close_late(attempt: "asyncio.Task[socket.socket]") -> None:
 
 
 async def _connect_socket(resolved: Any) -> socket.socket:
-    """Connect to one address, which is an item that `getaddrinfo` returned."""
+    """Connect to one `getaddrinfo` result."""
     family, kind, protocol, _, address = resolved
     sock = socket.socket(family, kind, protocol)
     try:
@@ -191,7 +191,7 @@ async def _connect_with_tls(address: Address, try_seconds: float, tls: TLSFiles)
 
 
 def succeed(waiter: "asyncio.Future[Any]", result: object) -> None:
-    """Set the result of a Future, unless it is done. The coroutine continues in the loop's next iteration."""
+    """Set a Future's result unless it is done. The coroutine resumes in the next loop iteration."""
     if not waiter.done():
         waiter.set_result(result)
 
@@ -200,4 +200,4 @@ def fail(waiter: "asyncio.Future[Any]", error: BaseException) -> None:
     """Raise the error in the coroutine that awaits `waiter`."""
     if not waiter.done():
         waiter.set_exception(error)
-        waiter.exception()  # marks it as retrieved: asyncio would log the error if the coroutine is cancelled just now
+        waiter.exception()  # mark it as retrieved, or asyncio would log it if the coroutine is cancelled now

@@ -1,4 +1,4 @@
-"""A connection of a blocking client, on a plain socket. It has few imports, because the line client loads it."""
+"""The blocking client's connection, on a plain socket. Imports are kept light for the line client's start-up."""
 
 from __future__ import annotations
 
@@ -21,21 +21,22 @@ if TYPE_CHECKING:
 
 
 DONT_WAIT: int = getattr(socket, "MSG_DONTWAIT", 0)
-"""Makes one call to a socket not wait. Windows does not have it."""
+"""The flag that makes a single socket call non-blocking. Windows lacks it."""
 _RECV_TIMEOUT = struct.pack("ll", 0, 250_000)
-"""How long `recv` waits for an answer, as a `struct timeval`. Then the event loop waits, which also notices the loss of
-the reader."""
+"""How long `recv` blocks for a response, as a `struct timeval`. After that the event loop takes over, which also
+detects the loss of the stdout reader.
+"""
 
 
 class Connection(Caller):
     """A connection to a server."""
 
     certified: frozenset[str] | None = None
-    _waits = False
-    """Whether `recv` waits for data."""
+    _recv_blocks = False
+    """Whether `recv` blocks."""
 
     def __init__(self, loop: Loop, sock: Any, try_seconds: float) -> None:
-        """Take a connected socket. See Caller for `try_seconds`."""
+        """Wrap a connected socket. See Caller for the timeout."""
         super().__init__(try_seconds)
         self._now, self._later = time.monotonic, loop.call_later
         self.waiter, self.succeed, self.fail = loop.waiter, loop.succeed, loop.fail
@@ -45,14 +46,14 @@ class Connection(Caller):
         self._poll = loop.new_poll()
         self._poll.register(self._fd, READABLE)
         self._outgoing = b""
-        self._begun: tuple[float, bytes, int, bytes | None] = 0.0, b"", 0, None
+        self._fast_call: tuple[float, bytes, int, bytes | None] = 0.0, b"", 0, None
         loop.files[self._fd] = self
 
     def wait_directly(self) -> None:
-        """Let `call_fast` wait in `recv`, which saves the poll before it, if the system can do this.
+        """Let `call_fast` block in `recv` where the platform allows it, which saves a poll.
 
-        This is for programs without timeouts, and without signal handlers that return: `recv` would begin to wait again
-        after each signal.
+        Only for programs without timeouts and without signal handlers that return, because each signal restarts the
+        `recv` timeout.
         """
         try:
             self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, _RECV_TIMEOUT)
@@ -60,16 +61,16 @@ class Connection(Caller):
             return
         if DONT_WAIT:
             self.socket.setblocking(True)
-            self._waits = True
+            self._recv_blocks = True
 
     @property
     def is_idle(self) -> bool:
         return super().is_idle and not self._outgoing
 
     def is_quiet(self) -> bool:
-        """Return whether the connection is as the last answer has left it, and not closed by the server.
+        """Return whether the connection is still open and has no unread data.
 
-        Read what the server has told since then. No event loop runs between two calls.
+        First process any messages that the server has pushed, since no event loop runs between calls.
         """
         if not self._poll.poll(0):
             return True
@@ -77,10 +78,10 @@ class Connection(Caller):
         return self.open and not self._poll.poll(0)
 
     def call_fast(self, command: bytes, fields: bytes, name: bytes) -> bytes | None:
-        """Send a call while no other is in flight. Return the field `name` of its answer, which has no other fields.
+        """Send a request on an idle connection, and return `name`, the only field of its response.
 
-        This takes the shortest way: the system takes the whole call at once, and soon returns a short answer. Return
-        None if any of this is different. Then call `resume`.
+        This is the fast path: the kernel accepts the whole request at once, and a short response arrives promptly. In
+        any other case return None; the caller must then call `resume`.
         """
         self._last_tag += 1
         data = request(self._last_tag, command, fields)
@@ -89,13 +90,13 @@ class Connection(Caller):
         try:
             sent = self.socket.send(data, DONT_WAIT)
             if sent == len(data) and (
-                self._waits or self._loop.is_readable(self._fd, self._poll, began, self.try_seconds)
+                self._recv_blocks or self._loop.is_readable(self._fd, self._poll, began, self.try_seconds)
             ):
                 received = self.socket.recv(READ_BYTES)
         except OSError as error:
             if not is_from_system(error):
                 raise
-        self._begun = began, data, sent, received
+        self._fast_call = began, data, sent, received
         if received is None:
             return None
         tag = b"%d" % self._last_tag
@@ -107,8 +108,8 @@ class Connection(Caller):
         return None
 
     def resume(self, command: bytes, answered: Answered) -> None:
-        """Continue the last call of `call_fast`, whose answer is missing or unusual. See `post` for `answered`."""
-        began, data, sent, received = self._begun
+        """Continue the last `call_fast`, whose response is missing or unusual. See `post` for the callback."""
+        began, data, sent, received = self._fast_call
         self._outgoing = data[sent:]
         self.sent(began, data, command, answered)
         if received is not None:
@@ -132,22 +133,22 @@ class Connection(Caller):
         return Unreachable(ConnectionError(why) if isinstance(why, str) else why)
 
     def close(self, why: OSError | ProtocolError) -> None:
-        """Close the connection. Calls that still wait get Unreachable with this reason."""
+        """Close the connection. Outstanding requests fail with Unreachable(why)."""
         if self.open:
             self.open = False
             self._loop.files.pop(self._fd, None)
             self.socket.close()
             self.fail_all(why)
 
-    # --- Methods that the loop calls ----------------------------------------------------------------------------------
+    # --- Event loop callbacks -----------------------------------------------------------------------------------------
 
     @property
     def wants(self) -> int:
-        """The events for which the connection waits."""
+        """The poll events that the connection is interested in."""
         return READABLE | WRITABLE if self._outgoing else READABLE
 
     def on_events(self, events: int) -> None:
-        """Send and receive what is possible now."""
+        """Send and receive as much as possible without blocking."""
         if self._outgoing:
             self._send()
         if events & ~WRITABLE:
@@ -159,13 +160,13 @@ class Connection(Caller):
                 if not is_from_system(error):
                     raise
                 self.close(error)
-            except ProtocolError as error:  # of TLS
+            except ProtocolError as error:  # a TLS error
                 self.close(error)
             else:
                 self._take(received)
 
     def _take(self, received: bytes) -> None:
-        """Pass answers to their calls. Empty data is the end of the stream."""
+        """Dispatch received responses. Empty data means EOF."""
         if not received:
             self.close(ConnectionResetError("the server closed the connection"))
             return
@@ -180,4 +181,4 @@ class Connection(Caller):
         except OSError as error:
             if not is_from_system(error):
                 raise
-            # If the connection is lost, `recv` will say why.
+            # If the connection is lost, `recv` will report why.

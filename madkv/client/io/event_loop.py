@@ -1,10 +1,10 @@
-"""An event loop on plain sockets, for the blocking client. It runs in the thread of a call, while the call waits.
+"""A minimal event loop for the blocking client. It runs in the calling thread, for the duration of a call.
 
-A signal handler can raise any exception at any line. Such an exception passes through this module to the caller of the
-client, which does not use the loop again. So an OSError here can only come from a handler: those of the system become
-Unreachable.
+A signal handler can raise any exception at any line. Such an exception propagates to the client's caller, and the loop
+is never used again. Errors from system calls are converted to Unreachable, so an OSError that escapes this module can
+only come from a signal handler.
 
-This module has few imports, because the line client loads it when it starts.
+Imports are kept light for the line client's start-up.
 """
 
 from __future__ import annotations
@@ -33,9 +33,9 @@ from madkv.limits import CONNECT_SECONDS_MAX, NEXT_ADDRESS_SECONDS
 
 READ_BYTES = 1 << 16
 ABANDON_POLL_SECONDS = 1.0
-"""How often the loop looks whether another thread has abandoned it while it has no connection."""
+"""How often a loop without a connection checks whether another thread has abandoned it."""
 _SOCKET_PACKAGES = "madkv", "socket", "ssl", "gevent", "eventlet"
-"""Those that make the system calls."""
+"""The packages that make our system calls."""
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:  # importing typing would take as long as half of all other imports here
@@ -51,7 +51,7 @@ if TYPE_CHECKING:  # importing typing would take as long as half of all other im
 
 
 class Unreachable(Exception):
-    """There is no connection to a server, or it was lost. A call that waited on it may have been executed."""
+    """The connection to a server failed or was lost. An outstanding request may have been executed."""
 
     def __init__(self, why: OSError | ProtocolError) -> None:
         super().__init__(str(why))
@@ -59,11 +59,11 @@ class Unreachable(Exception):
 
 
 class Cancelled(BaseException):
-    """Ends a coroutine whose result is no longer needed."""
+    """Raised in a coroutine whose result is no longer needed."""
 
 
 def is_from_system(error: OSError) -> bool:
-    """Return whether the system has raised this error, and not a signal handler that ran at the same moment."""
+    """Return whether this error came from a system call, rather than from a signal handler that interrupted it."""
     trace = error.__traceback__
     while trace is not None and trace.tb_next is not None:
         trace = trace.tb_next
@@ -72,7 +72,7 @@ def is_from_system(error: OSError) -> bool:
 
 
 class Waiter:
-    """A result that is still to come. One coroutine can await it."""
+    """A one-shot future that a single coroutine can await."""
 
     __slots__ = ("error", "is_done", "result", "task")
 
@@ -89,7 +89,7 @@ class Waiter:
 
     def take(self) -> Any:
         """Return the result, or raise the error."""
-        error, self.error = self.error, None  # its traceback refers to frames that refer to this object
+        error, self.error = self.error, None  # its traceback would form a cycle through this object
         if error is None:
             return self.result
         try:
@@ -99,7 +99,7 @@ class Waiter:
 
 
 class Task:
-    """A coroutine that the loop runs."""
+    """A coroutine scheduled on the loop."""
 
     __slots__ = ("_done", "_waits_for", "_work")
 
@@ -110,7 +110,7 @@ class Task:
         self.step()
 
     def step(self, error: BaseException | None = None) -> None:
-        """Run the coroutine until it waits. If there is an `error`, raise it where the coroutine waits now."""
+        """Run the coroutine until it next suspends. If `error` is given, throw it into the coroutine."""
         self._waits_for = None
         try:
             waiter = self._work.send(None) if error is None else self._work.throw(error)
@@ -118,27 +118,27 @@ class Task:
             self._done(end.value, None)
         except (MadKVError, Unreachable, Cancelled) as failure:
             self._done(None, failure)
-        except BaseException as failure:  # of a signal handler, or a function of the user
+        except BaseException as failure:  # raised by a signal handler or by user code
             self._done(None, failure)
             raise
         else:
             self._waits_for = waiter
             waiter.task = self
         finally:
-            error = None  # its traceback refers to this frame
+            error = None  # its traceback references this frame
 
     def cancel(self) -> None:
-        """Raise Cancelled where the coroutine waits."""
+        """Raise Cancelled at the coroutine's current await."""
         waiter = self._waits_for
         if waiter is not None and waiter.is_done:
-            waiter.error = Cancelled()  # the loop will run the next step anyway
+            waiter.error = Cancelled()  # the next step is already scheduled
         elif waiter is not None:
             waiter.task = None
             self.step(Cancelled())
 
 
 class Event:
-    """A socket that waits for one event."""
+    """A socket registered for a single poll event."""
 
     def __init__(self, sock: Any, wants: int, on_events: Callable[[int], object]) -> None:
         self.socket = sock
@@ -147,7 +147,7 @@ class Event:
 
 
 class Loop(Driver):
-    """Runs coroutines while a call waits."""
+    """The Driver of the blocking client."""
 
     unreachable: tuple[type[Exception], ...] = (Unreachable,)
     cancelled: type[BaseException] = Cancelled
@@ -156,17 +156,17 @@ class Loop(Driver):
     now = staticmethod(monotonic_seconds)
 
     def __init__(self, connector: Connector, abandon_fd: int | None = None) -> None:
-        """See `connector`. `abandon_fd` is a file from which another process reads."""
+        """`connector` wraps each connected socket. `abandon_fd` is a file that another process reads from."""
         self._connection_of = connector
         self._abandon_fd = abandon_fd
         self.check_files = check_files
-        """Is called before each connection attempt."""
+        """A hook called before each connection attempt."""
         self._ready: deque[Callable[[], object]] = deque()
         self._timers: dict[object, tuple[float, Callable[[], object]]] = {}
         self.files: dict[int, Any] = {}
-        """By descriptor: the connections, and the sockets that are being connected."""
+        """The connections and connecting sockets, by file descriptor."""
         self.deadline: float | None = None
-        """When `wait` raises TimedOut, by `time.monotonic`."""
+        """The `time.monotonic` value at which `wait` raises TimedOut."""
         self._is_abandoned = False
         self._process = self.process_mark()
 
@@ -183,7 +183,7 @@ class Loop(Driver):
         self.files.clear()
 
     def abandon(self) -> None:
-        """Make `wait` raise Abandoned in the thread that runs this loop. Another thread calls this."""
+        """Make `wait` raise Abandoned in the thread that runs this loop. Called from another thread."""
         self._is_abandoned = True
         for file in list(self.files.values()):
             try:
@@ -194,29 +194,29 @@ class Loop(Driver):
     # --- Running ------------------------------------------------------------------------------------------------------
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """Run a coroutine, and return its result. At the deadline, cancel it, and raise TimedOut."""
-        ended = Waiter()
-        task = self.start(work, lambda result, error: self.end(ended, result, error))
+        """Run a coroutine and return its result. At the deadline, cancel it and raise TimedOut."""
+        finished = Waiter()
+        task = self.start(work, lambda result, error: self.complete(finished, result, error))
         try:
-            result: T = self.wait(ended)
+            result: T = self.wait(finished)
             return result
         except (TimedOut, Abandoned):
             task.cancel()
-            ended.error = None  # its traceback refers to this frame
+            finished.error = None  # its traceback references this frame
             raise
 
     def wait(self, waiter: Waiter) -> Any:
-        """Run everything until the waiter has its result, and return that. Raises TimedOut and Abandoned."""
+        """Run the loop until the waiter completes, and return its result. Raises TimedOut or Abandoned."""
         while not waiter.is_done:
             if self._ready:
                 for _ in range(len(self._ready)):
-                    self._ready.popleft()()  # one by one, because a background thread continues after an error
+                    self._ready.popleft()()  # one at a time, because a background thread carries on after an error
             elif not self._run_timers():
                 self._poll()
         return waiter.take()
 
     def _run_timers(self) -> bool:
-        """Make the calls that are due. Return whether there were any."""
+        """Run the timers that are due, and return whether there were any."""
         now = time.monotonic()
         due = [key for key, (when, _) in self._timers.items() if when <= now]
         for key in due:
@@ -225,7 +225,7 @@ class Loop(Driver):
         return bool(due)
 
     def _poll(self) -> None:
-        """Wait for an event on a file, or until something else is due."""
+        """Block until a file has an event or a timer is due."""
         if self._is_abandoned:
             raise Abandoned(CLOSED)
         if self._process != self.process_mark():  # this process was forked in the middle of a call
@@ -245,11 +245,11 @@ class Loop(Driver):
             if fd in self.files:
                 self.files[fd].on_events(events)
 
-    async def event(self, sock: Any, wants: int, ends: float) -> None:
-        """Wait for an event on a socket, such as the end of a connection attempt. Raises Unreachable if it is late."""
+    async def event(self, sock: Any, wants: int, deadline: float) -> None:
+        """Wait for a poll event on a socket, such as a completed connect. Raises Unreachable at the deadline."""
         waiter, fd = Waiter(), sock.fileno()
-        late = partial(self.fail, waiter, Unreachable(TimeoutError("no connection in time")))
-        stop = self.call_later(ends - time.monotonic(), late)
+        time_out = partial(self.fail, waiter, Unreachable(TimeoutError("no connection in time")))
+        stop = self.call_later(deadline - time.monotonic(), time_out)
         self.files[fd] = Event(sock, wants, partial(self.succeed, waiter))
         try:
             await waiter
@@ -258,34 +258,34 @@ class Loop(Driver):
             self.files.pop(fd, None)
 
     def new_poll(self) -> Poll:
-        """Return a poll that also reports the loss of the reader."""
+        """Return a poll object that also reports when `abandon_fd` loses its reader."""
         poll = new_poll()
         if self._abandon_fd is not None:
             poll.register(self._abandon_fd, 0)
         return poll
 
     def is_readable(self, fd: int, poll: Poll, began: float, seconds_max: float) -> bool:
-        """Wait for data from a connection. Return whether there is some, and nothing else has happened."""
+        """Wait for data on a connection. Return whether it became readable with no other event."""
         if self.deadline is not None:
             seconds_max = min(seconds_max, max(0.0, self.deadline - began))
         return poll.poll(seconds_max * 1000) == [(fd, READABLE)]
 
-    # --- The methods of Driver ----------------------------------------------------------------------------------------
+    # --- Driver -------------------------------------------------------------------------------------------------------
 
     def is_quiet(self, connection: Any) -> bool:
         return connection.is_quiet()
 
-    def waiter(self, given_up: object = None) -> Waiter:
+    def waiter(self, on_cancel: object = None) -> Waiter:
         return Waiter()
 
     def succeed(self, waiter: Waiter, result: object) -> None:
-        self.end(waiter, result, None)
+        self.complete(waiter, result, None)
 
     def fail(self, waiter: Waiter, error: BaseException) -> None:
-        self.end(waiter, None, error)
+        self.complete(waiter, None, error)
 
-    def end(self, waiter: Waiter, result: object, error: BaseException | None) -> None:
-        """Set a result or an error, unless there is one. The coroutine that waits for it continues later."""
+    def complete(self, waiter: Waiter, result: object, error: BaseException | None) -> None:
+        """Complete a waiter unless it is done. Its coroutine resumes later."""
         if not waiter.is_done:
             waiter.is_done, waiter.result, waiter.error = True, result, error
             if waiter.task is not None:
@@ -297,23 +297,23 @@ class Loop(Driver):
         return lambda: self._timers.pop(key, None)
 
     def start(self, work: Coroutine[Any, Any, T], done: Callable[[Any, Any], object]) -> Task:
-        """Start a coroutine, and run it until it waits."""
+        """Start a coroutine, running it synchronously until it first suspends."""
         return Task(work, done)
 
     def soon(self, do: Callable[[], object]) -> None:
-        """Call `do` when everything that runs now waits."""
+        """Call `do` once the running coroutines have suspended."""
         self._ready.append(do)
 
     async def connect(self, address: Address, try_seconds: float) -> Caller:
-        """Connect to one of the addresses of a host. Raises Unreachable, and OutOfFiles.
+        """Connect to one of a host's addresses. Raises Unreachable or OutOfFiles.
 
-        Each address gets NEXT_ADDRESS_SECONDS, and then all get the full time. So an address that does not answer
-        hardly delays the others. The error is that of the first one, because the system puts addresses last that it
-        cannot use, such as those of IPv6 on machines without it.
+        Each address is first tried for NEXT_ADDRESS_SECONDS, and then with the full timeout, so an unresponsive address
+        barely delays the others. The first address's error is reported, because the resolver sorts unusable addresses
+        last, such as IPv6 ones on a machine without IPv6.
         """
         self.check_files()
         host, port = address
-        # For a str, Python would import the codec for international names, which takes as long as the rest of this.
+        # Given a str, Python would import the IDNA codec, which takes as long as the rest of this method.
         name = host.encode() if host.isascii() else host
         try:
             found = socket.getaddrinfo(name, port, type=socket.SOCK_STREAM)
@@ -331,7 +331,7 @@ class Loop(Driver):
         raise failures[0]
 
     async def _connected(self, resolved: Any, seconds_max: float) -> socket.socket:
-        """Connect to one address, which is an item that `getaddrinfo` returned."""
+        """Connect to one `getaddrinfo` result."""
         family, kind, protocol, _, address = resolved
         try:
             sock = socket.socket(family, kind, protocol)
@@ -354,5 +354,5 @@ class Loop(Driver):
 
 
 def _unreachable(error: OSError) -> Exception:
-    """Return the error for an address that cannot be reached, or that of a signal handler."""
+    """Wrap a system call's error in Unreachable; return a signal handler's error unchanged."""
     return Unreachable(error.with_traceback(None)) if is_from_system(error) else error

@@ -1,7 +1,6 @@
-"""The calls of one thread of a blocking client.
+"""The blocking client's fast path: one request on an idle connection and one response, with no event loop.
 
-The usual call takes the shortest way: one message on an idle connection, and one answer. Everything else, such as a
-retry, a new session or a key that has moved, is done by CallsInFlight, as in the other clients.
+Anything else, such as a retry, a new session or a moved key, falls back to CallsInFlight, as in the other clients.
 """
 
 from __future__ import annotations
@@ -32,14 +31,14 @@ _FOUND = {b"\0": False, b"\1": True}
 
 
 class FastPath:
-    """The calls, sessions and connections of one thread. Only one call may run at a time."""
+    """The calls, sessions and connections that one thread is using. Only one call may run at a time."""
 
     def __init__(self, loop: Loop, calls: CallsInFlight) -> None:
-        """`calls` belong to this loop."""
+        """`calls` must use `loop` as its driver."""
         self.loop = loop
         self.calls = calls
         self._connections: dict[int, Connection] = {}
-        """By partition: an idle connection to its leader. Everything but the shortest way may change that."""
+        """Per partition: an idle connection to its leader. Cleared whenever a call leaves the fast path."""
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of a key."""
@@ -55,15 +54,15 @@ class FastPath:
         waiter = self.loop.waiter()
         caller.resume(codec.GET, partial(caller.answer, waiter, codec.GET))
         group = calls.router.group_of(key)
-        asked = group, calls.router.preferred(group)
+        target = group, calls.router.preferred(group)
         try:
             return codec.take_value(self.loop.wait(waiter))
         except calls.retryable as why:
             failure = why.with_traceback(None)
-        return self.run(calls.retry_get(key, asked, failure))
+        return self.run(calls.retry_get(key, target, failure))
 
     def write(self, kind: int, key: bytes, value: bytes) -> Any:
-        """Make a write, and return its outcome."""
+        """Execute a write and return its outcome."""
         calls = self.calls
         caller = self._caller(key)
         if caller is not None:
@@ -96,16 +95,16 @@ class FastPath:
         """Return all pairs with start <= key <= end."""
         calls = self.calls
         caller = self._caller(start)
-        if caller is not None and len(pieces := calls.router.subranges(start, None, end)) == 1:
+        if caller is not None and len(subranges := calls.router.subranges(start, None, end)) == 1:
             self._connections.clear()
-            piece = RangeRead(*pieces[0], end)
+            read = RangeRead(*subranges[0], end)
             try:
-                while not piece.done:
-                    piece.take(self.loop.wait(caller.call(*piece.request())))
-                return piece.pairs
-            except calls.retryable as why:  # begin again, and retry
+                while not read.done:
+                    read.take(self.loop.wait(caller.call(*read.request())))
+                return read.pairs
+            except calls.retryable as why:  # start over on the slow path, which retries
                 if isinstance(why, WrongPartition) and calls.router.needs_newer_map(why.epoch):
-                    self.run(calls.await_newer_map())  # the server says it only once
+                    self.run(calls.await_newer_map())  # the server announces a new map only once
         return self.run(calls.scan(start, end))
 
     def read_page(self, pages: Pages) -> None:
@@ -114,16 +113,16 @@ class FastPath:
             pages.add(*self.run(self.calls.page(pages.left)))
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """Run a coroutine of `calls`, and return its result."""
+        """Run a coroutine of `calls` on the loop, and return its result."""
         self._connections.clear()
         self.calls.last_wait = self.calls.partial_effect = ""
         try:
             return self.loop.run(work)
         except TimedOut as why:
-            raise self._late(why) from None
+            raise self._timeout_error(why) from None
 
-    def _late(self, why: TimedOut) -> TimedOut:
-        """Return the error for a call that has taken too long."""
+    def _timeout_error(self, why: TimedOut) -> TimedOut:
+        """Return the error for a call that has timed out."""
         calls = self.calls
         text = f"{why} from {calls.last_wait}" if calls.last_wait else str(why)
         return WriteTimedOut(f"{text}; {calls.partial_effect}") if calls.partial_effect else TimedOut(text)
@@ -134,12 +133,12 @@ class FastPath:
         try:
             self.run(self.calls.close(waited_seconds))
         except MadKVError:
-            pass  # for example because the reader of the answers is gone; the sessions will expire
+            pass  # for example, the stdout reader is gone; the sessions will expire
         finally:
             self.loop.close()
 
     def rebuilt(self) -> FastPath:
-        """Return calls that continue after an exception of a signal handler has interrupted these at any line."""
+        """Return a replacement for this object, after a signal handler's exception has left it inconsistent."""
         self.loop.close()
         loop = self.loop.rebuilt()
         return FastPath(loop, self.calls.rebuilt(loop))
@@ -149,7 +148,7 @@ class FastPath:
             loop.close()
 
     def _caller(self, key: bytes) -> Connection | None:
-        """Return a connection for the shortest way of a call about this key."""
+        """Return a connection for a fast-path call on this key, or None if there is none."""
         partitions = self.calls.router.map
         if partitions is None:
             return None
@@ -171,7 +170,7 @@ class FastPath:
         """Wait for the outcome of a write."""
         try:
             return self.loop.wait(write.waiter)
-        except TimedOut as late:
+        except TimedOut as why:
             self.calls.partial_effect = ""
             self.calls.give_up(write)
-            raise self._late(late) from None  # a variable with the error would keep this frame alive
+            raise self._timeout_error(why) from None  # storing the error in a variable would keep this frame alive

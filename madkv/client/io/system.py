@@ -1,9 +1,9 @@
-"""What clients ask the operating system: whether this process is a copy, the time, new files, and polls.
+"""Operating system services for clients: fork detection, the clock, file descriptors and polling.
 
-A client must not continue in a copy of its memory. Its connections belong to the original, and two clients with one
-session would get each other's answers. So a copied client begins as a new one.
+A client must not continue in a copy of its process. Its connections belong to the original, and two clients sharing a
+session would receive each other's responses, so a copied client starts afresh.
 
-This module has few imports, because the line client loads it when it starts.
+Imports are kept light for the line client's start-up.
 """
 
 import errno
@@ -21,19 +21,19 @@ READER_GONE = "the process that reads the answers has closed its end"
 
 
 class SelectPoll:
-    """A replacement for `select.poll` that uses `select.select`. It cannot wait for file descriptors above 1023."""
+    """A substitute for `select.poll` built on `select.select`. It cannot handle file descriptors above 1023."""
 
     def __init__(self) -> None:
         self._events: dict[int, int] = {}
 
     def register(self, fd: int, events: int) -> None:
-        """Wait for these events on a file. If `events` is 0, wait until a pipe has no reader."""
+        """Register interest in events on a file. With `events` 0, report when a pipe loses its reader."""
         if events or _is_pipe(fd):
             self._events[fd] = events
 
     def poll(self, milliseconds: float | None = None) -> list[tuple[int, int]]:
-        """Return the files on which something happened, each with its events."""
-        # If a pipe has no reader, `select` reports its writing end as readable.
+        """Return the ready files, each with its events."""
+        # `select` reports the write end of a pipe as readable once the pipe has no reader.
         readers = [fd for fd, events in self._events.items() if events & READABLE or not events]
         writers = [fd for fd, events in self._events.items() if events & WRITABLE]
         seconds = None if milliseconds is None else milliseconds / 1000
@@ -50,19 +50,19 @@ if TYPE_CHECKING:
 
 
 def new_poll() -> "Poll":
-    """Return a `select.poll`, or a SelectPoll if it is missing: on some builds for macOS, and with eventlet."""
+    """Return a `select.poll`, or a SelectPoll where that is missing: on some macOS builds, and under eventlet."""
     return select.poll() if hasattr(select, "poll") else SelectPoll()
 
 
 def reports_reader_loss(fd: int) -> bool:
-    """Return whether the system reports that a file has lost its reader. macOS does not for some kinds of files."""
+    """Return whether polling reports when this file loses its reader. On macOS, some kinds of file do not."""
     poll = new_poll()
     poll.register(fd, 0)
     return not any(events & UNKNOWN for _, events in poll.poll(0))
 
 
 def _is_pipe(fd: int) -> bool:
-    return os.fstat(fd).st_mode & 0o170000 == 0o010000  # as stat.S_ISFIFO, without the import
+    return os.fstat(fd).st_mode & 0o170000 == 0o010000  # stat.S_ISFIFO, without the import
 
 
 # --- Processes --------------------------------------------------------------------------------------------------------
@@ -82,8 +82,8 @@ if hasattr(os, "register_at_fork"):  # not on Windows
 def process_mark() -> tuple[int, int]:
     """Return a value that differs between a process and every process forked from it.
 
-    It contains the process id and the number of forks. Programs such as uWSGI fork without running Python's hooks, so
-    only the process id changes. In a new PID namespace, a child can have its parent's process id.
+    It combines the process id and a fork counter. Programs such as uWSGI fork without running Python's hooks, so only
+    the process id changes; in a new PID namespace, a child can have its parent's process id.
     """
     return os.getpid(), _forks
 
@@ -92,23 +92,22 @@ _CLOCK = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
 
 
 def monotonic_seconds() -> float:
-    """Return the time in seconds from an arbitrary start, including the time in which the machine slept.
+    """Return monotonic time in seconds, including time during which the machine was suspended.
 
-    On Linux, `time.monotonic` stops while the machine sleeps.
+    On Linux, `time.monotonic` stops during suspend.
     """
     return time.monotonic() if _CLOCK is None else time.clock_gettime(_CLOCK)
 
 
 def new_client_id() -> bytes:
-    """Return a random id that no other client has. The operating system makes it, so copies of a process differ."""
+    """Return a random, unique client id. It comes from the kernel, so clones of a process get different ids."""
     return os.urandom(CLIENT_ID_BYTES)
 
 
 def check_files() -> None:
     """Raise OutOfFiles if this process cannot open another file.
 
-    Call this before making a connection. Otherwise the error could look like an unknown host name or a missing
-    certificate.
+    Call this before connecting. Otherwise the failure could look like an unknown host name or a missing certificate.
     """
     try:
         os.close(os.open(os.devnull, os.O_RDONLY))
@@ -118,7 +117,7 @@ def check_files() -> None:
 
 
 def is_quiet(fd: int) -> bool:
-    """Return whether there is nothing to read from a socket, not even the end of the stream."""
+    """Return whether a socket has nothing to read, not even EOF."""
     if not hasattr(select, "poll"):  # on Windows, and with eventlet
         return True
     poll = select.poll()

@@ -1,6 +1,6 @@
-"""TLS for clients without Twisted, with the standard library's `ssl`. Only clients that use TLS import this module.
+"""TLS for the blocking and asyncio clients, using the standard library's `ssl`. Imported only when TLS is used.
 
-Each new connection reads the files again, so that long-lived clients use new certificates without a restart.
+The files are reread for each connection, so that long-lived clients pick up renewed certificates without a restart.
 """
 
 import socket
@@ -27,10 +27,10 @@ from madkv.tls import (
 
 
 def ssl_context(files: TLSFiles) -> ssl.SSLContext:
-    """Return the context for connections with these files. Raises InvalidArgument for unusable files."""
+    """Return a client context for these files. Raises InvalidArgument if they are unusable."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # trust a subordinate CA without its parent
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # trust an intermediate CA without its root
     context.hostname_checks_common_name = False
     for option, path in (("tls-ca", files.ca), ("tls-cert", files.certificate), ("tls-key", files.key)):
         read_pem(option, path)
@@ -39,7 +39,7 @@ def ssl_context(files: TLSFiles) -> ssl.SSLContext:
     except ssl.SSLError:
         raise InvalidArgument(f"--tls-ca: {files.ca} holds no certificate in PEM format") from None
     try:
-        # Without a function for the passphrase, OpenSSL would ask the user for it.
+        # Without a passphrase callback, OpenSSL would prompt the user.
         context.load_cert_chain(files.certificate, files.key, lambda: b"")
     except ssl.SSLError as error:
         raise InvalidArgument(_unusable(files, error.reason or "")) from None
@@ -47,7 +47,7 @@ def ssl_context(files: TLSFiles) -> ssl.SSLContext:
 
 
 def _unusable(files: TLSFiles, reason: str) -> str:
-    """Return a message about a certificate and key that OpenSSL refused for this reason."""
+    """Return the error message for a certificate and key that OpenSSL rejected for `reason`."""
     if reason == "KEY_VALUES_MISMATCH":
         return f"--tls-key: {files.key} is not the key to {files.certificate}"
     why = f" ({reason.lower().replace('_', ' ')})" if reason else ""
@@ -58,8 +58,10 @@ def _unusable(files: TLSFiles, reason: str) -> str:
 
 
 def fresh_context(files: TLSFiles) -> ssl.SSLContext:
-    """Return the context for a further connection. Raises TLSError, after which the client retries: the files may be
-    incomplete while an operator replaces them."""
+    """Return the context for a new connection.
+
+    Raises the retryable TLSError, because the files may be incomplete while an operator replaces them.
+    """
     try:
         return ssl_context(files)
     except InvalidArgument as error:
@@ -67,7 +69,7 @@ def fresh_context(files: TLSFiles) -> ssl.SSLContext:
 
 
 def why_failed(error: OSError) -> str:
-    """Return one line that says why the handshake failed."""
+    """Explain a failed handshake in one line."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return certificate_error(error.verify_code)
     if isinstance(error, ssl.SSLEOFError) or not isinstance(error, ssl.SSLError):
@@ -76,15 +78,15 @@ def why_failed(error: OSError) -> str:
 
 
 def why_lost(error: OSError) -> str:
-    """Return one line that says why an established connection was lost."""
-    is_said = isinstance(error, ssl.SSLError) and not isinstance(error, ssl.SSLEOFError)
-    return why_failed(error) if is_said else str(error)
+    """Explain the loss of an established connection in one line."""
+    has_tls_reason = isinstance(error, ssl.SSLError) and not isinstance(error, ssl.SSLEOFError)
+    return why_failed(error) if has_tls_reason else str(error)
 
 
 def names_of(connection: ssl.SSLObject) -> frozenset[str]:
-    """Return the names in the server's certificate. `ssl` has checked its chain and address.
+    """Return the identities in the server's certificate, whose chain and address `ssl` has already verified.
 
-    Raises TLSError if it is not the certificate of a node.
+    Raises TLSError if it is not a node certificate.
     """
     try:
         names = identities_among(texts(alternative_names(connection.getpeercert(binary_form=True) or b""), URI))
@@ -96,9 +98,9 @@ def names_of(connection: ssl.SSLObject) -> frozenset[str]:
 
 
 class _Socket:
-    """TLS over a non-blocking socket, with the methods of a socket that Connection uses.
+    """TLS over a non-blocking socket, with the socket methods that Connection uses.
 
-    `recv` makes one system call. An `ssl.SSLSocket` makes two for each record.
+    `recv` makes one system call, whereas an `ssl.SSLSocket` makes two per record.
     """
 
     def __init__(self, plain: socket.socket, context: ssl.SSLContext, host: str) -> None:
@@ -108,58 +110,58 @@ class _Socket:
         self.fileno = plain.fileno
         self.close = plain.close
         self.send = plain.send
-        """Sends encrypted data."""
+        """The raw `send`, which expects data from `encrypted`."""
 
-    def shake_hands(self, received: bytes) -> tuple[bytes, bool]:
-        """Continue the handshake. Return what to send, and whether the handshake is complete. Raises TLSError."""
+    def handshake(self, received: bytes) -> tuple[bytes, bool]:
+        """Advance the handshake. Return the bytes to send, and whether it is complete. Raises TLSError."""
         if received:
             self._incoming.write(received)
-        is_over = False
+        is_complete = False
         try:
             self.tls.do_handshake()
-            is_over = True
+            is_complete = True
         except ssl.SSLWantReadError:
             pass
         except ssl.SSLError as error:
-            self._farewell()
+            self._send_alert()
             raise TLSError(why_failed(error)) from None
-        return self._outgoing.read(), is_over
+        return self._outgoing.read(), is_complete
 
-    def _farewell(self) -> None:
-        """Send the TLS alert with the reason, if that is possible without waiting."""
+    def _send_alert(self) -> None:
+        """Send the pending TLS alert, if that is possible without blocking."""
         try:
             self._plain.send(self._outgoing.read())
         except OSError:
             pass
 
     def encrypted(self, data: bytes) -> bytes:
-        """Return the encrypted data for `send`."""
+        """Encrypt data for `send`."""
         self.tls.write(data)
         return self._outgoing.read()
 
     def recv(self, size: int, flags: int = 0) -> bytes:
-        """Return the decrypted data that has arrived.
+        """Receive and decrypt the available data.
 
-        Raises BlockingIOError if only a part of a record has arrived, TLSError and OSError.
+        Raises BlockingIOError if only part of a record has arrived, TLSError, or OSError.
         """
         data = self._plain.recv(size, flags)
         if not data:
             return data
         self._incoming.write(data)
-        pieces = []
+        chunks = []
         try:
-            while piece := self.tls.read(size):
-                pieces.append(piece)
+            while chunk := self.tls.read(size):
+                chunks.append(chunk)
         except ssl.SSLWantReadError:
-            if not pieces:
+            if not chunks:
                 raise BlockingIOError from None
         except ssl.SSLError as error:
             raise TLSError(why_failed(error)) from None
-        return b"".join(pieces)
+        return b"".join(chunks)
 
 
 class SecureConnection(Connection):
-    """A connection of the blocking client with TLS."""
+    """A blocking client's connection over TLS."""
 
     socket: _Socket
 
@@ -174,18 +176,18 @@ class SecureConnection(Connection):
 async def secure(
     files: TLSFiles, loop: Loop, sock: socket.socket, address: Address, try_seconds: float
 ) -> SecureConnection:
-    """Return a connection with TLS on this socket. Raises TLSError."""
-    ends = time.monotonic() + CONNECT_SECONDS_MAX
+    """Perform the TLS handshake on this socket, and return the connection. Raises TLSError."""
+    deadline = time.monotonic() + CONNECT_SECONDS_MAX
     received = b""
     try:
         with_tls = _Socket(sock, fresh_context(files), address[0])
         while True:
-            data, is_over = with_tls.shake_hands(received)
+            data, is_complete = with_tls.handshake(received)
             try:
-                sock.send(data)  # the first data on a new connection: the system takes it at once
-                if is_over:
+                sock.send(data)  # the send buffer of a new connection has room for all of it
+                if is_complete:
                     return SecureConnection(loop, with_tls, try_seconds)
-                await loop.event(sock, READABLE, ends)
+                await loop.event(sock, READABLE, deadline)
                 received = sock.recv(READ_BYTES)
             except OSError as error:
                 if not is_from_system(error):

@@ -36,12 +36,12 @@ MUTATIONS: list[Mutation] = [
     (
         "a lock that the program has dropped is renewed for ever",
         "client/coordination/locks.py",
-        [("partial(_keep, ref(self), self.seconds, grant)", "partial(_keep, lambda: self, self.seconds, grant)")],
+        [("partial(_keep_alive, ref(self), self.seconds, grant)", "partial(_keep_alive, lambda: self, self.seconds, grant)")],
     ),
     (
         "the loss of a lock told again after it was confirmed",
         "client/coordination/locks.py",
-        [("        self._is_to_call = False\n        self._waiters.", "        self._waiters.")],
+        [("        self._must_notify = False\n        self._waiters.", "        self._waiters.")],
     ),
     (
         "a place in a semaphore while earlier clients wait",
@@ -51,6 +51,6 @@ MUTATIONS: list[Mutation] = [
     (
         "a client that waits for a semaphore does not renew its lease",
         "client/coordination/semaphores.py",
-        [("        self._renew(grant)  # also while it waits\n", "")],
+        [("        self._renew(grant)  # even while waiting\n", "")],
     ),
 ]
