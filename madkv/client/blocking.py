@@ -162,9 +162,9 @@ class BlockingClient(BaseClient):
         for each, (frame, calls, claim) in own or list(taken.items()):
             if _is_running(frame):
                 if own and each == thread:
-                    raise InUse("a signal handler has interrupted a call of this client, and cannot make another one")
+                    raise InUse("a signal handler has interrupted a call on this client, and cannot make another one")
                 if own:
-                    raise InUse("another thread waits for the next item of this iterator")
+                    raise InUse("another thread is waiting for the next item of this iterator")
                 continue
             try:
                 claim.pop()

@@ -62,7 +62,7 @@ class Shell(cmd.Cmd):
     """The interactive prompt. Each command makes one call, and its docstring is its help text."""
 
     prompt = "madkv> "
-    doc_header = "Commands (help <command> tells more):"
+    doc_header = "Commands (help <command> for details):"
 
     def __init__(self, client: BlockingClient, where: str) -> None:
         super().__init__()
@@ -124,7 +124,7 @@ class Shell(cmd.Cmd):
         """cas KEY EXPECTED VALUE: set the value of a key if its current value is EXPECTED, and say whether it was."""
         if words := self._words(line, "cas KEY EXPECTED VALUE"):
             was_expected = self._client.compare_and_swap(words[0], words[1], words[2])
-            self._say("replaced" if was_expected else "(the key has another value, or does not exist)")
+            self._say("replaced" if was_expected else "(the key has a different value, or does not exist)")
 
     def do_add(self, line: str) -> None:
         """add KEY VALUE: create a key, and say whether it already existed. An existing key keeps its value."""

@@ -589,7 +589,7 @@ def test_an_error_does_not_stop_what_else_is_due(is_from_outside: bool) -> None:
     """The thread that renews locks continues after an error, such as that of a user's function for notices."""
     loop = event_loop.Loop(blocking.plain)
     waiter = loop.waiter()
-    soon = coordination._Waker(loop).pass_in if is_from_outside else loop.soon
+    soon = coordination._Waker(loop).submit if is_from_outside else loop.soon
 
     def fail() -> None:
         raise ZeroDivisionError

@@ -147,7 +147,7 @@ def test_the_holder_notices_the_end_before_the_group_ends_the_lock(steps: Played
     steps.group.pass_time(0.015)
     assert steps.group.pairs
     assert not lock.is_held
-    with pytest.raises(LockLost, match="the lock lock is not held by this process, or may have ended"):
+    with pytest.raises(LockLost, match="the lock lock is not held by this process, or may have expired"):
         lock.check()
     renew(steps, 1)
     assert lock.is_held, "the group's time has not advanced, so the lease still exists"
@@ -357,7 +357,7 @@ def test_a_put_during_the_end_of_its_lease_is_refused(steps: Played) -> None:
     """Another task leaves the block meanwhile."""
     lease = enter(AsyncLease(lambda: steps, 10))
     steps.after_write = lambda kind: kind == GRANT and leave(lease)
-    with pytest.raises(LeaseLost, match="the lease has ended"):
+    with pytest.raises(LeaseLost, match="the lease was released"):
         finished(lease.put(b"a", b""))
     assert steps.group.pairs == steps.group.leases == {}
     assert steps.background == []

@@ -421,7 +421,7 @@ def test_what_two_tasks_of_a_transaction_read_together_counts_once(steps: Played
 def test_a_transaction_that_is_used_after_its_end_says_so(steps: Played) -> None:
     kept = []
     run(steps, kept.append)
-    with pytest.raises(InvalidArgument, match="has ended"):
+    with pytest.raises(InvalidArgument, match="is finished"):
         kept[0].put(b"a", b"lost")
 
 
@@ -468,7 +468,9 @@ def test_a_function_that_would_run_after_its_transaction_is_refused(
     steps: Played, function: Callable[[Transaction], Any], what: str
 ) -> None:
     steps.group.pairs.update({b"a": b"1"})
-    with pytest.raises(InvalidArgument, match=f"returned a {what} that would use the transaction after its end"):
+    with pytest.raises(
+        InvalidArgument, match=f"returned a {what} that would use the transaction after it has finished"
+    ):
         finished(transact(steps, function))
     assert steps.group.pairs == {b"a": b"1"}
 
@@ -521,7 +523,7 @@ def test_an_iterator_that_uses_the_transaction_late_fails(steps: Played) -> None
             self.txn = txn
             return (self.txn.get(key) for key in (b"a", b"b"))
 
-    with pytest.raises(InvalidArgument, match="this transaction has ended"):
+    with pytest.raises(InvalidArgument, match="this transaction is finished"):
         list(run(steps, Later()))
 
 

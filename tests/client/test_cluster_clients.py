@@ -471,9 +471,7 @@ async def test_news_of_another_map_do_not_make_calls_wait_for_managers(
 async def test_get_many_says_that_a_leader_is_too_old(face: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its followers only name it, so there is no other replica to ask."""
     read = ServerProtocol._get_many
-    monkeypatch.setattr(
-        ServerProtocol, "_get_many", lambda self, tag, box: read(self, tag, {b"keys": box[b"keys"]})
-    )
+    monkeypatch.setattr(ServerProtocol, "_get_many", lambda self, tag, box: read(self, tag, {b"keys": box[b"keys"]}))
     async with Cluster(*THREE, replicas=3) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         error = await failure_of(store.get_many([b"a", b"q"]).addTimeout(30, network))
         assert isinstance(error, Rejected) and "too old" in str(error)

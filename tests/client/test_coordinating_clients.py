@@ -282,7 +282,7 @@ async def test_a_key_that_expires(face: str) -> None:
             assert isinstance(error, InvalidArgument)
             assert "seconds must be 1 to 2,678,400" in str(error)
         error = await failure_of(store.put(b"a", bytes(1 << 20), 1))
-        assert "a value that expires has at most 1,048,568 bytes; it has 1,048,576" in str(error)
+        assert "a value with a TTL has at most 1,048,568 bytes; it has 1,048,576" in str(error)
         assert await store.put(b"a", bytes((1 << 20) - 8), 1) is False
 
 
@@ -297,7 +297,7 @@ async def test_a_server_without_counters_gets_the_other_writes(face: str, monkey
         put = [store.put(b"a", b"1")] if face != "blocking" else []
         error = await failure_of(store.add(b"a"))
         assert isinstance(error, Rejected)
-        assert "without counters and keys that expire: upgrade it" in str(error)
+        assert "without counters and keys with a TTL: upgrade it" in str(error)
         assert [await each for each in put] == [False] * len(put)
         assert await store.compare_and_swap(b"b", None, b"1")
 

@@ -515,7 +515,7 @@ class TimeTests(OnItsOwnNetwork):
             writer.queue.update((Write(PUT, b"k", b""), None) for _ in range(count))
             began = process_time()
             while writer.queue:
-                for message in writer._messages():
+                for message in writer._batches():
                     for write in message:
                         writer.session.finish(write)
             return process_time() - began

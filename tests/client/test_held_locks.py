@@ -110,7 +110,7 @@ def test_a_release_ends_the_waits_of_other_threads(server: Any) -> None:
         errors: list[Any] = []
 
         def wait() -> None:
-            with pytest.raises(LockLost, match="was given up by another thread") as caught:
+            with pytest.raises(LockLost, match="was released by another thread") as caught:
                 waiting.acquire()
             errors.append(caught.value)
             errors.append(held.wait_until_lost())

@@ -77,7 +77,7 @@ def test_a_terminal_gets_a_line_of_help(server: ServerProcess) -> None:
         os.close(near)
     assert (result.returncode, result.stdout) == (0, b"STOP\n")
     assert result.stderr.startswith(b"madkv: a client of %b; " % server.address.encode())
-    assert b"STOP or Ctrl-D ends it" in result.stderr and result.stderr.count(b"\n") == 1
+    assert b"STOP or Ctrl-D exits" in result.stderr and result.stderr.count(b"\n") == 1
 
 
 @pytest.mark.parametrize("module", ["madkv.client.blocking", "madkv.errors"])

@@ -303,7 +303,7 @@ def test_a_timeout_in_the_middle_says_that_pairs_were_deleted() -> None:
         cancelled = asyncio.CancelledError
         written = 0
         notes: ClassVar[list[str]] = []
-        note_unfinished = notes.append
+        note_partial_effect = notes.append
 
         async def write(self, kind: int, key: bytes, value: bytes) -> bytes:
             self.written += 1

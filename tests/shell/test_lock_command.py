@@ -154,7 +154,10 @@ def test_the_command_does_not_outlive_its_lock(server: ServerProcess, store: Blo
         process.wait_for("ready")
         store.delete(NAME.encode())
         assert process.wait() == 125
-        lost, ending = f"madkv: the lock {NAME} was lost", f"madkv: the lock {NAME} may be lost: ending the command"
+        lost, ending = (
+            f"madkv: the lock {NAME} was lost",
+            f"madkv: the lock {NAME} may be lost: terminating the command",
+        )
         assert process.lines["stderr"] == [lost, ending]
 
 

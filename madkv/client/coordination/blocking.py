@@ -101,7 +101,7 @@ def transact_blocking(calls: FastPath, function: Callable[[BlockingTransaction],
             free.pop()
         except IndexError:
             work.close()
-            raise InUse("another thread waits for a call of this transaction") from None
+            raise InUse("another thread is waiting for a call of this transaction") from None
         try:
             result = calls.run(work)
         except MadKVError:
@@ -196,7 +196,7 @@ class BlockingLease(Lease):
         except Abandoned:
             if background.calls.closed:
                 raise
-            raise self.lost(f"{self.shown} was given up by another thread") from None
+            raise self.lost(f"{self.shown} was released by another thread") from None
         except MadKVError:
             raise
         except BaseException:  # raised by a signal handler; `self._block` covers only `with` statements

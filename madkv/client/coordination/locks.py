@@ -113,7 +113,7 @@ class Lease:
     def check(self) -> None:
         """Raise LockLost (LeaseLost for a lease) unless `is_held` is True."""
         if not self.is_held:
-            raise self.lost(f"{self.shown} is not held by this process, or may have ended")
+            raise self.lost(f"{self.shown} is not held by this process, or may have expired")
 
     @property
     def shown(self) -> str:
@@ -187,7 +187,7 @@ class Lease:
                 self.check()
             if self._ops is not ops:  # another task released the lease without knowing of this grant
                 await _revoke(grant, ops)
-                raise self.lost(f"{self.shown} has ended")
+                raise self.lost(f"{self.shown} was released")
             self._grants.append(grant)
             self._renew(grant)
             self._check_loss()

@@ -230,7 +230,7 @@ class Transaction:
     def _use(self, key: bytes) -> None:
         """Check that the transaction is still open. The group of the first key used becomes the coordinator."""
         if self._is_finished:
-            raise InvalidArgument("this transaction has ended: use it only in the function that it was given to")
+            raise InvalidArgument("this transaction is finished: use it only inside the function that received it")
         if self._first is None:
             self._first = key
 
@@ -352,7 +352,7 @@ async def _execute_two_phase(ops: StoreOps, rw_sets: dict[int, ReadWriteSet], re
 def _check_size(size_bytes: int) -> None:
     if size_bytes > TRANSACTION_BYTES_MAX:
         raise InvalidArgument(
-            f"a transaction has at most {TRANSACTION_BYTES_MAX:,} bytes, with all that it writes and 29 and the key "
+            f"a transaction has at most {TRANSACTION_BYTES_MAX:,} bytes, counting its writes, and the key plus 29 "
             f"for each read; this one has {size_bytes:,}"
         )
 
@@ -385,7 +385,7 @@ async def transact(ops: StoreOps, function: Callable[[Transaction], Awaitable[T]
                 recovery_seconds = min(2 * recovery_seconds, RECOVERY_SECONDS_MAX)
             if conflicts == notice_at:
                 ops.notice(
-                    f"a transaction has had {conflicts:,} conflicts and is tried again; the last key: {shown(conflict)}"
+                    f"a transaction has had {conflicts:,} conflicts and is retrying; the last key: {shown(conflict)}"
                 )
                 notice_at *= 10
             await ops.pause(seconds * ops.random())
@@ -414,7 +414,7 @@ async def _call(function: Callable[[Transaction], Awaitable[T] | T], transaction
     if escaping:
         raise InvalidArgument(
             f"the function of a transaction returned a {type(escaping[0]).__name__} that would use the transaction "
-            "after its end: write the function without `yield`, and let it wait for each of its calls"
+            "after it has finished: write the function without `yield`, and await each of its calls"
         )
     return result
 
@@ -448,7 +448,7 @@ async def put_for(calls: CallsInFlight, key: bytes, value: bytes, seconds: float
     check_value(value)
     expiring = encode_expiring(value, _ttl_ms(seconds))
     if len(expiring) > VALUE_BYTES_MAX:
-        raise InvalidArgument(f"a value that expires has at most {VALUE_BYTES_MAX - 8:,} bytes; it has {len(value):,}")
+        raise InvalidArgument(f"a value with a TTL has at most {VALUE_BYTES_MAX - 8:,} bytes; it has {len(value):,}")
     return bool(await calls.execute_write(PUT_FOR, key, expiring))
 
 

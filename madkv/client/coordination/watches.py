@@ -296,7 +296,7 @@ class Watch(Generic[Item]):
                 self._watched.restart()  # changes may have been lost
                 self._is_processing = False
         if self._reader is not None:
-            raise InUse("another task waits for the next change of this watch; make a watch for each reader")
+            raise InUse("another task is waiting for the next change of this watch; make a watch for each reader")
         self._reader = reader = object()
         self._error = None  # a request that failed while no reader was waiting is simply reissued
         try:

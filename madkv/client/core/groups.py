@@ -31,7 +31,7 @@ if TYPE_CHECKING:  # importing `typing` would double the line client's start-up 
     Failed = tuple[int, Exception]
     """The replica on which an attempt failed, and the error."""
 
-CLOSED = "the client was closed before this call had its answer"
+CLOSED = "the client was closed before this call completed"
 FORKED = "this call was made before a fork, by the parent process"
 
 

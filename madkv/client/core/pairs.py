@@ -82,7 +82,7 @@ class AsyncPairs:
                 raise StopAsyncIteration
             calls = self._calls()
             if self._reading is calls:  # a forked process has a different CallsInFlight
-                raise InUse("another task waits for the next pair of this iterator")
+                raise InUse("another task is waiting for the next pair of this iterator")
             self._reading = calls
             try:
                 pages.add(*await calls.page(remaining))

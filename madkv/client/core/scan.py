@@ -202,7 +202,7 @@ class RangeRead(GroupRead):
             return True
         if until <= self._begin:
             self.restart()
-            raise ProtocolError("the answer to a scan ends before it begins")
+            raise ProtocolError("the response to a scan ends before it begins")
         self._begin = until
         self._kept = len(self._pairs)
         return False

@@ -336,7 +336,7 @@ class Writer(WriteQueue):
         if caller.takes_writes < codec.ADD_VERSION and any(write.kind >= ADD for write in writes):
             known = [write for write in writes if write.kind < ADD]
             outcomes = iter(await self._request(caller, index, floor, known) if known else ())
-            what = "counters and keys that expire"
+            what = "counters and keys with a TTL"
             refusal = Rejected(f"the server runs an older version of MadKV, without {what}: upgrade it")
             return [refusal if write.kind >= ADD else next(outcomes) for write in writes]
         try:
