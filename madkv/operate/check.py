@@ -35,11 +35,11 @@ is empty after the last table."""
 def check(directory: Path, as_json: bool = False) -> int:
     """Print what a directory contains and what is wrong with it. Return SOUND, DAMAGED or NOT_CHECKED.
 
-    A file is checked as a backup, and a store in one process as its two nodes.
+    A file is checked as a backup, and the directory of a machine of `madkv start` as its nodes.
     """
     if os.path.isfile(directory):  # for a name that cannot be one, Path.is_file raises
         return check_backup(directory, as_json)
-    if nodes := [node for name in ("m.0", "s0.0") if (node := directory / name).is_dir()]:  # of `madkv start`
+    if nodes := [*directory.glob("m.[0-9]/"), *sorted(directory.glob("s[0-9]*.[0-9]/"))]:
         return max([check(node, as_json) for node in nodes])
     progress, is_shown = Progress(), sys.stderr.isatty()
 
