@@ -13,8 +13,8 @@ import pytest
 from madkv.addresses import parse_address
 from madkv.client.blocking import BlockingClient
 from tests.processes import ROOT, StoreProcess
-from tests.released.directories import SECOND
 from tools.fixtures.amp_commands import COMMANDS
+from tools.harness import released
 
 DOCUMENTS = sorted(ROOT.glob("docs/*.md")) + [ROOT / name for name in ("README.md", "CONTRIBUTING.md", "CHANGELOG.md")]
 
@@ -24,9 +24,9 @@ def programs(name: str, text: str) -> dict[str, str]:
     return {f"{name}-{n}": code for n, code in enumerate(re.findall(r"```python\n(.*?)```", text, re.DOTALL), 1)}
 
 
-def released_programs() -> dict[str, str]:
-    """Return those that the second released version showed."""
-    command = ["git", "archive", SECOND, "README.md", "docs"]
+def released_programs(commit: str) -> dict[str, str]:
+    """Return those that the pages of a release showed."""
+    command = ["git", "archive", commit, "README.md", "docs"]
     archive = subprocess.run(command, cwd=ROOT, capture_output=True, check=False).stdout
     if not archive:  # a clone without its history
         return {}
@@ -34,14 +34,15 @@ def released_programs() -> dict[str, str]:
     with tarfile.open(fileobj=io.BytesIO(archive)) as pages:
         for page in pages:
             if file := pages.extractfile(page):
-                found |= programs(f"{SECOND}-{Path(page.name).name}", file.read().decode())
+                found |= programs(f"{commit}-{Path(page.name).name}", file.read().decode())
     return found
 
 
 EXAMPLES: dict[str, str] = {}
 for path in DOCUMENTS:
     EXAMPLES |= programs(path.name, path.read_text())
-EXAMPLES |= {name: code for name, code in released_programs().items() if code not in EXAMPLES.values()}
+for release in (released.SECOND, released.THIRD):
+    EXAMPLES |= {name: code for name, code in released_programs(release).items() if code not in EXAMPLES.values()}
 
 
 @pytest.mark.parametrize("name", EXAMPLES)

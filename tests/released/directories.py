@@ -8,7 +8,6 @@ are there: later versions must open what earlier ones have written.
 """
 
 import asyncio
-import io
 import signal
 import subprocess
 import tarfile
@@ -85,7 +84,7 @@ def make(level: int, scratch: Path) -> None:
     with tarfile.open(archive_of(level), "w:xz") as archive:
         for name in NODES:
             for file in (IDENTITY_FILE, DATA_FILE):
-                _add(archive, scratch / "cluster" / name, file)
+                add_file(archive, cluster.root / name / file, cluster.root)
 
 
 async def _lock(managers: str) -> None:
@@ -116,7 +115,7 @@ def go_on(level: int, scratch: Path) -> None:
     with tarfile.open(archive_of(level, SECOND), "w:xz") as archive:
         for name in NODES:
             for file in (IDENTITY_FILE, DATA_FILE):
-                _add(archive, scratch / "cluster" / name, file)
+                add_file(archive, cluster.root / name / file, cluster.root)
         if level > 2:
             archive.add(scratch / "backup", "backup")
 
@@ -133,7 +132,7 @@ def join(level: int, scratch: Path) -> None:
     with tarfile.open(JOINED, "w:xz") as archive:
         for name in NODES:
             for file in (IDENTITY_FILE, DATA_FILE):
-                _add(archive, scratch / "0" / f"{name}.0", file)
+                add_file(archive, scratch / "0" / f"{name}.0" / file, scratch / "0")
 
 
 def leave(level: int, scratch: Path) -> None:
@@ -147,7 +146,7 @@ def leave(level: int, scratch: Path) -> None:
     with tarfile.open(LEFT, "w:xz") as archive:
         for name in NODES:
             for file in (IDENTITY_FILE, DATA_FILE):
-                _add(archive, scratch / "0" / f"{name}.0", file)
+                add_file(archive, scratch / "0" / f"{name}.0" / file, scratch / "0")
 
 
 async def _use_all(store: StoreProcess) -> None:
@@ -177,15 +176,15 @@ async def _use_all(store: StoreProcess) -> None:
         store.wait()
 
 
-def _add(archive: tarfile.TarFile, directory: Path, name: str) -> None:
-    """Add a file, without the hole at the end of the data."""
-    content = (directory / name).read_bytes()
-    if name == DATA_FILE:
-        with lmdb.open(str(directory), readonly=True, lock=False, map_size=1 << 30, max_dbs=8) as env:
-            content = content[: (env.info()["last_pgno"] + 1) * env.stat()["psize"]]
-    info = tarfile.TarInfo(f"{directory.name}/{name}")
-    info.size = len(content)
-    archive.addfile(info, io.BytesIO(content))
+def add_file(archive: tarfile.TarFile, path: Path, root: Path) -> None:
+    """Add a file under its path below `root`. A data file loses the unused space that is preallocated at its end."""
+    info = tarfile.TarInfo(str(path.relative_to(root)))
+    info.size, info.mode = path.stat().st_size, path.stat().st_mode & 0o777
+    if path.name == DATA_FILE:
+        with lmdb.open(str(path.parent), readonly=True, lock=False, map_size=1 << 30, max_dbs=8) as env:
+            info.size = (env.info()["last_pgno"] + 1) * env.stat()["psize"]
+    with path.open("rb") as file:
+        archive.addfile(info, file)
 
 
 def main() -> None:

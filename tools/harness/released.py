@@ -13,6 +13,8 @@ RELEASED = "e9d9a0f"
 """The first commit that counts as released. Its format level is 1."""
 SECOND = "0e996ea"
 """The second one. It knows the levels up to 3."""
+THIRD = "846bc90"
+"""The third one, which added `madkv start`. It knows the levels up to 4. All three report the version 0.1.0."""
 
 
 def is_available() -> bool:

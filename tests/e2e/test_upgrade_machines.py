@@ -1,0 +1,132 @@
+"""Rolling upgrade of `madkv start` from release 846bc90, and the downgrade back to it, with TLS and under load."""
+
+import json
+import os
+import subprocess
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import pytest
+
+from madkv import __version__
+from madkv.client.blocking import BlockingClient
+from madkv.levels import LATEST
+from madkv.ports import free_ports
+from tests.needs import need
+from tests.processes import madkv
+from tests.released import load
+from tests.released.content import PAIRS
+from tests.released.machines import Machines, program, run, wait_until
+from tools.harness import released
+
+pytestmark = pytest.mark.full
+
+OLD_VERSION, OLD_LEVEL = "0.1.0", 4
+ROUNDS_PER_STEP = 3
+
+
+@pytest.fixture(scope="module")
+def old(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    need("history")
+    return released.install(tmp_path_factory.mktemp("released"), released.THIRD)
+
+
+def addresses(count: int) -> list[str]:
+    return [f"127.0.0.1:{port}" for port in free_ports(count)]
+
+
+@contextmanager
+def checked_load(machines: Machines, old: Path) -> Iterator[Callable[[], None]]:
+    """Run an old and a new client. Yield a function that waits until both have made progress.
+
+    They use a program's certificate from the release. At the end, each of their writes has counted exactly once.
+    """
+    environment = os.environ | {"MADKV_CERTIFICATES": str(machines.certify_program(old))}
+    with ExitStack() as stack:
+        store = stack.enter_context(BlockingClient(machines.managers))
+        clients = {}
+        for name, installed in (("old", old), ("new", None)):
+            command = program(installed, load.__file__, machines.managers, name)
+            clients[name] = stack.enter_context(
+                subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+            )
+            stack.callback(clients[name].kill)
+
+        def rounds() -> dict[str, int]:
+            assert all(client.poll() is None for client in clients.values()), "a client failed: see its stderr"
+            return {name: int(store.get(f"rounds/{name}".encode()) or 0) for name in clients}
+
+        def wait_for_progress() -> None:
+            before = rounds()
+            wait_until(lambda: all(now >= before[name] + ROUNDS_PER_STEP for name, now in rounds().items()), rounds)
+
+        wait_for_progress()
+        yield wait_for_progress
+        outputs = [client.communicate(timeout=60)[0] for client in clients.values()]
+        assert [client.returncode for client in clients.values()] == [0, 0]
+        print("rounds of the old and the new client:", *map(int, outputs))
+        assert store.get_many(load.TOTALS) == dict.fromkeys(load.TOTALS, b"%d" % sum(map(int, outputs)))
+
+
+def check_progress_is_shown(machines: Machines, old: Path, upgraded: set[int]) -> None:
+    """`madkv status` of either version shows which nodes are upgraded, in its table and in JSON."""
+    assert __version__ != OLD_VERSION
+    expected = {
+        f"{group}.{number}": __version__ if number in upgraded else OLD_VERSION
+        for group in ("m", "s0")
+        for number in range(len(machines.addresses))
+    }
+    words = "status", "--managers", machines.managers
+    for table, as_json in (
+        (madkv(*words).stdout, machines.status()),
+        (run(old, *words), json.loads(run(old, *words, "--json"))),
+    ):
+        rows = {row[0]: row[-1] for row in map(str.split, table.splitlines()) if row and row[0] in expected}
+        assert rows == {node["node"]: node["version"] for node in as_json["nodes"]} == expected, table
+
+
+@pytest.mark.timeout(900)
+def test_three_machines_are_upgraded_downgraded_and_upgraded_again(old: Path, tmp_path: Path) -> None:
+    with Machines(tmp_path, addresses(3), tls=True) as machines:
+        machines.create(old)
+        with BlockingClient(machines.managers) as store:
+            for key, value in PAIRS.items():
+                store.put(b"pairs/" + key, value)
+        upgraded: set[int] = set()
+        with checked_load(machines, old) as wait_for_progress:
+            for installed in (None, old, None):
+                for number in range(3):
+                    machines.stop(number)
+                    wait_for_progress()  # the machine will have to catch up
+                    machines.start([number], installed)
+                    machines.wait_until_healthy()
+                    upgraded ^= {number}
+                    check_progress_is_shown(machines, old, upgraded)
+                    wait_for_progress()
+                    machines.lead(number)  # now the other version follows
+                    wait_for_progress()
+                assert {node["level"] for node in machines.status()["nodes"]} == {OLD_LEVEL}
+            done = madkv("finish-upgrade", "--managers", machines.managers)
+            assert done.returncode == 0, done.stderr
+            wait_until(lambda: {node["level"] for node in machines.status()["nodes"]} == {LATEST}, machines.status)
+            machines.kill(2)  # the leader
+            wait_for_progress()
+        with BlockingClient(machines.managers) as store:
+            assert dict(store.pairs(prefix=b"pairs/")) == {b"pairs/" + key: value for key, value in PAIRS.items()}
+
+
+def test_machines_of_both_versions_join_a_store_of_the_release(old: Path, tmp_path: Path) -> None:
+    """Each one is invited by the command of the other version."""
+    first, second, third = addresses(3)
+    with Machines(tmp_path, [first], tls=True) as machines:
+        machines.create(old)
+        with checked_load(machines, old) as wait_for_progress:
+            machines.join(second, None, inviter=old)
+            machines.stop(0)
+            machines.start([0], None)
+            machines.wait_until_healthy()
+            machines.join(third, old, inviter=None)
+            check_progress_is_shown(machines, old, {0, 1})
+            machines.lead(2)
+            wait_for_progress()

@@ -1,0 +1,51 @@
+"""A client that checks every answer. Releases since 846bc90 can run this file: it uses only the released API.
+
+    load.py ADDRESSES NAME
+
+It runs rounds of calls until its input ends, and then prints their number. Any failed call or wrong answer ends it.
+"""
+
+import select
+import sys
+from itertools import count
+
+from madkv.client.blocking import BlockingClient
+
+LEASE_SECONDS = 120
+"""Far longer than a leader election on a busy machine."""
+TOTALS = (b"total/added", b"total/transacted", b"total/locked")
+"""Each round of each client increments each of these keys, by a different mechanism."""
+
+
+def increment(store, key: bytes) -> None:
+    """Read and write a key in two calls. Only a transaction or a lock makes this atomic."""
+    store.put(key, b"%d" % (int(store.get(key) or 0) + 1))
+
+
+def main(addresses: str, name: bytes) -> int:
+    added, transacted, locked = TOTALS
+    key = b"rounds/" + name
+    with BlockingClient(addresses) as store, store.lease(LEASE_SECONDS) as lease:
+        lease.put(b"alive/" + name, b"")
+        changes = (change.value for change in store.watch(key, key) if not change.is_start)
+        last_value, last_sum = None, 0
+        for rounds in count(1):
+            value = b"%d" % rounds
+            assert store.swap(key, value) == last_value, "a write was lost or applied twice"
+            while (seen := next(changes)) != value:
+                assert seen == last_value, "the watch skipped a change"  # it repeats the pair after a new start
+            total = store.add(added)
+            assert total > last_sum
+            last_value, last_sum = value, total
+            store.transact(lambda txn: increment(txn, transacted))
+            with store.lock(b"lock", LEASE_SECONDS) as lock:
+                assert int(store.swap(b"token", b"%d" % lock.token) or 0) < lock.token, "a fencing token decreased"
+                increment(store, locked)
+            assert store.get(b"alive/" + name) == b"", "the lease was lost"
+            if select.select([sys.stdin], [], [], 0.01)[0]:
+                break
+    return rounds
+
+
+if __name__ == "__main__":
+    print(main(sys.argv[1], sys.argv[2].encode()))

@@ -1,0 +1,136 @@
+"""A store of `madkv start` in which each machine runs either a released version or this one."""
+
+import json
+import os
+import re
+import signal
+import subprocess
+import time
+from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
+from typing import Any, Self
+from unittest import mock
+
+from tests.processes import ROOT, Process, madkv, madkv_command, wait_until_it_survives
+from tools.harness import released
+
+WAIT_SECONDS_MAX = 120.0
+POLL_SECONDS = 0.05
+
+
+def wait_until(condition: Callable[[], object], describe: Callable[[], object]) -> None:
+    """Poll until the condition holds. On a timeout, fail with the description."""
+    deadline = time.monotonic() + WAIT_SECONDS_MAX
+    while not condition():
+        assert time.monotonic() < deadline, describe()
+        time.sleep(POLL_SECONDS)
+
+
+def command(installed: Path | None, *words: str | Path) -> list[str]:
+    """Return a `madkv` command of an installed release, or of this version for None."""
+    return madkv_command(*words) if installed is None else released.madkv(installed, *map(str, words))
+
+
+def run(installed: Path | None, *words: str | Path) -> str:
+    """Run a `madkv` command that must succeed, and return its output."""
+    return subprocess.run(command(installed, *words), cwd=ROOT, stdout=subprocess.PIPE, text=True, check=True).stdout
+
+
+def program(installed: Path | None, path: str, *words: str) -> list[str]:
+    """Return the command that runs a Python file with the clients of an installed release, or of this version."""
+    return [*released.python(installed or ROOT, f"import runpy; runpy.run_path({path!r}, run_name='__main__')"), *words]
+
+
+class Machines:
+    """Inside a `with` statement, this process and its children use the certificate of machine 0, if there is TLS."""
+
+    def __init__(self, root: Path, addresses: Sequence[str], tls: bool) -> None:
+        self.root, self.addresses, self.tls = root, list(addresses), tls
+        self.processes: dict[int, Process] = {}
+        self._environment = mock.patch.dict(os.environ, {"MADKV_CERTIFICATES": f"{root}/kv0/tls"} if tls else {})
+
+    def __enter__(self) -> Self:
+        self._environment.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.kill(*self.processes)
+        self._environment.stop()
+
+    @property
+    def managers(self) -> str:
+        """Return the addresses for clients and commands."""
+        return ",".join(self.addresses)
+
+    def directory(self, number: int) -> Path:
+        return self.root / f"kv{number}"
+
+    def create(self, installed: Path | None) -> None:
+        """Start the first machine, and let the others join in order."""
+        addresses, self.addresses = self.addresses, self.addresses[:1]
+        self.start([0], installed, addresses[0], *(["--secure"] if self.tls else []))
+        self.wait_until_healthy()
+        for address in addresses[1:]:
+            self.join(address, installed, inviter=installed)
+
+    def join(self, address: str, installed: Path | None, inviter: Path | None) -> None:
+        """Add a machine. With TLS, `madkv invite` of the version `inviter` invites it."""
+        secret = self.invite(inviter) if self.tls else []
+        self.start([len(self.addresses)], installed, address, "--join", self.addresses[0], *secret)
+        self.addresses.append(address)
+        self.wait_until_healthy()
+
+    def invite(self, installed: Path | None, *name: str) -> list[str]:
+        """Return the `--secret` option of a new invitation for a machine, or for the program with this name."""
+        found = re.search(r"--secret \S+", run(installed, "invite", *name, "--dir", self.directory(0)))
+        assert found is not None
+        return found[0].split()
+
+    def certify_program(self, installed: Path | None) -> Path:
+        """Invite a program, and return the directory with its certificate."""
+        directory = self.root / "program"
+        run(installed, "certificates", "--join", self.addresses[0], *self.invite(installed, "web"), "--dir", directory)
+        return directory
+
+    def start(self, numbers: Iterable[int], installed: Path | None, *words: str) -> None:
+        """Start machines without waiting for them."""
+        for number in numbers:
+            self.processes[number] = Process(command(installed, "start", *words, "--dir", self.directory(number)))
+
+    def stop(self, *numbers: int) -> None:
+        """Shut machines down with SIGTERM, one after another."""
+        for number in numbers:
+            assert self.processes[number].stop() == 0, self._output()
+            del self.processes[number]
+
+    def kill(self, *numbers: int) -> None:
+        """Kill machines at the same time."""
+        for number in numbers:
+            self.processes[number].signal(signal.SIGKILL)
+        for number in numbers:
+            self.processes.pop(number).wait()
+
+    def status(self) -> dict[str, Any]:
+        """Return the output of `madkv status --json`; an empty object if no manager answers."""
+        return dict(json.loads(madkv("status", "--json", "--managers", self.managers).stdout or "{}"))
+
+    def wait_until_healthy(self) -> None:
+        """Wait until all nodes of all machines serve, and the store tolerates as many failures as it can."""
+
+        def is_healthy() -> bool:
+            assert all(process.is_running for process in self.processes.values()), self._output()
+            status = self.status()
+            return bool(status.get("well")) and len(status["nodes"]) == 2 * len(self.addresses)
+
+        wait_until(is_healthy, lambda: f"{self.status()}\n{self._output()}")
+        if len(self.addresses) >= 3:
+            wait_until_it_survives(self.managers, (len(self.addresses) - 1) // 2)
+
+    def lead(self, number: int) -> None:
+        """Make a machine the leader of both groups."""
+        for group in ("m", "s0"):
+            done = madkv("transfer-leader", f"{group}.{number}", "--managers", self.managers)
+            assert done.returncode == 0, done.stderr
+
+    def _output(self) -> str:
+        return "\n".join(f"machine {number}:\n{process.output}" for number, process in self.processes.items())

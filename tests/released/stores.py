@@ -1,0 +1,156 @@
+"""Archives of stores that `madkv start` of release 846bc90 wrote, and the check that this version serves them.
+
+    python -m tests.released.stores                 makes the missing archives; never regenerate an existing one
+    python -m tests.released.stores DIRECTORY       starts an unpacked store with this version, and verifies it
+
+Both run in a new network namespace, because machines find each other by their stored addresses.
+
+The private keys in the archives with TLS are throw-away test keys. They protect nothing and must not be used elsewhere.
+"""
+
+import json
+import subprocess
+import sys
+import tarfile
+import tempfile
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from madkv.client.blocking import BlockingClient
+from madkv.errors import LockTaken
+from madkv.tls import TLSFiles
+from tests.released import content
+from tests.released.directories import add_file
+from tests.released.machines import Machines, program, run, wait_until
+from tools.common import namespace
+from tools.harness import released
+
+HERE = Path(__file__).parent
+STORES = {"one": (1, False), "one-tls": (1, True), "three": (3, False), "three-tls": (3, True)}
+"""The number of machines of each store, and whether it has TLS."""
+ADDRESSES = ("127.0.0.1:3777", "127.0.0.1:3778", "127.0.0.1:3779")
+FLUSHED, LOGGED = "flushed/", "logged/"
+"""The same content is written twice: one copy is flushed to the tables, the other is only in the log."""
+FLUSH_MIB = 16
+"""The release flushes after this amount of new pairs."""
+MANIFEST, BACKUP = "manifest.json", "backup"
+TIMELESS = """
+from madkv.local import certificates, newcomers
+certificates._builder.__defaults__ = (7300,)
+certificates.Authority.certify.__kwdefaults__["age_days"] = 7300
+newcomers.PROGRAM_DAYS = 36_500
+"""
+"""The only change to the release: certificates are valid from 20 years ago, and that of a program for 100 years like
+the CA. So the archives work with any plausible clock. A machine signs a new certificate for itself at every start."""
+
+
+def archive_of(name: str) -> Path:
+    """Return the archive of a store, or that of the backup."""
+    return HERE / f"{released.THIRD}-{name}.tar.xz"
+
+
+def make(name: str, scratch: Path) -> None:
+    """Let the release write a store, kill its machines, and pack their directories."""
+    installed = released.install(scratch / "released", released.THIRD)
+    cli = installed / "madkv" / "cli.py"
+    cli.write_text(cli.read_text() + TIMELESS)
+    count, tls = STORES[name]
+    with Machines(scratch / "store", ADDRESSES[:count], tls) as machines:
+
+        def write(*prefix: str) -> bytes:
+            return subprocess.check_output(program(installed, content.__file__, machines.managers, *prefix))
+
+        machines.create(installed)
+        if tls:
+            machines.certify_program(installed)
+        receipts = {FLUSHED: json.loads(write(FLUSHED))}
+        with BlockingClient(machines.managers) as store:
+            for number in range(FLUSH_MIB):
+                store.put(b"padding/%d" % number, bytes(1 << 20))
+            machines.stop(*range(count))
+            machines.start(range(count), installed)
+            machines.wait_until_healthy()
+            wait_until(lambda: not any(node["lag"] for node in machines.status()["nodes"]), machines.status)
+            store.delete_range(prefix=b"padding/")
+        receipts[LOGGED] = json.loads(write(LOGGED))
+        status = machines.status()
+        assert {node["version"] for node in status["nodes"]} == {"0.1.0"}
+        manifest = {"name": name, "cluster": status["cluster"], "receipts": receipts}
+        (machines.root / MANIFEST).write_text(json.dumps(manifest))
+        run(installed, "backup", scratch / BACKUP, "--managers", machines.managers)
+        write()
+    for directory in machines.root.glob("kv*/s0.*"):
+        report = json.loads(run(installed, "check", directory, "--json"))
+        assert min(report["pairs"], report["log"]["last"] - report["applied"]) > len(content.PAIRS), report
+    with tarfile.open(archive_of(name), "w:xz") as archive:
+        for path in sorted(filter(Path.is_file, machines.root.rglob("*"))):
+            add_file(archive, path, machines.root)
+    if not archive_of(BACKUP).exists():
+        with tarfile.open(archive_of(BACKUP), "w:xz") as archive:
+            add_file(archive, scratch / BACKUP, scratch)
+            add_file(archive, machines.root / MANIFEST, machines.root)
+
+
+def with_prefixes(pairs: dict[bytes, bytes]) -> dict[bytes, bytes]:
+    """Return both copies of some content."""
+    return {prefix.encode() + key: value for prefix in (FLUSHED, LOGGED) for key, value in pairs.items()}
+
+
+def verify_content(store: BlockingClient, managers: str, receipts: dict[str, Any]) -> None:
+    """The store has exactly the archived pairs, and its sessions, locks and leases are still in force."""
+    expected = with_prefixes(content.PAIRS | content.DERIVED | content.TEMPORARY)
+    for name, receipt in receipts.items():
+        prefix = name.encode()
+        expected |= {bytes.fromhex(key): bytes.fromhex(value) for key, value in receipt["held"].items()}
+        assert content.add_once(managers, prefix, receipt["session"]) == b"7", "a retry was executed again"
+        assert store.lock_holder(prefix + b"held/lock") == (receipt["token"], b"holder")
+        for taken in (
+            store.lock(prefix + b"held/lock", wait=0),
+            store.semaphore(prefix + b"held/semaphore", 1, wait=0),
+        ):
+            with pytest.raises(LockTaken):
+                taken.acquire()
+        with store.lock(b"new lock") as lock:
+            assert lock.token > receipt["token"]
+    found = dict(store.pairs())
+    assert found == expected, [key for key in found | expected if found.get(key) != expected.get(key)]
+
+
+def verify(root: Path) -> None:
+    """Every machine of an unpacked store serves all of its content, and the store can go on."""
+    manifest = json.loads((root / MANIFEST).read_text())
+    count, tls = STORES[manifest["name"]]
+    with Machines(root, ADDRESSES[:count], tls) as machines:
+        machines.start(range(count), None)
+        machines.wait_until_healthy()
+        assert machines.status()["cluster"] == manifest["cluster"]
+        # With TLS, the client uses the certificate that the release issued to a program.
+        files = TLSFiles(*(f"{root}/program/{name}" for name in ("ca.pem", "client.pem", "client.key")))
+        with BlockingClient(machines.managers, tls=files if tls else None) as store:
+            wait_until(lambda: not list(store.pairs(prefix=content.SHORT_LIVED)), lambda: "short-lived keys remain")
+            if count == 1:
+                verify_content(store, machines.managers, manifest["receipts"])
+                for address in ADDRESSES[1:]:
+                    machines.join(address, None, inviter=None)
+            for number in range(3):
+                machines.lead(number)
+                verify_content(store, machines.managers, manifest["receipts"])
+            machines.kill(2)
+            assert store.add(f"{LOGGED}counter".encode(), 9_000_000_000) == 0
+
+
+def main() -> None:
+    namespace.enter("MADKV_STORES_NAMESPACE", ["--net"], "ip link set lo up")
+    if sys.argv[1:]:
+        verify(Path(sys.argv[1]))
+        return
+    for name in STORES:
+        if not archive_of(name).exists():
+            with tempfile.TemporaryDirectory(prefix="madkv-stores-") as scratch:
+                make(name, Path(scratch))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,44 @@
+"""This version checks, serves and restores what `madkv start` and `madkv backup` of release 846bc90 wrote."""
+
+import json
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from madkv.client.blocking import BlockingClient
+from tests.needs import need
+from tests.processes import ROOT, StoreProcess, madkv
+from tests.released import content
+from tests.released.stores import BACKUP, MANIFEST, STORES, archive_of, with_prefixes
+from tests.released.test_directories import unpack
+
+
+@pytest.mark.parametrize("name", STORES)
+def test_madkv_check_finds_no_damage(name: str, tmp_path: Path) -> None:
+    unpack(archive_of(name), tmp_path)
+    for number in range(STORES[name][0]):
+        done = madkv("check", tmp_path / f"kv{number}", "--json")
+        assert done.returncode == 0, done.stdout + done.stderr
+        assert re.findall(r'"node": "(.*)"', done.stdout) == [f"m.{number}", f"s0.{number}"]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("name", STORES)
+def test_every_machine_serves_all_pairs_sessions_locks_and_leases(name: str, tmp_path: Path) -> None:
+    need("network namespaces")
+    command = [sys.executable, "-m", "tests.released.stores", unpack(archive_of(name), tmp_path)]
+    subprocess.run(command, cwd=ROOT, check=True)
+
+
+def test_a_backup_is_restored_with_all_permanent_pairs_and_higher_fencing_tokens(tmp_path: Path) -> None:
+    receipts = json.loads((unpack(archive_of(BACKUP), tmp_path) / MANIFEST).read_text())["receipts"]
+    with StoreProcess(tmp_path / "new") as machine, BlockingClient(machine.address) as store:
+        done = madkv("restore", tmp_path / BACKUP, "--managers", machine.address)
+        assert done.returncode == 0, done.stderr
+        assert dict(store.pairs()) == with_prefixes(content.PAIRS | content.DERIVED)
+        for prefix, receipt in receipts.items():
+            with store.lock(f"{prefix}held/lock".encode(), wait=0) as lock:
+                assert lock.token > receipt["token"]
