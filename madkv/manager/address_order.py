@@ -33,5 +33,5 @@ async def check_order(state: ClusterState, addresses: Mapping[Place, Address], p
         return
     raise Rejected(
         f"the managers' --servers has {show_address(addresses[place])} for {state.name_of(*place)}, but "
-        f"{state.name_of(*other)} answers there: correct the order of --servers and begin anew"
+        f"{state.name_of(*other)} answers there: correct the order of --servers and start over"
     )

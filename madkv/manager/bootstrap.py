@@ -82,7 +82,7 @@ class IntroduceRequest:
         if len(self.ports) != len(ports):
             raise Rejected(f"{name} has --peers for {len(self.ports)} managers, {other} for {len(ports)}")
         if not self.member.replica < len(ports):
-            raise Rejected(f"{name} is not one of {len(ports)} managers: they count from 0")
+            raise Rejected(f"{name} is not one of {len(ports)} managers: numbers start at 0")
         difference = self.settings.difference(settings, may_have_moved=may_have_moved)
         if difference is not None:
             raise Rejected(f"{name} was started with {difference} as on {other}")
@@ -173,8 +173,8 @@ class Bootstrap:
             request.check(self._me.replica, self._ports, self._settings)
         except Rejected as refusal:
             if request.age_ms > self._age_ms:
-                self._fail(f"m.{request.member.replica}, which was started earlier, has other settings: {refusal}")
-                raise Busy(f"{here} was started with other settings, and ends") from None
+                self._fail(f"m.{request.member.replica}, which was started earlier, has different settings: {refusal}")
+                raise Busy(f"{here} was started with different settings, and is exiting") from None
             if request.member.replica in self._peers:  # Arbitrary numbers would grow the log's table without bound.
                 self._failures.emit(
                     request.member.replica, f"m.{request.member.replica}: refused another manager: {refusal}"

@@ -221,7 +221,7 @@ class ClusterState:
             return claimed
         if current.disk == claim.disk:
             if current.is_vacant:
-                raise Rejected(f"the disk of {name} was given up by replace-disk: start it on an empty directory")
+                raise Rejected(f"the disk of {name} was retired by replace-disk: start it on an empty directory")
             return attrs.evolve(
                 claimed, is_catching_up=current.is_catching_up and not claim.has_vote, is_standby=current.is_standby
             )
@@ -277,7 +277,7 @@ class ClusterState:
         known = self.number_of(join.disk)
         used = {replica for (_, replica), slot in self.slots.items() if not slot.is_vacant}
         if known is not None and (known not in used or (MANAGERS, known) not in self.addresses):
-            raise Rejected("the disk of this machine was given up: start it on an empty directory")
+            raise Rejected("the disk of this machine was retired: start it on an empty directory")
         there = {place for place, address in self.addresses.items() if address == join.address and place[1] != known}
         if taken := sorted(place for place in there if known is not None or not self.slots[place].is_vacant):
             name = self.name_of(*taken[0])
@@ -300,11 +300,11 @@ class ClusterState:
                 continue
             if self.votes(partition) == 1:
                 name = self.name_of(*place)
-                raise Rejected(f"{name} has the only vote of its group: it can leave when there are three machines")
+                raise Rejected(f"{name} is the only voter of its group: it can leave when there are three machines")
             others = [self.slots[other] for other in self.slots if other[0] == partition and other != place]
             others = [theirs for theirs in others if not theirs.is_standby]
             if any(theirs.is_vacant for theirs in others):
                 raise Rejected(f"group {group_name(partition)} has lost another disk, which must be replaced first")
             has_only_vote = all(theirs.is_catching_up for theirs in others) and not slot.is_catching_up
             if has_only_vote or self.votes(partition) % 2 == 0:
-                raise Busy(f"group {group_name(partition)} is about to change its votes")
+                raise Busy(f"group {group_name(partition)} is about to change its voters")

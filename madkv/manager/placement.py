@@ -75,7 +75,7 @@ class ClusterFSM(ClusterState):
         self.skip(index)
         self.time_ms = max(self.time_ms, time_ms)
         if self.founded is None and not isinstance(operation, (RaiseLevel, Found)):
-            return Rejected("the cluster is not founded yet")
+            return Rejected("the cluster is not bootstrapped yet")
         try:
             match operation:
                 case RaiseLevel():
@@ -175,7 +175,7 @@ class ClusterFSM(ClusterState):
     def _found(self, found: Found) -> None:
         if self.founded is not None:
             if difference := self.settings.difference(found.settings):
-                raise Rejected(f"this cluster was founded with {difference}")
+                raise Rejected(f"this cluster was bootstrapped with {difference}")
             return
         self.epoch = 1
         self._set_founded(found)
@@ -242,7 +242,7 @@ class ClusterFSM(ClusterState):
         partition, replicas = appoint.partition, appoint.replicas
         slots = {replica: self.slots.get((partition, replica)) for replica in replicas}
         if (self.votes(partition) + len(slots)) % 2 == 0:
-            raise Rejected("a group has an odd number of votes")
+            raise Rejected("a group must have an odd number of voters")
         for replica, slot in slots.items():
             if slot is None or not slot.is_standby or slot.is_vacant:
                 raise Rejected(f"{self.name_of(partition, replica)} is not a standby")
@@ -294,7 +294,7 @@ class ClusterFSM(ClusterState):
     def _dismiss(self, partition: int, replica: int) -> None:
         slot = self.slots.get((partition, replica))
         if slot is None or slot.is_standby or self.votes(partition) % 2:
-            raise Rejected(f"{self.name_of(partition, replica)} keeps its vote")
+            raise Rejected(f"{self.name_of(partition, replica)} remains a voter")
         self._set_slot(partition, replica, attrs.evolve(slot, is_standby=True, is_catching_up=False))
 
     def _set_address(self, partition: int, replica: int, address: Address) -> None:

@@ -391,7 +391,7 @@ class Registrar:
         if founded is None:
             if member in first.voters:
                 return answer  # the others decided while it was down
-            raise Busy(f"m.{here} is about to found the cluster")
+            raise Busy(f"m.{here} is about to bootstrap the cluster")
         if state.slots[MANAGERS, member.replica] in (Slot(member.disk), Slot(member.disk, is_catching_up=True)):
             return answer
         await self._read_barrier()
@@ -401,7 +401,7 @@ class Registrar:
 
     def _founded(self) -> ClusterState:
         if self._fsm.founded is None:
-            raise Busy("the managers are about to found the cluster")
+            raise Busy("the managers are about to bootstrap the cluster")
         return self._fsm
 
     async def _check_address(self, place: Place, port: int) -> None:

@@ -51,7 +51,7 @@ class ManagerProtocol(RPCServerProtocol):
         try:
             check(self.certified, *nodes)
         except Rejected as refusal:
-            self._service.refusals.emit(str(refusal), f"refused the {what} of {self.peer}: {refusal}")
+            self._service.refusals.emit(str(refusal), f"refused the {what} from {self.peer}: {refusal}")
             raise
 
     async def _replace_disk(self, box: Box) -> bytes:

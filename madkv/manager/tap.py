@@ -78,9 +78,9 @@ class Options(NodeOptions):
     def postOptions(self) -> None:
         """Validate all values, so that a usage error is reported in one line."""
         super().postOptions()
-        for name, what in (("servers", "where the servers are"), ("backer", "where to keep the data")):
+        for name, what in (("servers", "the addresses of the servers"), ("backer", "the data directory")):
             if not self[name]:
-                raise usage.UsageError(f"--{name} is needed: {what}")
+                raise usage.UsageError(f"--{name} is required: {what}")
         rf = self.number("server-rf", 1, REPLICAS_MAX)
         with usage_errors("server-rf"):
             check_group_size(rf)
@@ -278,7 +278,7 @@ class Manager(Node):
                 self._warn_of_other_addresses(settings)
             else:
                 self._refused(
-                    f"this manager was started with {difference} as at the founding of the cluster. "
+                    f"this manager was started with {difference} as when the cluster was bootstrapped. "
                     + new_cluster_advice(self.setup.backer)
                 )
         if host.leads:  # A new leader may not have applied all committed entries yet; the read waits for them.

@@ -163,7 +163,9 @@ class _Channel(http.HTTPChannel):
 
     def _tell_closed(self, why: str) -> None:
         peer = self.transport.getPeer()
-        self.factory.closings.emit(f"closed the connection of {show_address((peer.host, peer.port))} over HTTP: {why}")
+        self.factory.closings.emit(
+            f"closed the connection from {show_address((peer.host, peer.port))} over HTTP: {why}"
+        )
 
     def resetTimeout(self) -> None:
         """Do nothing. Twisted would restart the time-out with every byte; here it is for the whole request."""

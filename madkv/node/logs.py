@@ -59,7 +59,7 @@ def check_log_options(options: usage.Options) -> None:
         if twistd.get(name):
             if _is_default(options):
                 return
-            raise usage.UsageError(f"--log-level and --log-format do not go with twistd's --{name}")
+            raise usage.UsageError(f"--log-level and --log-format cannot be combined with twistd's --{name}")
     if (path := _file_of(twistd)) is not None:
         if path == "-":
             raise usage.UsageError("a process in the background cannot log to stdout: see twistd's --logfile")
@@ -97,7 +97,7 @@ def observe(application: Any, observer: ILogObserver | None) -> None:
 
 def _log_exception(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
     """Log a fatal exception as one event, instead of Python's multi-line traceback."""
-    _log.failure("an exception ends the process: {why}", Failure(error, kind, trace), why=str(error))
+    _log.failure("exiting after an exception: {why}", Failure(error, kind, trace), why=str(error))
 
 
 def json_observer(out: IO[str], node: str) -> FileLogObserver:

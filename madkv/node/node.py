@@ -188,17 +188,19 @@ class ReplicaHost:
         if to == self.member:
             return core.term
         if to not in core.configuration.voters:
-            raise Rejected(f"replica {number} of group {group} has no vote yet: it is catching up on a new disk")
+            raise Rejected(f"replica {number} of group {group} is not a voter yet: it is catching up on a new disk")
         progress = core.progress[to]
         lag = core.log.last_index - progress.match_index
         if progress.flow is Flow.SNAPSHOT or lag > TRANSFER_LAG_ENTRIES_MAX:
             raise Rejected(f"replica {number} of group {group} is {lag:,} entries behind: wait until it has caught up")
         if not replica.transfer_leadership(to):
-            raise Rejected(f"replica {number} of group {group} does not answer its leader")
-        self._transfers.emit(f"asked to transfer the leadership of group {group} to replica {number}")
+            raise Rejected(f"replica {number} of group {group} does not respond to its leader")
+        self._transfers.emit(f"transferring leadership of group {group} to replica {number}")
         await self._until(lambda: core.leader not in (None, self.member))
         if replica.leads:
-            raise Rejected(f"replica {number} of group {group} has not taken over in time: this replica still leads")
+            raise Rejected(
+                f"replica {number} of group {group} has not taken over in time: this replica is still the leader"
+            )
         if core.leader != to:
             raise replica.not_leader()
         return core.term
@@ -467,7 +469,7 @@ class Node(Service):
         except OSError as error:
             if error.errno == errno.EADDRINUSE:
                 self.log.warn(
-                    "{node} listens on port {port} only by IPv4: another process uses that port by IPv6",
+                    "{node} listens on port {port} over IPv4 only: another process uses that port on IPv6",
                     node=self.display_name,
                     port=port,
                 )

@@ -87,7 +87,7 @@ class NodeOptions(usage.Options):
     def parseArgs(self, *words: str) -> None:
         """Reject positional arguments."""
         if words:
-            raise usage.UsageError(f"{words[0]!r} is not an option: options begin with --")
+            raise usage.UsageError(f"{words[0]!r} is not an option: options start with --")
 
     def parseOptions(self, options: Any = None) -> None:
         """Parse the command line. On a usage error, exit if running under twistd, and raise UsageError otherwise."""
@@ -133,7 +133,7 @@ class NodeOptions(usage.Options):
             peers = [] if self["peers"] == "none" else parse_addresses(self["peers"])
         for name in ("p2p-port", "peers"):
             if self[name] != self.defaults[name] and replica is None:
-                raise usage.UsageError(f"--{name} goes with --replica")
+                raise usage.UsageError(f"--{name} requires --replica")
         if len(peers) > 1 and len(peers) % 2 and (replica or 0) < len(peers):
             # Group sizes are odd, so the list includes this replica.
             own = peers.pop(replica or 0)
@@ -142,7 +142,7 @@ class NodeOptions(usage.Options):
                 raise usage.UsageError(f"--peers has {where} for this replica, which listens on port {p2p_port}")
         if (replica or 0) > len(peers) and (peers or partition == MANAGERS):
             what = "managers" if partition == MANAGERS else "replicas"
-            raise usage.UsageError(f"--replica {replica} of {len(peers) + 1} {what}: they count from 0")
+            raise usage.UsageError(f"--replica {replica} of {len(peers) + 1} {what}: numbers start at 0")
         others = [number for number in range(len(peers) + 1) if number != (replica or 0)] if peers else []
         by_number = dict(zip(others, peers, strict=True))
         return Setup(partition, replica, port, p2p_port, by_number, _absolute_path("backer", self["backer"]), bind)

@@ -59,7 +59,7 @@ class OutgoingProtocol(RPCClientProtocol):
         if ISystemHandle.providedBy(self.transport):
             handle: Any = self.transport.getHandle()
             seconds = PEER_UNACKNOWLEDGED_SECONDS_MAX
-            why = f"its machine has acknowledged nothing for {seconds:g} seconds"
+            why = f"its host has acknowledged nothing for {seconds:g} seconds"
             self.detector = DeadPeerDetector(self._clock, handle, seconds, partial(self.drop, why))
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
@@ -154,7 +154,7 @@ class Link:
                     return
                 self._failures.emit(self._peer, why)
             if not tried:
-                self._failures.emit(self._peer, f"looking for {self._name}: no address of it is known yet")
+                self._failures.emit(self._peer, f"looking for {self._name}: its address is not known yet")
             # The delay runs from the start of one attempt to the start of the next, however long an attempt takes.
             seconds = max(0.0, started_at + self._delay - clock.seconds())
             self._delay = min(2 * self._delay, RETRY_SECONDS_MAX)
@@ -252,7 +252,7 @@ class Link:
         self.disk = protocol.disk = take_answer_field(response, b"disk")
         if self._guest_disk not in (None, self.disk):
             self.is_stopped = True
-            return "another disk answers"
+            return "a different disk responded"
         self.protocol, self._found = protocol, address
         self._seen_at, self._hints = None, []
         links.address_cache.record({self._name: address})

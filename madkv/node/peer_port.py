@@ -92,14 +92,14 @@ class PeerProtocol(BoxProtocol):
             raise ProtocolError(str(error)) from None
         message = decode(data or b"")
         if message.sender != self._sender:
-            raise ProtocolError(f"{self._sender} has sent a message in the name of {message.sender}")
+            raise ProtocolError(f"{self._sender} sent a message claiming to be {message.sender}")
         if message.to == links.member and not links.is_stopped:  # A late message may be for this node's previous disk.
             links.receive(message)
 
     def _handle_request(self, command: bytes | None, box: Box) -> None:
         tag = box.get(ASK)
         if command is None or tag is None:
-            raise ProtocolError("a box is not a call")
+            raise ProtocolError("a box is not a request")
         if command == codec.PEER_HELLO:
             self._peer_hello(tag, box)
         elif command == codec.KNOWN_LEVEL:
@@ -128,7 +128,7 @@ class PeerProtocol(BoxProtocol):
         replica = -1
         try:
             if links is None or links.is_stopped:
-                raise Busy("it is starting" if links is None else "it is ending")
+                raise Busy("it is starting" if links is None else "it is shutting down")
             replica, port = _check_hello(links, box, self.certified)
             disk = take_bytes(box, b"disk")
             if len(disk) != DISK_ID_BYTES:
@@ -149,10 +149,10 @@ class PeerProtocol(BoxProtocol):
         former = links.incoming.pop(self._sender, None)
         links.incoming[self._sender] = self
         if former is not None:
-            former.drop("its replica has opened another one")
+            former.drop("superseded by a new connection from its replica")
         theirs = [member for member in links.incoming if member.replica == replica]
         if len(theirs) > MEMBER_CONNECTIONS_MAX:
-            links.peer_disconnected(theirs[0]).drop("its replica has opened others, on other disks")
+            links.peer_disconnected(theirs[0]).drop("superseded by connections from other disks of its replica")
         self.send(codec.answer(tag, links.hello_response()))
         host = getattr(self.transport.getPeer(), "host", "")
         links.peer_connected(self._sender, (host, port) if host else None)
@@ -199,7 +199,7 @@ def _check_hello(links: PeerLinks, box: Box, certified: frozenset[str] | None) -
     """
     version = take_integer(box, b"version")
     if not 1 <= version <= LATEST:
-        raise VersionMismatch(f"this replica knows format levels up to {LATEST}, the other one is of level {version}")
+        raise VersionMismatch(f"this replica knows format levels up to {LATEST}, the other one is at level {version}")
     cluster, group = shown(take_bytes(box, b"cluster")), shown(take_bytes(box, b"group"))
     replica, to = take_integer(box, b"replica"), take_integer(box, b"to")
     me, other = links.name_of(links.member.replica), f"{group}.{replica}"
@@ -207,7 +207,7 @@ def _check_hello(links: PeerLinks, box: Box, certified: frozenset[str] | None) -
     check_claim(certified, other)
     if cluster != links.cluster:
         raise Rejected(
-            f"{me} is of cluster {links.cluster}, {other} of cluster {cluster}; see their --backer and --peers"
+            f"{me} belongs to cluster {links.cluster}, {other} to cluster {cluster}; see their --backer and --peers"
         )
     if group != links.group:
         raise Rejected(f"this is {me}, but the --peers of {other} have its address for {group}.{to}")
@@ -258,7 +258,9 @@ class PeerFactory(Factory):
         if len(self._unidentified) >= UNIDENTIFIED_MAX:
             oldest = next(iter(self._unidentified))
             del self._unidentified[oldest]
-            self.close_log.emit(f"closed the connection of {oldest.peer}: too many connections have not sent PeerHello")
+            self.close_log.emit(
+                f"closed the connection from {oldest.peer}: too many connections have not sent PeerHello"
+            )
             oldest.abandon()
         self._unidentified[protocol] = None
 
@@ -278,4 +280,4 @@ class PeerFactory(Factory):
 
     def log_refused(self, peer: str, why: str) -> None:
         """Log a refusal, once per reason."""
-        self._refusals.emit(why, f"refused a connection of {peer}: {why}")
+        self._refusals.emit(why, f"refused a connection from {peer}: {why}")

@@ -220,7 +220,7 @@ class Process(MultiService):
                 f"{files:,} open files are too few, {CONNECTIONS_MIN + FILES_RESERVED:,} are needed: see ulimit -Hn"
             )
         self.log.warn(
-            "{files:,} open files allow {these:,} connections of clients, not {usual:,}: see ulimit -Hn",
+            "{files:,} open files allow {these:,} client connections, not {usual:,}: see ulimit -Hn",
             files=files,
             these=self.connections_max,
             usual=usual,

@@ -123,7 +123,7 @@ class Admission:
         while self._idle and (host == self._top_host or self._hosts[self._top_host] > 2 * self._hosts[host]):
             connection = self._idle.pop()
             if self._is_idle(connection, now):
-                self._close(connection, "there are too many, its host has most, and it has been idle for longest")
+                self._close(connection, "evicted at the connection limit: longest idle on the host with the most")
                 return True
         return False
 
@@ -187,12 +187,10 @@ class Admission:
             if self.held_bytes * 8 <= self._bytes_max * 7:
                 break
             self.clear_held(connection)
-            self._close(
-                connection, "unfinished data of all connections took too much memory, and its data was the oldest"
-            )
+            self._close(connection, "connection buffers exceeded the memory limit, and it had stalled the longest")
 
     def _close(self, connection: Connection, reason: str) -> None:
-        self.close_log.emit(f"closed the connection of {connection.peer}: {reason}")
+        self.close_log.emit(f"closed the connection from {connection.peer}: {reason}")
         connection.abandon()
         self._forget(connection)
 
@@ -215,7 +213,7 @@ class Admission:
             if read_bytes is None or read_bytes != activity.read_bytes:
                 activity.read_bytes, activity.read = read_bytes, now
             if now - activity.read >= UNREAD_SECONDS_MAX:
-                self._close(connection, f"it has read none of its answers for {UNREAD_SECONDS_MAX:g} seconds")
+                self._close(connection, f"it has not read its responses for {UNREAD_SECONDS_MAX:g} seconds")
             elif now - activity.received_at >= (
                 seconds := IDLE_SECONDS_MAX if activity.has_sent else HANDSHAKE_SECONDS_MAX
             ):

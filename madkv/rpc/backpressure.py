@@ -123,7 +123,7 @@ class Quota:
         calls_left = CALLS_MAX - in_flight.count - calls
         bytes_left = CALL_BYTES_MAX - in_flight.size_bytes - size_bytes
         if calls_left < 0 or bytes_left < 0:
-            raise Busy(f"the {in_flight.kind} has too many calls in flight")
+            raise Busy(f"the {in_flight.kind} has too many requests in flight")
         if size_bytes >= LARGE_CALL_BYTES:
             in_flight.large.begin(self._connection, self._others)
             self._large += 1

@@ -28,7 +28,7 @@ class ThrottledLog:
         if now < self._next:
             self._suppressed += 1
             return
-        more = f" ({self._suppressed:,} more since the last such line)" if self._suppressed else ""
+        more = f" ({self._suppressed:,} similar lines suppressed)" if self._suppressed else ""
         self._next, self._suppressed = now + LOG_THROTTLE_SECONDS, 0
         self._log.info("{line}{more}", line=line, more=more)
 

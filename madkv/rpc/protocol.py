@@ -148,7 +148,7 @@ class BoxProtocol(Protocol):
     def drop(self, why: str) -> None:
         """Abort the connection, and log the reason."""
         if self.open:
-            self.log_closed(f"closed the connection of {self.peer}: {why}")
+            self.log_closed(f"closed the connection from {self.peer}: {why}")
             self.abandon()
 
     def log_closed(self, line: str) -> None:
@@ -418,6 +418,6 @@ class BoxProtocol(Protocol):
         self._queued_bytes += len(data)
         if self._admission is not None and (unsent_bytes := self.unsent_bytes):
             if unsent_bytes > UNSENT_BYTES_MAX:
-                self.drop(f"its unread answers exceed {UNSENT_BYTES_MAX:,} bytes")
+                self.drop(f"its unread responses exceed {UNSENT_BYTES_MAX:,} bytes")
             else:
                 self._report(progressed=False)

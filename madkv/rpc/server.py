@@ -99,7 +99,7 @@ class RPCServerProtocol(BoxProtocol):
 
     def _error_response(self, tag: bytes, error: Exception) -> bytes:
         if not isinstance(error, MadKVError):
-            self.log.failure("a call failed unexpectedly", Failure(error))
+            self.log.failure("a request failed unexpectedly", Failure(error))
             error = InternalError(f"the {self._service.kind} failed: see its log")
         self._service.errors[type(error).__name__] += 1
         return codec.answer_error(tag, error)
@@ -138,7 +138,7 @@ class RPCServerProtocol(BoxProtocol):
         """
         self._quota.begin(0)
         Deferred.fromCoroutine(self._finish(handler, times, tag, box)).addErrback(
-            lambda failure: self.log.failure("an answer failed unexpectedly", failure)
+            lambda failure: self.log.failure("a response failed unexpectedly", failure)
         )
 
     def _start_for_operator(self, handler: Handler, times: Histogram | None, tag: bytes, box: Box) -> None:
@@ -146,7 +146,7 @@ class RPCServerProtocol(BoxProtocol):
         try:
             check_operator(self.certified, box[COMMAND].decode())
         except Rejected as refusal:
-            self._service.refusals.emit(str(refusal), f"refused a call of {self.peer}: {refusal}")
+            self._service.refusals.emit(str(refusal), f"refused a request from {self.peer}: {refusal}")
             raise
         self._start(handler, times, tag, box)
 

@@ -178,7 +178,7 @@ class _Transport(TLSMemoryBIOProtocol):
 
     def makeConnection(self, transport: Any) -> None:
         """Start the handshake timeout."""
-        line = f"no TLS within {TLS_HANDSHAKE_SECONDS_MAX:g} seconds"
+        line = f"no TLS handshake within {TLS_HANDSHAKE_SECONDS_MAX:g} seconds"
         self._timeout = self.factory.clock.callLater(TLS_HANDSHAKE_SECONDS_MAX, self.give_up, line)
         self.factory.register(self)
         transport.setTcpNoDelay(True)
@@ -311,7 +311,7 @@ class _Factory(TLSMemoryBIOFactory):
         if len(self.unauthenticated) > TLS_UNVERIFIED_MAX:
             oldest = next(iter(self.unauthenticated))
             del self.unauthenticated[oldest]
-            oldest.give_up("too many connections have shown no certificate yet")
+            oldest.give_up("too many connections have not presented a certificate yet")
 
     def doStop(self) -> None:
         """Also close unauthenticated connections when the port closes."""
@@ -325,7 +325,7 @@ class _Factory(TLSMemoryBIOFactory):
         if self.is_client:
             return  # the failed connection attempt reports it
         host = str(getattr(peer, "host", peer))
-        self._refusals.emit((host, why), f"refused a connection of {host}:{peer.port}: {why}")
+        self._refusals.emit((host, why), f"refused a connection from {host}:{peer.port}: {why}")
 
 
 @implementer(IStreamClientEndpoint)

@@ -67,7 +67,7 @@ class ExpectedPeer:
             try:
                 verify_service_identity(_patterns(alternatives), [identity], [])
             except (VerificationError, CertificateError):
-                return f"its certificate, of {holder(names)}, is not for the address {self.host}"
+                return f"the certificate of {holder(names)} is not valid for the address {self.host}"
         return ""
 
 
@@ -93,9 +93,7 @@ def read_context(files: TLSFiles, nodes: Sequence[str]) -> tuple[SSL.Context, li
         raise InvalidArgument(f"--tls-cert: the names in {files.certificate} cannot be read") from None
     needed = frozenset(map(name_of, nodes))
     if not needed <= names:
-        raise InvalidArgument(
-            f"--tls-cert: {files.certificate} is a certificate of {holder(names)}, not of {holder(needed)}"
-        )
+        raise InvalidArgument(f"--tls-cert: {files.certificate} belongs to {holder(names)}, not to {holder(needed)}")
     # Twisted's annotations use pyOpenSSL's own types here, which pyOpenSSL has deprecated.
     key: Any = _private_key(files.key)
     try:
@@ -112,7 +110,7 @@ def read_context(files: TLSFiles, nodes: Sequence[str]) -> tuple[SSL.Context, li
     except _REFUSALS as error:
         why = reason_of(error)
         if "mismatch" in why:
-            raise InvalidArgument(f"--tls-key: {files.key} is not the key to {files.certificate}") from None
+            raise InvalidArgument(f"--tls-key: {files.key} does not match {files.certificate}") from None
         raise InvalidArgument(f"--tls-cert, --tls-key: OpenSSL refuses {files.certificate}: {why}") from None
     store = context.get_cert_store()
     assert store is not None
@@ -194,7 +192,7 @@ def _private_key(path: str) -> Any:
     except TypeError:
         raise InvalidArgument(f"--tls-key: {path} has a passphrase: use a key without one") from None
     except UnsupportedAlgorithm as error:
-        raise InvalidArgument(f"--tls-key: {path} is of a kind that cannot be used: {error}") from None
+        raise InvalidArgument(f"--tls-key: {path} has an unsupported key type: {error}") from None
     except ValueError:
         raise InvalidArgument(f"--tls-key: {path} holds no private key in PEM format") from None
 

@@ -272,8 +272,8 @@ class Registration:
             )
         if self.cluster and cluster and cluster != self.cluster:
             raise Rejected(
-                f"this server's directory belongs to cluster {shown(self.cluster.encode())}; these managers are those "
-                f"of cluster {cluster}: see its --backer and its --managers"
+                f"this server's directory belongs to cluster {shown(self.cluster.encode())}; these managers "
+                f"belong to cluster {cluster}: see its --backer and its --managers"
             )
 
     def _log_failure(self, text: str) -> None:

@@ -376,7 +376,7 @@ def test_one_that_is_behind_or_silent(cluster: Cluster) -> None:
     try:
         status, _, complaint = transfer(str(slow), "--managers", cluster.address)
         assert status == 1
-        assert "does not answer its leader" in complaint or "has not taken over in time" in complaint
+        assert "does not respond to its leader" in complaint or "has not taken over in time" in complaint
         asyncio.run(write_entries(cluster, TRANSFER_LAG_ENTRIES_MAX + 50))
         status, _, complaint = transfer(str(slow), "--managers", cluster.address)
         assert status == 1 and complaint.endswith("entries behind: wait until it has caught up"), complaint

@@ -114,7 +114,7 @@ def test_what_is_for_operators(cluster: Cluster, tmp_path: Path) -> None:
         line = f"{called} is for operators: the certificate belongs to client client; see docs/tls.md"
         assert (done.returncode, done.stdout, done.stderr) == (1, "", f"madkv {command}: {line}\n")
         log = cluster.log(cluster.shape.node(node)).read_text()
-        assert re.findall(rf"refused a call of \S+:\d+: {re.escape(line)}$", log, re.MULTILINE), log
+        assert re.findall(rf"refused a request from \S+:\d+: {re.escape(line)}$", log, re.MULTILINE), log
     assert not file.exists()
     cluster.start(down)
     cluster.wait_until_caught_up(down)

@@ -63,7 +63,7 @@ def _nobody_else_notices(server: ServerProcess, certificates: Certificates) -> I
 
 def refused(process: Process, why: str) -> None:
     """The last line of this kind on the side that listens."""
-    process.wait_for(rf"refused a connection of 127\.0\.0\.1:\d+: {why}$")
+    process.wait_for(rf"refused a connection from 127\.0\.0\.1:\d+: {why}$")
 
 
 # --- Clients at a server ----------------------------------------------------------------------------------------------
@@ -134,7 +134,7 @@ def test_a_client_with_tls_at_a_server_without(certificates: Certificates, tmp_p
             "it closed the connection instead of answering in TLS, which it may not speak$"
         )
         plain.wait_for(
-            r"closed the connection of 127\.0\.0\.1:\d+: not an AMP box: it looks like a TLS hello; "
+            r"closed the connection from 127\.0\.0\.1:\d+: not an AMP box: it looks like a TLS hello; "
             "this side uses TLS only with --tls-ca, --tls-cert and --tls-key; for a recipe, write tls=yes$"
         )
 
@@ -171,7 +171,7 @@ def test_one_that_says_nothing_is_let_go(server: ServerProcess) -> None:
         silent.settimeout(30)
         with pytest.raises(ConnectionResetError):
             silent.recv(1)
-    refused(server, "no TLS within 5 seconds")
+    refused(server, "no TLS handshake within 5 seconds")
 
 
 def test_those_that_say_nothing_keep_nobody_out(server: ServerProcess, certificates: Certificates) -> None:
@@ -186,7 +186,7 @@ def test_those_that_say_nothing_keep_nobody_out(server: ServerProcess, certifica
     finally:
         for each in silent:
             each.close()
-    refused(server, "too many connections have shown no certificate yet")
+    refused(server, "too many connections have not presented a certificate yet")
 
 
 # --- Certificates of the server itself --------------------------------------------------------------------------------
@@ -198,11 +198,9 @@ def server_words(tls: TLSFiles) -> list[str]:
 
 def test_a_server_ends_with_a_certificate_that_is_not_its(certificates: Certificates) -> None:
     line = refusal(server_words(certificates.of("s0.1")))
-    assert (
-        line == f"--tls-cert: {certificates.of('s0.1').certificate} is a certificate of server s0.1, not of server s0"
-    )
+    assert line == f"--tls-cert: {certificates.of('s0.1').certificate} belongs to server s0.1, not to server s0"
     line = refusal(server_words(certificates.of("client")))
-    assert line.endswith("client.pem is a certificate of client client, not of server s0")
+    assert line.endswith("client.pem belongs to client client, not to server s0")
 
 
 @pytest.mark.parametrize(
@@ -210,7 +208,7 @@ def test_a_server_ends_with_a_certificate_that_is_not_its(certificates: Certific
     [
         ("no file", "--tls-ca: nowhere: No such file or directory; docs/tls.md says how to make certificates"),
         ("no certificate", "--tls-cert: {key} holds no certificate in PEM format"),
-        ("other key", "--tls-key: {other} is not the key to {certificate}"),
+        ("other key", "--tls-key: {other} does not match {certificate}"),
     ],
 )
 def test_a_server_ends_with_files_that_are_of_no_use(certificates: Certificates, which: str, said: str) -> None:
@@ -245,7 +243,7 @@ def test_clients_are_told_of_files_that_are_of_no_use(certificates: Certificates
         )
     with line_client(tmp_path, *words, "--tls-key", certificates.of("s0").key) as client:
         assert client.wait() == 2
-        assert client.output == f"madkv: --tls-key: {certificates.of('s0').key} is not the key to {mine.certificate}"
+        assert client.output == f"madkv: --tls-key: {certificates.of('s0').key} does not match {mine.certificate}"
 
 
 def test_new_certificates_are_taken_up_and_no_connection_is_lost(tmp_path: Path) -> None:
@@ -264,12 +262,12 @@ def test_new_certificates_are_taken_up_and_no_connection_is_lost(tmp_path: Path)
         Path(certificates.of("s0").certificate).write_text("half a fi")
         server.signal(signal.SIGHUP)
         server.wait_for(
-            "cannot reload the certificates, and uses the old ones: "
+            "cannot reload the certificates, keeping the old ones: "
             "--tls-cert: .*s0.pem holds no certificate in PEM format"
         )
         certificates.renew("s0", days=-1)
         server.signal(signal.SIGHUP)
-        server.wait_for("cannot reload the certificates, and uses the old ones: --tls-cert: .*s0.pem has expired")
+        server.wait_for("cannot reload the certificates, keeping the old ones: --tls-cert: .*s0.pem has expired")
         assert before.ask(codec.STATUS, b"", 5.0)
         with connected(mine, server.address) as after:
             assert serial_of(after) == second
@@ -371,7 +369,7 @@ def test_a_node_at_whose_address_another_one_answers(cluster: Cluster) -> None:
 def test_a_node_with_the_certificate_of_another_one_ends(cluster: Cluster, tmp_path: Path) -> None:
     words = [*twistd(), *cluster.shape.command(cluster.shape.node("s0.2"), str(tmp_path / "blank"))]
     line = refusal([*words, *options(theirs(cluster, "s0.1"))])
-    assert line.endswith("s0.1.pem is a certificate of server s0.1, not of server s0.2")
+    assert line.endswith("s0.1.pem belongs to server s0.1, not to server s0.2")
     assert not (tmp_path / "blank").exists()
 
 

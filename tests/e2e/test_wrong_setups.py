@@ -251,7 +251,7 @@ def test_a_manager_with_something_wrong(cluster: Cluster, is_blank: bool, blank:
     shape = cluster.shape
     p2p, free = shape.manager_p2ps, f"127.0.0.1:{free_ports(1)[0]}"
     directory = blank if is_blank else cluster.directory(shape.node("m.1"))
-    as_on = ["on m.0", "on m.2"] if is_blank else ["at the founding of the cluster"]
+    as_on = ["on m.0", "on m.2"] if is_blank else ["when the cluster was bootstrapped"]
     who = ["m.1 was started with", "as"] if is_blank else ["this manager was started with", "as"]
     with out_of_the_way(cluster, "m.1"):
         for changed, difference in (
@@ -308,7 +308,8 @@ def test_a_manager_at_the_first_start(tmp_path: Path) -> None:
         line = refusal(command(new, "m.1", tmp_path / "m.1", server_rf=1))
         assert line in (
             "m.1 was started with --server-rf 1, not 3 as on m.0",
-            "m.0, which was started earlier, has other settings: m.0 was started with --server-rf 3, not 1 as on m.1",
+            "m.0, which was started earlier, has different settings: m.0 was started with "
+            "--server-rf 3, not 1 as on m.1",
         ), "whichever of them asks first"
         line = refusal(command(new, "m.1", tmp_path / "m.1", peers=f"{new.shape.manager_p2ps[0]},127.0.0.1:9"))
         assert_disagreement(line, "m.2", "m.1", 9)
@@ -357,6 +358,6 @@ def test_a_wrong_order_is_refused_before_there_is_a_cluster(tmp_path: Path) -> N
             server.wait_for("registered; waiting until every replica of the group has registered")
         line = refusal(group.server(2))
         assert line.startswith(f"the managers' --servers has {HOSTS[1]}"), line
-        assert line.endswith(" for s0.2, but s0.1 answers there: correct the order of --servers and begin anew")
+        assert line.endswith(" for s0.2, but s0.1 answers there: correct the order of --servers and start over")
         status = madkv("status", "--managers", group.managers)
         assert "unwell: waiting for s0.2 (2 of 3 registered)" in status.stdout

@@ -244,7 +244,7 @@ class BootstrapTest(SynchronousTestCase):
         return Bootstrap(clock, Member(replica, disk(replica)), SETTINGS, ports, ask, decided, self.fail)
 
     def test_transient_errors_are_retried(self) -> None:
-        for error in (NotLeader("no leader is known"), Busy("about to found the cluster"), ProtocolError("what?")):
+        for error in (NotLeader("no leader is known"), Busy("about to bootstrap the cluster"), ProtocolError("what?")):
             answers: list[Deferred[IntroduceResponse]] = [
                 fail(error),
                 succeed(IntroduceResponse(Member(0, disk(0)), group(), group(0, 1, 2))),
@@ -315,7 +315,10 @@ class SettingsTest(SynchronousTestCase):
         world.run()
         self.assertEqual(
             new.failed,
-            ["m.0, which was started earlier, has other settings: m.0 was started with 2 --servers, not 1 as on m.1"],
+            [
+                "m.0, which was started earlier, has different settings: m.0 was started "
+                "with 2 --servers, not 1 as on m.1"
+            ],
         )
         self.assertTrue(old.is_up)
         new.settings = SETTINGS
@@ -333,7 +336,7 @@ class SettingsTest(SynchronousTestCase):
         self.assertEqual(str(error), "m.1 has --peers for 5 managers, m.0 for 3")
         request = IntroduceRequest(Member(3, disk(1)), (1, 2, 3), 0, SETTINGS)
         error = self.assertRaises(Rejected, world.managers[0].answer, request)
-        self.assertEqual(str(error), "m.3 is not one of 3 managers: they count from 0")
+        self.assertEqual(str(error), "m.3 is not one of 3 managers: numbers start at 0")
 
     def test_invalid_replica_numbers_leave_no_state(self) -> None:
         world = World(3)

@@ -110,7 +110,9 @@ class FoundingTest(SynchronousTestCase):
         self.assertIsNone(group.apply(other))  # proposing the same settings again is idempotent
         self.assertEqual(group.machine.founded, group.found)
         different = Found(Settings(1, addresses(2)), managers(3), initial_ranges(2))
-        self.assertEqual(group.refused(group.apply(different)), "this cluster was founded with --server-rf 3, not 1")
+        self.assertEqual(
+            group.refused(group.apply(different)), "this cluster was bootstrapped with --server-rf 3, not 1"
+        )
         self.assertEqual(group.machine.founded, group.found)
 
     def test_found_registers_the_managers(self) -> None:
@@ -225,7 +227,7 @@ class ReplacementTest(SynchronousTestCase):
         self.assertEqual({each.replica for each in machine.wanted(0).voters}, {0, 2})
         self.assertEqual(
             group.refused(group.register(0, 1)),
-            "the disk of s0.1 was given up by replace-disk: start it on an empty directory",
+            "the disk of s0.1 was retired by replace-disk: start it on an empty directory",
         )
         self.assertIsNone(group.register(0, 1, "new"))
         self.assertEqual(machine.slots[0, 1], Slot(disk("new"), group.ports, is_catching_up=True))
@@ -259,7 +261,7 @@ class ReplacementTest(SynchronousTestCase):
         """Its log stops before the replacement, so it alone believes that it is a voter."""
         group = self.group
         for name, why in (
-            ("new", "the disk of s0.1 was given up by replace-disk"),
+            ("new", "the disk of s0.1 was retired by replace-disk"),
             ("newer", "this disk of s0.1 was replaced by another one"),
         ):
             self.assertIsNone(group.apply(Vacate(0, 1)))

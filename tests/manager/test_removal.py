@@ -68,7 +68,7 @@ class RemovalTest(GrowingTestCase):
         self.assertEqual(self.votes(), [1, 1, 1])
         self.assertEqual(self.group.machine.wanted(0).learners, {Member(1, disk("kv1"))})
         self.assertIsNone(self.change())
-        self.assertIn("s0.0 has the only vote of its group", self.refusal(Remove(disk("0.0"))))
+        self.assertIn("s0.0 is the only voter of its group", self.refusal(Remove(disk("0.0"))))
         self.remove(1)
         self.assertEqual(self.group.machine.partition_map().replicas[0], [at(0), at(0), at(0)])
 
@@ -187,7 +187,7 @@ class RemoveRequestTest(GrowingTestCase):
     def test_the_last_voter_cannot_be_removed(self) -> None:
         machine = self.manager.machine
         answer = self.call(codec.REMOVE, disk=machine.slots[0, 0].disk)
-        self.assertIn(b"s0.0 has the only vote of its group", answer[b"_error_description"])
+        self.assertIn(b"s0.0 is the only voter of its group", answer[b"_error_description"])
         self.assertIn(b"has 16 bytes", self.call(codec.REMOVE, disk="short")[b"_error_description"])
         self.assertEqual(len(machine.slots), 6)
 

@@ -121,7 +121,7 @@ class RegisterTest(SynchronousTestCase):
         ):
             manager = self.mixed_up(*order)
             refused = self.refused(manager.register(0, next(at for at, each in enumerate(order) if at != each)))
-            self.assertEqual(refused, f"{line}: correct the order of --servers and begin anew")
+            self.assertEqual(refused, f"{line}: correct the order of --servers and start over")
 
     def test_the_last_misordered_server_detects_the_error(self) -> None:
         manager = self.mixed_up(1, 2, 0)
@@ -370,7 +370,9 @@ class OtherRequestsTest(SynchronousTestCase):
 
     def test_the_map_is_served_once_all_servers_register(self) -> None:
         manager = Manager()
-        self.assertEqual(self.call(manager, codec.GET_MAP), (b"BUSY", "the managers are about to found the cluster"))
+        self.assertEqual(
+            self.call(manager, codec.GET_MAP), (b"BUSY", "the managers are about to bootstrap the cluster")
+        )
         manager.found()
         manager.register_all(0)
         manager.register(1, 1)
@@ -431,7 +433,7 @@ class OtherRequestsTest(SynchronousTestCase):
                 box = other.call(command, fields)
                 line = f"{name} is for operators: the certificate belongs to {shown}; see docs/tls.md"
                 self.assertEqual((box[b"_error_code"], box[b"_error_description"].decode()), (b"REFUSED", line))
-                self.assertIn(f"{line}: refused a call of ", lines.pop())
+                self.assertIn(f"{line}: refused a request from ", lines.pop())
             for command in (codec.STATUS, codec.GET_MAP):
                 self.assertNotIn(b"_error", other.call(command))
         self.assertEqual(lines, [])
@@ -569,7 +571,7 @@ class IntroduceTest(SynchronousTestCase):
     def test_another_disk_is_rejected_without_a_vacancy(self) -> None:
         manager = Manager()
         empty = Member(2, b"x" * 16)
-        self.assertEqual(str(self.introduce(manager, empty)), "m.0 is about to found the cluster")
+        self.assertEqual(str(self.introduce(manager, empty)), "m.0 is about to bootstrap the cluster")
         refusal = self.introduce(manager.found(), empty)
         self.assertEqual(
             (getattr(refusal, "code", None), str(refusal)),
@@ -606,5 +608,5 @@ class IntroduceTest(SynchronousTestCase):
         for moved in ({"ports": (1, 9, 3)}, {"settings": elsewhere}):
             self.assert_accepted(self.introduce(manager, member, **moved))
         self.assertEqual(
-            str(self.introduce(manager, Member(7, b"o" * 16))), "m.7 is not one of 3 managers: they count from 0"
+            str(self.introduce(manager, Member(7, b"o" * 16))), "m.7 is not one of 3 managers: numbers start at 0"
         )

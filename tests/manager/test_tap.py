@@ -74,12 +74,12 @@ def test_splits() -> None:
 @pytest.mark.parametrize(
     ("arguments", "line"),
     [
-        ([], "--servers is needed: where the servers are"),
-        (NEEDED[:2], "--backer is needed: where to keep the data"),
-        ([*NEEDED, "--replica", "1"], "--replica 1 of 1 managers: they count from 0"),
-        ([*NEEDED, "--p2p-port", "1"], "--p2p-port goes with --replica"),
-        ([*NEEDED, "--peers", "a:1,b:2"], "--peers goes with --replica"),
-        ([*THREE, "--replica", "3"], "--replica 3 of 3 managers: they count from 0"),
+        ([], "--servers is required: the addresses of the servers"),
+        (NEEDED[:2], "--backer is required: the data directory"),
+        ([*NEEDED, "--replica", "1"], "--replica 1 of 1 managers: numbers start at 0"),
+        ([*NEEDED, "--p2p-port", "1"], "--p2p-port requires --replica"),
+        ([*NEEDED, "--peers", "a:1,b:2"], "--peers requires --replica"),
+        ([*THREE, "--replica", "3"], "--replica 3 of 3 managers: numbers start at 0"),
         ([*THREE, "--peers", "a:5,b:6,c:5"], "--peers has b:6 for this replica, which listens on port 5"),
         ([*THREE, "--peers", "a:1"], "--peers: a group has 1, 3, 5, 7 or 9 replicas, not 2"),
         ([*THREE, "--peers", "a:1,a:1"], "--peers: a:1 is listed twice"),
@@ -304,7 +304,8 @@ def test_the_later_manager_with_different_settings_exits(tmp_path: Path, stack: 
     again = cluster.start(2, "--splits", "m")
     assert again.wait(SECONDS_MAX) == 1
     assert (
-        "madkv-manager: this manager was started with --splits m, not left out as at the founding of the cluster. For "
+        "madkv-manager: this manager was started with --splits m, not left out as when "
+        "the cluster was bootstrapped. For "
         f"a new, empty cluster, first remove the directory of each manager; this one has {tmp_path}" in again.output
     )
 

@@ -218,11 +218,11 @@ class PortTest(SynchronousTestCase):
         self.clock.advance(HTTP_REQUEST_SECONDS_MAX)
         self.assertEqual(self.site.connections, set())
         why = "over HTTP: no request, or an answer that it did not read, for 20 seconds"
-        self.assertEqual(lines, [f"closed the connection of 192.168.1.1:54321 {why}"])
+        self.assertEqual(lines, [f"closed the connection from 192.168.1.1:54321 {why}"])
         self.connect()
         self.clock.advance(HTTP_REQUEST_SECONDS_MAX)
-        more = f" ({HTTP_CONNECTIONS_MAX - 1} more since the last such line)"
-        self.assertEqual(lines[1:], [f"closed the connection of 192.168.1.1:54321 {why}{more}"])
+        more = f" ({HTTP_CONNECTIONS_MAX - 1} similar lines suppressed)"
+        self.assertEqual(lines[1:], [f"closed the connection from 192.168.1.1:54321 {why}{more}"])
 
     def test_those_that_ask_nothing_give_way(self) -> None:
         """However many there are, and however often they come again: a probe that fails has a healthy node ended."""

@@ -116,7 +116,7 @@ async def test_a_port_in_use_on_ipv6_only_warns(tmp_path: Path, warnings: list[s
             assert len(listening.listen()) == 1
         finally:
             await listening.close()
-    assert warnings[-1] == f"m listens on port {listening.port} only by IPv4: another process uses that port by IPv6"
+    assert warnings[-1] == f"m listens on port {listening.port} over IPv4 only: another process uses that port on IPv6"
 
 
 # --- Options ----------------------------------------------------------------------------------------------------------

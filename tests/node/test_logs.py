@@ -99,7 +99,7 @@ def test_the_exit_message_is_json_too(tmp_path: Path) -> None:
     last = json.loads(lines[-1])
     assert (last["level"], last["message"]) == (
         "critical",
-        "an exception ends the process: integer division or modulo by zero",
+        "exiting after an exception: integer division or modulo by zero",
     )
     assert "in startService" in last["traceback"] and all(json.loads(line)["node"] == "s0" for line in lines)
 
@@ -271,7 +271,7 @@ def _free_port() -> int:
     [
         (("--log-level", "loud"), "--log-level: 'loud' is not one of debug, info, warn, error, critical"),
         (("--log-format", "xml"), "--log-format: 'xml' is not one of text, json"),
-        (("--log-format", "json"), "--log-level and --log-format do not go with twistd's --syslog"),
+        (("--log-format", "json"), "--log-level and --log-format cannot be combined with twistd's --syslog"),
     ],
 )
 def test_invalid_log_options_are_rejected(

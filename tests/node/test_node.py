@@ -95,7 +95,7 @@ def test_a_leader_with_a_retired_disk_transfers_leadership() -> None:
     server._is_known = True
     server._host.links = SimpleNamespace(replicas={2, 0})
     server._reachability = SimpleNamespace(step_down=gave_way.append)
-    server._rejected("these managers are those of another cluster", True)
+    server._rejected("these managers belong to another cluster", True)
     assert gave_way == []
     server._rejected("this disk of s0.1 was replaced by another one", False)
     assert gave_way == [(0, 2)]

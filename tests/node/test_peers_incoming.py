@@ -93,7 +93,7 @@ class IncomingTest(LogCase):
 
     def test_an_invalid_peer_hello_is_refused_with_a_reason(self) -> None:
         for changed, code, line in (
-            ({"cluster": "f" * 16}, Rejected.code, f"s0.0 is of cluster {CLUSTER}, s0.1 of cluster {'f' * 16}"),
+            ({"cluster": "f" * 16}, Rejected.code, f"s0.0 belongs to cluster {CLUSTER}, s0.1 to cluster {'f' * 16}"),
             ({"group": "s1"}, Rejected.code, "this is s0.0, but the --peers of s1.1 have its address for s1.0"),
             ({"to": 2}, Rejected.code, "this is s0.0, but the --peers of s0.1 have its address for s0.2"),
             ({"replica": 3}, Rejected.code, "s0.0 does not have s0.3 of 3 replicas among its peers"),
@@ -102,7 +102,7 @@ class IncomingTest(LogCase):
             ({"ports": "1000,1001,x"}, b"INVALID_ARGUMENT", "the argument 'ports' is not a list of ports"),
             ({"ports": "1000,1001,65536"}, b"INVALID_ARGUMENT", "the argument 'ports' is not a list of ports"),
             ({"ports": None}, b"INVALID_ARGUMENT", "'ports' is missing"),
-            ({"version": 5}, b"VERSION_MISMATCH", "knows format levels up to 4, the other one is of level 5"),
+            ({"version": 5}, b"VERSION_MISMATCH", "knows format levels up to 4, the other one is at level 5"),
             ({"disk": b"short"}, b"INVALID_ARGUMENT", "a disk id has 16 bytes"),
             ({"disk": None}, b"INVALID_ARGUMENT", "'disk' is missing"),
             ({"group": b"\xff" * 1000}, Rejected.code, "\\xff"),
@@ -146,7 +146,7 @@ class IncomingTest(LogCase):
         self.assertFalse(transport.disconnecting, "a late message to a former disk is harmless")
         protocol.dataReceived(raft_box(heartbeat(2, 0)))
         self.assertTrue(transport.disconnecting)
-        self.assertEqual(self.logged("has sent a message in the name of 2/"), 1)
+        self.assertEqual(self.logged("sent a message claiming to be 2/"), 1)
         self.assertEqual(self.received, [])
 
     def test_garbage_closes_only_its_own_connection(self) -> None:
@@ -253,7 +253,7 @@ class IncomingTest(LogCase):
             protocol.dataReceived(b"garbage")
             self.assertTrue(transport.disconnecting)
             protocol.connectionLost()
-        self.assertEqual(self.logged("closed the connection of"), 1)
+        self.assertEqual(self.logged("closed the connection from"), 1)
 
     def test_peers_have_a_larger_box_limit_than_clients(self) -> None:
         piece = snapshot_piece(1, 0, b"x" * BOX_BYTES_MAX)

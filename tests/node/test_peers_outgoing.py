@@ -138,7 +138,7 @@ class LinksTest(LogCase):
         """The first release then refuses the connection with a message that names both versions."""
         self.links.level = lambda: LATEST + 1
         self.connect()
-        refusal = f"knows format levels up to {LATEST}, the other one is of level {LATEST + 1}"
+        refusal = f"knows format levels up to {LATEST}, the other one is at level {LATEST + 1}"
         self.assertEqual((self.logged(refusal), self.links.connected), (2, {1: False}))
 
     def test_messages_are_delivered_once_connected(self) -> None:

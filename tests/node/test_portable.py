@@ -18,7 +18,7 @@ TWISTD = (sys.executable, "-m", "tests.node.portable", "-n", "--pidfile=")
 def test_an_in_memory_server_runs_without_linux_apis() -> None:
     with Process([*TWISTD, "madkv-server", "--listen", "127.0.0.1:0"]) as server:
         server.wait_for("PollReactor")
-        server.wait_for(f"{OPEN_FILES_MAX:,} open files allow 9,664 connections of clients")
+        server.wait_for(f"{OPEN_FILES_MAX:,} open files allow 9,664 client connections")
         with BlockingClient(server.wait_for(r"serving clients on (\S+)")[1]) as client:
             assert client.put(b"k", b"1") is False
             assert client.swap(b"k", b"2") == b"1"

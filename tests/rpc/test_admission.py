@@ -107,7 +107,7 @@ class AdmissionTest(LogCase):
             self.connect(ELSEWHERE)
         self.assertFalse(self.admission.admits(ELSEWHERE), "six here, four there")
         self.assertEqual(sum(map(self.is_closing, self.open)), 4)
-        self.assertEqual(self.logged("there are too many, its host has most, and it has been idle for longest"), 1)
+        self.assertEqual(self.logged("evicted at the connection limit: longest idle on the host with the most"), 1)
 
     def test_the_top_host_can_evict_its_own_idle_connection(self) -> None:
         """A client that shares the top host with a connection hog can reconnect after being evicted."""
@@ -150,7 +150,7 @@ class AdmissionTest(LogCase):
         self.clock.advance(LOG_THROTTLE_SECONDS)
         self.admission.admits(HERE)
         self.assertEqual(self.logged("refused a connection"), 2)
-        self.assertEqual(self.logged("(999 more since the last such line)"), 1)
+        self.assertEqual(self.logged("(999 similar lines suppressed)"), 1)
 
     def test_closed_connections_are_logged_once_a_second(self) -> None:
         for _ in range(1000):
@@ -158,11 +158,11 @@ class AdmissionTest(LogCase):
             protocol.dataReceived(b"garbage")
             self.assertTrue(self.is_closing(protocol))
             self.close(protocol)
-        self.assertEqual(self.logged("closed the connection of"), 1)
+        self.assertEqual(self.logged("closed the connection from"), 1)
         self.assertEqual(self.logged("not an AMP box"), 1)
         self.clock.advance(LOG_THROTTLE_SECONDS)
         self.connect().dataReceived(b"\0\0")
-        self.assertEqual(self.logged("an empty box (999 more since the last such line)"), 1)
+        self.assertEqual(self.logged("an empty box (999 similar lines suppressed)"), 1)
 
     def test_repeated_lines_are_deduplicated(self) -> None:
         lines = DeduplicatedLog(self.clock, Logger(), 3)
@@ -191,7 +191,7 @@ class AdmissionTest(LogCase):
             [self.is_closing(each) for each in (first, second, third, fourth)], [False, True, False, False]
         )
         self.assertLess(self.admission.held_bytes, BYTES_MAX)
-        self.assertEqual(self.logged("unfinished data of all connections took too much memory"), 1)
+        self.assertEqual(self.logged("connection buffers exceeded the memory limit"), 1)
         third.dataReceived(box(300 * KIB)[-10:])
         self.assertFalse(self.is_closing(third))
 
@@ -323,7 +323,7 @@ class UnreadTest(SocketCase, LogCase):
         self.assertFalse(self.protocol._is_abandoned)
         self.sweep(2 * SWEEP_SECONDS, reading=False)
         self.assertTrue(self.protocol._is_abandoned)
-        self.assertEqual(self.logged("it has read none of its answers for 60 seconds"), 1)
+        self.assertEqual(self.logged("it has not read its responses for 60 seconds"), 1)
 
     def test_a_slow_reader_does_not_time_out(self) -> None:
         self.protocol.send(bytes(UNSENT_BYTES_MAX))
@@ -336,7 +336,7 @@ class UnreadTest(SocketCase, LogCase):
         for _ in range(2 * UNSENT_BYTES_MAX // BYTES_MAX):
             self.protocol.send(bytes(BYTES_MAX))
         self.assertTrue(self.protocol._is_abandoned)
-        self.assertEqual(self.logged("its unread answers exceed"), 1)
+        self.assertEqual(self.logged("its unread responses exceed"), 1)
         self.assertLessEqual(self.protocol.unsent_bytes, UNSENT_BYTES_MAX + BYTES_MAX)
 
     def test_unread_responses_count_as_held(self) -> None:

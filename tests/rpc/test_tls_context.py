@@ -143,7 +143,7 @@ def test_an_odd_name_does_not_invalidate_the_others(root: Authority, odd: bytes)
         assert ExpectedPeer(frozenset(["server"]), "s0", host).fault(names) == ""
     for host in ("127.0.0.2", "other.example"):
         assert ExpectedPeer(frozenset(["server"]), "s0", host).fault(names) == (
-            f"its certificate, of server s0, is not for the address {host}"
+            f"the certificate of server s0 is not valid for the address {host}"
         )
 
 
@@ -224,7 +224,7 @@ def test_unusable_keys_give_one_line_errors(root: Authority) -> None:
     at = der.index(bytes.fromhex("2a8648ce3d030107")) + 7
     der[at] = 4
     key.write_text(ssl.DER_cert_to_PEM_cert(bytes(der)).replace("CERTIFICATE", "PRIVATE KEY"))
-    with pytest.raises(InvalidArgument, match=r"^--tls-key: .*s0\.key is of a kind that cannot be used: Curve .*$"):
+    with pytest.raises(InvalidArgument, match=r"^--tls-key: .*s0\.key has an unsupported key type: Curve .*$"):
         Credentials(unsupported, "s0")
     with pytest.raises(InvalidArgument, match=r"^--tls-cert, --tls-key: OpenSSL cannot use them.*$"):
         ssl_context(unsupported)

@@ -33,7 +33,7 @@ LARGE = b"v" * MIB
 
 def test_connections_beyond_the_bound_are_closed_and_those_within_stay() -> None:
     with ServerProcess(files=FILES_RESERVED + CONNECTIONS) as server, ExitStack() as stack, witness(server):
-        assert server.wait_for(r"676 open files allow 100 connections of clients, not 12,000: see ulimit -Hn")
+        assert server.wait_for(r"676 open files allow 100 client connections, not 12,000: see ulimit -Hn")
         connections = [stack.enter_context(raw(server)) for _ in range(CONNECTIONS - 1)]
         for connection in connections:
             connection.send(codec.request(1, codec.GET, field(b"key", b"k")))
@@ -57,7 +57,7 @@ def test_there_are_fewer_connections_with_tls(tmp_path: Path) -> None:
     """Each takes ten times the memory."""
     words = Certificates(tmp_path, ["s0"]).words("s0")
     with ServerProcess(*words, files=FILES_RESERVED + CONNECTIONS) as server:
-        assert server.wait_for(r"676 open files allow 100 connections of clients, not 6,000: see ulimit -Hn")
+        assert server.wait_for(r"676 open files allow 100 client connections, not 6,000: see ulimit -Hn")
     with ServerProcess(*words, files=FILES_RESERVED + TLS_CONNECTIONS_MAX) as server:
         assert "open files" not in server.output
 
@@ -78,7 +78,7 @@ def test_half_boxes_of_many_connections_leave_memory_bounded() -> None:
         for connection in connections:
             connection.send(half)
         server.wait_for(
-            r"unfinished data of all connections took too much memory, .* more since the last such line",
+            r"connection buffers exceeded the memory limit, .* similar lines suppressed",
             4 * SAY_SECONDS_MAX,
         )
         with BlockingClient(server.address) as client:
@@ -98,7 +98,7 @@ def test_large_values_that_many_ask_for_and_do_not_read_leave_memory_bounded() -
             connection.send(codec.request(1, codec.GET, field(b"key", b"large")))
         for connection in connections:
             connection.closed_by_server()  # or it has begun to answer
-        assert "unfinished data of all connections took too much memory" in server.output
+        assert "connection buffers exceeded the memory limit" in server.output
         assert server.memory_bytes() - before < BUFFERED_BYTES_MAX + 64 * MIB
 
 

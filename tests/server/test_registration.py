@@ -186,7 +186,7 @@ async def test_nothing_is_said_to_strangers(monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr(module, "AGAIN_SECONDS", 0.01)
     for kind, why in (
         (Stranger, "is server s0.0, not a manager"),
-        (OtherManager, "these managers are those of cluster"),
+        (OtherManager, "these managers belong to cluster"),
     ):
         monkeypatch.setattr(kind, "registered", 0)
         for kinds in ([kind], [kind, kind, kind]):

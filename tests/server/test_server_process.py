@@ -398,7 +398,7 @@ def test_what_is_no_address(listen: str) -> None:
 @pytest.mark.parametrize(
     ("word", "why"),
     [
-        ("sheep=3", "'sheep=3' is not an option: options begin with --"),
+        ("sheep=3", "'sheep=3' is not an option: options start with --"),
         ("--sheep=3", "option --sheep not recognized"),
     ],
 )

@@ -49,7 +49,7 @@ def ssl_context(files: TLSFiles) -> ssl.SSLContext:
 def _unusable(files: TLSFiles, reason: str) -> str:
     """Return the error message for a certificate and key that OpenSSL rejected for `reason`."""
     if reason == "KEY_VALUES_MISMATCH":
-        return f"--tls-key: {files.key} is not the key to {files.certificate}"
+        return f"--tls-key: {files.key} does not match {files.certificate}"
     why = f" ({reason.lower().replace('_', ' ')})" if reason else ""
     return (
         f"--tls-cert, --tls-key: OpenSSL cannot use them{why}: {files.certificate} holds no certificate in PEM format, "
