@@ -1,1 +1,4 @@
-"""A cluster on this machine, and certificates: the commands `madkv cluster` and `madkv certificates`."""
+"""`madkv cluster`: a trial cluster on this machine, with one process per node.
+
+Start with `commands`. `cluster` starts, stops and inspects the processes, also for the tools and tests.
+"""

@@ -1,7 +1,7 @@
-"""A cluster on this machine: one process for each node, which can be ended, paused and started separately.
+"""A cluster on this machine, with one process per node, each of which can be stopped, paused and restarted.
 
-Everything is in one directory: a node's durable files in `<root>/<node>`, its log in `<root>/<node>.log`, and the shape
-of the cluster in `<root>/cluster.json`, so that another process can take the cluster over (`Cluster.load`).
+Everything is in one directory: a node's data in `<root>/<node>`, its log in `<root>/<node>.log`, and the topology in
+`<root>/cluster.json`, from which another process can take over the cluster (`Cluster.load`).
 """
 
 import json
@@ -35,38 +35,38 @@ from madkv.wire.boxes import field
 STATE = "cluster.json"
 LOOPBACK = "127.0.0.1"
 START_SECONDS_MAX = 180.0
-"""How long a cluster may take to start. On disks that need 2 s for each commit, it takes more than a minute."""
+"""The time limit for start-up. With disks that need 2 s per commit, it takes over a minute."""
 STOP_SECONDS_MAX = 10.0
-"""How long a node may take to end after SIGTERM, before it gets SIGKILL."""
-LOOK_SECONDS = 0.1
-ENDED_LOOK_SECONDS = 0.01
+"""The grace period between SIGTERM and SIGKILL."""
+POLL_SECONDS = 0.1
+EXIT_POLL_SECONDS = 0.01
 LINES_SHOWN = 8
 
 
 class ClusterError(MadKVError):
-    """A node has ended unexpectedly, or did not react in time."""
+    """A node exited unexpectedly, or did not respond in time."""
 
 
 class Cluster:
     """The nodes of a cluster.
 
-    Environment variables must not name certificates, because those would count if the cluster has none.
+    The TLS environment variables must be unset, or they would apply to a cluster without TLS.
     """
 
     p2p = False
-    """Whether replicas of a `local` cluster have a second port for each other."""
+    """Whether the replicas of a `local` cluster have dedicated peer ports."""
 
     def __init__(self, shape: Topology, root: Path, tls: bool = False) -> None:
         """Describe a cluster in the directory `root`, without starting it.
 
-        With `tls`, certificates are made when the first node is started.
+        With `tls`, certificates are issued when the first node starts.
         """
         self.shape = shape
         self.root = root
         self.tls = tls
         self._is_prepared = False
         self._processes: dict[NodeId, subprocess.Popen[bytes] | FoundProcess] = {}
-        """Processes that this object has started or found, and has not ended. They may have ended by themselves."""
+        """The processes that this object started or found, and has not stopped. They may have exited since."""
 
     @classmethod
     def local(
@@ -97,13 +97,13 @@ class Cluster:
 
     @property
     def address(self) -> str:
-        """Return the addresses that clients need: those of the managers."""
+        """Return the managers' addresses, which are what clients need."""
         return ",".join(self.shape.managers)
 
     # --- One node ---------------------------------------------------------------------------------------------------
 
     def directory(self, node: NodeId) -> Path:
-        """Return the directory of the node's durable files."""
+        """Return the node's data directory."""
         return self.root / str(node)
 
     @property
@@ -113,13 +113,13 @@ class Cluster:
 
     @property
     def operator(self) -> TLSFiles | None:
-        """Return the certificate for calls that only operators may make; None without TLS."""
+        """Return the operator's TLS files; None without TLS."""
         return authority.files(self.certificates, OPERATOR) if self.tls else None
 
     def prepare(self) -> None:
-        """Make the certificates, and write down the shape. The start of the first node does this."""
+        """Issue the certificates, and save the topology. Starting the first node calls this."""
         if self.tls and not self.certificates.exists():
-            authority.make(self.certificates, authority.hosts_of(self.shape), [authority.USUAL_CLIENT])
+            authority.make(self.certificates, authority.hosts_of(self.shape), [authority.DEFAULT_CLIENT])
         self._scratch.write_text(json.dumps({"shape": attrs.asdict(self.shape), "tls": self.tls}, indent=2) + "\n")
         self._scratch.replace(self.root / STATE)
         self._is_prepared = True
@@ -129,12 +129,12 @@ class Cluster:
         return self.root / f"{node}.log"
 
     def is_running(self, node: NodeId) -> bool:
-        """Return whether the node's process exists, paused or not."""
+        """Return whether the node's process exists, even if it is paused."""
         process = self._processes.get(node)
         return process is not None and process.poll() is None
 
     def pid(self, node: NodeId) -> int | None:
-        """Return the id of the node's process; None if it does not run."""
+        """Return the node's process id; None if it is not running."""
         return self._processes[node].pid if self.is_running(node) else None
 
     def program(self, node: NodeId) -> list[str]:
@@ -142,9 +142,10 @@ class Cluster:
         return twistd()
 
     def bound(self, node: NodeId) -> list[str]:
-        """Return the option that keeps other machines away from a node, if its cluster is on this one alone."""
+        """Return the option that binds a node to loopback, if the whole cluster is on this machine."""
         host, _ = parse_address(self.shape.address(node))
-        return [f"--bind={host}"] if host == LOOPBACK else []  # it must be a number, not a name such as localhost
+        # --bind needs an IP address, not a name such as localhost
+        return [f"--bind={host}"] if host == LOOPBACK else []
 
     def command(self, node: NodeId) -> list[str]:
         """Return the command that runs a node."""
@@ -172,12 +173,12 @@ class Cluster:
             )
 
     def kill(self, *nodes: NodeId) -> None:
-        """Kill nodes (SIGKILL), all at the same time."""
-        self._end(signal.SIGKILL, nodes)
+        """Kill nodes simultaneously with SIGKILL."""
+        self._stop_with(signal.SIGKILL, nodes)
 
     def terminate(self, *nodes: NodeId) -> bool:
-        """End nodes (SIGTERM), and kill those that take too long. Return whether none had to be killed."""
-        return self._end(signal.SIGTERM, nodes)
+        """Stop nodes with SIGTERM, and kill those that take too long. Return whether all shut down gracefully."""
+        return self._stop_with(signal.SIGTERM, nodes)
 
     def wipe(self, node: NodeId) -> None:
         """Remove a node's directory. Raises WrongDirectory if a process uses it."""
@@ -187,24 +188,24 @@ class Cluster:
     def check_unused(self, *nodes: NodeId) -> None:
         """Raise WrongDirectory if a process uses the directory of one of these nodes.
 
-        `is_running` does not know all such processes, for example after the root was renamed while its nodes ran. Wait
-        for STOP_SECONDS_MAX before that: the system may need seconds to free the memory of a process that has ended.
+        `is_running` can miss such a process, for example if the root was renamed while its nodes ran. This waits up to
+        STOP_SECONDS_MAX first, because the kernel may need seconds to tear down an exited process.
         """
-        ends = time.monotonic() + STOP_SECONDS_MAX
+        deadline = time.monotonic() + STOP_SECONDS_MAX
         for directory in filter(Path.is_dir, map(self.directory, nodes)):
             while True:
                 try:
                     with locked_for_reading(directory):
                         break
                 except WrongDirectory:
-                    if time.monotonic() > ends:
+                    if time.monotonic() > deadline:
                         raise
-                time.sleep(ENDED_LOOK_SECONDS)  # the lock of another process has no event to wait for
+                time.sleep(EXIT_POLL_SECONDS)  # there is no event for the release of another process's lock
 
     def replace_disk(self, node: NodeId) -> str | None:
-        """Tell the managers that a node's disk is lost. Return None if they have recorded it, else the reason.
+        """Tell the managers that a node's disk is lost. Return None if they recorded it, else the reason.
 
-        The node must not run, so that a repeated call cannot give up its new disk.
+        The node must be stopped, so that a retried request cannot give up its new disk.
         """
         try:
             fields = field(b"node", str(node).encode())
@@ -213,7 +214,7 @@ class Cluster:
             return str(error)
         return None
 
-    def last_words(self, node: NodeId) -> str:
+    def log_tail(self, node: NodeId) -> str:
         """Return the last lines of a node's log."""
         try:
             lines = self.log(node).read_text(errors="backslashreplace").splitlines()
@@ -224,13 +225,14 @@ class Cluster:
     # --- All of them ------------------------------------------------------------------------------------------------
 
     def stop(self) -> bool:
-        """End all nodes. Return whether none had to be killed."""
+        """Stop all nodes. Return whether all shut down gracefully."""
         return self.terminate(*list(self._processes))
 
     def remove_files(self) -> list[str]:
-        """Remove the files of a cluster that has ended. Return the names of other files, which stay with the root.
+        """Remove the files of a stopped cluster. Return the names of any other files, which are kept along with the
+        root.
 
-        Raises WrongDirectory, and removes nothing, if a node still runs.
+        Raises WrongDirectory, and removes nothing, if a node is still running.
         """
         self.check_unused(*self.shape.nodes())
         for node in self.shape.nodes():
@@ -246,37 +248,37 @@ class Cluster:
         return left
 
     def fallen(self) -> list[NodeId]:
-        """Return the nodes that have ended by themselves, or that another process has ended."""
+        """Return the nodes that exited without this object stopping them."""
         return [node for node in self._processes if not self.is_running(node)]
 
     def check(self, when: str) -> None:
-        """Raise ClusterError if a node has ended by itself."""
+        """Raise ClusterError if a node has exited unexpectedly."""
         if fallen := self.fallen():
-            words = "\n".join(map(self.last_words, fallen))
+            words = "\n".join(map(self.log_tail, fallen))
             raise ClusterError(f"{listed(fallen)} ended {when}:\n{words}")
 
     def said(self) -> str:
         """Return the last lines of all logs."""
-        return "\n".join(filter(None, map(self.last_words, self.shape.nodes())))
+        return "\n".join(filter(None, map(self.log_tail, self.shape.nodes())))
 
     def statuses(self, nodes: Iterable[NodeId] | None = None) -> dict[NodeId, Status | None]:
-        """Return the answer of each node to Status; None for those that do not answer."""
+        """Return each node's status; None for those that do not respond."""
         addresses = {node: self.shape.address(node) for node in (self.shape.nodes() if nodes is None else nodes)}
         said = ask_statuses(addresses.values(), self.operator)
         return {node: each if isinstance(each, dict) else None for node, each in zip(addresses, said, strict=True)}
 
     def leader(self, group: str) -> NodeId | None:
-        """Return the leader of a group, if a replica says that it leads."""
+        """Return the leader of a group, if a replica claims to be it."""
         return leader_of(self.statuses(self.shape.nodes(group)))
 
     def wait_until(self, holds: Callable[[], bool], what: str, seconds: float = START_SECONDS_MAX) -> None:
-        """Wait until `holds` returns True. Raises ClusterError if it takes too long, or if a node ends."""
+        """Wait until `holds` returns True. Raises ClusterError on a timeout, or if a node exits."""
         deadline = time.monotonic() + seconds
         while not holds():
             self.check(f"while waiting for {what}")
             if time.monotonic() > deadline:
                 raise ClusterError(f"waited {seconds:.0f} s for {what}; the last lines of the logs:\n{self.said()}")
-            time.sleep(LOOK_SECONDS)
+            time.sleep(POLL_SECONDS)
 
     def wait_until_serving(self) -> None:
         """Wait until each group has a leader that owns its keys, and a manager has the map."""
@@ -285,22 +287,22 @@ class Cluster:
         )
 
     def wait_until_caught_up(self, *nodes: NodeId) -> None:
-        """Wait until nodes have applied what their leaders have committed, and all replicas of their groups vote.
+        """Wait until nodes have applied their leaders' commits, and all replicas of their groups are voters.
 
-        A replica on a new disk has no vote at first, and until then its group needs the others.
+        A replica on a new disk starts as a learner, and until its promotion the group depends on the others.
         """
         self.wait_until(self.catching_up(nodes), f"{listed(nodes)} to catch up")
 
     def catching_up(self, nodes: Iterable[NodeId]) -> Callable[[], bool]:
-        """Return a function that returns whether these nodes have caught up since its first call.
+        """Return a predicate that tells whether these nodes have caught up.
 
-        A node has caught up if it has applied what its leader had committed at that call. Later entries do not count,
-        because under load there is always a node that lacks some.
+        The target is the leader's commit index at the predicate's first call. Later entries are ignored, because under
+        load some node is always behind.
         """
         waiting = set(nodes)
         targets: dict[str, int] = {}
 
-        def look() -> bool:
+        def poll_once() -> bool:
             for group in {node.group for node in waiting}:
                 statuses = self.statuses(self.shape.nodes(group))
                 leader = leader_of(statuses)
@@ -311,7 +313,7 @@ class Cluster:
                     waiting.difference_update(done)
             return not waiting
 
-        return look
+        return poll_once
 
     def _each_group_serves(self) -> bool:
         statuses = self.statuses(self._processes)
@@ -321,12 +323,12 @@ class Cluster:
                 return False
         return True
 
-    def _end(self, number: signal.Signals, nodes: Iterable[NodeId]) -> bool:
-        ending = [self._processes.pop(node) for node in nodes if node in self._processes]
-        for with_signal in (number, signal.SIGCONT):  # a paused process ends only when it continues
-            for process in ending:
+    def _stop_with(self, number: signal.Signals, nodes: Iterable[NodeId]) -> bool:
+        stopping = [self._processes.pop(node) for node in nodes if node in self._processes]
+        for with_signal in (number, signal.SIGCONT):  # a paused process exits only once it is resumed
+            for process in stopping:
                 process.send_signal(with_signal)
-        alive = _wait(ending)
+        alive = _wait(stopping)
         for process in alive:
             process.send_signal(signal.SIGKILL)
         _wait(alive)
@@ -340,10 +342,10 @@ class Cluster:
 def _wait(
     processes: Iterable[subprocess.Popen[bytes] | FoundProcess],
 ) -> list[subprocess.Popen[bytes] | FoundProcess]:
-    """Wait until all have ended, for STOP_SECONDS_MAX at most. Return those that have not."""
-    ends = time.monotonic() + STOP_SECONDS_MAX
-    while (alive := [process for process in processes if process.poll() is None]) and time.monotonic() < ends:
-        time.sleep(ENDED_LOOK_SECONDS)  # `wait` works for child processes only, and some nodes are not
+    """Wait up to STOP_SECONDS_MAX for the processes to exit. Return those that are still alive."""
+    deadline = time.monotonic() + STOP_SECONDS_MAX
+    while (alive := [process for process in processes if process.poll() is None]) and time.monotonic() < deadline:
+        time.sleep(EXIT_POLL_SECONDS)  # `wait` works only for child processes, and some nodes are not our children
     return alive
 
 

@@ -1,4 +1,4 @@
-"""`madkv cluster`: a cluster on this machine, in the background."""
+"""The subcommands of `madkv cluster`, which runs a cluster on this machine in the background."""
 
 import argparse
 import fcntl
@@ -17,7 +17,7 @@ from madkv.local.cluster import STATE, Cluster, ClusterError, listed
 from madkv.local.interrupts import hold_interrupts, interrupt_on_terminate
 from madkv.local.options import MANAGERS_DEFAULT, PARTITIONS_DEFAULT, REPLICAS_DEFAULT
 from madkv.local.restart import restart_all
-from madkv.monitor.option import read_http
+from madkv.monitor.option import parse_http
 from madkv.pki import authority
 from madkv.settings import about
 from madkv.status.health import slot_state, table, why_needed
@@ -30,16 +30,16 @@ INTERRUPTED = 130
 
 
 def run(options: argparse.Namespace) -> int:
-    """Run one of the commands. Return the exit status."""
+    """Run a subcommand, and return the exit status."""
     interrupt_on_terminate()
     for variable in VARIABLES:
-        os.environ.pop(variable, None)  # a cluster has certificates of its own, or none
+        os.environ.pop(variable, None)  # a cluster uses its own certificates, or none
     try:
         if options.root.exists() and not options.root.is_dir():
             raise ClusterError(f"{options.root} is a file: the root of a cluster is a directory")
         if options.action == "status":
             return status(options)
-        with _alone(options.root, makes=options.action == "up"):
+        with _exclusive(options.root, create=options.action == "up"):
             return COMMANDS[options.action](options)
     except (MadKVError, OSError) as error:
         return fail("cluster", error, 1)
@@ -48,14 +48,14 @@ def run(options: argparse.Namespace) -> int:
 
 
 def _options_of(cluster: Cluster) -> dict[str, int | str]:
-    """Return the options that make such a cluster."""
+    """Return the options that would create this cluster."""
     shape = cluster.shape
     sizes = {"partitions": shape.partitions, "rf": shape.rf or 0, "managers": len(shape.managers)}
     return sizes | {name: "yes" if has else "no" for name, has in (("tls", cluster.tls), ("http", shape.http))}
 
 
 def described(cluster: Cluster) -> str:
-    """Return the same as text, without switches that are off."""
+    """Format a cluster's options, omitting switches that are off."""
     return " ".join(f"{name}={value}" for name, value in _options_of(cluster).items() if value != "no")
 
 
@@ -69,7 +69,7 @@ def _new(root: Path, options: argparse.Namespace) -> Cluster:
     partitions = PARTITIONS_DEFAULT if options.partitions is None else options.partitions
     if options.http == "yes":
         with about("http"):
-            read_http("0")
+            parse_http("0")
     count = 1 if rf is None else MANAGERS_DEFAULT if managers is None else managers
     return Cluster.local(root, partitions, rf, count, options.tls == "yes", options.http == "yes")
 
@@ -82,7 +82,7 @@ def _load(root: Path) -> Cluster:
 
 
 def _present(root: Path, options: argparse.Namespace) -> Cluster:
-    """Return the cluster in `root`. Raises ClusterError if it is not the one that the options describe."""
+    """Return the cluster in `root`. Raises ClusterError if it does not match the options."""
     cluster = Cluster.load(root)
     has = _options_of(cluster)
     if wrong := [f"{name}={asked}" for name in has if (asked := getattr(options, name)) not in (None, has[name])]:
@@ -94,20 +94,20 @@ def _present(root: Path, options: argparse.Namespace) -> Cluster:
 
 
 @contextmanager
-def _alone(root: Path, makes: bool) -> Iterator[None]:
-    """Keep other commands from changing the cluster in `root`. With `makes`, create that directory if necessary."""
-    made = False
+def _exclusive(root: Path, create: bool) -> Iterator[None]:
+    """Lock the cluster in `root` against other commands. With `create`, create that directory if necessary."""
+    created = False
     while True:
-        if makes:
+        if create:
             try:
                 root.mkdir(parents=True)
-                made = True
+                created = True
             except FileExistsError:
-                pass  # perhaps another command has just made it
+                pass  # another command may have just created it
         try:
             held = os.open(root, os.O_RDONLY | os.O_DIRECTORY)
         except OSError:
-            yield  # there is no cluster, and the command says so
+            yield  # there is no cluster, which the command reports
             return
         try:
             fcntl.flock(held, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -116,19 +116,19 @@ def _alone(root: Path, makes: bool) -> Iterator[None]:
             fcntl.flock(held, fcntl.LOCK_EX)
         if root.exists() and os.path.samestat(os.fstat(held), root.stat()):
             break
-        os.close(held)  # `down` has removed this directory, so the lock keeps no other command out
+        os.close(held)  # `down` removed this directory, so its lock no longer excludes anyone
     try:
         yield
     finally:
-        if made and root.is_dir() and not any(root.iterdir()):
+        if created and root.is_dir() and not any(root.iterdir()):
             root.rmdir()
         os.close(held)
 
 
 def up(options: argparse.Namespace) -> int:
-    """Start a cluster, or those nodes of an existing one that do not run; wait until it serves.
+    """Start a cluster, or the stopped nodes of an existing one, and wait until it serves.
 
-    If that fails or is interrupted, end the nodes that were started.
+    On a failure or an interrupt, stop the nodes that were started.
     """
     root: Path = options.root
     is_new = not (root / STATE).exists()
@@ -141,7 +141,7 @@ def up(options: argparse.Namespace) -> int:
     started: list[NodeId] = []
     try:
         for node in idle:
-            with hold_interrupts():  # every process that was started has to be in `started`
+            with hold_interrupts():  # every started process must be recorded in `started`
                 cluster.start(node)
                 started.append(node)
         cluster.wait_until_serving()
@@ -152,21 +152,22 @@ def up(options: argparse.Namespace) -> int:
             left = "its files stay" if is_new else "the others still run"
             tell(f"madkv cluster: ended the nodes that were started ({listed(started)}); {left} in {root}")
         elif is_new and root.exists():
-            cluster.remove_files()  # On a full disk the state may be missing. The next `up` would refuse the rest.
+            # On a full disk the state file may be missing, and the next `up` would reject the leftovers.
+            cluster.remove_files()
         raise
     say(f"the cluster serves after {time.monotonic() - began:.1f} s; files and logs are in {root}")
     return _report(cluster)
 
 
 def down(options: argparse.Namespace) -> int:
-    """End all nodes. Remove the files that the cluster has made, if the options do not say to keep them."""
+    """Stop all nodes, and remove the cluster's files unless the options say to keep them."""
     cluster = _load(options.root)
-    in_order = cluster.stop()
+    is_graceful = cluster.stop()
     left = [] if options.keep == "yes" else cluster.remove_files()
-    say(f"ended{'' if in_order else ', some by force'}; files {'kept' if options.keep == 'yes' else 'removed'}")
+    say(f"ended{'' if is_graceful else ', some by force'}; files {'kept' if options.keep == 'yes' else 'removed'}")
     if left:
         say(f"{options.root} stays, because it has other files: {', '.join(left)}")
-    return 0 if in_order else 1
+    return 0 if is_graceful else 1
 
 
 def kill_node(options: argparse.Namespace) -> int:
@@ -181,7 +182,7 @@ def kill_node(options: argparse.Namespace) -> int:
 
 
 def start_node(options: argparse.Namespace) -> int:
-    """Start one node again, and wait until it has caught up."""
+    """Restart one node, and wait until it has caught up."""
     cluster = _load(options.root)
     node = cluster.shape.node(options.node)
     if cluster.is_running(node):
@@ -197,7 +198,7 @@ def start_node(options: argparse.Namespace) -> int:
 
 
 def rolling_restart(options: argparse.Namespace) -> int:
-    """Restart every node, one after another. No call fails; calls to a group of one replica wait for it."""
+    """Restart the nodes one at a time. No call fails, but calls to a single-replica group wait for it."""
     cluster = _load(options.root)
     if down := [node for node in cluster.shape.nodes() if not cluster.is_running(node)]:
         raise ClusterError(f"{listed(down)}: not running, so others may be needed; `up` starts all")
@@ -211,7 +212,7 @@ def rolling_restart(options: argparse.Namespace) -> int:
 
 
 def replace_disk(options: argparse.Namespace) -> int:
-    """Give up the disk of a node, start the node on an empty one, and wait until it has caught up."""
+    """Give up a node's disk, restart the node on an empty one, and wait until it has caught up."""
     cluster = _load(options.root)
     node = cluster.shape.node(options.node)
     if why := why_needed(node, cluster.statuses(cluster.shape.nodes(node.group))):
@@ -243,26 +244,28 @@ def status(options: argparse.Namespace) -> int:
 
 def _report(cluster: Cluster) -> int:
     addresses = {node: cluster.shape.address(node) for node in cluster.shape.nodes()}
-    files = authority.files(cluster.certificates, authority.USUAL_CLIENT) if cluster.tls else None
-    look = Survey(cluster.operator).poll_addresses(addresses)
-    code = report(look, {node: cluster.pid(node) for node in addresses}, cluster.address, files)
+    files = authority.files(cluster.certificates, authority.DEFAULT_CLIENT) if cluster.tls else None
+    current = Survey(cluster.operator).poll_addresses(addresses)
+    code = report(current, {node: cluster.pid(node) for node in addresses}, cluster.address, files)
     for node, page in cluster.shape.pages().items():
         say(f"{'pages' if node == cluster.shape.nodes()[0] else ''.ljust(5)}  {str(node).ljust(6)}{page}")
     return code
 
 
-def report(look: ClusterStatus, pids: Mapping[NodeId, int | None] | None, managers: str, files: TLSFiles | None) -> int:
+def report(
+    current: ClusterStatus, pids: Mapping[NodeId, int | None] | None, managers: str, files: TLSFiles | None
+) -> int:
     """Print the state of a cluster, and the command that opens a shell on it with these TLS files.
 
     Return the exit status: 1 if there are problems.
     """
     words = [_madkv(), "shell", *(authority.words(files) if files else ()), "--managers", managers]
-    say("\n".join([*table(look.statuses, pids), *look.remarks, f"clients: {shlex.join(words)}"]))
-    return 1 if look.ailments else 0
+    say("\n".join([*table(current.statuses, pids), *current.remarks, f"clients: {shlex.join(words)}"]))
+    return 1 if current.ailments else 0
 
 
 def _madkv() -> str:
-    """Return the name of this installation's `madkv`, with its directory unless that is in the PATH."""
+    """Return how to invoke this installation's `madkv`: by name if it is on the PATH, else by path."""
     command = Path(sys.executable).with_name("madkv")
     found = shutil.which("madkv")
     if not command.exists() or (found and os.path.samefile(found, command)):

@@ -1,4 +1,4 @@
-"""Signals that end a command: each lets it end what it has started."""
+"""Turns termination signals into KeyboardInterrupt, so that a command can stop what it has started."""
 
 import signal
 from collections.abc import Iterator
@@ -6,26 +6,26 @@ from contextlib import contextmanager
 
 
 def interrupt_on_terminate() -> None:
-    """Make SIGTERM, and a terminal that is closed, raise KeyboardInterrupt as Ctrl-C does."""
+    """Make SIGTERM and SIGHUP raise KeyboardInterrupt, as Ctrl-C does."""
 
     def interrupt(number: int, frame: object) -> None:
-        # Ignore others from now on: a recipe passes on a signal that its process group has received, too.
-        for each in heard:
+        # Ignore further signals: a recipe also forwards the signal that its process group has received.
+        for each in handled:
             signal.signal(each, lambda number, frame: None)
         raise KeyboardInterrupt
 
-    heard = [signal.SIGTERM]
-    if signal.getsignal(signal.SIGINT) is signal.default_int_handler:  # not if a shell has made it ignored
-        heard.append(signal.SIGINT)
-    if signal.getsignal(signal.SIGHUP) is signal.SIG_DFL:  # not under nohup
-        heard.append(signal.SIGHUP)
-    for each in heard:
+    handled = [signal.SIGTERM]
+    if signal.getsignal(signal.SIGINT) is signal.default_int_handler:  # unless a shell has set it to be ignored
+        handled.append(signal.SIGINT)
+    if signal.getsignal(signal.SIGHUP) is signal.SIG_DFL:  # unless running under nohup
+        handled.append(signal.SIGHUP)
+    for each in handled:
         signal.signal(each, interrupt)
 
 
 @contextmanager
 def hold_interrupts() -> Iterator[None]:
-    """Delay SIGTERM, SIGHUP and Ctrl-C until the end of the `with` statement. For the main thread."""
+    """Defer SIGTERM, SIGHUP and Ctrl-C until the `with` block exits. Main thread only."""
     held: list[int] = []
     handlers = {each: signal.getsignal(each) for each in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)}
     for each, handler in handlers.items():

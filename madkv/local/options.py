@@ -1,4 +1,4 @@
-"""The options of `madkv cluster` and `madkv certificates`. The recipes of a checkout take the same ones."""
+"""The options of `madkv cluster` and `madkv certificates`, which the recipes of a checkout share."""
 
 import argparse
 import re
@@ -9,31 +9,30 @@ from madkv.limits import REPLICAS_MAX
 from madkv.tls import CA_DAYS, DAYS
 
 PARTITIONS_DEFAULT, REPLICAS_DEFAULT, MANAGERS_DEFAULT = 2, 3, 3
-"""The size of a new cluster."""
+"""The default size of a new cluster."""
 
-"""How long certificates and those of new CAs are valid."""
 _WHOLE = re.compile(r"[+-]?[0-9]{1,18}")
 
 COMMANDS = {
-    "up": "start a cluster on free ports, or those of its nodes that do not run, and wait until it serves",
+    "up": "start a cluster on free ports, or restart its stopped nodes, and wait until it serves",
     "status": "show the state of every node, and any problems",
     "kill-node": "kill a node (SIGKILL)",
     "start-node": "start a node again, and wait until it has caught up",
     "replace-disk": "give up the disk of a node, and wait until the node has caught up on an empty one",
-    "rolling-restart": "restart every node, one after another, without a failed call",
-    "down": "end all nodes, and remove the files that the cluster has made",
+    "rolling-restart": "restart the nodes one at a time, without a failed call",
+    "down": "stop all nodes, and remove the cluster's files",
 }
 
 
 def whole(text: str) -> int:
-    """Read an integer in decimal digits. (`int` would also accept `1_0` and the digits of any script.)"""
+    """Parse a decimal integer. `int` would also accept `1_0` and non-ASCII digits."""
     if not _WHOLE.fullmatch(text):
         raise argparse.ArgumentTypeError(f"{text!r} is not an integer")
     return int(text)
 
 
 def add_cluster(parser: argparse.ArgumentParser, root: Path) -> Mapping[str, argparse.ArgumentParser]:
-    """Add the commands for a local cluster, whose default directory is `root`. Return the parser of each."""
+    """Add the subcommands of `madkv cluster`, with `root` as the default directory. Return their parsers."""
     commands = parser.add_subparsers(dest="action", required=True, metavar="COMMAND")
     for name, what in COMMANDS.items():
         each = commands.add_parser(name, help=what, description=f"{what[0].upper()}{what[1:]}.")
@@ -49,7 +48,7 @@ def add_cluster(parser: argparse.ArgumentParser, root: Path) -> Mapping[str, arg
                 ("managers", f"1 to {REPLICAS_MAX}, odd; default: {MANAGERS_DEFAULT}"),
             ):
                 each.add_argument(f"--{size}", type=whole, metavar="N", help=what)
-            _add_switch(each, "tls", "make certificates, and use TLS on all connections")
+            _add_switch(each, "tls", "issue certificates, and use TLS on all connections")
             _add_switch(each, "http", "give each node a status page")
         elif name == "down":
             _add_switch(each, "keep", "keep the files")
@@ -57,9 +56,9 @@ def add_cluster(parser: argparse.ArgumentParser, root: Path) -> Mapping[str, arg
 
 
 def add_certificates(parser: argparse.ArgumentParser, directory: Path) -> None:
-    """Add the options for new certificates, but not those that name the nodes."""
+    """Add the options for new certificates, except those that name the nodes."""
     for name, kind, default, value, what in (
-        ("dir", _directory, directory, "DIR", "the directory to make for them; default: %(default)s"),
+        ("dir", _directory, directory, "DIR", "the directory to create for them; default: %(default)s"),
         ("clients", str, "client", "NAMES", "names, separated by commas; default: %(default)s"),
         ("days", _days, DAYS, "N", "how long they are valid; default: %(default)s"),
         ("ca", _directory, None, "DIR", "a directory whose CA issues them; default: a new CA"),
@@ -68,7 +67,7 @@ def add_certificates(parser: argparse.ArgumentParser, directory: Path) -> None:
 
 
 def add_nodes(parser: argparse.ArgumentParser, server: str) -> None:
-    """Add the options that name the nodes which need certificates; by default a single `server`."""
+    """Add the options that name the nodes to certify; by default a single `server`."""
     either = parser.add_mutually_exclusive_group()
     either.add_argument("--server", default=server, metavar="HOST:PORT", help="a single server; default: %(default)s")
     either.add_argument("--managers", metavar="A,B,C", help="a cluster: HOST:PORT of each manager")
@@ -84,7 +83,7 @@ def add_nodes(parser: argparse.ArgumentParser, server: str) -> None:
 
 
 def _add_switch(parser: argparse.ArgumentParser, name: str, what: str) -> None:
-    """Add an option that is on as `--name`, and takes yes or no as `--name=no`, which recipes write `name=no`."""
+    """Add a switch that accepts both `--name` and `--name=yes|no`, which recipes spell `name=no`."""
     parser.add_argument(
         f"--{name}", nargs="?", const="yes", choices=("yes", "no"), metavar="yes|no", help=f"{what}; default: no"
     )

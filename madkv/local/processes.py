@@ -1,7 +1,7 @@
-"""Find the processes of nodes by the directory on their command lines.
+"""Finds node processes by the data directory on their command lines.
 
-No file has to record which process runs a node, so none can be wrong, and a node is found even if the command that
-started it was killed at that moment.
+There are no pid files that could go stale, and a node is found even if the command that started it was killed right
+afterwards.
 """
 
 import os
@@ -16,30 +16,30 @@ _NODE = re.compile(r"([ \0])madkv-(?:manager|server)\1(?:.*\1)?--backer\1(.+?)(?
 
 
 def find_nodes() -> dict[str, int]:
-    """Return the process id of each node that runs on this machine, by the real path of its directory."""
+    """Return the process id of each node on this machine, keyed by the real path of its directory."""
     return {directory: pid for pid, line in _command_lines() if (directory := _directory(pid, line))}
 
 
 class FoundProcess:
-    """A node that another process has started. It has those methods of `subprocess.Popen` that a cluster uses."""
+    """A node started by another process. It implements the part of `subprocess.Popen` that `Cluster` uses."""
 
     def __init__(self, pid: int, directory: str) -> None:
         self.pid = pid
         self._directory = directory
 
     def poll(self) -> int | None:
-        """Return None while the node runs. Its exit status is known only to its parent: -1 stands for any."""
+        """Return None while the node runs, and -1 afterwards: only its parent knows the exit status."""
         lines = dict(_command_lines(self.pid))
         if _directory(self.pid, lines.get(self.pid, "")) == self._directory:
             return None
         try:
-            # A thread that waits for the disk still holds the directory when the command line is gone already.
+            # A thread blocked on disk I/O still holds the directory lock after the command line has disappeared.
             return -1 if lines.get(self.pid) or len(os.listdir(PROC / str(self.pid) / "task")) < 2 else None
         except OSError:
             return -1
 
     def send_signal(self, number: signal.Signals) -> None:
-        """Send a signal, if the node still runs."""
+        """Send a signal, if the node is still running."""
         if self.poll() is None:
             try:
                 os.kill(self.pid, number)
@@ -48,30 +48,30 @@ class FoundProcess:
 
 
 def _directory(pid: int, line: str) -> str:
-    """Return the real path of the directory of the node that a process runs; empty if it runs something else."""
+    """Return the real path of a node process's directory; empty if the process is not a node."""
     match = _NODE.search(line) if "--backer" in line else None
     return os.path.realpath(match[2]) if match and _sees(pid, os.path.dirname(match[2])) else ""
 
 
 def _sees(pid: int, path: str) -> bool:
-    """Return whether a process sees the same directory at `path`. In a container it may be another one."""
+    """Return whether `path` is the same directory for that process. In a container it may not be."""
     theirs = f"{PROC}/{pid}/root"
     try:
         return not os.path.lexists(theirs) or os.path.samefile(theirs + path, path)
-    except OSError:  # there is no such directory, or the process is another user's
+    except OSError:  # the directory does not exist, or the process belongs to another user
         return False
 
 
 def _command_lines(*pids: int) -> Iterator[tuple[int, str]]:
-    """Return the command lines of these processes, or of all. One that has ended, but is still listed, has none.
+    """Yield the command lines of these processes, or of all. That of a zombie is empty.
 
-    A null character separates the words of a line, since a word may contain spaces. Without /proc it is a space.
+    Arguments are separated by NUL, since they may contain spaces. Without /proc they are separated by spaces.
     """
     if (PROC / "self" / "cmdline").exists():
         for pid in pids or [int(each.name) for each in PROC.iterdir() if each.name.isdigit()]:
             try:
                 words = (PROC / str(pid) / "cmdline").read_bytes()
-            except OSError:  # it has ended
+            except OSError:  # the process has exited
                 continue
             yield pid, os.fsdecode(words).rstrip("\0")
         return

@@ -1,4 +1,4 @@
-"""Restart every node of a cluster, one after another, while clients use it."""
+"""A rolling restart of a local cluster, while clients keep using it."""
 
 import time
 from collections.abc import Callable, Container
@@ -12,7 +12,7 @@ from madkv.topology import NodeId
 
 Say = Callable[[str], object]
 Restarted = Callable[[NodeId, int, int], None]
-"""Called with a restarted node, and when it was asked to end and had caught up, in nanoseconds."""
+"""Called with a restarted node, the time it was stopped, and the time it had caught up, in nanoseconds."""
 
 
 def restart_all(
@@ -22,13 +22,13 @@ def restart_all(
     held: Callable[[], AbstractContextManager[None]] = nullcontext,
     only: Container[NodeId] | None = None,
 ) -> None:
-    """Restart every node, or `only` some, so that no call fails.
+    """Restart every node, or `only` some, without failing any call.
 
-    The leader of each group comes last, after it has transferred its leadership.
+    Each group's leader is restarted last, after transferring its leadership.
 
-    A node is restarted only when all nodes of its group answer, follow one leader, and have applied what it has
-    committed. Raises ClusterError, and stops there, if that takes too long or if a node does not end when it is asked
-    to. The context `held` surrounds each restart.
+    A node is restarted only when all nodes of its group respond, follow the same leader, and have applied its commits.
+    Raises ClusterError if that takes too long, or if a node ignores SIGTERM. Each restart runs inside the context
+    `held`.
     """
     for group in cluster.shape.groups:
         nodes = cluster.shape.nodes(group)
@@ -39,7 +39,7 @@ def restart_all(
             node = next((each for each in left if each != leader), left[0])
             began_ns = time.monotonic_ns()
             if node == leader and len(nodes) > 1:
-                # Choose a node that was restarted already, so that the leadership moves only once.
+                # Prefer a node that has already been restarted, so that leadership moves only once.
                 to = done[-1] if done else next(each for each in nodes if each != leader)
                 say(f"{to} leads group {group} in term {_transfer_leader(cluster, to)}")
             with held():
@@ -58,7 +58,7 @@ def _transfer_leader(cluster: Cluster, to: NodeId) -> int:
 
 
 def _restart(cluster: Cluster, node: NodeId) -> None:
-    in_order = cluster.terminate(node)
+    is_graceful = cluster.terminate(node)
     cluster.start(node)
-    if not in_order:
+    if not is_graceful:
         raise ClusterError(f"{node} did not end after SIGTERM, and was killed; it is started again")

@@ -8,19 +8,19 @@ from madkv.tls import DAY_SECONDS
 
 
 class Renewal(Service):
-    """Signs a new certificate for the machine every day. New connections use it, without a restart."""
+    """Reissues the machine's certificate daily. New connections use it without a restart."""
 
     def __init__(self, process: Process) -> None:
         self._process = process
         self._next: IDelayedCall | None = None
 
     def startService(self) -> None:
-        """Wait for the first time: the process has just signed one."""
+        """Schedule the first renewal; the process issued a certificate when it started."""
         super().startService()
         self._next = self._process.reactor.callLater(DAY_SECONDS, self._renew)
 
     def stopService(self) -> None:
-        """Stop waiting."""
+        """Cancel the next renewal."""
         super().stopService()
         if self._next is not None and self._next.active():
             self._next.cancel()

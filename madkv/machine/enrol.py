@@ -1,4 +1,4 @@
-"""How a new machine or program uses an invitation, and gets its certificate."""
+"""The client side of enrolment: a new machine or program redeems an invitation for its certificate."""
 
 import argparse
 import datetime
@@ -18,7 +18,7 @@ from madkv.console import fail, say
 from madkv.errors import InvalidArgument, MadKVError, Rejected
 from madkv.limits import ATTEMPT_SECONDS_MAX
 from madkv.machine.join import wait_for
-from madkv.pki.authority import CA, USUAL_CLIENT, files
+from madkv.pki.authority import CA, DEFAULT_CLIENT, files
 from madkv.pki.invitations import Secret, fingerprint
 from madkv.pki.machine_certificates import begin, own_key
 from madkv.rpc.tls_context import fetch_last_certificate
@@ -31,18 +31,19 @@ _ONE_DAY = datetime.timedelta(days=1)
 
 
 def accept(directory: Path, machines: str, secret: str, *, is_machine: bool) -> None:
-    """Make a directory of certificates with an invitation by the first of these machines.
+    """Redeem an invitation at the first of these machines, and create a certificate directory.
 
-    A machine gets the key of the CA, and a program its certificate. Until that is complete, the files are in another
-    directory. If this is repeated, the key is the same, so the invitation is still valid for it.
+    A machine receives the CA key, and a program its certificate. The files are staged in another directory until they
+    are complete. A retry reuses the same key, so the invitation remains valid for it.
+
     Raises MadKVError and OSError.
     """
     invitation, address = Secret.read(secret), parse_addresses(machines)[0]
     if directory.exists():
         raise Rejected(f"{directory} exists already, and nothing is overwritten: choose another directory")
     new = begin(directory)
-    mine = files(new, USUAL_CLIENT)
-    introduce_itself(new)
+    mine = files(new, DEFAULT_CLIENT)
+    write_self_signed(new)
     wait_for([address])
     authority = fetch_last_certificate(address, mine)
     if fingerprint(authority) != invitation.authority:
@@ -50,15 +51,15 @@ def accept(directory: Path, machines: str, secret: str, *, is_machine: bool) -> 
             f"{show_address(address)} does not belong to the store of this invitation, so the secret was not sent"
         )
     write_durably(new / f"{CA}.pem", authority.public_bytes(Encoding.PEM).decode())
-    answer = _ask(address, mine, codec.fields(password=invitation.password, machine=is_machine))
-    path = new / (f"{CA}.key" if is_machine else f"{USUAL_CLIENT}.pem")
-    write_durably(path, codec.take_answer_field(answer, b"pem").decode())
+    response = _ask(address, mine, codec.fields(password=invitation.password, machine=is_machine))
+    path = new / (f"{CA}.key" if is_machine else f"{DEFAULT_CLIENT}.pem")
+    write_durably(path, codec.take_answer_field(response, b"pem").decode())
     path.chmod(0o600)
     new.rename(directory)
 
 
 def run(options: argparse.Namespace) -> int:
-    """Get the certificate of a program from a machine of a store. Return the exit status."""
+    """Run `madkv certificates --join`, and return the exit status."""
     try:
         if not options.secret:
             raise InvalidArgument("--join goes with --secret: copy the whole line of `madkv invite`")
@@ -69,8 +70,8 @@ def run(options: argparse.Namespace) -> int:
     return 0
 
 
-def introduce_itself(directory: Path) -> None:
-    """Write a certificate for the key of this newcomer that it has signed itself."""
+def write_self_signed(directory: Path) -> None:
+    """Write a temporary self-signed certificate for the enrolling side's key."""
     key, now = own_key(directory), datetime.datetime.now(datetime.UTC)
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "a newcomer")])
     certificate = (
@@ -79,11 +80,11 @@ def introduce_itself(directory: Path) -> None:
         .not_valid_after(now + _ONE_DAY)
         .sign(key, hashes.SHA256())
     )
-    write_durably(directory / f"{USUAL_CLIENT}.pem", certificate.public_bytes(Encoding.PEM).decode())
+    write_durably(directory / f"{DEFAULT_CLIENT}.pem", certificate.public_bytes(Encoding.PEM).decode())
 
 
 def _ask(address: Address, mine: TLSFiles, fields: bytes) -> Box:
-    """Send a request to the machine that has made the invitation. Its certificate must be of the CA."""
+    """Send the request to the machine that created the invitation. Its certificate must be issued by the CA."""
     loop = Loop(connector(mine))
     loop.deadline = time.monotonic() + 2 * ATTEMPT_SECONDS_MAX
 

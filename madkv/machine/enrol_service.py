@@ -23,11 +23,11 @@ from madkv.wire import codec
 from madkv.wire.boxes import ASK, COMMAND, Box, field
 
 PROGRAM_DAYS = 3650
-"""How long the certificate of a program is valid: nothing renews it."""
+"""The validity of a program's certificate, which is never renewed."""
 
 
-class _Newcomer(BoxProtocol):
-    """One connection. Its transport ends it after some seconds."""
+class _EnrolmentProtocol(BoxProtocol):
+    """One enrolment connection. Its transport closes it after a few seconds."""
 
     box_bytes_max = 1024
 
@@ -36,7 +36,7 @@ class _Newcomer(BoxProtocol):
         self._certificates = certificates
 
     def box_received(self, box: Box) -> None:
-        """Answer a call."""
+        """Handle a request."""
         tag = box.get(ASK, b"")
         try:
             self.send(codec.answer(tag, field(b"pem", self._pem(box))))
@@ -46,7 +46,7 @@ class _Newcomer(BoxProtocol):
             self.send(codec.answer_error(tag, refusal))
 
     def _pem(self, box: Box) -> bytes:
-        """Return the key of the CA for a machine, and a certificate for a program."""
+        """Return the CA key for a machine, or a certificate for a program."""
         if box.get(COMMAND) != codec.CERTIFY:
             raise Rejected(
                 "this side's certificate is not one of the store: `madkv invite` lets machines and programs in"
@@ -65,14 +65,14 @@ class _Newcomer(BoxProtocol):
         return certificate.public_bytes(Encoding.PEM)
 
 
-def serve_newcomers(process: Process, certificates: Path, sign: Callable[[], None]) -> None:
-    """Let a process use its own certificates, which `sign` renews, and answer newcomers."""
-    process.enrol_factory, process.sign = Newcomers(process.reactor, certificates), sign
+def serve_enrolment(process: Process, certificates: Path, sign: Callable[[], None]) -> None:
+    """Enable enrolment in a process, and the daily renewal of its certificate by `sign`."""
+    process.enrol_factory, process.sign = EnrolmentFactory(process.reactor, certificates), sign
     Renewal(process).setServiceParent(process)
 
 
-class Newcomers(Factory):
-    """The connections of newcomers to a machine."""
+class EnrolmentFactory(Factory):
+    """Accepts enrolment connections."""
 
     noisy = False
 
@@ -80,6 +80,6 @@ class Newcomers(Factory):
         self._clock = clock
         self._certificates = certificates
 
-    def buildProtocol(self, addr: IAddress | None) -> _Newcomer:
+    def buildProtocol(self, addr: IAddress | None) -> _EnrolmentProtocol:
         """Return a protocol for a connection."""
-        return _Newcomer(self._clock, self._certificates)
+        return _EnrolmentProtocol(self._clock, self._certificates)

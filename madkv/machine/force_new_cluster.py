@@ -1,8 +1,8 @@
-"""`madkv start --alone`: the copy of one machine becomes a new cluster, because the others are lost for good.
+"""`madkv start --alone`: forces a new cluster from one machine's data after the others are permanently lost.
 
-The machine gets a new disk id, and with it the cluster gets a new id: the old one may still run somewhere. One commit
-in each replica's store makes it the only member of its group, so everything in its log counts from then on. If the
-machine fails in between, its next start continues, with the disk id in the file ALONE.
+The machine gets a new disk id, and so the cluster gets a new id, because the old cluster may still be running
+somewhere. One commit per replica makes it the sole member of its group, which commits its whole log. After a crash, the
+next start resumes with the disk id in the ALONE file.
 """
 
 import time
@@ -42,7 +42,7 @@ READ_BYTES = 1 << 20
 
 
 def begin_alone(root: Path, number: int, alone: bool, is_new: bool, files: TLSFiles | None) -> bool:
-    """Before a start, look for the other machines, and go on `alone` if that is asked. Return whether this was done.
+    """Check the other machines before a start, and force a new cluster if requested. Return whether one was forced.
 
     Raises MadKVError or OSError if this machine must not start.
     """
@@ -54,35 +54,35 @@ def begin_alone(root: Path, number: int, alone: bool, is_new: bool, files: TLSFi
     if not is_begun:
         check_others(root / f"m.{number}", files, alone=alone)
     if alone or is_begun:
-        go_alone(root, number)
+        force_new_cluster(root, number)
     return alone or is_begun
 
 
 def check_others(manager: Path, files: TLSFiles | None, *, alone: bool) -> None:
-    """Ask the other machines of a store before this one starts. `manager` is the directory of the manager here.
+    """Query the store's other machines before this one starts. `manager` is the local manager's directory.
 
-    Raises Removed if one of them has gone on alone. If this one should do that, raises Rejected if another one answers.
+    Raises Removed if one of them has forced a new cluster. With `alone`, raises Rejected if any of them responds.
     """
     known, ours = AddressCache(manager), Identity.from_json((manager / IDENTITY_FILE).read_text()).cluster
     addresses = [show_address(known[name]) for name in sorted(known) if name.startswith("m.")]
     if alone and not addresses:
         raise Rejected("no other machine belongs to this store: start it without --alone")
-    for address, said in zip(addresses, ask_statuses([f"m@{each}" for each in addresses], files), strict=True):
-        if isinstance(said, str):
-            continue  # it does not answer
-        if ours in said.get("former", ()):
+    for address, status in zip(addresses, ask_statuses([f"m@{each}" for each in addresses], files), strict=True):
+        if isinstance(status, str):
+            continue  # no response
+        if ours in status.get("former", ()):
             raise Removed(
-                f"the machine at {address} has gone on alone, as cluster {said['cluster']}: to join it, start this one "
-                "on an empty directory"
+                f"the machine at {address} has gone on alone, as cluster {status['cluster']}: to join it, "
+                "start this one on an empty directory"
             )
-        if alone and said.get("cluster") in ("", ours):
+        if alone and status.get("cluster") in ("", ours):
             raise Rejected(f"this machine is not alone: {address} answers. `madkv remove` removes lost machines")
 
 
-def go_alone(root: Path, number: int) -> None:
-    """Make the replicas in this directory a new cluster. Call it again after a crash.
+def force_new_cluster(root: Path, number: int) -> None:
+    """Turn the replicas in this directory into a new cluster. Safe to repeat after a crash.
 
-    Raises MadKVError or OSError. Without a complete copy of the data, nothing has changed then.
+    Raises MadKVError or OSError. If the copy of the data is incomplete, nothing is changed.
     """
     marker, manager = root / ALONE, root / f"m.{number}"
     disk = (parse_disk_id(marker.read_text()) if marker.exists() else None) or new_disk_id()
@@ -92,15 +92,15 @@ def go_alone(root: Path, number: int) -> None:
             place: stack.enter_context(closing(_opened(place, me)))
             for place in (manager, *sorted(root.glob(f"s*.{number}")))
         }
-        machine = _state_in(stores[manager])
-        if machine.founded is None or not all(store.last_index for store in stores.values()):
+        fsm = _state_in(stores[manager])
+        if fsm.founded is None or not all(store.last_index for store in stores.values()):
             raise Rejected(f"{root} has no complete copy of the data: this machine was still joining")
         write_durably(marker, f"{disk.hex()}\n")
         token = encode_number(token_at(time.time()))
         for place, store in stores.items():
             operation: Operation = GoAlone(*me)
-            if place != manager:  # Resources that check tokens have seen those of the old cluster.
-                start = machine.ownership_of(int(place.name[1:].partition(".")[0])).ranges[0].start
+            if place != manager:  # External resources have seen the old cluster's fencing tokens.
+                start = fsm.ownership_of(int(place.name[1:].partition(".")[0])).ranges[0].start
                 operation = WriteBatch((single(RAISE_TOKEN, start or b"\0", token),))
             _separate(store, me, operation)
             (place / ADDRESSES_FILE).unlink(missing_ok=True)
@@ -108,18 +108,18 @@ def go_alone(root: Path, number: int) -> None:
 
 
 def _opened(place: Path, me: Member) -> DurableStorage:
-    """Open a replica's store. An interrupted attempt may have given it its new identity already."""
+    """Open a replica's store, which an interrupted attempt may already have given its new identity."""
     directory = Directory(place, None, place.name, me.disk)
-    before, nobody = directory.identity, Configuration(frozenset())
+    before, empty = directory.identity, Configuration(frozenset())
     if directory.is_new:
         directory.close()
         raise Rejected(f"{place} has no data: this machine was still joining")
     directory.identity = _identity_of(me, before)
     try:
-        return DurableStorage(directory, nobody)
+        return DurableStorage(directory, empty)
     except Damaged:
         directory.identity = before
-        return DurableStorage(directory, nobody)
+        return DurableStorage(directory, empty)
 
 
 def _identity_of(me: Member, before: Identity) -> Identity:
@@ -128,19 +128,19 @@ def _identity_of(me: Member, before: Identity) -> Identity:
 
 def _state_in(store: DurableStorage) -> ClusterFSM:
     """Return the managers' state as of the last entry in the log."""
-    machine = ClusterFSM()
-    machine.restore(store.sessions(), store.applied_index)
-    while machine.last_applied < store.last_index:
-        for entry in store.entries(machine.last_applied + 1, store.last_index, READ_BYTES):
+    fsm = ClusterFSM()
+    fsm.restore(store.sessions(), store.applied_index)
+    while fsm.last_applied < store.last_index:
+        for entry in store.entries(fsm.last_applied + 1, store.last_index, READ_BYTES):
             if entry.kind in (EntryKind.OPERATION, EntryKind.LEVEL):
-                machine.apply(entry.index, *decode(entry.payload))
+                fsm.apply(entry.index, *decode(entry.payload))
             else:
-                machine.skip(entry.index)
-    return machine
+                fsm.skip(entry.index)
+    return fsm
 
 
 def _separate(store: DurableStorage, me: Member, operation: Operation) -> None:
-    """Make `me` the only member of a replica's group, in a term of its own, and add an operation to the log."""
+    """Make `me` the sole member of a replica's group, in a new term, and append an operation to the log."""
     index, term = store.last_index, store.hard_state.term + 1
     configuration = Configuration(frozenset((me,))).encode()
     entries = (

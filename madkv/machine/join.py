@@ -1,7 +1,7 @@
-"""`madkv start --join`: how a machine with an empty directory gets a number in a cluster.
+"""`madkv start --join`: a machine with an empty directory obtains its replica number from a cluster.
 
-The machine draws a disk id for all of its nodes, and keeps it in the file JOINING until they have their stores. So it
-can ask again after a crash: the managers give the same number to the same disk.
+The machine generates one disk id for all its nodes, and keeps it in the JOINING file until their stores exist. This
+makes joining idempotent across crashes, because the managers assign the same number to the same disk.
 """
 
 import errno
@@ -17,7 +17,7 @@ from madkv.addresses import Address, parse_addresses, show_address, show_nodes
 from madkv.errors import ClusterUnreachable, InvalidArgument, MadKVError, Rejected, Removed
 from madkv.limits import ATTEMPT_SECONDS_MAX
 from madkv.node_id import parse_node
-from madkv.operate.groups import PAUSE_SECONDS, Groups
+from madkv.operate.groups import POLL_SECONDS, Groups
 from madkv.os_errors import holder_of_port
 from madkv.partitions import MANAGERS
 from madkv.status.query import ask_statuses
@@ -33,21 +33,21 @@ STARTING_SECONDS_MAX = 10.0
 
 @attrs.frozen
 class Joined:
-    """What a machine learns when it joins."""
+    """The result of joining."""
 
     number: int
     partitions: int
     disk: bytes
     first: bytes
-    """The first managers of the cluster, encoded."""
+    """The encoded initial configuration of the manager group."""
 
 
 def wait_for(machines: Sequence[Address]) -> None:
-    """Wait until one of these machines accepts connections: it may have been started just now.
+    """Wait until one of these machines accepts connections, since it may have only just been started.
 
-    Raises Rejected, or OSError if none of them can be reached at all.
+    Raises Rejected, or OSError if none of them is reachable at all.
     """
-    ends = time.monotonic() + STARTING_SECONDS_MAX
+    deadline = time.monotonic() + STARTING_SECONDS_MAX
     while True:
         errors: list[OSError] = []
         for address in machines:
@@ -58,17 +58,16 @@ def wait_for(machines: Sequence[Address]) -> None:
                 errors.append(error)
         if not any(isinstance(error, ConnectionRefusedError) for error in errors):
             raise errors[0]
-        if time.monotonic() >= ends:
+        if time.monotonic() >= deadline:
             shown = ", ".join(map(show_address, machines))
             raise Rejected(f"nothing answers at {shown}: start the store there first")
-        time.sleep(PAUSE_SECONDS)  # The system does not tell when another process begins to listen.
+        time.sleep(POLL_SECONDS)  # There is no notification when another process starts listening.
 
 
 def join(root: Path, address: Address, bind: str, machines: str, files: TLSFiles | None) -> Joined:
-    """Join the cluster of these machines, of which one is enough, or of separate managers, which all must be named.
+    """Join a cluster through any one of its machines, or through all of its separate managers.
 
-    Raises MadKVError, or OSError for a directory that cannot be used. If the cluster refuses, the directory is as
-    before.
+    Raises MadKVError, or OSError if the directory is unusable. If the cluster refuses, the directory is left unchanged.
     """
     was_there, has_asked = root.exists(), (root / JOINING).exists()
     try:
@@ -88,7 +87,7 @@ def _ask_to_join(root: Path, address: Address, bind: str, machines: str, files: 
     disk = disk_of(root)
     family = socket.AF_INET6 if ":" in bind else socket.AF_INET
     try:
-        # The leading manager checks that it can connect. An answer would come from a node.
+        # The managers' leader checks that it can connect, but does not wait for a response.
         port = socket.create_server((bind, address[1]), family=family)
     except OSError as error:
         holder = f" by {holder_of_port(address[1])}" if error.errno == errno.EADDRINUSE else ""
@@ -99,32 +98,32 @@ def _ask_to_join(root: Path, address: Address, bind: str, machines: str, files: 
         if managers := _separate_managers(machines, files):
             groups.call(MANAGERS, codec.MOVE, field(b"nodes", show_nodes(managers).encode()))
         try:
-            answer = groups.call(MANAGERS, codec.JOIN, codec.fields(disk=disk, address=show_address(address)))
+            response = groups.call(MANAGERS, codec.JOIN, codec.fields(disk=disk, address=show_address(address)))
         except MadKVError as error:
             if not isinstance(error.__cause__, Removed) or list(root.glob(f"*/{IDENTITY_FILE}")):
                 raise
-            # It failed while it was joining, and was removed. It has no data, so it may join with a new id.
+            # The machine crashed while joining, and was removed. It has no data, so it may rejoin with a new id.
             for place in root.glob("*.[0-9]"):
                 rmtree(place)
             (root / JOINING).unlink()
             disk = disk_of(root)
-            answer = groups.call(MANAGERS, codec.JOIN, codec.fields(disk=disk, address=show_address(address)))
+            response = groups.call(MANAGERS, codec.JOIN, codec.fields(disk=disk, address=show_address(address)))
     return Joined(
-        codec.take_answer_integer(answer, b"replica"),
-        codec.take_answer_integer(answer, b"partitions"),
+        codec.take_answer_integer(response, b"replica"),
+        codec.take_answer_integer(response, b"partitions"),
         disk,
-        codec.take_answer_field(answer, b"first"),
+        codec.take_answer_field(response, b"first"),
     )
 
 
 def _separate_managers(machines: str, files: TLSFiles | None) -> dict[str, Address]:
-    """Return where the managers are that have a port of their own, by their names.
+    """Return the addresses of the managers that run as separate daemons, keyed by node id.
 
-    Their cluster may never have needed these addresses. A machine that joins finds the managers by them.
+    Their cluster may never have recorded these addresses, but a joining machine needs them to find the managers.
     """
     addresses = parse_addresses(machines)
-    said = ask_statuses((f"s0@{show_address(each)}" for each in addresses), files)
-    nodes = [parse_node(str(status["node"])) if isinstance(status, dict) else None for status in said]
+    statuses = ask_statuses((f"s0@{show_address(each)}" for each in addresses), files)
+    nodes = [parse_node(str(status["node"])) if isinstance(status, dict) else None for status in statuses]
     return {
         f"m.{node.replica or 0}": address
         for node, address in zip(nodes, addresses, strict=True)
@@ -133,7 +132,9 @@ def _separate_managers(machines: str, files: TLSFiles | None) -> dict[str, Addre
 
 
 def check_cluster(manager: Path, machine: str, files: TLSFiles | None) -> None:
-    """Raise Rejected if the directory of a manager belongs to another cluster than a machine, if that answers."""
+    """Raise Rejected if a manager's directory belongs to a different cluster than `machine`, provided that it
+    responds.
+    """
     try:
         theirs = survey_cluster(machine, files, require_all=False).cluster
     except ClusterUnreachable:
@@ -144,16 +145,16 @@ def check_cluster(manager: Path, machine: str, files: TLSFiles | None) -> None:
 
 
 def has_joined(root: Path, number: int) -> bool:
-    """Return whether the machine in this directory has joined its cluster, and did not found it.
+    """Return whether the machine in this directory joined its cluster rather than bootstrapping it.
 
-    Then all of its nodes have one disk id. A founder may have been killed before its server had one.
+    All nodes of a joined machine share one disk id. A founder may have been killed before its server had one.
     """
     files = [root / node / IDENTITY_FILE for node in (f"m.{number}", f"s0.{number}")]
     return files[1].exists() and len({Identity.from_json(file.read_text()).disk for file in files}) == 1
 
 
 def disk_of(root: Path) -> bytes:
-    """Return the disk id with which a machine joins, from its directory; a new one for an empty directory."""
+    """Return the disk id with which a machine joins: the one in its directory, or a new one."""
     path = root / JOINING
     disk = parse_disk_id(path.read_text()) if path.exists() else None
     if disk is None:

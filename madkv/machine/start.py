@@ -1,7 +1,7 @@
-"""`madkv start`: a durable store in one process, which is a cluster with one manager and one server.
+"""`madkv start`: a durable store in one process, which is a cluster of one manager and one server.
 
-Its directory has one directory for each of the two nodes, `m.0` and `s0.0`. Further machines can join. Each has a
-number of its own, and hosts a replica of every group.
+The data directory has a subdirectory for each node, `m.0` and `s0.0`. Further machines can join. Each has its own
+replica number, and hosts one replica of every group.
 """
 
 import argparse
@@ -24,7 +24,7 @@ from madkv.errors import MadKVError, Rejected, Removed
 from madkv.machine.force_new_cluster import begin_alone
 from madkv.machine.join import JOINING, check_cluster, has_joined, join
 from madkv.manager.tap import Manager
-from madkv.monitor.option import LOOPBACK, http_port, read_http
+from madkv.monitor.option import LOOPBACK, http_port, parse_http
 from madkv.monitor.probes import not_ready
 from madkv.node.node import Node
 from madkv.node.options import Setup
@@ -38,19 +38,19 @@ from madkv.settings import Settings
 from madkv.storage.directory import IDENTITY_FILE, LOST_AND_FOUND, write_durably
 from madkv.tls import tls_files
 
-if TYPE_CHECKING:  # at run time, `cryptography` is imported only if the store makes its certificates
+if TYPE_CHECKING:  # at run time, `cryptography` is imported only if the store issues its own certificates
     from madkv.pki.machine_certificates import MachineCertificates
 
 _NODE = re.compile(r"(?:m|s[0-9]+)\.([0-9])")
 ADDRESSES = "ADDRESSES"
-"""The file with the address of the last start."""
+"""The file that records the address of the previous start."""
 _OTHERS = {ADDRESSES, JOINING, CERTIFICATES, f"{CERTIFICATES}.new"}
-LOOK_SECONDS = 0.02
-"""The pause between two looks at a store that is starting."""
+POLL_SECONDS = 0.02
+"""The poll interval during start-up."""
 
 
 def run(options: argparse.Namespace) -> int:
-    """Run a store until a signal ends it. Return the exit status."""
+    """Run a store until a signal stops it. Return the exit status."""
     try:
         address = options.address or last_address(options.dir)
         bind = bind_of(address[0])
@@ -65,7 +65,7 @@ def run(options: argparse.Namespace) -> int:
             check_cluster(options.dir / f"m.{number_in(options.dir)}", options.join, files)
         joined = join(options.dir, address, bind, options.join, files) if joins else None
         goes_alone = begin_alone(options.dir, number_in(options.dir), options.alone, is_first or joins, files)
-        http = None if options.http is None else read_http(options.http)
+        http = None if options.http is None else parse_http(options.http)
     except (MadKVError, OSError) as error:
         return fail("start", error, EXIT_REMOVED if isinstance(error, Removed) else 1)
     warnings = FilteringLogObserver(observer_to(sys.stderr), [LogLevelFilterPredicate(LogLevel.warn)])
@@ -87,7 +87,7 @@ def run(options: argparse.Namespace) -> int:
     is_founder = joined is None and (is_first or not has_joined(root, number))
     settings = Settings(1, (address,)) if is_founder else None
     manager = Manager(setup(MANAGERS), settings, reactor, None if joined is None else joined.first)
-    # The servers come first: if the port is taken, no cluster is founded.
+    # Start the servers first, so that no cluster is bootstrapped if the port is taken.
     nodes: list[Node] = [*servers, manager]
     services: dict[bytes, Any] = {node.setup.group.encode(): node.client_factory for node in nodes}
     peers = {node.setup.group.encode(): node.peer_service for node in nodes}
@@ -97,9 +97,9 @@ def run(options: argparse.Namespace) -> int:
     server.client_factory = Mux(reactor, services, peers)
     process = Process("madkv start", nodes, files)
     if own is not None:
-        from madkv.machine.enrol_service import serve_newcomers
+        from madkv.machine.enrol_service import serve_enrolment
 
-        serve_newcomers(process, own.directory, partial(own.certify, [node.setup.node for node in nodes]))
+        serve_enrolment(process, own.directory, partial(own.certify, [node.setup.node for node in nodes]))
     if http is not None:
         http_port(server, http).setServiceParent(process)
     process.startService()
@@ -107,16 +107,16 @@ def run(options: argparse.Namespace) -> int:
 
     def tell_when_ready() -> None:
         if not process.running:
-            return  # it is ending, and may have closed its stores
-        if not_ready(server.inside()):
-            reactor.callLater(LOOK_SECONDS, tell_when_ready)
+            return  # shutting down; the stores may already be closed
+        if not_ready(server.internals()):
+            reactor.callLater(POLL_SECONDS, tell_when_ready)
         else:
             try:
                 write_durably(root / ADDRESSES, f"{show_address(address)}\n")
                 (root / JOINING).unlink(missing_ok=True)
             except OSError as error:
                 process.fail(Rejected(explain(error)))
-            cluster = server.inside().service.cluster.decode()
+            cluster = server.internals().service.cluster.decode()
             began = "joined " if joined else "alone in new " if goes_alone else "new " if is_first else ""
             say(f"{began}cluster {cluster}; serving on {show_address(address)}{' with TLS' if files else ''}")
             if options.prepare:
@@ -128,10 +128,10 @@ def run(options: argparse.Namespace) -> int:
 
 
 def own_certificates(options: argparse.Namespace, host: str, bind: str, is_first: bool) -> "MachineCertificates | None":
-    """Return the certificates that this machine has made itself; None for a store without TLS.
+    """Return the machine's self-managed certificates; None for a store without TLS.
 
-    They are made when other machines can reach a store for the first time, or if the options demand them. A machine
-    that joins has them from its invitation.
+    They are created when a store first becomes reachable from other machines, or when the options require it. A joining
+    machine obtains them with its invitation.
     """
     root, has_some = options.dir, (options.dir / CERTIFICATES).exists()
     begins_here = is_first or ((root / ADDRESSES).exists() and is_loopback(last_address(root)[0]))
@@ -150,13 +150,13 @@ def own_certificates(options: argparse.Namespace, host: str, bind: str, is_first
 
 
 def number_in(root: Path) -> int:
-    """Return the number of the machine whose data is in this directory; 0 if there is none."""
+    """Return the replica number of the machine in this directory; 0 if there is none."""
     names = os.listdir(root) if root.exists() else []
     return max((int(match[1]) for match in map(_NODE.fullmatch, names) if match), default=0)
 
 
 def last_address(root: Path) -> Address:
-    """Return the address of the last start; a loopback one at first. Raises MadKVError."""
+    """Return the address of the previous start, or the loopback default. Raises MadKVError."""
     try:
         return parse_address((root / ADDRESSES).read_text())
     except OSError:
@@ -164,9 +164,9 @@ def last_address(root: Path) -> Address:
 
 
 def bind_of(host: str) -> str:
-    """Return the IP address to listen on, or an empty text for all addresses of this machine.
+    """Return the IP address to listen on, or an empty string for all interfaces.
 
-    A name stands for all of them: on many machines, their own name leads to a loopback address. Raises Rejected for an
+    A host name binds all interfaces, because a machine's own name often resolves to loopback. Raises Rejected for an
     address of another machine.
     """
     if host in WILDCARDS:
@@ -193,10 +193,10 @@ def _is_mine(address: Any) -> bool:
 
 
 def begins(root: Path, may_begin: bool) -> bool:
-    """Return whether a new store begins in this directory, because it is empty or missing.
+    """Return whether this start creates a new store, because the directory is empty or missing.
 
-    Raises Rejected if it is a directory of something else or lacks a part, or if no store may begin there: if other
-    machines know its address, an empty directory may be one whose disk is lost or was not mounted.
+    Raises Rejected if the directory is incomplete or holds something else, or if creating a store is not allowed: at an
+    address that other machines know, an empty directory may mean a lost or unmounted disk.
     """
     try:
         names = set(os.listdir(root)) - {LOST_AND_FOUND}
@@ -209,7 +209,7 @@ def begins(root: Path, may_begin: bool) -> bool:
     number = number_in(root)
     manager, server = f"m.{number}", f"s0.{number}"
     has_manager, has_server = ((root / node / IDENTITY_FILE).exists() for node in (manager, server))
-    # The server's directory is made first, and gets its identity last.
+    # The server's directory is created first, and receives its identity last.
     if (has_server and not has_manager) or (has_manager and server not in names):
         lost = server if has_manager else manager
         raise Rejected(f"{root} has no {lost} any more: put it back, or choose another --dir for a new store")

@@ -1,1 +1,4 @@
-"""The monitoring port of a daemon: metrics, probes, and a status page of the cluster, over HTTP."""
+"""A daemon's HTTP port: Prometheus metrics, liveness and readiness probes, and the cluster status page.
+
+Start with `service`, which maps the routes to `metrics`, `probes` and `view`. `port` is the HTTP server.
+"""

@@ -1,4 +1,4 @@
-"""The parts of a daemon that its monitoring port reads."""
+"""The components of a node that the HTTP port may inspect."""
 
 from typing import Any
 
@@ -10,7 +10,7 @@ from madkv.rpc.server import RPCServerFactory
 
 @attrs.frozen
 class NodeInternals:
-    """The parts of a node that exist by now."""
+    """The components that a node has started so far."""
 
     service: RPCServerFactory
     replica: Replica | None = None
@@ -20,6 +20,6 @@ class NodeInternals:
     links: Any = None
     """The replica's PeerLinks; None in a group of one."""
     managers: tuple[str, ...] = ()
-    """The addresses of the managers, as far as they are known. Empty in a server without managers."""
+    """The managers' addresses, if known. Empty on a standalone server."""
     servers: tuple[str, ...] = ()
-    """The addresses of the servers. Only managers know them."""
+    """The servers' addresses. Only managers know them."""

@@ -1,4 +1,4 @@
-"""The daemons' option `--http`. Without it a daemon loads no other module of this package."""
+"""The daemons' `--http` option. Without it, a daemon loads none of the HTTP code."""
 
 from importlib.util import find_spec
 from typing import Any
@@ -11,12 +11,12 @@ from madkv.errors import InvalidArgument
 LOOPBACK = "127.0.0.1"
 NEEDED = "prometheus_client"
 OPTION = [
-    "http", None, None, "[ADDR:]PORT for metrics, probes and a status page; without ADDR on loopback alone.",
+    "http", None, None, "[ADDR:]PORT for metrics, probes and a status page; loopback only without ADDR.",
 ]  # fmt: skip
 
 
-def read_http(text: str) -> Address:
-    """Return the address to listen on. Raises InvalidArgument, also if the package that it needs is not installed."""
+def parse_http(text: str) -> Address:
+    """Parse the listen address. Raises InvalidArgument if it is malformed, or if prometheus-client is not installed."""
     address = parse_address(f"{LOOPBACK}:{text}" if text.isdigit() else text, port_min=0)
     if find_spec(NEEDED) is None:
         raise InvalidArgument("the package prometheus-client is needed for it: pip install prometheus-client")
@@ -24,7 +24,7 @@ def read_http(text: str) -> Address:
 
 
 def http_port(node: Any, address: Address) -> IService:
-    """Return the HTTP port of a node, which is a `madkv.node.node.Node`."""
+    """Return the HTTP service for a `madkv.node.node.Node`."""
     from madkv.monitor.service import MonitorService
 
     return MonitorService(node, address)

@@ -1,12 +1,12 @@
-"""The HTTP port: a few paths, GET and HEAD, and a bound on everything that a client can send or leave open.
+"""A minimal HTTP server: fixed routes, GET and HEAD only, and limits on everything that a client can send or hold open.
 
-A request is a line and headers of at most 16 KiB together, without a body. The port closes the connection of a client
-that does not finish its request or read the answer in time, or that sends another request before the answer. When there
-are too many connections, the one that has been idle for longest is closed for the newest. The headers of every answer
-forbid browsers to cache it, guess its type, frame it, or load anything from other sites.
+The request line and headers may total 16 KiB, and bodies are rejected. A connection is closed if the client is too slow
+to send its request or read the response, or if it pipelines requests. At the connection limit, the longest-idle
+connection is evicted for the new one. Response headers forbid caching, content sniffing, framing, and loading resources
+from other origins.
 
-On loopback the port answers no request whose Host is a name. Otherwise a website whose own name leads to 127.0.0.1 for
-a moment could read the answers in the browser of its visitor.
+On loopback, requests whose Host header is a DNS name are rejected. This prevents DNS rebinding, by which a website that
+briefly resolves to 127.0.0.1 could read the responses through its visitor's browser.
 """
 
 from collections.abc import Callable, Coroutine, Mapping
@@ -41,7 +41,7 @@ MISDIRECTED = 421
 
 @attrs.frozen
 class Response:
-    """The answer to one request."""
+    """An HTTP response."""
 
     content_type: bytes
     body: bytes
@@ -68,7 +68,7 @@ class _Request(http.Request):
     _is_refused = False
 
     def gotLength(self, length: int | None) -> None:
-        """Refuse a request with a body before the body arrives."""
+        """Reject a request with a body before the body arrives."""
         self.content = BytesIO()
         if length != 0:
             self._is_refused = True
@@ -78,48 +78,48 @@ class _Request(http.Request):
             self.channel.loseConnection()
 
     def handleContentChunk(self, data: bytes) -> None:
-        """Ignore a part of a body."""
+        """Discard body data."""
 
     def process(self) -> None:
-        """Answer the request."""
+        """Route the request, and respond."""
         if self._is_refused:
             return
         site: Site = self.channel.factory
-        site.silent.pop(self.channel, None)
+        site.idle.pop(self.channel, None)
         if self.channel.clearLineBuffer():
-            # Browsers and Prometheus wait for an answer before they ask again. One read of the socket may contain
-            # thousands of requests, and answering all of them would block the reactor.
+            # Browsers and Prometheus do not pipeline. A single socket read can contain thousands of pipelined requests,
+            # and serving them all would block the reactor.
             self.channel.persistent = False
             self.setHeader(b"connection", b"close")
-        ended = self.notifyFinish()
-        ended.addErrback(lambda failure: None)  # the client has disconnected
+        finished = self.notifyFinish()
+        finished.addErrback(lambda failure: None)  # the client has disconnected
         if site.is_on_loopback and not all(map(_is_address, self.requestHeaders.getRawHeaders(b"host", []))):
             line = b"use an address, such as 127.0.0.1, or localhost: this port answers to no other name\n"
-            self._answer(Response(TEXT, line, MISDIRECTED))
+            self._respond(Response(TEXT, line, MISDIRECTED))
             return
         if self.method not in (b"GET", b"HEAD"):
             self.setHeader(b"allow", b"GET, HEAD")
-            self._answer(Response(TEXT, b"only GET and HEAD\n", http.NOT_ALLOWED))
+            self._respond(Response(TEXT, b"only GET and HEAD\n", http.NOT_ALLOWED))
             return
         route = site.routes.get(self.path)
         if route is None:
-            self._answer(Response(TEXT, b"this path does not exist\n", http.NOT_FOUND))
+            self._respond(Response(TEXT, b"this path does not exist\n", http.NOT_FOUND))
             return
-        Deferred.fromCoroutine(route()).addErrback(self._failed).addCallback(self._answer)
+        Deferred.fromCoroutine(route()).addErrback(self._failed).addCallback(self._respond)
 
     def _failed(self, failure: Failure) -> Response:
         _log.failure("an HTTP request failed unexpectedly", failure)
         return Response(TEXT, b"this request failed: see the node's log\n", http.INTERNAL_SERVER_ERROR)
 
-    def _answer(self, answer: Response) -> None:
+    def _respond(self, response: Response) -> None:
         if self.channel is None:  # the client has disconnected
             return
-        self.setResponseCode(answer.code, b"Misdirected Request" if answer.code == MISDIRECTED else None)
+        self.setResponseCode(response.code, b"Misdirected Request" if response.code == MISDIRECTED else None)
         for name, value in HEADERS.items():
             self.setHeader(name, value)
-        self.setHeader(b"content-type", answer.content_type)
-        self.setHeader(b"content-length", b"%d" % len(answer.body))
-        self.write(answer.body)
+        self.setHeader(b"content-type", response.content_type)
+        self.setHeader(b"content-length", b"%d" % len(response.body))
+        self.write(response.body)
         self.finish()
 
 
@@ -132,47 +132,47 @@ class _Channel(http.HTTPChannel):
     maxHeaders = HTTP_HEADERS_MAX
     abortTimeout = 5
     _log = Logger(observer=LimitedHistoryLogObserver(0))
-    """Replaces Twisted's own, which logs a line about each connection that takes too long."""
+    """Replaces Twisted's logger, which writes a line for every connection that times out."""
 
     def connectionMade(self) -> None:
         """Register the connection."""
         super().connectionMade()
         self.factory.connections.add(self)
-        self.factory.silent[self] = None
+        self.factory.idle[self] = None
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        """Forget the connection."""
+        """Unregister the connection."""
         super().connectionLost(reason)
         self.factory.connections.discard(self)
-        self.factory.silent.pop(self, None)
+        self.factory.idle.pop(self, None)
 
     def requestDone(self, request: http.Request) -> None:
-        """Note that the client has its answer and may ask again."""
-        self.factory.silent[self] = None
+        """Mark the connection as idle."""
+        self.factory.idle[self] = None
         super().requestDone(request)
 
     def timeoutConnection(self) -> None:
-        """Close a connection that takes too long or is no longer used."""
-        self._tell_closed(f"no request, or an answer that it did not read, for {HTTP_REQUEST_SECONDS_MAX:g} seconds")
+        """Close a slow or idle connection."""
+        self._log_closed(f"no request, or an answer that it did not read, for {HTTP_REQUEST_SECONDS_MAX:g} seconds")
         super().timeoutConnection()
 
-    def give_way(self) -> None:
-        """Close this connection for a newer one, since it has been idle for longest."""
-        self._tell_closed("it was idle, and there are too many others")
+    def evict(self) -> None:
+        """Close this connection, the longest idle one, to make room for a new one."""
+        self._log_closed("it was idle, and there are too many others")
         self.transport.abortConnection()
 
-    def _tell_closed(self, why: str) -> None:
+    def _log_closed(self, why: str) -> None:
         peer = self.transport.getPeer()
         self.factory.closings.emit(
             f"closed the connection from {show_address((peer.host, peer.port))} over HTTP: {why}"
         )
 
     def resetTimeout(self) -> None:
-        """Do nothing. Twisted would restart the time-out with every byte; here it is for the whole request."""
+        """Do nothing. Twisted would restart the timeout on every byte, but ours covers the whole request."""
 
 
 class Site(http.HTTPFactory):
-    """All connections to the port."""
+    """Accepts and tracks the connections to the port."""
 
     noisy = False
     protocol: Any = _Channel
@@ -181,36 +181,36 @@ class Site(http.HTTPFactory):
         super().__init__(timeout=HTTP_REQUEST_SECONDS_MAX, reactor=reactor)
         self.routes = routes
         self.is_on_loopback = False
-        """Whether only this machine can reach the port. Elsewhere the port may have any name."""
+        """Whether the port is reachable only from this machine. If not, any Host header is accepted."""
         self.connections: set[_Channel] = set()
-        self.silent: dict[_Channel, None] = {}
-        """Connections that wait for no answer; the one that has been idle for longest comes first."""
+        self.idle: dict[_Channel, None] = {}
+        """The connections without a pending response, longest idle first."""
         self.closings = ThrottledLog(reactor, _log)
 
     def startFactory(self) -> None:
-        """Do not start Twisted's clock for its log of requests, since there is no such log."""
+        """Do not start Twisted's access log timer, since there is no access log."""
 
     def stopFactory(self) -> None:
         """Do nothing, as in `startFactory`."""
 
     def log(self, request: http.Request) -> None:
-        """Log nothing: a viewer sends a request each second."""
+        """Log nothing, because each open status page sends a request every second."""
 
     def buildProtocol(self, addr: IAddress | None) -> Any:
-        """Return a protocol for a connection; None, which closes it, if there are too many and all wait for answers.
+        """Return a protocol for a connection, or None to refuse it if the limit is reached and no connection is idle.
 
-        Idle connections must not keep out a probe, because a process manager would then restart this process.
+        Idle connections must not lock out a probe, because a supervisor would then restart this process.
         """
         if len(self.connections) >= HTTP_CONNECTIONS_MAX:
-            if not self.silent:
+            if not self.idle:
                 return None
-            oldest = next(iter(self.silent))
-            del self.silent[oldest]
+            oldest = next(iter(self.idle))
+            del self.idle[oldest]
             self.connections.discard(oldest)  # it closes in the reactor's next iteration
-            oldest.give_way()
+            oldest.evict()
         return super().buildProtocol(addr)
 
     def close_connections(self) -> None:
-        """Close all connections at once."""
+        """Abort all connections."""
         for connection in list(self.connections):
             connection.transport.abortConnection()

@@ -1,4 +1,4 @@
-"""`/healthz` and `/readyz`: whether a process is healthy and whether it serves clients, with the reasons if not."""
+"""`/healthz` and `/readyz`: the liveness and readiness probes, with the reasons for a failure."""
 
 from typing import Any
 
@@ -8,41 +8,41 @@ from madkv.raft.bounds import ELECTION_TICKS, SLOW_TICKS_MAX
 from madkv.replica.interfaces import TICK_SECONDS
 
 
-def unhealthy(inside: NodeInternals) -> list[str]:
-    """Return what is wrong with the process itself.
+def unhealthy(internals: NodeInternals) -> list[str]:
+    """Return the reasons why the process itself is unhealthy.
 
-    An answer proves that its reactor works, and a process whose disk has failed has ended. A slow disk is no reason to
-    restart the process.
+    Responding at all proves that the reactor runs, and a process whose disk has failed has exited. A merely slow disk
+    is no reason for a restart.
     """
-    if inside.replica is None:
+    if internals.replica is None:
         return []
-    ticks = inside.replica.core.stalled_ticks
+    ticks = internals.replica.core.stalled_ticks
     return [f"the disk has done nothing for {ticks * TICK_SECONDS:.1f} s"] if ticks > SLOW_TICKS_MAX else []
 
 
-def not_ready(inside: NodeInternals) -> list[str]:
-    """Return why clients should not use this node now."""
-    if inside.replica is None:
+def not_ready(internals: NodeInternals) -> list[str]:
+    """Return the reasons why this node is not ready to serve clients."""
+    if internals.replica is None:
         return ["it is starting, and waits for other nodes"]
-    core, facts = inside.replica.core, inside.service.status()
-    reasons = unhealthy(inside)
+    core, status = internals.replica.core, internals.service.status()
+    reasons = unhealthy(internals)
     if core.leader is None:
         reasons.append("it knows no leader of its group")
     elif core.led_term is None and core.elapsed >= ELECTION_TICKS:
         reasons.append(f"it has not heard of its leader for {core.elapsed * TICK_SECONDS:.1f} s")
-    if not core.is_voter and not facts.get("standby"):
+    if not core.is_voter and not status.get("standby"):
         reasons.append("its disk has no vote yet: it is catching up")
     elif (lag := core.lag_entries) > READY_LAG_ENTRIES_MAX:
         reasons.append(f"it is {lag:,} entries behind: it is catching up")
-    if "ranges" in facts and not facts["ranges"]:
+    if "ranges" in status and not status["ranges"]:
         reasons.append("its group owns no keys")
-    if waiting := facts.get("waiting"):
+    if waiting := status.get("waiting"):
         reasons.append(f"the cluster is waiting {waiting.removeprefix('waiting ')}")
     return reasons
 
 
-def told(inside: NodeInternals, node: str, reasons: list[str]) -> dict[str, Any]:
-    """Return the body of the answer to either probe."""
-    facts = inside.service.status()
+def probe_body(internals: NodeInternals, node: str, reasons: list[str]) -> dict[str, Any]:
+    """Return the response body of either probe."""
+    status = internals.service.status()
     names = ("role", "term", "leader", "commit", "applied")
-    return {"node": node, "ok": not reasons, "reasons": reasons, **{name: facts.get(name) for name in names}}
+    return {"node": node, "ok": not reasons, "reasons": reasons, **{name: status.get(name) for name in names}}

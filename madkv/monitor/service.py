@@ -1,4 +1,4 @@
-"""The HTTP port of a daemon: its paths, and the looks at the cluster that the status page shows."""
+"""A daemon's HTTP service: its routes, and the polling that feeds the status page."""
 
 import json
 from collections.abc import Callable
@@ -19,12 +19,12 @@ from madkv.addresses import Address, is_loopback, show_address
 from madkv.monitor.daemon import NodeInternals
 from madkv.monitor.metrics import CONTENT_TYPE, Metrics
 from madkv.monitor.port import JSON, Response, Route, Site
-from madkv.monitor.probes import not_ready, told, unhealthy
+from madkv.monitor.probes import not_ready, probe_body, unhealthy
 from madkv.monitor.view import STEP_SECONDS, View
 from madkv.status.survey import ClusterStatus, Survey
 
-LOOK_SECONDS = 0.9
-"""How old the look at the cluster may be that a viewer gets. Viewers ask once a second."""
+POLL_SECONDS = 0.9
+"""The maximum age of the cluster status that a browser receives. Browsers request it once a second."""
 PAGE = Path(__file__).with_name("page")
 FILES = {
     b"/": ("index.html", b"text/html; charset=utf-8"),
@@ -35,7 +35,7 @@ FILES = {
 
 
 class MonitorService(Service):
-    """The HTTP port."""
+    """Listens on the HTTP port, and serves its routes."""
 
     log = Logger()
 
@@ -46,12 +46,12 @@ class MonitorService(Service):
         self._site: Site | None = None
 
     def startService(self) -> None:
-        """Listen, or end the process with one line."""
+        """Start listening. If that fails, the process exits with a one-line message."""
         super().startService()
-        process, inside = self._process, self._process.inside()
-        node = self._node = inside.service.node.decode()
-        self._metrics = Metrics(node, process.inside, process.reactor.seconds)
-        self._watch = Watch(node, process)
+        process, internals = self._process, self._process.internals()
+        node = self._node = internals.service.node.decode()
+        self._metrics = Metrics(node, process.internals, process.reactor.seconds)
+        self._poller = Poller(node, process)
         routes: dict[bytes, Route] = {path: _file(*file) for path, file in FILES.items()}
         routes |= {
             b"/cluster.json": self._cluster,
@@ -64,15 +64,15 @@ class MonitorService(Service):
         self._metrics.start()
         where: Any = port.getHost()
         self._site.is_on_loopback = is_loopback(where.host)
-        inside.service.http = show_address((where.host, where.port))
-        url = f"http://{inside.service.http}/"
+        internals.service.http = show_address((where.host, where.port))
+        url = f"http://{internals.service.http}/"
         self.log.info("the status page of {node} is at {url}", node=node, url=url)
-        self._watch.start()
+        self._poller.start()
 
     async def _stop(self) -> None:
         if self._port is not None and self._site is not None:
             self._metrics.stop()
-            self._watch.stop()
+            self._poller.stop()
             await maybeDeferred(self._port.stopListening)
             self._site.close_connections()
 
@@ -85,60 +85,62 @@ class MonitorService(Service):
         return Response(CONTENT_TYPE, self._metrics.text())
 
     async def _probe(self, reasons_of: Callable[[NodeInternals], list[str]]) -> Response:
-        inside = self._process.inside()
-        reasons = reasons_of(inside)
-        body = json.dumps(told(inside, self._node, reasons), indent=2).encode() + b"\n"
+        internals = self._process.internals()
+        reasons = reasons_of(internals)
+        body = json.dumps(probe_body(internals, self._node, reasons), indent=2).encode() + b"\n"
         return Response(JSON, body, http.SERVICE_UNAVAILABLE if reasons else http.OK)
 
     async def _cluster(self) -> Response:
-        return Response(JSON, await self._watch.seen())
+        return Response(JSON, await self._poller.cluster_json())
 
 
-class Watch:
-    """Looks at the cluster: every few seconds for the history, and once a second while viewers ask, for all of them."""
+class Poller:
+    """Polls the cluster every few seconds for the history, and once a second while any status page is open."""
 
     log = Logger()
 
     def __init__(self, node: str, process: Any) -> None:
         self._node = node
         self._process = process
-        self._looker = Survey(process.tls_files)
+        self._survey = Survey(process.tls_files)
         self._view = View(node)
         self._body = b""
-        self._looked_at = float("-inf")
-        self._turns = DeferredLock()
-        self._looking = LoopingCall(self._look_for_history)
-        self._looking.clock = process.reactor
+        self._polled_at = float("-inf")
+        self._lock = DeferredLock()
+        self._polling = LoopingCall(self._poll_for_history)
+        self._polling.clock = process.reactor
 
     def start(self) -> None:
-        """Look every few seconds, also without viewers, so that the history begins before an incident."""
-        self._looking.start(STEP_SECONDS, now=False)
+        """Start background polling, so that the history covers the time before an incident."""
+        self._polling.start(STEP_SECONDS, now=False)
 
     def stop(self) -> None:
-        """Look only when a viewer asks."""
-        self._looking.stop()
+        """Stop background polling."""
+        self._polling.stop()
 
-    def _look_for_history(self) -> Deferred[None]:
-        return self.seen().addCallbacks(
-            lambda body: None, lambda failure: self.log.failure("cannot look at the cluster", failure)
+    def _poll_for_history(self) -> Deferred[None]:
+        return self.cluster_json().addCallbacks(
+            lambda body: None, lambda failure: self.log.failure("cannot poll the cluster", failure)
         )
 
-    def seen(self) -> Deferred[bytes]:
-        """Return the state of the cluster, as JSON. Viewers that ask during a look wait for it."""
-        return self._turns.run(self._fresh)
+    def cluster_json(self) -> Deferred[bytes]:
+        """Return the cluster status as JSON. Concurrent requests share one poll."""
+        return self._lock.run(self._fresh)
 
     async def _fresh(self) -> bytes:
         seconds = self._process.reactor.seconds
-        if seconds() - self._looked_at >= LOOK_SECONDS:
-            look = await self._look()
-            self._body, self._looked_at = json.dumps(self._view.told(look)).encode(), seconds()
+        if seconds() - self._polled_at >= POLL_SECONDS:
+            cluster = await self._poll()
+            self._body, self._polled_at = json.dumps(self._view.update(cluster)).encode(), seconds()
         return self._body
 
-    def _look(self) -> Deferred[ClusterStatus]:
-        inside, node, reactor = self._process.inside(), self._node, self._process.reactor
-        own = {"node": node, "version": __version__, **inside.service.counted(), **inside.service.status()}
-        look = self._looker.poll_from
-        return deferToThreadPool(reactor, reactor.getThreadPool(), look, node, own, inside.managers, inside.servers)
+    def _poll(self) -> Deferred[ClusterStatus]:
+        internals, node, reactor = self._process.internals(), self._node, self._process.reactor
+        own = {"node": node, "version": __version__, **internals.service.counted(), **internals.service.status()}
+        poll = self._survey.poll_from
+        return deferToThreadPool(
+            reactor, reactor.getThreadPool(), poll, node, own, internals.managers, internals.servers
+        )
 
 
 def _file(name: str, content_type: bytes) -> Route:

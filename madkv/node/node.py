@@ -362,7 +362,7 @@ class Node(Service):
     def _give_up_closing(self, result: object, seconds: float) -> None:
         self.log.warn("the shutdown was not complete after {seconds:g} seconds", seconds=seconds)
 
-    def inside(self) -> NodeInternals:
+    def internals(self) -> NodeInternals:
         """Return the components of this node that exist so far."""
         if (host := self._host) is None:
             return NodeInternals(self._service, None, None, None, *self.known_addresses())

@@ -14,7 +14,7 @@ from twisted.python import usage
 from madkv.addresses import Address, parse_addresses, show_address
 from madkv.errors import MadKVError
 from madkv.limits import REPLICAS_MAX
-from madkv.monitor.option import OPTION, read_http
+from madkv.monitor.option import OPTION, parse_http
 from madkv.node.logs import OPTIONS, check_log_options
 from madkv.partitions import MANAGERS, group_name
 from madkv.tls import OPTIONS as TLS_OPTIONS
@@ -111,7 +111,7 @@ class NodeOptions(usage.Options):
         self["tls"] = files
         check_log_options(self)
         with usage_errors("http"):
-            self["http"] = None if self["http"] is None else read_http(self["http"])
+            self["http"] = None if self["http"] is None else parse_http(self["http"])
 
     def number(self, name: str, least: int, most: int) -> int:
         """Return an option's value as an integer in this range."""

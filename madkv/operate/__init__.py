@@ -1,1 +1,5 @@
-"""The commands of `madkv` for operators: check a directory, ask for the state of a cluster, back it up, and so on."""
+"""The operator commands: `status`, `backup`, `restore`, `check`, `remove`, and the smaller ones in `admin`.
+
+Start with `groups`, through which they all reach a cluster's leaders. `madkv.cli.operator_commands` declares their
+options.
+"""

@@ -1,6 +1,6 @@
 """The commands that change a running cluster: `move`, `transfer-leader`, `replace-disk` and `finish-upgrade`.
 
-Each looks at the cluster, and then calls the leader of the managers or of another group.
+Each polls the cluster, and then sends a request to the leader of the managers or of another group.
 """
 
 from collections.abc import Sequence
@@ -10,7 +10,7 @@ from madkv.console import run
 from madkv.errors import ClusterUnreachable, InvalidArgument, MadKVError
 from madkv.levels import LATEST
 from madkv.node_id import NodeId, is_node, parse_node
-from madkv.operate.groups import AnswerLost, Groups
+from madkv.operate.groups import Groups, ResponseLost
 from madkv.partitions import MANAGERS, group_name
 from madkv.status.health import group_of, leading_manager, levels_of, listed, why_needed
 from madkv.status.query import known_level
@@ -22,18 +22,20 @@ from madkv.wire.boxes import field
 
 
 def move(moves: Sequence[str], managers: str) -> int:
-    """Change the addresses at which clients reach nodes; each of `moves` is NODE=HOST:PORT. Return the exit status."""
+    """Change the client addresses of nodes; each of `moves` is NODE=HOST:PORT. Return the exit status."""
 
     def work() -> str:
-        tidy = list(map(_tidy, moves))
-        Groups(managers, by_most=True).call(MANAGERS, codec.MOVE, field(b"nodes", ",".join(tidy).encode()))
-        return "\n".join(f"clients find {each.replace('=', ' at ')}" for each in tidy)
+        normalised = list(map(_normalise, moves))
+        Groups(managers, require_majority=True).call(
+            MANAGERS, codec.MOVE, field(b"nodes", ",".join(normalised).encode())
+        )
+        return "\n".join(f"clients find {each.replace('=', ' at ')}" for each in normalised)
 
     return run("move", work)
 
 
-def _tidy(text: str) -> str:
-    """Return NODE=HOST:PORT without spaces. Raises InvalidArgument."""
+def _normalise(text: str) -> str:
+    """Validate and normalise NODE=HOST:PORT. Raises InvalidArgument."""
     node, equals, address = text.partition("=")
     if not equals:
         raise InvalidArgument(f"{text!r} is not NODE=HOST:PORT, such as s0.1=192.0.2.5:3777")
@@ -44,7 +46,7 @@ def _tidy(text: str) -> str:
 
 
 def transfer_leader(name: str, group: str | None, managers: str) -> int:
-    """Make a replica the leader of its group, and wait until it leads. Return the exit status."""
+    """Transfer a group's leadership to a replica, and wait until it takes over. Return the exit status."""
 
     def work() -> str:
         node = _node(name, group)
@@ -68,56 +70,56 @@ def _node(name: str, group: str | None) -> NodeId:
 
 
 def transfer_to(node: NodeId, groups: Groups) -> int:
-    """Make the leader of a node's group transfer the leadership to that node. Return the new term.
+    """Ask the leader of a node's group to transfer leadership to that node. Return the new term.
 
-    Repeating the call does no harm. Raises MadKVError if the transfer fails, or if there is no such group.
+    The request is idempotent. Raises MadKVError if the transfer fails, or if there is no such group.
     """
-    members = group_of(groups.look.statuses, node.group)
+    members = group_of(groups.cluster_status.statuses, node.group)
     if not members:
         raise MadKVError(f"there is no group {node.group}")
     if node.replica is None and len(members) > 1:
         raise InvalidArgument(f"{node.group} has {len(members)} replicas: name one of them, such as {node.group}.1")
     group = MANAGERS if node.partition is None else node.partition
-    answer = groups.call(group, codec.TRANSFER_LEADER, codec.integer(b"replica", node.replica or 0))
-    return codec.take_answer_integer(answer, b"term")
+    response = groups.call(group, codec.TRANSFER_LEADER, codec.integer(b"replica", node.replica or 0))
+    return codec.take_answer_integer(response, b"term")
 
 
 # --- madkv replace-disk -----------------------------------------------------------------------------------------------
 
 
 def replace_disk(node: str, managers: str) -> int:
-    """Tell the managers that a node's disk is lost for good. Return the exit status: 2 if the outcome is unknown."""
+    """Tell the managers that a node's disk is permanently lost. Return the exit status: 2 if the outcome is unknown."""
 
     def work() -> str:
-        groups = Groups(managers, by_most=True)
-        if is_node(node) and (why := why_not(parse_node(node), groups.look)):
+        groups = Groups(managers, require_majority=True)
+        if is_node(node) and (why := why_not(parse_node(node), groups.cluster_status)):
             raise MadKVError(why)
         fields = field(b"node", node.encode(errors="surrogateescape"))
-        # If the answer is lost, a repeated call might give up the new disk, too.
+        # Not idempotent: a retry after a lost response might give up the new disk too.
         groups.call(MANAGERS, codec.REPLACE_DISK, fields, repeats=False)
         return f"the disk of {node} is given up: start {node} on an empty directory"
 
-    return run("replace-disk", work, AnswerLost)
+    return run("replace-disk", work, ResponseLost)
 
 
-def why_not(node: NodeId, look: ClusterStatus) -> str | None:
+def why_not(node: NodeId, cluster: ClusterStatus) -> str | None:
     """Return why a node's disk must not be given up: its group needs it, or it is in use.
 
-    Return None if it may be given up, and also where the managers themselves refuse: there is no such node, it is the
-    only replica, or not all nodes have registered yet. Raises NotSeen if the state of the group is not known.
+    Return None if it may be given up, and in the cases that the managers reject themselves: an unknown node, a group's
+    only replica, or incomplete registration. Raises ClusterUnreachable if the group's state is unknown.
     """
-    if not any(status and "nodes" in status for status in look.statuses.values()):
+    if not any(status and "nodes" in status for status in cluster.statuses.values()):
         raise ClusterUnreachable("no manager has reported the cluster's nodes: try again")
-    if node.partition is not None and look.partition_map is None:
-        if leading_manager(look.statuses).get("waiting"):
+    if node.partition is not None and cluster.partition_map is None:
+        if leading_manager(cluster.statuses).get("waiting"):
             return None
         raise ClusterUnreachable("no manager has a partition map: try again")
-    group = group_of(look.statuses, node.group)
+    group = group_of(cluster.statuses, node.group)
     if node not in group or len(group) == 1:
         return None
     if (needed := why_needed(node, group)) is not None:
         return f"group {node.group} needs {node}: {needed}"
-    if (group[node] or {}).get("role", "starting") != "starting":  # for example because the command was given twice
+    if (group[node] or {}).get("role", "starting") != "starting":  # for example, if the command was run twice
         return f"{node} is running on its disk: if that disk is lost nevertheless, stop {node} first"
     return None
 
@@ -126,24 +128,25 @@ def why_not(node: NodeId, look: ClusterStatus) -> str | None:
 
 
 def finish_upgrade(managers: str) -> int:
-    """Raise the format level of every group, when all nodes run the new version. Return the exit status.
+    """Raise every group's format level, provided that all nodes run the new version. Return the exit status.
 
-    The groups follow one after another. If that is interrupted, the others keep their level until the next run.
+    Groups are raised one at a time. After an interruption, the remaining ones keep their level until the next run.
     """
 
     def work() -> str:
         groups = Groups(managers, require_all=True)
-        statuses = groups.look.statuses
+        statuses = groups.cluster_status.statuses
         done = f"all groups have format level {LATEST}; older versions of MadKV refuse their directories from now on"
         if min(levels_of(statuses).values()) >= LATEST:
             return done
-        silent = [node for node, status in statuses.items() if status is None]
+        unresponsive = [node for node, status in statuses.items() if status is None]
         old = [node for node, status in statuses.items() if status is not None and known_level(status) < LATEST]
         problems = [f"upgrade {listed(old)} first"] if old else []
-        problems += [f"start {listed(silent)}: every node has to answer"] if silent else []
+        problems += [f"start {listed(unresponsive)}: every node has to answer"] if unresponsive else []
         if problems:
             raise MadKVError(f"nothing was changed: {'; '.join(problems)}")
-        for group in (*range(len(groups.map.replicas)), MANAGERS):  # then all servers understand the managers' answers
+        # Managers last, so that all servers understand their responses
+        for group in (*range(len(groups.map.replicas)), MANAGERS):
             try:
                 groups.call(group, codec.RAISE_LEVEL, codec.integer(b"level", LATEST))
             except MadKVError as error:

@@ -1,4 +1,4 @@
-"""`madkv backup`: copies a running cluster to a file, as of one moment. Also checks such files."""
+"""`madkv backup`: writes a consistent snapshot of a running cluster to a file. Also verifies such files."""
 
 import json
 from collections.abc import Callable
@@ -15,13 +15,13 @@ from madkv.status.health import size
 from madkv.wire.codec import Pair
 
 SOUND, DAMAGED, NOT_CHECKED = 0, 1, 2
-_BEHIND_RESTORING = RESTORING_PREFIX + b"\xff"
+_RESTORING_END = RESTORING_PREFIX + b"\xff"
 
 
 def backup(path: Path, managers: str, force: bool = False) -> int:
-    """Write a backup and print what is in it.
+    """Write a backup, and print its summary.
 
-    Return the exit status, as `run` does. If it is not 0, there is no new file.
+    Return the exit status, as `run` does. Unless it is 0, no file is created.
     """
 
     def work() -> str:
@@ -35,7 +35,7 @@ def _copy(writer: BackupWriter, managers: str) -> Summary:
     groups, progress = Groups(managers), Progress()
 
     def take(pairs: list[Pair]) -> None:
-        if pairs and pairs[0][0] < _BEHIND_RESTORING and any(key.startswith(RESTORING_PREFIX) for key, _ in pairs):
+        if pairs and pairs[0][0] < _RESTORING_END and any(key.startswith(RESTORING_PREFIX) for key, _ in pairs):
             raise MadKVError("a restore into this cluster is not complete: `madkv restore --resume` completes it")
         writer.page(pairs)
         if progress.is_due():
@@ -48,8 +48,8 @@ def _copy(writer: BackupWriter, managers: str) -> Summary:
     return writer.finish()
 
 
-def telling_bytes(what: str) -> Callable[[int, int], None]:
-    """Return a function that reports progress by the bytes of a file."""
+def byte_progress(what: str) -> Callable[[int, int], None]:
+    """Return a callback that reports progress through a file in bytes."""
     progress = Progress()
 
     def report(done: int, total: int) -> None:
@@ -60,34 +60,34 @@ def telling_bytes(what: str) -> Callable[[int, int], None]:
 
 
 def check_backup(path: Path, as_json: bool = False) -> int:
-    """Read a backup, and print what is in it or what is wrong. Return SOUND, DAMAGED or NOT_CHECKED."""
+    """Verify a backup, and print its summary or the damage. Return SOUND, DAMAGED or NOT_CHECKED."""
     try:
-        summary = verify(path, telling_bytes("read"))
+        summary = verify(path, byte_progress("read"))
     except (NotABackup, OSError) as error:
         return fail("check", error, NOT_CHECKED)
     except MadKVError as error:
         found = {"backup": str(path), "sound": False, "damage": str(error)}
         say(json.dumps(found, indent=2) if as_json else str(error))
         return DAMAGED
-    told = json.dumps(facts(path, summary), indent=2) if as_json else "\n".join([*lines(summary), f"{path}: sound"])
-    return SOUND if say(told) else NOT_CHECKED
+    output = json.dumps(facts(path, summary), indent=2) if as_json else "\n".join([*lines(summary), f"{path}: sound"])
+    return SOUND if say(output) else NOT_CHECKED
 
 
 def lines(summary: Summary) -> list[str]:
-    """Return lines that say what a backup contains."""
-    told = [f"backup  of cluster {summary.cluster}, begun at {summary.began} with MadKV {summary.version}"]
+    """Format the summary of a backup."""
+    output = [f"backup  of cluster {summary.cluster}, begun at {summary.began} with MadKV {summary.version}"]
     for point, pairs, size_bytes in summary.points:
-        told.append(
+        output.append(
             f"{point.group.ljust(6)}  {pairs:,} pairs, {size(size_bytes)}, as of entry {point.index} of term "
             f"{point.term}, at {point.time}"
         )
     if len({point.time for point, _, _ in summary.points}) > 1:
-        told.append("note    an earlier version took part: each partition is as of its own moment")
-    return [*told, f"pairs   {summary.pairs:,}, {size(summary.data_bytes)}", f"sha256  {summary.sha256}"]
+        output.append("note    an earlier version took part: each partition is as of its own moment")
+    return [*output, f"pairs   {summary.pairs:,}, {size(summary.data_bytes)}", f"sha256  {summary.sha256}"]
 
 
 def facts(path: Path, summary: Summary) -> dict[str, Any]:
-    """Return the same as the JSON object that docs/operations.md describes."""
+    """Return the summary as the JSON object that docs/operations.md describes."""
     return {
         "backup": str(path),
         "cluster": summary.cluster,

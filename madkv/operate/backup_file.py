@@ -1,16 +1,16 @@
-"""The format of backup files: the pairs of all groups at one point, with checksums of every part and of the whole file.
+"""The backup file format: a snapshot of all groups, with a checksum for each frame and for the whole file.
 
-A file begins with MAGIC, which names the version. Frames follow: kind (1 byte), length of the body (4 bytes,
-big-endian), body, and a CRC-32 of the three. They have this order:
+A file starts with MAGIC, which includes the version. Each frame that follows has a kind (1 byte), a body length (4
+bytes, big-endian), the body, and a CRC-32 of those three. Frames appear in this order:
 
     HEAD        JSON: `cluster`, `epoch`, `began`, `version`
-    GROUP       for each group; JSON: `group`, `ranges`, `index`, `term`, `time`, and `token` unless it is 0. The times
-                are the same, except in files of earlier versions, where each group is as of a moment of its own
+    GROUP       for each group; JSON: `group`, `ranges`, `index`, `term`, `time`, and `token` unless it is 0. All groups
+                have the same time, except in files from older versions, which read each group separately
     PAGE        any number; pairs in key order, as `madkv.wire.codec` encodes them
     GROUP_END   JSON: `pairs`, `bytes`
     END         JSON: `groups`, `pairs`, `sha256` of all bytes before this frame
 
-Keys in JSON have a character for each byte (Latin-1). Nothing follows END, and a file without it is incomplete.
+Keys in JSON are decoded as Latin-1, one character per byte. END is the last frame; a file without it is incomplete.
 """
 
 import codecs
@@ -42,13 +42,13 @@ _CRC = struct.Struct(">I")
 JSON_BYTES_MAX = 16 * MIB
 _GZIP = b"\x1f\x8b"
 _DESCRIPTORS = "/proc/self/fd"
-"""Where Linux gives this process a path to a file without a name."""
+"""Where Linux exposes a path for an unnamed temporary file."""
 MODE = 0o600
-"""Only its owner may read a backup, since it contains everything."""
+"""Owner-only access, because a backup contains all the data."""
 
 
 class NotABackup(MadKVError):
-    """The file is not a backup, or one of another version."""
+    """The file is not a backup, or has an unsupported version."""
 
 
 class DamagedBackup(MadKVError):
@@ -57,30 +57,30 @@ class DamagedBackup(MadKVError):
 
 @attrs.frozen
 class BackupPoint:
-    """The point as of which a file has one group's pairs: everything up to a log entry."""
+    """The log position at which a backup captured one group."""
 
     group: str
     ranges: tuple[KeyRange, ...]
-    """The ranges that the group owned then."""
+    """The ranges that the group owned at that position."""
     index: int
     term: int
     time: str
-    """The moment, in ISO 8601."""
+    """The time of the snapshot, in ISO 8601."""
     token: int = 0
-    """The highest fencing token that the group had given; 0 if none."""
+    """The highest fencing token that the group had issued; 0 if none."""
 
     def facts(self) -> dict[str, Any]:
-        """Return it as a JSON object. Keys have a character for each byte, so that none is changed."""
+        """Return a JSON object. Keys are decoded as Latin-1, which is lossless."""
         ranges = [(each.start.decode("latin-1"), each.end and each.end.decode("latin-1")) for each in self.ranges]
         facts = {**attrs.asdict(self, recurse=False), "ranges": ranges}
-        if not self.token:  # as before format level 3
+        if not self.token:  # compatible with files from before format level 3
             del facts["token"]
         return facts
 
 
 @attrs.define
 class Summary:
-    """What a file contains; `points` have the number of pairs of each group, and of bytes of their keys and values."""
+    """A summary of a backup. Each of `points` comes with the group's number of pairs and their size in bytes."""
 
     cluster: str = ""
     epoch: int = 0
@@ -91,12 +91,12 @@ class Summary:
 
     @property
     def pairs(self) -> int:
-        """Return the number of pairs of all groups."""
+        """Return the total number of pairs."""
         return sum(pairs for _, pairs, _ in self.points)
 
     @property
     def token(self) -> int:
-        """Return the highest fencing token that any group had given."""
+        """Return the highest fencing token that any group had issued."""
         return max((point.token for point, _, _ in self.points), default=0)
 
     @property
@@ -106,12 +106,12 @@ class Summary:
 
     @property
     def gap(self) -> bytes | None:
-        """Return a key that does not belong to exactly one of the groups; None if there is none."""
+        """Return a key that is not owned by exactly one group; None if there is none."""
         return gap_in([each for point, _, _ in self.points for each in point.ranges])
 
 
 def gap_in(ranges: Sequence[KeyRange]) -> bytes | None:
-    """Return the first key that is in none of these ranges or in two; None if each key is in exactly one."""
+    """Return the first key that these ranges miss or cover twice; None if they partition the key space."""
     at: bytes | None = b""
     for each in sorted(ranges):
         if at is None or each.start != at:
@@ -124,8 +124,7 @@ def gap_in(ranges: Sequence[KeyRange]) -> bytes | None:
 
 
 class BackupWriter:
-    """Writes a file that gets its name only when it is complete and synced, even if the process is killed. Use it in a
-    `with` statement."""
+    """Writes a backup atomically: the file appears only when it is complete and synced. A context manager."""
 
     def __init__(self, path: Path, *, force: bool) -> None:
         """Create the file. Raises OSError, such as FileExistsError if `path` exists and `force` is not set."""
@@ -133,16 +132,16 @@ class BackupWriter:
         self._force = force
         self._check_absent()
         self._partial = path.with_name(f"madkv-{os.urandom(8).hex()}.partial")  # short enough for every file system
-        descriptor = _without_a_name(path.parent)
-        self._is_nameless = descriptor is not None
-        if descriptor is None:  # If the process is killed, this file stays.
+        descriptor = _open_unnamed(path.parent)
+        self._is_unnamed = descriptor is not None
+        if descriptor is None:  # This file is left behind if the process is killed.
             descriptor = os.open(self._partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, MODE)
         self._file: BinaryIO = os.fdopen(descriptor, "wb")
         self.summary = Summary()
-        """What the file contains so far."""
+        """The summary of what has been written so far."""
         self._point: BackupPoint | None = None
         self.pairs = self.data_bytes = 0
-        """The pairs of the current group, and the bytes of their keys and values."""
+        """The current group's number of pairs, and their size in bytes."""
         self._last_key = b""
         self._begin_file()
 
@@ -151,18 +150,18 @@ class BackupWriter:
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         try:
-            self._file.close()  # which writes what is left
+            self._file.close()  # flushes the buffer
         except OSError as last:
             if error is None:
                 error = last
                 raise
         finally:
-            self._partial.unlink(missing_ok=True)  # a complete file has another name by now
+            self._partial.unlink(missing_ok=True)  # a complete file has already been renamed
             if isinstance(error, OSError) and error.errno is not None and error.filename is None:
-                error.filename = str(self._path)  # the system does not say which disk is full
+                error.filename = str(self._path)  # ENOSPC from a write carries no path
 
     def begin(self, cluster: str, epoch: int, began: str, version: str) -> None:
-        """Write the head of the file. Drop everything that was written before."""
+        """Write the header, discarding anything written before."""
         self._begin_file()
         self.summary = Summary(cluster, epoch, began, version)
         self._json(HEAD, {"cluster": cluster, "epoch": epoch, "began": began, "version": version})
@@ -173,7 +172,7 @@ class BackupWriter:
         self._json(GROUP, point.facts())
 
     def page(self, pairs: Sequence[Pair]) -> None:
-        """Add the next pairs, in the order of their keys. Raises MadKVError for another order."""
+        """Append pairs in key order. Raises MadKVError if they are out of order."""
         if not pairs:
             return
         keys = [key for key, _ in pairs]
@@ -187,25 +186,25 @@ class BackupWriter:
         self._frame(PAGE, encode_pairs(list(pairs)))
 
     def end_group(self) -> None:
-        """End the group."""
+        """Finish the current group."""
         assert self._point is not None
         self._json(GROUP_END, {"pairs": self.pairs, "bytes": self.data_bytes})
         self.summary.points.append((self._point, self.pairs, self.data_bytes))
         self._point = None
 
     def finish(self) -> Summary:
-        """Sync the file, give it its name, and return what it contains. Raises OSError."""
+        """Sync the file, rename it into place, and return its summary. Raises OSError."""
         summary = self.summary
         assert self._point is None
         summary.sha256 = self._digest.hexdigest()
         self._json(END, {"groups": len(summary.points), "pairs": summary.pairs, "sha256": summary.sha256})
         self._file.flush()
         sync(self._file.fileno())
-        self._check_absent()  # another process may have created it meanwhile
+        self._check_absent()  # another process may have created it in the meantime
         directory = os.open(self._path.parent, os.O_RDONLY | os.O_DIRECTORY)
         try:
-            if self._is_nameless:
-                # (Python follows the link to the file only where a directory is named.)
+            if self._is_unnamed:
+                # `os.link` follows the symlink only if it is given a directory descriptor.
                 os.link(f"{_DESCRIPTORS}/{self._file.fileno()}", self._partial, src_dir_fd=directory)
             self._partial.rename(self._path)
             sync(directory)
@@ -220,7 +219,7 @@ class BackupWriter:
             mode = os.lstat(self._path).st_mode
         except FileNotFoundError:
             return
-        if not stat.S_ISREG(mode):  # the new file would replace /dev/null, for example
+        if not stat.S_ISREG(mode):  # the rename would replace /dev/null, for example
             raise FileExistsError(f"{self._path} exists and is not a regular file, so it cannot be replaced")
         if not self._force:
             raise FileExistsError(f"{self._path} exists already; --force replaces it")
@@ -243,9 +242,8 @@ class BackupWriter:
         self._file.write(data)
 
 
-def _without_a_name(directory: Path) -> int | None:
-    """Return the descriptor of a new file without a name, which disappears with the process unless it gets one; None if
-    the system or the file system has no such files."""
+def _open_unnamed(directory: Path) -> int | None:
+    """Open an unnamed file, which vanishes with the process unless it is linked; None if O_TMPFILE is unsupported."""
     if not hasattr(os, "O_TMPFILE") or not os.path.isdir(_DESCRIPTORS):
         return None
     try:
@@ -260,9 +258,9 @@ def _without_a_name(directory: Path) -> int | None:
 
 
 def verify(path: Path, progress: Callable[[int, int], None] = lambda done, total: None) -> Summary:
-    """Read a whole file, check its checksums, order and ranges, and return what it contains.
+    """Read a whole backup, verify its checksums, key order and ranges, and return its summary.
 
-    `progress` gets the number of bytes read, and the size of the file. Raises NotABackup, DamagedBackup, OSError.
+    `progress` is called with the bytes read and the file size. Raises NotABackup, DamagedBackup and OSError.
     """
     reader = BackupReader(path)
     total = path.stat().st_size
@@ -272,7 +270,7 @@ def verify(path: Path, progress: Callable[[int, int], None] = lambda done, total
 
 
 class BackupReader:
-    """Reads a file once, from the beginning to the end. `summary` is what it contains, as far as it was read."""
+    """Reads a backup once, sequentially. `summary` covers the part read so far."""
 
     _file: BinaryIO
 
@@ -284,11 +282,11 @@ class BackupReader:
         """Bytes read."""
 
     def pages(self) -> Iterator[list[Pair]]:
-        """Return all pairs, a page at a time. The file is sound only if the last page comes without an error.
+        """Yield all pairs, one page at a time. The file is verified only once the iterator is exhausted.
 
-        Raises NotABackup, DamagedBackup, OSError.
+        Raises NotABackup, DamagedBackup and OSError.
         """
-        if not stat.S_ISREG(self._path.stat().st_mode):  # and a pipe cannot be read twice
+        if not stat.S_ISREG(self._path.stat().st_mode):  # a pipe could not be read twice
             raise NotABackup(f"{self._path} is not a file")
         with self._path.open("rb") as self._file:
             beginning = self._file.read(len(MAGIC))
@@ -345,7 +343,7 @@ class BackupReader:
                     raise self._damaged(f"the keys of {point.group} are not sorted, near {key[:40]!r}")
                 last_key = key
                 while at < len(ranges) and key not in ranges[at]:
-                    at += 1  # both are in order
+                    at += 1  # keys and ranges are both sorted
                 if at == len(ranges):
                     raise self._damaged(f"{point.group} has the key {key[:40]!r}, but does not own it")
                 size += len(key) + len(value)
@@ -374,7 +372,7 @@ class BackupReader:
     def _exactly(self, count: int) -> bytes:
         data = self._file.read(count)
         if len(data) < count:
-            raise self._damaged("it was cut short, or never completed")
+            raise self._damaged("it is truncated, or was never completed")
         return data
 
     def _damaged(self, why: str) -> DamagedBackup:
@@ -382,7 +380,7 @@ class BackupReader:
 
 
 def _other_kind(beginning: bytes) -> str:
-    """Return what a file is instead of a backup that can be read, by its first bytes."""
+    """Describe what an unreadable file appears to be, judging by its first bytes."""
     if beginning.startswith(_GZIP):
         return "is compressed: decompress it first"
     text = beginning.removeprefix(codecs.BOM_UTF8).removeprefix(codecs.BOM_UTF16_LE).replace(b"\0", b"")

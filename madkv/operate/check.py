@@ -1,4 +1,4 @@
-"""`madkv check`: verifies the directory of a stopped node, and changes nothing."""
+"""`madkv check`: verifies the directory of a stopped node without modifying it."""
 
 import json
 import multiprocessing
@@ -20,24 +20,24 @@ from madkv.storage.check import Report, check_data, identify
 from madkv.storage.directory import locked_for_reading
 
 SOUND, DAMAGED, NOT_CHECKED = 0, 1, 2
-SAY_SECONDS = 0.1
-"""How often the checking process reports what it has found. If a signal ends it, the last report counts."""
+REPORT_SECONDS = 0.1
+"""How often the child process reports its findings. If a signal kills it, its last report is used."""
 
 EXIT_BY_DAMAGE = frozenset((signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGSEGV))
-"""Signals with which a damaged page can end the process that reads it. Any other signal comes from outside, such as the
-SIGKILL of a system that ran out of memory."""
+"""The signals with which a corrupt page can kill its reader. Any other signal is external, such as the OOM killer's
+SIGKILL.
+"""
 
-Heard = tuple[Report, str, int, int]
-"""What was found so far, the table that is being read, how many of its records were read, and how many it has. Its name
-is empty after the last table."""
+Update = tuple[Report, str, int, int]
+"""The findings so far, the current table (empty after the last), the records read from it, and its record count."""
 
 
 def check(directory: Path, as_json: bool = False) -> int:
-    """Print what a directory contains and what is wrong with it. Return SOUND, DAMAGED or NOT_CHECKED.
+    """Print a directory's contents and any damage. Return SOUND, DAMAGED or NOT_CHECKED.
 
     A file is checked as a backup, and the directory of a machine of `madkv start` as its nodes.
     """
-    if os.path.isfile(directory):  # for a name that cannot be one, Path.is_file raises
+    if os.path.isfile(directory):  # Path.is_file raises for an invalid file name
         return check_backup(directory, as_json)
     if nodes := [*directory.glob("m.[0-9]/"), *sorted(directory.glob("s[0-9]*.[0-9]/"))]:
         return max([check(node, as_json) for node in nodes])
@@ -48,55 +48,55 @@ def check(directory: Path, as_json: bool = False) -> int:
             tell(f"{table}: {done:,} of {total:,}" if total else f"reading {table}")
 
     try:
-        report = look(directory, show)
+        report = examine(directory, show)
     except MadKVError as error:
         return fail("check", error, NOT_CHECKED)
-    has_said = say(json.dumps(facts(directory, report), indent=2) if as_json else "\n".join(lines(directory, report)))
-    return DAMAGED if report.damage else SOUND if has_said else NOT_CHECKED
+    is_printed = say(json.dumps(facts(directory, report), indent=2) if as_json else "\n".join(lines(directory, report)))
+    return DAMAGED if report.damage else SOUND if is_printed else NOT_CHECKED
 
 
-def look(directory: Path, progress: Callable[[str, int, int], None]) -> Report:
-    """Check a directory, and change nothing. `progress` gets what `storage.check.OnProgress` describes.
+def examine(directory: Path, progress: Callable[[str, int, int], None]) -> Report:
+    """Check a directory without modifying it. `progress` is a `storage.check.OnProgress`.
 
-    Raises WrongDirectory if it is not a node's directory or is in use, and another MadKVError if the system does not
-    let the check finish. A child process reads the data, since a damaged page of LMDB can end its reader.
+    Raises WrongDirectory if it is not a node's directory or is in use, and another MadKVError if the system prevents
+    the check from finishing. A child process reads the data, because a corrupt LMDB page can crash its reader.
     """
     try:
-        return _look(directory, progress)
-    except OSError as error:  # no more processes or open files, for example
+        return _examine(directory, progress)
+    except OSError as error:  # out of processes or file descriptors, for example
         raise MadKVError(f"the check cannot run: {error.strerror}") from None
 
 
-def _look(directory: Path, progress: Callable[[str, int, int], None]) -> Report:
+def _examine(directory: Path, progress: Callable[[str, int, int], None]) -> Report:
     with locked_for_reading(directory):
         report = identify(directory)
         if report.identity is None and not report.damage:
             return report
-        context = multiprocessing.get_context("fork")  # there are no threads, and it starts at once
+        context = multiprocessing.get_context("fork")  # safe without threads, and starts immediately
         receiver, sender = context.Pipe(duplex=False)
-        process = context.Process(target=_look_apart, args=(directory, report, sender), daemon=True)
-        # An interrupt between the fork and the end of `start` would leave the child behind, since its `pid` is not set.
+        process = context.Process(target=_examine_in_child, args=(directory, report, sender), daemon=True)
+        # An interrupt between the fork and the return of `start` would orphan the child, whose `pid` is not set yet.
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
         try:
             process.start()
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
             sender.close()
             with closing(receiver):
-                (report, table, done, total), why = _hear(receiver, (report, "", 0, 0), progress)
+                (report, table, done, total), why = _receive(receiver, (report, "", 0, 0), progress)
             process.join()
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
             if process.pid is not None:
                 process.kill()
-    ended_by = signal.Signals(-process.exitcode) if process.exitcode and process.exitcode < 0 else None
-    if ended_by is None and process.exitcode != 0:
+    killed_by = signal.Signals(-process.exitcode) if process.exitcode and process.exitcode < 0 else None
+    if killed_by is None and process.exitcode != 0:
         why = "the check failed unexpectedly; the traceback above says where"
-    elif ended_by is not None and ended_by not in EXIT_BY_DAMAGE:
-        why = f"{ended_by.name} ended the check; the system also sends it when it runs out of memory"
-    elif ended_by is not None:
+    elif killed_by is not None and killed_by not in EXIT_BY_DAMAGE:
+        why = f"{killed_by.name} ended the check; the system also sends it when it runs out of memory"
+    elif killed_by is not None:
         place = f"{table}, after {done:,} of {total:,} or a little later" if table else "its first pages"
         report.damaged(
-            f"LMDB's pages are damaged, or the disk cannot be read: {ended_by.name} ended the process that read "
+            f"LMDB's pages are damaged, or the disk cannot be read: {killed_by.name} ended the process that read "
             f"{place}; the rest was not checked"
         )
     if why and not report.damage:
@@ -106,34 +106,34 @@ def _look(directory: Path, progress: Callable[[str, int, int], None]) -> Report:
     return report
 
 
-def _hear(
-    receiver: "Connection[Any, Any]", heard: Heard, progress: Callable[[str, int, int], None]
-) -> tuple[Heard, str]:
-    """Return the last report of the child process, and why it gave up; empty if it did not."""
+def _receive(
+    receiver: "Connection[Any, Any]", update: Update, progress: Callable[[str, int, int], None]
+) -> tuple[Update, str]:
+    """Return the child's last report, and its reason for giving up (empty if it finished)."""
     while True:
         while not receiver.poll(PROGRESS_SECONDS):
-            progress(*heard[1:])
+            progress(*update[1:])
         try:
-            said = receiver.recv()
+            message = receiver.recv()
         except EOFError:
-            return heard, ""
-        if isinstance(said, str):
-            return heard, said
-        heard = said
-        progress(*heard[1:])
+            return update, ""
+        if isinstance(message, str):
+            return update, message
+        update = message
+        progress(*update[1:])
 
 
-def _look_apart(directory: Path, report: Report, sender: "Connection[Any, Any]") -> None:
+def _examine_in_child(directory: Path, report: Report, sender: "Connection[Any, Any]") -> None:
     """Check the data, in the child process."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent ends this process
-    said, of = 0.0, ("", 0)
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent terminates this process
+    reported_at, of = 0.0, ("", 0)
 
     def say(table: str, done: int, total: int) -> None:
-        nonlocal said, of
+        nonlocal reported_at, of
         now = time.monotonic()
         place = table, len(report.damage)
-        if place != of or now - said >= SAY_SECONDS:
-            said, of = now, place
+        if place != of or now - reported_at >= REPORT_SECONDS:
+            reported_at, of = now, place
             sender.send((report, table, done, total))
 
     try:
@@ -172,12 +172,12 @@ def facts(directory: Path, report: Report) -> dict[str, Any]:
 
 
 def lines(directory: Path, report: Report) -> list[str]:
-    """Return the known facts as lines, then notes, and whether the directory is sound."""
-    told = []
+    """Format the known fields, then the notes, then the verdict."""
+    output = []
     for name, value in facts(directory, report).items():
         if name not in ("directory", "notes", "damage", "sound") and value is not None:
             parts = value.items() if isinstance(value, dict) else [("", value)]
             text = ", ".join(f"{part} {each:,}" if isinstance(each, int) else f"{part} {each}" for part, each in parts)
-            told.append(f"{name:10}  {text.strip()}")
+            output.append(f"{name:10}  {text.strip()}")
     verdict = [f"damaged: {each}" for each in report.damage.values()] or ["sound"]
-    return [*told, *(f"note: {each}" for each in report.notes), *(f"{directory}: {each}" for each in verdict)]
+    return [*output, *(f"note: {each}" for each in report.notes), *(f"{directory}: {each}" for each in verdict)]

@@ -1,12 +1,11 @@
-"""Reads all pairs of a cluster as of one moment, for a backup.
+"""Reads a consistent snapshot of a whole cluster, for a backup.
 
-The leader of each group keeps a *cut*: its pairs as they are at the moment of the call. When all cuts are there, the
-client asks all groups what was changed after them, as a scan does (`madkv.client.core.scan`). A group with changes
-makes a new cut. Otherwise all cuts were right at the moment between the last of them and the first of these questions.
-Then they can be read one after the other, however long that takes.
+Each group's leader opens a read view. Once all are open, the client asks every group whether anything has changed
+since, as a scan does (`madkv.client.core.scan`), and any group that has changed opens a new view. If none has, all
+views were current at the instant between the last open and the first validation. They can then be read sequentially,
+however long that takes.
 
-Servers of earlier versions do not say where in the log a cut is. While there are some, each group is read as of a
-moment of its own.
+Older servers do not report a view's log position. While there are any, each group is read at a different point in time.
 """
 
 from collections.abc import Callable
@@ -29,31 +28,31 @@ from madkv.wire.boxes import Box, field
 from madkv.wire.codec import Pair
 from madkv.wire.pending_calls import Caller
 
-BEGINNINGS_MAX = 5
-"""How often the reading may start. It starts again when a cut is lost with its leader."""
+ATTEMPTS_MAX = 5
+"""The maximum number of attempts. The read restarts when a view is lost with its leader."""
 MOVED = "ranges of keys moved meanwhile: make the backup again"
-_BEHIND_ALL_KEYS = b"\xff" * KEY_BYTES_MAX + b"\0"
+_AFTER_ALL_KEYS = b"\xff" * KEY_BYTES_MAX + b"\0"
 _WAITS = field(b"waits", b"True")
 
 
-class CutLost(MadKVError):
-    """A server does not have its cut any more, or cannot be reached."""
+class ReadViewLost(MadKVError):
+    """A server has discarded its read view, or is unreachable."""
 
 
-class Cut(GroupRead):
-    """The pairs of one group, which its leader keeps as of one moment."""
+class RemoteView(GroupRead):
+    """The read view of one group, held open by its leader."""
 
     __slots__ = ("_first_key", "answer", "holder", "point")
 
     def __init__(self, group: int, first_key: bytes) -> None:
-        """`first_key` is that of the group's first range."""
+        """`first_key` is the start of the group's first range."""
         self._first_key = first_key
         self.point: BackupPoint
         self.answer: Box
-        """The last answer about the cut."""
+        """The latest response for this view."""
         self.holder: Caller
-        """The connection to the server that has the cut."""
-        super().__init__(group, b"", _BEHIND_ALL_KEYS)
+        """The connection to the server that holds the view."""
+        super().__init__(group, b"", _AFTER_ALL_KEYS)
 
     @property
     def begin(self) -> bytes:
@@ -68,7 +67,7 @@ class Cut(GroupRead):
         return True
 
     def take(self, answer: Box) -> None:
-        """Take the answer to `request`. If anything was changed after the cut, the next request makes a new one."""
+        """Process the response to `request`. If the view is stale, the next request opens a new one."""
         super().take(answer)
         if self._changed:
             self.begin_again()
@@ -77,18 +76,18 @@ class Cut(GroupRead):
     def divided(self, router: Router) -> list[GroupRead]:
         raise MadKVError(MOVED)
 
-    async def make(self, connection: Caller) -> None:
-        """Make a new cut on this connection."""
+    async def open(self, connection: Caller) -> None:
+        """Open a new view on this connection."""
         self.begin_again()
         self.connection = connection
         self.take(await connection.call(*self.request()))
 
-    async def go_on(self, fields: bytes = b"") -> None:
-        """Ask for the next page, or with _WAITS, let the server keep the cut for later. Raises CutLost."""
+    async def fetch(self, fields: bytes = b"") -> None:
+        """Request the next page or, with _WAITS, just keep the view alive. Raises ReadViewLost."""
         try:
             self.answer = await self.holder.call(codec.BACKUP, field(b"cursor", self.answer[b"cursor"]) + fields)
         except (Unreachable, *RETRYABLE) as why:
-            raise CutLost(f"s{self.group}: {why}") from None
+            raise ReadViewLost(f"s{self.group}: {why}") from None
 
 
 def _point_of(answer: Box) -> BackupPoint:
@@ -109,18 +108,18 @@ def _point_of(answer: Box) -> BackupPoint:
 def read_all(
     groups: Groups, writer: BackupWriter, begin: Callable[[], object], take: Callable[[list[Pair]], object]
 ) -> None:
-    """Write all groups to a backup: `take` gets the pairs of one after the other, page by page, in key order.
+    """Write all groups to a backup. `take` receives the pairs of each group in turn, page by page in key order.
 
-    Call `begin` first, and again each time that everything before is void. Raises MadKVError if a group has no leader,
-    or if they cannot be read to the end.
+    `begin` is called before each attempt, and must discard earlier output. Raises MadKVError if a group has no leader,
+    or if no attempt completes.
     """
-    for beginning in range(1, BEGINNINGS_MAX + 1):
+    for attempt in range(1, ATTEMPTS_MAX + 1):
         begin()
         try:
             groups.run(lambda calls: _read(calls, writer, take))
             return
-        except CutLost as why:
-            if beginning == BEGINNINGS_MAX:
+        except ReadViewLost as why:
+            if attempt == ATTEMPTS_MAX:
                 raise MadKVError(f"the partitions cannot be read to the end: {why}") from why
             tell(f"beginning again: {why}")
 
@@ -128,30 +127,30 @@ def read_all(
 async def _read(calls: CallsInFlight, writer: BackupWriter, take: Callable[[list[Pair]], object]) -> None:
     assert calls.router.map is not None
     driver = calls.driver
-    cuts = [Cut(group, ranges[0][0]) for group, ranges in enumerate(calls.router.map.ranges())]
-    for cut in cuts:  # in this order, so that several backups do not wait for each other
-        await at_leader(calls, cut.group, cut.make)
+    views = [RemoteView(group, ranges[0][0]) for group, ranges in enumerate(calls.router.map.ranges())]
+    for view in views:  # in a fixed order, so that concurrent backups cannot deadlock
+        await at_leader(calls, view.group, view.open)
 
     def have_positions() -> bool:
-        return len(cuts) == 1 or all(b"position" in cut.answer for cut in cuts)
+        return len(views) == 1 or all(b"position" in view.answer for view in views)
 
     if have_positions():
-        await read_atomically(calls, [*cuts])
-    is_together = have_positions()  # an older server may lead by now
-    if not is_together:
-        for cut in cuts:
-            await cut.holder.abort()  # which also ends the cut
-    moment, stayed = now(), driver.now()
-    for number, cut in enumerate(cuts, 1):
-        if not is_together:
-            await at_leader(calls, cut.group, cut.make)
-        writer.begin_group(attrs.evolve(cut.point, time=moment) if is_together else cut.point)
+        await read_atomically(calls, [*views])
+    is_consistent = have_positions()  # an older server may have become leader
+    if not is_consistent:
+        for view in views:
+            await view.holder.abort()  # this also releases the view
+    moment, kept_alive_at = now(), driver.now()
+    for number, view in enumerate(views, 1):
+        if not is_consistent:
+            await at_leader(calls, view.group, view.open)
+        writer.begin_group(attrs.evolve(view.point, time=moment) if is_consistent else view.point)
         while True:
-            take(codec.decode_pairs(codec.take_answer_blob(cut.answer, b"pairs")))
-            if b"cursor" not in cut.answer:
+            take(codec.decode_pairs(codec.take_answer_blob(view.answer, b"pairs")))
+            if b"cursor" not in view.answer:
                 break
-            if is_together and driver.now() - stayed > BACKUP_IDLE_SECONDS_MAX / 3:
-                await driver.gather([later.go_on(_WAITS) for later in cuts[number:]])
-                stayed = driver.now()
-            await cut.go_on()
+            if is_consistent and driver.now() - kept_alive_at > BACKUP_IDLE_SECONDS_MAX / 3:
+                await driver.gather([later.fetch(_WAITS) for later in views[number:]])
+                kept_alive_at = driver.now()
+            await view.fetch()
         writer.end_group()

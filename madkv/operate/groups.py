@@ -1,4 +1,4 @@
-"""The groups of a cluster, for the operators' commands. Calls to their leaders have the retries of the clients."""
+"""Sends operator requests to the leaders of a cluster's groups, with the clients' retry logic."""
 
 import time
 from collections.abc import Awaitable, Callable, Coroutine
@@ -29,13 +29,13 @@ from madkv.tls import TLSFiles
 from madkv.wire.boxes import Box
 from madkv.wire.pending_calls import Caller
 
-SILENT_SECONDS_MAX = 30.0
-"""How long a group may be without a leader before it is given up."""
-PAUSE_SECONDS = 0.2
-"""The pause between two looks at managers that do not answer yet. They need about a second after their start."""
+LEADERLESS_SECONDS_MAX = 30.0
+"""How long to wait for a group to have a leader."""
+POLL_SECONDS = 0.2
+"""The poll interval for managers that do not respond yet. They need about a second to start."""
 
 RESTORING_PREFIX = b"\0madkv.restore"
-"""The prefix of the key that each run of `madkv restore` puts first and removes last. While there is one, a restore is
+"""The prefix of the marker key that each `madkv restore` writes first and deletes last. While one exists, a restore is
 incomplete.
 """
 _LAST_KEY = b"\xff" * KEY_BYTES_MAX
@@ -43,17 +43,17 @@ _LAST_KEY = b"\xff" * KEY_BYTES_MAX
 T = TypeVar("T")
 
 
-class AnswerLost(MadKVError):
-    """A call that must not be repeated was sent, and its outcome is unknown."""
+class ResponseLost(MadKVError):
+    """A non-idempotent request was sent, and its outcome is unknown."""
 
 
 class _Router(Router):
-    """Accepts nodes of one cluster only, and none that could still join another one during the connection."""
+    """Accepts only nodes of one cluster. A node without a cluster is rejected, since it might still join another."""
 
     cluster: str
 
     def check_hello(self, group: int, replica: int, hello: Box) -> bytes:
-        """Check a replica's answer to the handshake."""
+        """Validate a replica's handshake response."""
         boot = super().check_hello(group, replica, hello)
         if (theirs := shown(hello.get(b"cluster", b""))) != self.cluster:
             raise ProtocolError(f"it is not a node of cluster {self.cluster}, but of {theirs or 'none yet'}")
@@ -61,7 +61,7 @@ class _Router(Router):
 
 
 class _Loop(Loop):
-    """Waits longer for an answer than clients do at first: no other replica could give it."""
+    """Uses a longer initial timeout than clients do, because no other replica could serve the request."""
 
     async def connect(self, address: Address, try_seconds: float) -> Caller:
         """Connect to an address."""
@@ -69,34 +69,37 @@ class _Loop(Loop):
 
 
 class Groups:
-    """The groups of a cluster, by the addresses of its managers."""
+    """The groups of a cluster, discovered through its managers."""
 
     def __init__(
-        self, managers: str, files: TLSFiles | None = None, *, require_all: bool = False, by_most: bool = False
+        self, managers: str, files: TLSFiles | None = None, *, require_all: bool = False, require_majority: bool = False
     ) -> None:
-        """Look at the cluster. With `by_most`, a majority of the managers has to answer; wait for it.
+        """Poll the cluster. With `require_majority`, wait until a majority of the managers responds.
 
-        `files` are those of TLS, as `ask` takes them. Raises NotSeen and InvalidArgument, as `survey_cluster` does.
+        `files` are the TLS files, as for `ask`. Raises ClusterUnreachable and InvalidArgument, as `survey_cluster`
+        does.
         """
-        self.look = (
-            _seen_by_most(managers, files) if by_most else survey_cluster(managers, files, require_all=require_all)
+        self.cluster_status = (
+            _poll_majority(managers, files)
+            if require_majority
+            else survey_cluster(managers, files, require_all=require_all)
         )
-        """The cluster as it was then."""
+        """The result of that poll."""
         self._files = files
         self._router = _Router(None, managers)
-        self._router.map, self._router.cluster = self.look.partition_map, self.look.cluster
+        self._router.map, self._router.cluster = self.cluster_status.partition_map, self.cluster_status.cluster
 
     @property
     def map(self) -> PartitionMap:
-        """Return the partition map. Raises NotSeen if no manager has it."""
-        if self.look.partition_map is None:
-            raise ClusterUnreachable("; ".join(self.look.ailments))
-        return self.look.partition_map
+        """Return the partition map. Raises ClusterUnreachable if no manager has it."""
+        if self.cluster_status.partition_map is None:
+            raise ClusterUnreachable("; ".join(self.cluster_status.ailments))
+        return self.cluster_status.partition_map
 
     def call(self, group: int, command: bytes, fields: bytes, *, repeats: bool = True) -> Box:
-        """Return the answer of the leader of a partition, or of the MANAGERS. Raises MadKVError.
+        """Send a request to the leader of a partition or of the MANAGERS, and return its response. Raises MadKVError.
 
-        Without `repeats`, raise AnswerLost if the call may have been executed.
+        Unless `repeats` is set, raise ResponseLost instead of retrying a request that may have been executed.
         """
 
         async def ask(connection: Caller) -> Box:
@@ -107,37 +110,37 @@ class Groups:
             except (Unreachable, Interrupted, InternalError, ProtocolError) as error:
                 if repeats:
                     raise
-                raise AnswerLost(f"the answer was lost, so the outcome is unknown: {error}") from None
+                raise ResponseLost(f"the answer was lost, so the outcome is unknown: {error}") from None
 
         return self._at_leader(group, ask)
 
     def first_key(self, group: int) -> bytes | None:
-        """Return the first key of a group, without the marks of restores; None if it is empty.
+        """Return a group's first key, ignoring restore markers; None if the group is empty.
 
-        Every client may read it, also from servers of the first version.
+        This needs no operator rights, and works with servers of every release.
         """
 
         async def scan(connection: Caller) -> bytes | None:
             for owner, begin, before in self._router.subranges(b"", None, _LAST_KEY):
-                piece = RangeRead(owner, begin, before, _LAST_KEY)
-                while owner == group and not piece.done:
-                    piece.take(await connection.call(*piece.request()))
-                    if keys := [key for key, _ in piece.pairs if not key.startswith(RESTORING_PREFIX)]:
+                subrange = RangeRead(owner, begin, before, _LAST_KEY)
+                while owner == group and not subrange.done:
+                    subrange.take(await connection.call(*subrange.request()))
+                    if keys := [key for key, _ in subrange.pairs if not key.startswith(RESTORING_PREFIX)]:
                         return keys[0]
             return None
 
         return self._at_leader(group, scan)
 
     def _at_leader(self, group: int, work: Callable[[Caller], Awaitable[T]]) -> T:
-        """Return the result of `work` with a connection to the leader of a group."""
+        """Run `work` with a connection to a group's leader, and return its result."""
         return self.run(lambda calls: at_leader(calls, group, work))
 
     def run(self, work: Callable[[CallsInFlight], Coroutine[Any, Any, T]]) -> T:
-        """Return the result of `work` with calls to all groups, which have connections of their own."""
+        """Run `work` on a new set of connections to all groups, and return its result."""
         loop = _Loop(connector(self._files))
         calls = CallsInFlight(loop, *self._router.store, tell)
         calls.router = self._router
-        calls.wait_timeout = SILENT_SECONDS_MAX
+        calls.wait_timeout = LEADERLESS_SECONDS_MAX
         try:
             return loop.run(work(calls))
         finally:
@@ -145,40 +148,44 @@ class Groups:
 
 
 async def at_leader(calls: CallsInFlight, group: int, work: Callable[[Caller], Awaitable[T]]) -> T:
-    """Return the result of `work` with a connection to the leader of a group."""
+    """Run `work` with a connection to a group's leader, retrying transient failures."""
 
     async def attempt(connection: Caller) -> T:
         try:
             return await work(connection)
-        except Rejected as error:  # the other replicas would refuse it, too
+        except Rejected as error:  # the other replicas would reject it too
             raise MadKVError(str(error)) from error
 
     return await calls.with_retries(group, lambda: b"", attempt)
 
 
-def _seen_by_most(managers: str, files: TLSFiles | None) -> ClusterStatus:
-    """Look at the cluster that a majority of these managers names, and wait for it. Raises NotSeen.
+def _poll_majority(managers: str, files: TLSFiles | None) -> ClusterStatus:
+    """Wait until a majority of these managers report the same cluster, and return its status.
 
-    A single manager may belong to another cluster than the one that is meant.
+    A single manager might belong to a different cluster than the intended one. Raises ClusterUnreachable.
     """
-    ends, count, told = time.monotonic() + SILENT_SECONDS_MAX, managers.count(",") + 1, ""
+    deadline, count, reported = time.monotonic() + LEADERLESS_SECONDS_MAX, managers.count(",") + 1, ""
     while True:
         try:
-            look = survey_cluster(managers, files, require_all=False)
-            named = [node for node, said in look.statuses.items() if node.group == "m" and said and said.get("cluster")]
+            cluster_status = survey_cluster(managers, files, require_all=False)
+            named = [
+                node
+                for node, reply in cluster_status.statuses.items()
+                if node.group == "m" and reply and reply.get("cluster")
+            ]
             if len(named) > count / 2:
-                return look
+                return cluster_status
             why = f"it is not clear whose managers these are: only {len(named)} of {count} say it"
         except ClusterUnreachable as error:
             why = str(error)
-        if time.monotonic() > ends:
+        if time.monotonic() > deadline:
             raise ClusterUnreachable(why)
-        if not told:
+        if not reported:
             tell(f"waiting: {why}")
-            told = why
-        time.sleep(PAUSE_SECONDS)
+            reported = why
+        time.sleep(POLL_SECONDS)
 
 
 def now() -> str:
-    """Return the wall-clock time in ISO 8601, to the millisecond."""
+    """Return the wall-clock time in ISO 8601, with millisecond precision."""
     return datetime.now(UTC).isoformat(timespec="milliseconds")

@@ -1,7 +1,7 @@
-"""`madkv remove`: a machine leaves a store that `madkv start` began, because it is lost or not needed.
+"""`madkv remove`: removes a lost or unneeded machine from a `madkv start` store.
 
-The managers decide it with one entry in their log. Then the leaders of all groups change their members, step by step.
-The command only watches that, so it may be interrupted.
+The managers commit the decision as one log entry, and each group's leader then changes its membership step by step. The
+command only observes those steps, so it is safe to interrupt.
 """
 
 import time
@@ -11,7 +11,7 @@ from madkv.addresses import parse_address, show_address
 from madkv.console import Progress, run, tell
 from madkv.errors import ClusterUnreachable, MadKVError
 from madkv.node_id import NodeId, parse_node
-from madkv.operate.groups import PAUSE_SECONDS, SILENT_SECONDS_MAX, Groups
+from madkv.operate.groups import LEADERLESS_SECONDS_MAX, POLL_SECONDS, Groups
 from madkv.partitions import MANAGERS
 from madkv.status.health import group_of, leader_of, slot_state, slots_of, spare_machines, why_needed
 from madkv.status.survey import ClusterStatus, survey_cluster
@@ -20,12 +20,12 @@ from madkv.wire.boxes import field
 
 
 def remove(address: str, managers: str) -> int:
-    """Remove the machine at this address. `managers` names any machine of its store. Return the exit status."""
+    """Remove the machine at this address. `managers` is any machine of its store. Return the exit status."""
 
     def work() -> str:
         gone = show_address(parse_address(address))
         groups = Groups(managers)
-        slots = {parse_node(name): slot for name, slot in slots_of(groups.look.statuses).items()}
+        slots = {parse_node(name): slot for name, slot in slots_of(groups.cluster_status.statuses).items()}
         if not slots:
             raise ClusterUnreachable("no manager leads: try again")
         disks = {node: slot["disk"] for node, slot in slots.items() if slot["address"] == gone}
@@ -39,52 +39,53 @@ def remove(address: str, managers: str) -> int:
                 f"`madkv replace-disk {first} --managers …`, then start it on an empty directory"
             )
         for node in disks:
-            if needed := why_needed(node, group_of(groups.look.statuses, node.group)):
+            if needed := why_needed(node, group_of(groups.cluster_status.statuses, node.group)):
                 raise MadKVError(f"group {node.group} needs {node}: {needed}")
         groups.call(MANAGERS, codec.REMOVE, field(b"disk", bytes.fromhex(disks[first])))
-        return f"{gone} is removed; {_left(_settled(','.join(others), disks))}"
+        return f"{gone} is removed; {_left(_await_reconfiguration(','.join(others), disks))}"
 
     return run("remove", work)
 
 
-def _settled(others: str, disks: Mapping[NodeId, str]) -> ClusterStatus | None:
-    """Return how the other machines are when all groups have changed their members, or after some time.
+def _await_reconfiguration(others: str, disks: Mapping[NodeId, str]) -> ClusterStatus | None:
+    """Wait until all groups are reconfigured or the time is up, and return the remaining machines' status.
 
-    Return None if they do not answer.
+    Return None if they do not respond.
     """
-    ends, progress, look = time.monotonic() + SILENT_SECONDS_MAX, Progress(), None
-    while time.monotonic() < ends:
+    deadline, progress, cluster = time.monotonic() + LEADERLESS_SECONDS_MAX, Progress(), None
+    while time.monotonic() < deadline:
         try:
-            look = survey_cluster(others, require_all=False)
-            waiting = [node.group for node, disk in disks.items() if not _has_settled(look, node, disk)]
+            cluster = survey_cluster(others, require_all=False)
+            waiting = [node.group for node, disk in disks.items() if not _is_reconfigured(cluster, node, disk)]
         except MadKVError:
             waiting = ["m"]
         if not waiting:
             break
         if progress.is_due():
             tell(f"removed; waiting until the votes have changed in {', '.join(waiting)}")
-        time.sleep(PAUSE_SECONDS)  # The leaders change the votes by themselves, and tell only when they are asked.
-    return look
+        time.sleep(POLL_SECONDS)  # The leaders reconfigure in the background, and send no notification.
+    return cluster
 
 
-def _has_settled(look: ClusterStatus, gone: NodeId, disk: str) -> bool:
-    """Return whether the group of a node is complete without it: it has an odd number of votes.
+def _is_reconfigured(cluster: ClusterStatus, gone: NodeId, disk: str) -> bool:
+    """Return whether a node's group is fully reconfigured without it, which leaves an odd number of voters.
 
-    It also is if another machine died right before it got a vote. Then the votes change when that one is removed.
+    An even number is final too if another machine died just before its promotion. The voters then change when that
+    machine is removed.
     """
-    group = group_of(look.statuses, gone.group)
+    group = group_of(cluster.statuses, gone.group)
     leader = leader_of(group)
     status = (group[leader] if leader else None) or {}
     voters, member = status.get("voters", []), f"{gone.replica or 0}/{disk[:4]}"
-    died = any(slot_state(look.statuses, node) == "catching up" for node, status in group.items() if status is None)
+    died = any(slot_state(cluster.statuses, node) == "catching up" for node, status in group.items() if status is None)
     is_without = bool(voters) and member not in (*voters, *status.get("learners", []))
     return is_without and (len(voters) % 2 == 1 or died)
 
 
-def _left(look: ClusterStatus | None) -> str:
-    count = len({node.replica or 0 for node in look.statuses}) if look else 0
-    spare = spare_machines(look.statuses) if look else None
-    if look is None or spare is None:
+def _left(cluster: ClusterStatus | None) -> str:
+    count = len({node.replica or 0 for node in cluster.statuses}) if cluster else 0
+    spare = spare_machines(cluster.statuses) if cluster else None
+    if cluster is None or spare is None:
         return "the others have no leader yet: see `madkv status`"
     if count == 1:
         return "1 machine is left"

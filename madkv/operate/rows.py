@@ -1,4 +1,4 @@
-"""Checks the rows of a node's table of sessions, as its next start would read them. Pure."""
+"""Validates the rows of a node's session table, as its next start would decode them. No I/O."""
 
 from madkv.errors import MadKVError
 from madkv.levels import LEVEL_KEY, PREPARE_LIMITS, decode_level
@@ -12,9 +12,9 @@ from madkv.storage.check import RowChecker
 
 
 class ServerRows:
-    """The rows of a server: sessions, their records, leases, the time, and what the group owns.
+    """Validates a server's rows: sessions and their records, leases, group time and ownership.
 
-    Keeps the rows of leases and parts, and of the sessions only their numbers.
+    It retains the rows of leases and prepared transactions, but only the ids of sessions.
     """
 
     def __init__(self) -> None:
@@ -22,7 +22,7 @@ class ServerRows:
         self._indexes: set[int] = set()
         self._recorded: set[int] = set()
         self._leases: list[tuple[bytes, bytes]] = []
-        self._parts: list[tuple[bytes, bytes]] = []
+        self._prepared: list[tuple[bytes, bytes]] = []
 
     def add(self, key: bytes, row: bytes) -> None:
         """Check the next row. Raises ValueError."""
@@ -35,7 +35,7 @@ class ServerRows:
         elif is_row(key):
             self._leases.append((key, row))
         elif PreparedTransactions.is_row(key):
-            self._parts.append((key, row))
+            self._prepared.append((key, row))
         else:
             index, sequence = split_key(key)
             if sequence is None:
@@ -47,10 +47,13 @@ class ServerRows:
                 self._recorded.add(index)
 
     def finish(self, applied_index: int) -> None:
-        """Check all rows together. Raises ValueError for a record without a session, a session that is newer than the
-        data, and leases or parts of transactions that contradict each other."""
+        """Check the rows against each other.
+
+        Raises ValueError for a record without a session, a session newer than the data, or inconsistent leases or
+        prepared transactions.
+        """
         Leases.of(self._leases)
-        PreparedTransactions.of(self._parts, PREPARE_LIMITS)
+        PreparedTransactions.of(self._prepared, PREPARE_LIMITS)
         if lost := self._recorded - self._indexes:
             raise ValueError(f"a record belongs to session {min(lost)}, which does not exist")
         if self._indexes and max(self._indexes) > applied_index:
@@ -58,7 +61,7 @@ class ServerRows:
 
 
 class ManagerRows:
-    """The rows of a manager: how the cluster was founded, and which disk belongs to which node."""
+    """Validates a manager's rows: the bootstrap settings, and the disk of each node."""
 
     def __init__(self) -> None:
         self.sessions = 0
@@ -70,7 +73,7 @@ class ManagerRows:
         _restored([(key, row)])
 
     def finish(self, applied_index: int) -> None:
-        """Check all rows together. Raises ValueError if they contradict each other."""
+        """Check the rows against each other. Raises ValueError if they are inconsistent."""
         _restored(self._rows)
 
 
@@ -82,7 +85,7 @@ def _restored(rows: list[tuple[bytes, bytes]]) -> None:
 
 
 def rows_of(node: str) -> RowChecker | None:
-    """Return the checker for the rows of a node; None for a name that is not a node's."""
+    """Return the row checker for a node; None if the name is not a node id."""
     if not is_node(node):
         return None
     return ManagerRows() if parse_node(node).partition is None else ServerRows()

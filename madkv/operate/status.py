@@ -1,4 +1,4 @@
-"""`madkv status`: the state of a cluster, by the addresses of its managers."""
+"""`madkv status`: prints the state of a cluster, given its managers' addresses."""
 
 import json
 from typing import Any
@@ -10,35 +10,39 @@ from madkv.status import health
 from madkv.status.query import known_level
 from madkv.status.survey import ClusterStatus, survey_cluster
 
-WELL, AILING, NOT_SEEN = 0, 1, 2
+HEALTHY, UNHEALTHY, UNREACHABLE = 0, 1, 2
 REPORTED = (
     *("role", "term", "commit", "applied", "data_bytes", "version", "level"),
     *("transactions", "transaction_seconds", "transaction_waits"),
 )
-"""What --json copies from the status of each node."""
+"""The status fields that --json copies for each node."""
 
 
 def status(managers: str, as_json: bool = False) -> int:
-    """Print how every node is, which group owns which keys, what is wrong, and warnings.
+    """Print the state of every node, each group's key ranges, problems and warnings.
 
-    Return the exit status: WELL, also with warnings, AILING or NOT_SEEN.
+    Return the exit status: HEALTHY (even with warnings), UNHEALTHY or UNREACHABLE.
     """
     try:
-        look = survey_cluster(managers)
+        cluster = survey_cluster(managers)
     except MadKVError as error:
-        return fail("status", error, NOT_SEEN)
+        return fail("status", error, UNREACHABLE)
     if as_json:
-        has_said = say(json.dumps(facts(look), indent=2))
+        is_printed = say(json.dumps(facts(cluster), indent=2))
     else:
-        told = [*health.table(look.statuses), *health.owners(look.partition_map), *health.level_lines(look.statuses)]
-        told += health.survival(look.statuses)
-        has_said = say("\n".join([*told, *look.remarks]))
-    return AILING if look.ailments else WELL if has_said else NOT_SEEN
+        output = [
+            *health.table(cluster.statuses),
+            *health.owners(cluster.partition_map),
+            *health.level_lines(cluster.statuses),
+        ]
+        output += health.survival(cluster.statuses)
+        is_printed = say("\n".join([*output, *cluster.remarks]))
+    return UNHEALTHY if cluster.ailments else HEALTHY if is_printed else UNREACHABLE
 
 
-def facts(look: ClusterStatus) -> dict[str, Any]:
+def facts(cluster: ClusterStatus) -> dict[str, Any]:
     """Return the JSON object that docs/operations.md describes."""
-    statuses, partition_map = look.statuses, look.partition_map
+    statuses, partition_map = cluster.statuses, cluster.partition_map
     nodes = [
         health.facts_of(node, statuses, REPORTED) | {"known_level": None if status is None else known_level(status)}
         for node, status in statuses.items()
@@ -58,12 +62,12 @@ def facts(look: ClusterStatus) -> dict[str, Any]:
         "epoch": None if partition_map is None else partition_map.epoch,
         "nodes": nodes,
         "partitions": partitions,
-        "ailments": look.ailments,
-        "warnings": look.warnings,
-        "well": not look.ailments,
+        "ailments": cluster.ailments,
+        "warnings": cluster.warnings,
+        "well": not cluster.ailments,
     }
 
 
 def _text(key: bytes) -> str:
-    """Return a character for each byte, so that no key is changed."""
+    """Decode a key as Latin-1, which is lossless."""
     return key.decode("latin-1")

@@ -1,6 +1,6 @@
-"""`madkv certificates`: a CA, and certificates for the nodes and clients of a cluster.
+"""`madkv certificates`: creates a CA, and issues certificates for the nodes and clients of a cluster.
 
-A directory of certificates has `ca.pem` and `ca.key`, and `NAME.pem` and `NAME.key` for each node, each client and an
+A certificate directory contains `ca.pem` and `ca.key`, and `NAME.pem` and `NAME.key` for each node, each client and one
 operator. Files are never overwritten.
 """
 
@@ -30,29 +30,29 @@ from madkv.tls import CA_DAYS, CLIENT, DAYS, OPERATOR, SCHEME, VARIABLES, TLSFil
 from madkv.topology import Topology, addresses
 
 DIRECTORY = "tls"
-"""The usual directory of certificates, also in that of a local cluster."""
+"""The default name of a certificate directory, also inside a local cluster's directory."""
 VARIABLE = "MADKV_TLS"
-"""The environment variable that names a directory of certificates for the recipes of a checkout."""
+"""The environment variable that tells a checkout's recipes where the certificate directory is."""
 CA = "ca"
-USUAL_CLIENT = "client"
+DEFAULT_CLIENT = "client"
 SOLO = "s0"
 STORE = "m.0", "s0.0"
-"""The nodes of `madkv start`, for which the certificate of a single server is, too."""
+"""The nodes of `madkv start`. A standalone server's certificate is valid for them too."""
 NAME_CHARACTERS_MAX = 50
 COMMON_NAME_MAX = 64
-"""X.509's limit for the name that people read."""
+"""The X.509 limit on the length of a common name."""
 ONE_DAY = datetime.timedelta(days=1)
 
 
 class CertificatesError(MadKVError):
-    """Certificates cannot be made or used. The text is one line."""
+    """Certificates cannot be issued or used. The message is one line."""
 
 
 class Authority:
-    """A CA in a directory."""
+    """A CA whose certificate and key are in a directory."""
 
     def __init__(self, directory: Path) -> None:
-        """Read the CA in a directory. Raises CertificatesError if that is not possible."""
+        """Load the CA. Raises CertificatesError if it is missing or unusable."""
         try:
             self.certificate = x509.load_pem_x509_certificate((directory / f"{CA}.pem").read_bytes())
             key = load_pem_private_key((directory / f"{CA}.key").read_bytes(), None)
@@ -72,7 +72,7 @@ class Authority:
 
     @classmethod
     def make(cls, directory: Path, days: int = CA_DAYS) -> "Authority":
-        """Make a new CA."""
+        """Create a CA."""
         key = ec.generate_private_key(ec.SECP256R1())
         name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "MadKV CA")])
         certificate = (
@@ -96,7 +96,9 @@ class Authority:
         age_days: int = 1,
         also: Iterable[str] = (),
     ) -> None:
-        """Make a certificate and its key, as `file`.pem and `file`.key. `certify` describes the rest."""
+        """Generate a key and issue its certificate, as `file`.key and `file`.pem. See `certify` for the other
+        arguments.
+        """
         key = ec.generate_private_key(ec.SECP256R1())
         certificate = self.certify(key.public_key(), [uri, *also], hosts, days, is_node=is_node, age_days=age_days)
         write(directory, file, [certificate], key)
@@ -111,10 +113,10 @@ class Authority:
         is_node: bool = True,
         age_days: int = 1,
     ) -> x509.Certificate:
-        """Return a certificate for a key.
+        """Issue a certificate for a public key.
 
-        It is valid from `age_days` ago, since clocks may differ, until `days` from now. Less than 1 makes one that has
-        expired.
+        It is backdated by `age_days` to tolerate clock skew, and expires `days` from now. With `days` below 1 it has
+        already expired.
         """
         uses = [ExtendedKeyUsageOID.CLIENT_AUTH]
         if is_node:
@@ -170,7 +172,7 @@ def _general_name(host: str) -> x509.GeneralName:
 
 
 def _with_aliases(hosts: Iterable[str]) -> list[str]:
-    """Return the hosts; loopback has three names."""
+    """Return the hosts, expanding any loopback name to all three spellings."""
     loopback = ("127.0.0.1", "::1", "localhost")
     every = [each for host in hosts for each in (loopback if host in loopback else (host,))]
     return list(dict.fromkeys(every))
@@ -179,7 +181,7 @@ def _with_aliases(hosts: Iterable[str]) -> list[str]:
 def write(
     directory: Path, file: str, certificates: Iterable[x509.Certificate], key: ec.EllipticCurvePrivateKey
 ) -> None:
-    """Write both files; only the owner can read the key. Raises CertificatesError if one exists."""
+    """Write a certificate chain, and its key with owner-only access. Raises CertificatesError if either file exists."""
     pem = b"".join(certificate.public_bytes(Encoding.PEM) for certificate in certificates)
     for name, data, mode in ((f"{file}.key", private_pem(key), 0o600), (f"{file}.pem", pem, 0o644)):
         path = directory / name
@@ -194,38 +196,37 @@ def write(
 
 
 def private_pem(key: ec.EllipticCurvePrivateKey) -> bytes:
-    """Return the text of a file with a key."""
+    """Serialise a private key as unencrypted PEM."""
     return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
 
 
 def files(directory: Path, name: str) -> TLSFiles:
-    """Return the files of a node or client in a directory."""
+    """Return the TLS files of a node or client in a directory."""
     return TLSFiles(*(str(directory / each) for each in (f"{CA}.pem", f"{name}.pem", f"{name}.key")))
 
 
 def words(files: TLSFiles) -> list[str]:
-    """Return the options for a command line."""
+    """Return the command-line options for these TLS files."""
     return ["--tls-ca", files.ca, "--tls-cert", files.certificate, "--tls-key", files.key]
 
 
 def options_of(directory: Path, name: str) -> list[str]:
-    """Return the same for a node or client in a directory."""
+    """Return the TLS command-line options of a node or client in a directory."""
     return words(files(directory, name))
 
 
 def environment(directory: Path) -> dict[str, str]:
-    """Return the variables by which recipes, and the clients of this process and its children, find their
-    certificates."""
-    these = files(directory.absolute(), USUAL_CLIENT)
+    """Return the environment variables that point recipes and clients to the certificates in a directory."""
+    these = files(directory.absolute(), DEFAULT_CLIENT)
     paths = (these.ca, these.certificate, these.key)
     return {VARIABLE: str(directory.absolute()), **dict(zip(VARIABLES, paths, strict=True))}
 
 
-def hosts_of(shape: Topology) -> dict[str, list[str]]:
+def hosts_of(topology: Topology) -> dict[str, list[str]]:
     """Return the hosts of each node of a cluster."""
     hosts: dict[str, list[str]] = {}
-    for node in shape.nodes():
-        hosts[str(node)] = list(dict.fromkeys(parse_address(each)[0] for each in shape.addresses(node)))
+    for node in topology.nodes():
+        hosts[str(node)] = list(dict.fromkeys(parse_address(each)[0] for each in topology.addresses(node)))
     return hosts
 
 
@@ -236,10 +237,10 @@ def make(
     days: int = DAYS,
     ca: Path | None = None,
 ) -> None:
-    """Make a directory with certificates for nodes at their hosts, for clients, and for an `operator`.
+    """Create a directory with certificates for the nodes at their hosts, for the clients, and for an `operator`.
 
-    `ca` is a directory with the CA to use. Its certificate is copied, its key is not. Raises CertificatesError,
-    OSError.
+    `ca` is the directory of an existing CA to use; its certificate is copied, but not its key. Raises CertificatesError
+    and OSError.
     """
     authority = None if ca is None else Authority(ca)
     if directory.exists():
@@ -262,7 +263,7 @@ def make(
 
 
 def run(options: argparse.Namespace) -> int:
-    """Make the certificates that `madkv certificates` asks for. Return the exit status."""
+    """Run `madkv certificates`, and return the exit status."""
     try:
         hosts = _hosts(options)
         clients = [each.strip() for each in options.clients.split(",") if each.strip()]
@@ -270,13 +271,13 @@ def run(options: argparse.Namespace) -> int:
         make(options.dir, hosts, clients, options.days, options.ca)
     except (MadKVError, OSError) as error:
         return fail("certificates", error, 1)
-    advice = "" if options.ca else f"; keep {CA}.key secret"  # the key of another directory's CA is not copied
+    advice = "" if options.ca else f"; keep {CA}.key secret"  # an existing CA's key is not copied
     say(f"certificates of {', '.join((*hosts, *clients, OPERATOR))} are in {options.dir}{advice}")
     return 0
 
 
 def _hosts(options: argparse.Namespace) -> dict[str, list[str]]:
-    """Return the nodes that the options name, with their hosts. Raises MadKVError."""
+    """Return the nodes named by the options, with their hosts. Raises MadKVError."""
     if options.managers is None and options.servers is None:
         if not (hosts := [parse_address(each)[0] for each in addresses("server", options.server)]):
             raise CertificatesError("server: an address is needed")

@@ -1,8 +1,8 @@
-"""Invitations to a store: `madkv invite` makes one, and one machine or program uses it within an hour.
+"""Invitations: single-use tokens from `madkv invite`, with which a machine or program enrols within an hour.
 
-The machine that made an invitation answers the newcomer. Its directory `tls/invitations` has a file for each, with the
-hash of the password as its name. So an invitation needs no agreement among machines, and stays used after a crash. The
-same newcomer can ask again, since the answer may have been lost: the file has the hash of its key.
+An invitation is redeemed at the machine that created it. Each is a file in that machine's `tls/invitations`, named by
+the hash of its password, so it needs no consensus and stays used after a crash. Redeeming is idempotent, because the
+response may be lost: the file records the hash of the redeemer's public key.
 """
 
 import argparse
@@ -30,29 +30,29 @@ from madkv.storage.directory import ADDRESSES_FILE, write_durably
 SECONDS_MAX = 3600
 """How long an invitation is valid."""
 KEPT_SECONDS = 7 * 86_400
-"""How long its file stays, to say why it is refused."""
+"""How long an invitation's file is kept, so that a rejection can say why."""
 INVITATIONS = "invitations"
 _PASSWORD_BYTES = 16
 _SECRET = re.compile(r"1([\w-]{64})", re.ASCII)
-"""The version, and the password with the fingerprint of the CA."""
+"""A version digit, then the password and the CA fingerprint in base64."""
 _NEW = "`madkv invite` prints a new one"
 
 
 @attrs.frozen
 class Secret:
-    """What the line of `madkv invite` has for --secret."""
+    """The value of --secret in the command that `madkv invite` prints."""
 
     password: bytes
     authority: bytes
     """The fingerprint of the CA."""
 
     def __str__(self) -> str:
-        """Return it as text that `read` reads."""
+        """Format the secret; the inverse of `read`."""
         return "1" + urlsafe_b64encode(self.password + self.authority).decode()
 
     @classmethod
     def read(cls, text: str) -> "Secret":
-        """Read the text. Raises InvalidArgument."""
+        """Parse a secret. Raises InvalidArgument."""
         match = _SECRET.fullmatch(text)
         if match is None:
             raise InvalidArgument("--secret is not complete: copy the whole line of `madkv invite`")
@@ -62,17 +62,17 @@ class Secret:
 
 @attrs.frozen
 class Invitation:
-    """The file of an invitation."""
+    """The contents of an invitation's file."""
 
     ends: float
-    """Until when it is valid, in seconds since 1970."""
+    """The expiry, in Unix time."""
     program: str
-    """The name of the program that it is for; empty for a machine."""
+    """The name of the invited program; empty for a machine."""
     key: str = ""
-    """The hash of the key of the newcomer that has used it."""
+    """The hash of the redeemer's public key; empty while the invitation is unused."""
 
     def write(self, path: Path) -> None:
-        """Write the file. It is on disk when this returns."""
+        """Write the file durably."""
         write_durably(path, json.dumps(attrs.asdict(self)) + "\n")
 
 
@@ -82,7 +82,9 @@ def fingerprint(authority: x509.Certificate) -> bytes:
 
 
 def invite(certificates: Path, program: str = "") -> Secret:
-    """Make an invitation, for a machine if there is no name of a program. `certificates` is the directory `tls`."""
+    """Create an invitation for a program, or for a machine if `program` is empty. `certificates` is the `tls`
+    directory.
+    """
     authority = x509.load_pem_x509_certificate((certificates / f"{CA}.pem").read_bytes())
     directory, now = certificates / INVITATIONS, time.time()
     directory.mkdir(exist_ok=True)
@@ -95,24 +97,21 @@ def invite(certificates: Path, program: str = "") -> Secret:
 
 
 def use(certificates: Path, password: bytes, key: bytes, *, is_machine: bool) -> Invitation:
-    """Return the invitation with this password for a newcomer with this public key, and note that it is used.
-
-    Raises Rejected.
-    """
+    """Redeem the invitation with this password for this public key, and return it. Raises Rejected."""
     path = _path(certificates, password)
     try:
         invitation = Invitation(**json.loads(path.read_text()))
     except FileNotFoundError:
         raise Rejected(f"this machine has not made this invitation: {_NEW}") from None
-    newcomer = sha256(key).hexdigest()
-    if invitation.key not in ("", newcomer):
+    key_hash = sha256(key).hexdigest()
+    if invitation.key not in ("", key_hash):
         raise Rejected(f"this invitation was used already: {_NEW}")
     if invitation.ends < time.time():
         raise Rejected(f"this invitation has expired: {_NEW}")
     if is_machine is bool(invitation.program):
         raise Rejected(f"this invitation is for {'a program' if is_machine else 'a machine'}: copy the line as it is")
     if not invitation.key:
-        attrs.evolve(invitation, key=newcomer).write(path)
+        attrs.evolve(invitation, key=key_hash).write(path)
     return invitation
 
 
@@ -121,7 +120,7 @@ def _path(certificates: Path, password: bytes) -> Path:
 
 
 def run(options: argparse.Namespace) -> int:
-    """Print the line that lets a machine or a program in. Return the exit status."""
+    """Run `madkv invite`, and return the exit status."""
     places = [options.dir] if options.dir else [Path(place) for place in PLACES]
     root = next((place for place in places if (place / ADDRESSES_FILE).exists()), places[0])
     try:

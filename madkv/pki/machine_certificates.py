@@ -1,11 +1,11 @@
-"""The certificates of a machine of `madkv start`, which makes them itself. They are in the directory `tls` of its data.
+"""The certificates that a `madkv start` machine issues for itself, in the `tls` subdirectory of its data directory.
 
-    ca.pem, ca.key           the CA of the store, which is the same on every machine
-    client.pem, client.key   the certificate of this machine, for its nodes and for the programs of its user
+    ca.pem, ca.key           the store's CA, identical on every machine
+    client.pem, client.key   this machine's certificate, for its nodes and for its user's programs
     invitations/             see `madkv.pki.invitations`
 
-Each machine has the key of the CA, so the loss of any other machine does not matter, and a machine can let others in
-and renew its certificate while it is alone. A machine has all data anyway, and a vote on what is written.
+Every machine holds the CA key. It can therefore enrol others and renew its own certificate even if all other machines
+are lost. This grants no additional power, since a machine already has all the data and a vote.
 """
 
 import socket
@@ -16,22 +16,22 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 
 from madkv.addresses import WILDCARDS
-from madkv.pki.authority import CA, USUAL_CLIENT, Authority, CertificatesError, files, private_pem
+from madkv.pki.authority import CA, DEFAULT_CLIENT, Authority, CertificatesError, files, private_pem
 from madkv.storage.directory import write_durably
 from madkv.tls import OPERATOR, SCHEME, TLSFiles, name_of
 
 CA_DAYS = 36_500
-"""Nothing renews the CA of a store."""
+"""A store's CA is never renewed."""
 LOOPBACK = "127.0.0.1"
 
 
 class MachineCertificates:
-    """The directory. Its files can be used after `certify`."""
+    """A machine's certificate directory. Its files are usable after `certify`."""
 
     def __init__(self, directory: Path, host: str = LOOPBACK, bind: str = "") -> None:
-        """The machine was started with this `host`, and listens on the address `bind`, or on all if that is empty.
+        """`host` is the machine's advertised host, and `bind` its listen address (empty for all interfaces).
 
-        This looks up the addresses of the host, which can take seconds.
+        This resolves the host name, which can take seconds.
         """
         self.directory = directory
         self._hosts = _hosts_of(host, bind)
@@ -39,36 +39,36 @@ class MachineCertificates:
     @property
     def files(self) -> TLSFiles:
         """Return the files for this machine's connections."""
-        return files(self.directory.absolute(), USUAL_CLIENT)
+        return files(self.directory.absolute(), DEFAULT_CLIENT)
 
     def make(self) -> None:
-        """Make the CA of a new store."""
+        """Create the CA of a new store."""
         new = begin(self.directory)
-        for name in (f"{CA}.key", f"{CA}.pem"):  # left from an attempt that was interrupted
+        for name in (f"{CA}.key", f"{CA}.pem"):  # left over from an interrupted attempt
             (new / name).unlink(missing_ok=True)
         Authority.make(new, CA_DAYS)
         own_key(new)
         new.rename(self.directory)
 
     def certify(self, nodes: Iterable[str] = ()) -> None:
-        """Sign a new certificate for this machine and its nodes. Its key stays the same."""
+        """Issue a new certificate for this machine and its nodes, with the existing key."""
         authority, key, hosts = Authority(self.directory), own_key(self.directory), self._hosts
         uris = [f"{SCHEME}{OPERATOR}/{hosts[0]}", *map(name_of, nodes)]
         chain = authority.certify(key.public_key(), uris, hosts), authority.certificate
         text = "".join(each.public_bytes(Encoding.PEM).decode() for each in chain)
-        write_durably(self.directory / f"{USUAL_CLIENT}.pem", text)
+        write_durably(self.directory / f"{DEFAULT_CLIENT}.pem", text)
 
 
 def begin(directory: Path) -> Path:
-    """Return the directory to fill, which then gets the name of this one. Only its owner can read it."""
+    """Return an owner-only staging directory, which the caller fills and then renames to `directory`."""
     new = directory.with_name(f"{directory.name}.new")
     new.mkdir(mode=0o700, parents=True, exist_ok=True)
     return new
 
 
 def own_key(directory: Path) -> ec.EllipticCurvePrivateKey:
-    """Return the key of this machine or program. It is made when it is first needed. Raises CertificatesError."""
-    path = directory / f"{USUAL_CLIENT}.key"
+    """Return the key of this machine or program, generating it on first use. Raises CertificatesError."""
+    path = directory / f"{DEFAULT_CLIENT}.key"
     if not path.exists():
         write_durably(path, private_pem(ec.generate_private_key(ec.SECP256R1())).decode())
         path.chmod(0o600)
@@ -81,7 +81,7 @@ def own_key(directory: Path) -> ec.EllipticCurvePrivateKey:
 
 
 def _hosts_of(host: str, bind: str) -> list[str]:
-    """Return the names and IP addresses by which others reach a machine that was started with this host."""
+    """Return the names and IP addresses under which a machine with this host is reachable."""
     name = socket.gethostname() if host in WILDCARDS else host
     try:
         found = sorted({str(each[4][0]) for each in socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)})

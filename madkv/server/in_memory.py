@@ -89,7 +89,7 @@ class ServerInMemory(Node):
         # Clients and resources may still hold fencing tokens and leases from the previous run.
         self._host.replica.propose(single(RAISE_TOKEN, b"\0", token), lambda result: None)
 
-    def inside(self) -> NodeInternals:
+    def internals(self) -> NodeInternals:
         """Return the internals of this node, which has no disk and no peers."""
         return NodeInternals(self._service, None if self._host is None else self._host.replica)
 

@@ -325,7 +325,9 @@ def test_a_damaged_file_changes_nothing(file: Path, empty: Cluster, tmp_path: Pa
     damaged.write_bytes(whole[: len(whole) // 2] + b"!" + whole[len(whole) // 2 + 1 :])
     assert "is damaged after byte" in madkv_refusal(2, "restore", damaged, "--managers", empty.address)
     damaged.write_bytes(whole[:-100])
-    assert "it was cut short, or never completed" in madkv_refusal(2, "restore", damaged, "--managers", empty.address)
+    assert "it is truncated, or was never completed" in madkv_refusal(
+        2, "restore", damaged, "--managers", empty.address
+    )
     assert held(empty) == {}
 
 

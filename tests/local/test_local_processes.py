@@ -115,7 +115,7 @@ def test_a_command_that_waited_for_down_keeps_others_out(tmp_path: Path, monkeyp
         raise BlockingIOError
 
     monkeypatch.setattr(fcntl, "flock", busy_once)
-    with commands._alone(root, makes=True):
+    with commands._exclusive(root, create=True):
         other = os.open(root, os.O_RDONLY)
         with pytest.raises(BlockingIOError):
             lock(other, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -11,8 +11,8 @@ import pytest
 
 from madkv.client.blocking import BlockingClient
 from madkv.errors import Rejected
-from madkv.machine import force_new_cluster
-from madkv.machine.force_new_cluster import ALONE, go_alone
+from madkv.machine import force_new_cluster as module
+from madkv.machine.force_new_cluster import ALONE, force_new_cluster
 from madkv.node.process import EXIT_REMOVED
 from madkv.partitions import MANAGERS
 from madkv.raft.configuration import Configuration, Member
@@ -61,16 +61,16 @@ def test_the_copy_is_a_new_store_after_a_crash_at_any_step(tmp_path: Path, monke
         before = store.identity.cluster
         store.close()
         with monkeypatch.context() as patch:
-            patch.setattr(force_new_cluster, "write_durably", killed_at(last, force_new_cluster.write_durably))
+            patch.setattr(module, "write_durably", killed_at(last, module.write_durably))
             patch.setattr(durable, "write_durably", killed_at(last, durable.write_durably))
             patch.setattr(DurableStorage, "write", killed_at(last, DurableStorage.write))
             patch.setattr(DurableStorage, "change_identity", killed_at(last, DurableStorage.change_identity))
             try:
-                go_alone(root, 0)
+                force_new_cluster(root, 0)
                 break
             except Killed:
                 pass
-        go_alone(root, 0)
+        force_new_cluster(root, 0)
         check(root, before)
     assert last > 12, "it has that many steps"
     check(root, before)
@@ -82,7 +82,7 @@ def check(root: Path, before: str) -> None:
     ((cluster, disk),) = identities
     me = Configuration(frozenset((Member(0, disk),)))
     assert [store.configurations[-1][1] for store in stores] == [me, me]
-    machine = force_new_cluster._state_in(stores[0])
+    machine = module._state_in(stores[0])
     assert (machine.cluster, machine.former) == (cluster, {before})
     assert cluster != before
     assert machine.slots.keys() == {(0, 0), (MANAGERS, 0)}
@@ -97,7 +97,7 @@ def test_a_machine_that_was_still_joining_has_no_copy(tmp_path: Path) -> None:
     (tmp_path / "s0.0" / "IDENTITY").unlink()
     (tmp_path / "s0.0" / "CREATING").touch()
     with pytest.raises(Rejected, match="was still joining"):
-        go_alone(tmp_path, 0)
+        force_new_cluster(tmp_path, 0)
     assert not (tmp_path / ALONE).exists()
 
 

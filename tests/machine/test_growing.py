@@ -26,7 +26,7 @@ from tools.linearizability.checker import Verdict, check
 from tools.linearizability.history import Operation
 
 CALL_SECONDS_MAX = 10.0
-PAUSE_SECONDS = 0.01
+POLL_SECONDS = 0.01
 KEYS = [b"key%05d" % number for number in range(5)]
 
 
@@ -42,7 +42,7 @@ class Caller(Thread):
 
     def run(self) -> None:
         with BlockingClient(self.address) as client:
-            while not self.over.wait(PAUSE_SECONDS):  # the machines that start meanwhile need the processor
+            while not self.over.wait(POLL_SECONDS):  # the machines that start meanwhile need the processor
                 self.call(client, len(self.history))
                 self.answers.release()
 

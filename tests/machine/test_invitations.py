@@ -21,7 +21,7 @@ from madkv.client.blocking import BlockingClient
 from madkv.client.certificates import default_tls_files
 from madkv.errors import InvalidArgument, MadKVError, Rejected
 from madkv.machine.certificate_renewal import Renewal
-from madkv.machine.enrol import introduce_itself
+from madkv.machine.enrol import write_self_signed
 from madkv.node.process import EXIT_REMOVED
 from madkv.pki.authority import Authority, files, options_of
 from madkv.pki.invitations import Invitation, Secret, invite, use
@@ -172,7 +172,7 @@ def test_a_program_gets_a_certificate(store: StoreProcess, root: Path, tmp_path:
 def test_a_stranger_reaches_nothing(store: StoreProcess, root: Path, tmp_path: Path) -> None:
     """Neither without a certificate nor with one that it has signed itself."""
     where = parse_address(store.address)
-    introduce_itself(tmp_path)
+    write_self_signed(tmp_path)
     (tmp_path / "ca.pem").write_bytes((root / "0" / "tls" / "ca.pem").read_bytes())
     everything = [value for name, value in vars(codec).items() if name.isupper() and isinstance(value, bytes)]
     commands = [each for each in everything if re.fullmatch(rb"[A-Z][a-z]+\w*", each)]

@@ -80,7 +80,7 @@ def test_a_majority_of_the_listed_managers_must_identify_the_cluster(
     clusters: list[Cluster], server: Any, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Of two managers, the unresponsive one might be the intended one."""
-    monkeypatch.setattr(groups, "SILENT_SECONDS_MAX", 0.0)
+    monkeypatch.setattr(groups, "LEADERLESS_SECONDS_MAX", 0.0)
     before = states(clusters)
     nobody, manager = free_address(), clusters[0].managers
     unclear = "it is not clear whose managers these are: only 1 of 2 say it"
@@ -113,15 +113,15 @@ def test_a_bootstrapping_manager_is_waited_for(
             cluster.leader()
 
         monkeypatch.setattr(groups, "tell", tell)
-        monkeypatch.setattr(groups, "SILENT_SECONDS_MAX", 120.0)
-        assert Groups(first, by_most=True).look.cluster == cluster.status(0)["cluster"] != ""
+        monkeypatch.setattr(groups, "LEADERLESS_SECONDS_MAX", 120.0)
+        assert Groups(first, require_majority=True).cluster_status.cluster == cluster.status(0)["cluster"] != ""
 
 
 def test_a_manager_of_another_cluster_gets_no_request(
     clusters: list[Cluster], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """It may have been unresponsive during the initial survey."""
-    monkeypatch.setattr(groups, "SILENT_SECONDS_MAX", 0.0)
+    monkeypatch.setattr(groups, "LEADERLESS_SECONDS_MAX", 0.0)
     before = states(clusters)
     found = Groups(clusters[0].managers)
     found._router.cluster = "c"

@@ -20,7 +20,7 @@ FLAGS = (
     *("--headless", "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run", "--hide-scrollbars"),
     *("--disable-background-networking", "--disable-component-update", "--disable-sync", "--disable-dev-shm-usage"),
 )
-LOOK_SECONDS = 0.02
+POLL_SECONDS = 0.02
 START_SECONDS_MAX = 60.0
 LEFT = {
     "Inspected target navigated or closed",
@@ -133,7 +133,7 @@ class Browser:
         began = time.monotonic()
         while not self._holds(expression):
             assert time.monotonic() - began < seconds, f"not within {seconds} s: {expression}\n{self.value(TEXT)}"
-            time.sleep(LOOK_SECONDS)  # between two looks at the page; the deadline is above
+            time.sleep(POLL_SECONDS)  # between two looks at the page; the deadline is above
         return time.monotonic() - began
 
     def _holds(self, expression: str) -> bool:

@@ -70,7 +70,7 @@ def cluster(days: int = 300, down: tuple[NodeId, ...] = ()) -> dict[str, Any]:
     )
     pages = {node: f"http://127.0.0.1:{9100 + node.place[1]}/" for node, status in statuses.items() if status}
     ailments, warnings = health.ailments(statuses, partition_map), health.warnings(statuses)
-    found = View("m.0").told(ClusterStatus(0.0, statuses, partition_map, ailments, warnings, pages))
+    found = View("m.0").update(ClusterStatus(0.0, statuses, partition_map, ailments, warnings, pages))
     for number in range(HISTORY_POINTS):
         calls = round(800 + 300 * math.sin(number / 9), 1)
         at = found["at"] - round((HISTORY_POINTS - 1 - number) * STEP_SECONDS * 1000)

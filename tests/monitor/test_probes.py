@@ -6,7 +6,7 @@ from twisted.internet.task import Clock
 
 from madkv.limits import READY_LAG_ENTRIES_MAX
 from madkv.monitor.daemon import NodeInternals
-from madkv.monitor.probes import not_ready, told, unhealthy
+from madkv.monitor.probes import not_ready, probe_body, unhealthy
 from madkv.raft.bounds import ELECTION_TICKS, SLOW_TICKS_MAX
 from madkv.server.service import ServerFactory
 from tests.replica.stepped import ELECTION_TICKS_MAX, Machine, ReplicaTestCase, put
@@ -90,5 +90,5 @@ class ProbesTest(ReplicaTestCase):
         (reason,) = unhealthy(inside)
         self.assertRegex(reason, r"the disk has done nothing for 12\.\d s")
         self.assertIn(reason, not_ready(inside))
-        body = told(inside, "s0.0", [reason])
+        body = probe_body(inside, "s0.0", [reason])
         self.assertEqual((body["node"], body["ok"], body["reasons"]), ("s0.0", False, [reason]))

@@ -259,7 +259,7 @@ def test_where_each_file_has_a_name(path: Path, monkeypatch: pytest.MonkeyPatch,
 
 def test_a_disk_that_is_full_at_the_end_leaves_nothing(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Where each file has a name, too: closing it writes what is left, and fails."""
-    monkeypatch.setattr(backup_file, "_without_a_name", lambda directory: None)
+    monkeypatch.setattr(backup_file, "_open_unnamed", lambda directory: None)
     with pytest.raises(OSError, match="No space left"), BackupWriter(path, force=False) as writer:
         full = os.open("/dev/full", os.O_WRONLY)
         os.dup2(full, writer._file.fileno())

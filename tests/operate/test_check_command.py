@@ -140,8 +140,8 @@ def test_help() -> None:
 
 def test_a_terminal_is_told_how_far_it_is(store: Path) -> None:
     """With no pause between two words, so that a small store is enough."""
-    script = "from madkv.operate import check, ending; from pathlib import Path; import sys\n"
-    script += "ending.PROGRESS_SECONDS = check.SAY_SECONDS = 0.0\nsys.exit(check.check(Path(sys.argv[1])))"
+    script = "from madkv import console; from madkv.operate import check; from pathlib import Path; import sys\n"
+    script += "console.PROGRESS_SECONDS = check.REPORT_SECONDS = 0.0\nsys.exit(check.check(Path(sys.argv[1])))"
     need("terminals")
     leader, follower = pty.openpty()
     command = [sys.executable, "-c", script, store]

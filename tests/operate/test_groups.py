@@ -23,8 +23,8 @@ from madkv.errors import (
     UnknownCommand,
 )
 from madkv.operate import groups
-from madkv.operate.consistent_read import BEGINNINGS_MAX, read_all
-from madkv.operate.groups import SILENT_SECONDS_MAX, AnswerLost, Groups
+from madkv.operate.consistent_read import ATTEMPTS_MAX, read_all
+from madkv.operate.groups import LEADERLESS_SECONDS_MAX, Groups, ResponseLost
 from madkv.partitions import MANAGERS, PartitionMap
 from madkv.ranges import EVERYTHING
 from madkv.status.survey import ClusterStatus
@@ -66,7 +66,7 @@ class Nodes:
 
     def sleep(self, seconds: float) -> None:
         self.seconds += seconds
-        assert self.seconds < 10 * SILENT_SECONDS_MAX, "it does not give up"
+        assert self.seconds < 10 * LEADERLESS_SECONDS_MAX, "it does not give up"
 
 
 class Talk:
@@ -124,7 +124,7 @@ def test_a_group_without_a_leader_is_given_up(
     nodes = Nodes(monkeypatch, raising(NotLeader("no replica leads")))
     with pytest.raises(MadKVError, match=r"no answer in time from s0\.\d at 127\.0\.0\.1:\d: no replica leads$"):
         nodes.groups.call(0, codec.TRANSFER_LEADER, b"")
-    assert nodes.seconds == pytest.approx(SILENT_SECONDS_MAX)
+    assert nodes.seconds == pytest.approx(LEADERLESS_SECONDS_MAX)
     assert capsys.readouterr().err == "waiting: partition 0 is electing a leader\n"
 
 
@@ -156,7 +156,7 @@ def test_a_refusal_is_final(error: Exception, why: str, monkeypatch: pytest.Monk
 )
 def test_only_calls_that_may_be_repeated_are(error: Exception, monkeypatch: pytest.MonkeyPatch) -> None:
     nodes = Nodes(monkeypatch, raising(NotLeader("no", 1), error))
-    with pytest.raises(AnswerLost, match=str(error)):
+    with pytest.raises(ResponseLost, match=str(error)):
         nodes.groups.call(0, codec.REPLACE_DISK, b"", repeats=False)
     assert nodes.asked == [0, 1]
     nodes = Nodes(monkeypatch, raising(error, Rejected("the end")))
@@ -180,8 +180,8 @@ def test_a_group_that_begins_again_and_again(monkeypatch: pytest.MonkeyPatch) ->
     nodes = Nodes(monkeypatch, answer)
     writer: Any = Mock()
     with pytest.raises(MadKVError, match=r"^the partitions cannot be read to the end: s0: too late$"):
-        read_all(nodes.groups, writer, writer.begin, lambda pairs: nodes.sleep(SILENT_SECONDS_MAX - 1))
-    assert (writer.begin.call_count, writer.end_group.call_count) == (BEGINNINGS_MAX, 0)
+        read_all(nodes.groups, writer, writer.begin, lambda pairs: nodes.sleep(LEADERLESS_SECONDS_MAX - 1))
+    assert (writer.begin.call_count, writer.end_group.call_count) == (ATTEMPTS_MAX, 0)
 
 
 def test_an_error_of_the_reader_is_no_reason_to_begin_again(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -207,7 +207,7 @@ def test_a_command_that_waits_for_managers_says_it(
     assert cli.main([*words, "--managers", nobody]) != 0
     why = f"no manager answers at {nobody}"
     assert capsys.readouterr().err == f"waiting: {why}\nmadkv {words[0]}: {why}\n"
-    assert SILENT_SECONDS_MAX < seconds[0] < SILENT_SECONDS_MAX + 5
+    assert LEADERLESS_SECONDS_MAX < seconds[0] < LEADERLESS_SECONDS_MAX + 5
 
 
 def test_managers_have_their_own_group(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -24,15 +24,15 @@ def look(voters: str, states: str, silent: int | None = None) -> ClusterStatus:
 
 
 def test_it_waits_for_an_odd_number_of_votes() -> None:
-    assert removing._has_settled(look("0/aaaa 3/dddd 4/eeee", "rrsrr"), GONE, GONE_DISK)
-    assert not removing._has_settled(look("0/aaaa 1/2222 4/eeee", "rrsrr"), GONE, GONE_DISK)
-    assert not removing._has_settled(look("0/aaaa 4/eeee", "rrcrr"), GONE, GONE_DISK)
+    assert removing._is_reconfigured(look("0/aaaa 3/dddd 4/eeee", "rrsrr"), GONE, GONE_DISK)
+    assert not removing._is_reconfigured(look("0/aaaa 1/2222 4/eeee", "rrsrr"), GONE, GONE_DISK)
+    assert not removing._is_reconfigured(look("0/aaaa 4/eeee", "rrcrr"), GONE, GONE_DISK)
 
 
 def test_it_does_not_wait_for_a_dead_machine() -> None:
     """It died right before it got its vote. The operator has to remove it, too."""
-    assert removing._has_settled(look("0/aaaa 4/eeee", "rrcrr", silent=2), GONE, GONE_DISK)
-    assert not removing._has_settled(look("0/aaaa 1/2222", "rrcrr", silent=2), GONE, GONE_DISK)
+    assert removing._is_reconfigured(look("0/aaaa 4/eeee", "rrcrr", silent=2), GONE, GONE_DISK)
+    assert not removing._is_reconfigured(look("0/aaaa 1/2222", "rrcrr", silent=2), GONE, GONE_DISK)
 
 
 def test_separate_daemons_stay(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
@@ -44,7 +44,7 @@ def test_separate_daemons_stay(monkeypatch: pytest.MonkeyPatch, capsys: pytest.C
 
     class Groups:
         def __init__(self, managers: str) -> None:
-            self.look = ClusterStatus(0.0, statuses, None, [])
+            self.cluster_status = ClusterStatus(0.0, statuses, None, [])
 
     monkeypatch.setattr(removing, "Groups", Groups)
     assert remove("10.0.0.2:3777", "10.0.0.1:3666") == 1

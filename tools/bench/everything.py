@@ -89,7 +89,7 @@ def launched(
         return Cluster.local(root, *configuration.cluster, tls=tls)
     if tls:
         directory = root / making.DIRECTORY
-        making.make(directory, {making.SOLO: ["127.0.0.1"]}, [making.USUAL_CLIENT])
+        making.make(directory, {making.SOLO: ["127.0.0.1"]}, [making.DEFAULT_CLIENT])
         os.environ.update(making.environment(directory))  # those that launch what they need make others
     return nullcontext() if configuration.launches_its_own else Service.solo(just)
 

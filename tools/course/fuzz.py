@@ -188,7 +188,7 @@ class Run:
         return f"client {number} {how} before it answered {show(line(call))}{self._last_words(number)}"
 
     def _last_words(self, number: int) -> str:
-        return self._fleet.clients[number].last_words()
+        return self._fleet.clients[number].log_tail()
 
 
 def judge(

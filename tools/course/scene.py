@@ -139,7 +139,7 @@ class Scene:
     def _hear(self, came: Sequence[Completion]) -> None:
         for completion in came:
             if completion.reply is None:
-                said = self._fleet.clients[completion.client].last_words()
+                said = self._fleet.clients[completion.client].log_tail()
                 raise SceneBroken(f"client {NAMES[completion.client]} ended without an answer{said}")
             self._late[NAMES[completion.client]] = completion
 

@@ -140,7 +140,7 @@ def run(case: Case, root: Path, out: Transcript) -> bool:
 
 def _ends_well(cluster: Cluster, out: Transcript) -> bool:
     """End the cluster; return whether no node ended by itself, all ended in good order, and no log has a surprise."""
-    wrong = [f"{node} has ended by itself:\n{cluster.last_words(node)}" for node in cluster.fallen()]
+    wrong = [f"{node} has ended by itself:\n{cluster.log_tail(node)}" for node in cluster.fallen()]
     if not cluster.stop():
         wrong.append("Not every node ended when it was asked to.")
     for node in cluster.shape.nodes():

@@ -86,7 +86,7 @@ class CatchUp(Case):
 def _status(mischief: Mischief, node: NodeId) -> dict[str, Any]:
     status = mischief.cluster.statuses([node])[node]
     if status is None:
-        raise ClusterError(f"{node} does not answer\n{mischief.cluster.last_words(node)}")
+        raise ClusterError(f"{node} does not answer\n{mischief.cluster.log_tail(node)}")
     return status
 
 

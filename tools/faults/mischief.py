@@ -165,7 +165,7 @@ class Mischief(AbstractContextManager["Mischief"]):
             if self._over.wait(LOOK_SECONDS):
                 raise _Over
             if time.monotonic() > deadline:
-                raise ClusterError(f"{node} goes on, but should have ended:\n{self.cluster.last_words(node)}")
+                raise ClusterError(f"{node} goes on, but should have ended:\n{self.cluster.log_tail(node)}")
         status = process.wait()
         self.cluster.kill(node)  # so that it counts as ended by the case
         return int(status)

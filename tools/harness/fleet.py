@@ -69,7 +69,7 @@ class ClientProcess:
         """Return the last lines that the client wrote to stderr."""
         return self.stderr_tail.decode(errors="backslashreplace").splitlines()
 
-    def last_words(self) -> str:
+    def log_tail(self) -> str:
         """Return the last lines from stderr, as the end of a message about the client; empty if there are none."""
         return "; its last words: " + " / ".join(self.said[-3:]) if self.said else ""
 
@@ -226,7 +226,7 @@ class Fleet:
                 faults.setdefault(client.number, f"exited with status {status} after STOP")
             elif client.stray:
                 faults.setdefault(client.number, f"wrote unasked: {show(client.stray)}")
-        return {number: fault + self.clients[number].last_words() for number, fault in sorted(faults.items())}
+        return {number: fault + self.clients[number].log_tail() for number, fault in sorted(faults.items())}
 
     def stop(self, grace_seconds: float = STOP_SECONDS) -> list[int]:
         """Close the stdin of all clients, wait for them, and kill those that are left.

@@ -3,7 +3,7 @@
 import tarfile
 from pathlib import Path
 
-from madkv.machine.force_new_cluster import go_alone
+from madkv.machine.force_new_cluster import force_new_cluster
 from madkv.machine.join import disk_of
 from madkv.manager.placement import ClusterFSM
 from madkv.partitions import MANAGERS
@@ -119,7 +119,7 @@ def copy_goes_on_alone(sandbox: Sandbox) -> None:
         ids.append(Identity.from_json((sandbox.path / "s0.0" / IDENTITY_FILE).read_text()).cluster)
         sandbox.tell(f"{what} the id {ids[-1]}", who="kv0")
         if len(ids) == 1:
-            go_alone(sandbox.path, 0)
+            force_new_cluster(sandbox.path, 0)
     if ids[0] == ids[1]:
         raise GuaranteeViolated("Two stores never have the same id", "clients and machines take one for the other")
 

@@ -19,7 +19,7 @@ from pathlib import Path
 from random import Random
 
 from madkv.errors import MadKVError
-from madkv.operate.check import look
+from madkv.operate.check import examine
 from madkv.storage import data_file
 from madkv.storage.directory import DATA_FILE, IDENTITY_FILE
 from tools.storage.recording import PAGE_BYTES, write_image
@@ -70,7 +70,7 @@ def main(flips: int, seed: int) -> int:
     with tempfile.TemporaryDirectory(prefix="madkv-flips-") as name:
         path, copy = Path(name, "store"), Path(name, "copy")
         expected = make(path)
-        assert not look(path, lambda table, done, total: None).damage
+        assert not examine(path, lambda table, done, total: None).damage
         data = bytearray((path / DATA_FILE).read_bytes())
         used = len(data.rstrip(b"\0"))
         for _ in range(flips):
@@ -82,7 +82,7 @@ def main(flips: int, seed: int) -> int:
             data[at] ^= bit
             write_image(copy / DATA_FILE, data[:used], len(data))
             data[at] ^= bit
-            is_damaged = bool(look(copy, lambda table, done, total: None).damage)
+            is_damaged = bool(examine(copy, lambda table, done, total: None).damage)
             result = outcome(copy, expected)
             counts[result] += 1
             counts["found"] += is_damaged

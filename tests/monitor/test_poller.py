@@ -12,7 +12,7 @@ from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.histogram import SECONDS
-from madkv.monitor.service import FILES, LOOK_SECONDS, PAGE, Watch
+from madkv.monitor.service import FILES, PAGE, POLL_SECONDS, Poller
 from madkv.monitor.view import EVENTS_SHOWN, GAP_SECONDS, HISTORY_POINTS, STEP_SECONDS, View, merged
 from madkv.node_id import NodeId
 from madkv.partitions import PartitionMap
@@ -23,7 +23,7 @@ S00, S01 = NodeId(0, 0), NodeId(0, 1)
 MAP = PartitionMap(3, "c0ffee", [b""], [0], [[("127.0.0.1", 1), ("127.0.0.1", 2)]])
 
 
-class StandingWatch(Watch):
+class StandingWatch(Poller):
     """Its looks take as long as the test says."""
 
     def __init__(self, clock: Clock) -> None:
@@ -72,23 +72,23 @@ class WatchTest(SynchronousTestCase):
         self.assertEqual(len(self.flushLoggedErrors(RuntimeError)), 1)
         self.watch.stop()
         self.assertEqual(self.clock.getDelayedCalls(), [])
-        history = json.loads(self.successResultOf(self.watch.seen()))["history"]
+        history = json.loads(self.successResultOf(self.watch.cluster_json()))["history"]
         self.assertEqual([each["rates"] for each in history], [{"s0": [0.2, 0.0]}] * 2)
 
     def test_all_viewers_share_one_look(self) -> None:
-        asked = [self.watch.seen() for _ in range(50)]
+        asked = [self.watch.cluster_json() for _ in range(50)]
         self.assertEqual(len(self.watch.looks), 1)
         self.watch.looks[0].callback(look(0.0, status("leader")))
         (body,) = {self.successResultOf(each) for each in asked}
         self.assertEqual(json.loads(body)["here"], "s0.0")
-        self.clock.advance(LOOK_SECONDS * 0.9)
-        self.assertEqual(self.successResultOf(self.watch.seen()), body)
+        self.clock.advance(POLL_SECONDS * 0.9)
+        self.assertEqual(self.successResultOf(self.watch.cluster_json()), body)
         self.assertEqual(len(self.watch.looks), 1)
 
     def test_at_most_about_one_look_a_second_however_many_ask(self) -> None:
         for tenth in range(100):
             for _ in range(5):
-                asked = self.watch.seen()
+                asked = self.watch.cluster_json()
             if not self.watch.looks[-1].called:
                 self.watch.looks[-1].callback(look(tenth / 10, status("leader")))
             self.successResultOf(asked)
@@ -96,15 +96,15 @@ class WatchTest(SynchronousTestCase):
         self.assertIn(len(self.watch.looks), (10, 11, 12))
 
     def test_a_long_look_is_not_overtaken(self) -> None:
-        first = self.watch.seen()
+        first = self.watch.cluster_json()
         self.clock.advance(5)
-        second = self.watch.seen()
+        second = self.watch.cluster_json()
         self.assertEqual(len(self.watch.looks), 1)
         self.watch.looks[0].callback(look(0.0, status("leader")))
         self.assertEqual(self.successResultOf(first), self.successResultOf(second))
 
     def test_a_look_that_fails_is_told_and_the_next_one_is_made(self) -> None:
-        asked = [self.watch.seen(), self.watch.seen()]
+        asked = [self.watch.cluster_json(), self.watch.cluster_json()]
         self.watch.looks[0].errback(RuntimeError("no more threads"))
         self.failureResultOf(asked[0], RuntimeError)
         self.watch.looks[1].callback(look(0.0, status("leader")))
@@ -113,8 +113,8 @@ class WatchTest(SynchronousTestCase):
 
     def test_a_look_that_cannot_begin_fails_alone(self) -> None:
         self.patch(self.watch, "_look", lambda: 1 // 0)
-        self.failureResultOf(self.watch.seen(), ZeroDivisionError)
-        self.failureResultOf(self.watch.seen(), ZeroDivisionError)
+        self.failureResultOf(self.watch.cluster_json(), ZeroDivisionError)
+        self.failureResultOf(self.watch.cluster_json(), ZeroDivisionError)
 
 
 class ViewTest(SynchronousTestCase):
@@ -124,7 +124,7 @@ class ViewTest(SynchronousTestCase):
         self.view = View("s0.0")
 
     def test_groups_and_nodes(self) -> None:
-        told = self.view.told(look(0.0, status("leader", voters=["0/a", "1/b"]), None, ailments=("s0.1 is ill",)))
+        told = self.view.update(look(0.0, status("leader", voters=["0/a", "1/b"]), None, ailments=("s0.1 is ill",)))
         self.assertEqual((told["cluster"], told["epoch"], told["well"]), ("c0ffee", 3, False))
         self.assertEqual(told["ailments"], ["s0.1 is ill"])
         (group,) = told["groups"]
@@ -137,13 +137,13 @@ class ViewTest(SynchronousTestCase):
 
     def test_a_group_of_one_has_two_names(self) -> None:
         """Its managers know `s0`, and it knows itself as `s0.0`."""
-        told = self.view.told(ClusterStatus(0.0, {NodeId(0, None): status("leader")}, MAP, []))
+        told = self.view.update(ClusterStatus(0.0, {NodeId(0, None): status("leader")}, MAP, []))
         (node,) = told["groups"][0]["nodes"]
         self.assertEqual((node["node"], node["here"], told["groups"][0]["leader"]), ("s0", True, "s0"))
 
     def test_rates_and_times_since_the_look_before(self) -> None:
-        self.view.told(look(10.0, status("leader", calls=calls(get=100, put=7)), status(calls=calls(get=5))))
-        told = self.view.told(
+        self.view.update(look(10.0, status("leader", calls=calls(get=100, put=7)), status(calls=calls(get=5))))
+        told = self.view.update(
             look(12.0, status("leader", calls=calls(get=300, scan=0, put=17, delete=0)), status(calls=calls(get=9)))
         )
         (group,) = told["groups"]
@@ -151,30 +151,30 @@ class ViewTest(SynchronousTestCase):
         half, most = group["reads_ms"]
         self.assertTrue(SECONDS[0] * 1000 < half < most <= SECONDS[1] * 1000)
         self.assertEqual(told["history"], [], "its first point comes later")
-        told = self.view.told(look(15.0, status("leader", calls=calls(get=350, put=17)), status(calls=calls(get=9))))
+        told = self.view.update(look(15.0, status("leader", calls=calls(get=350, put=17)), status(calls=calls(get=9))))
         self.assertEqual([point["rates"] for point in told["history"]], [{"s0": [50.8, 2.0]}])
 
     def test_a_node_that_has_begun_anew_counts_from_the_next_look_on(self) -> None:
-        self.view.told(look(0.0, status("leader", calls=calls(get=1000))))
-        told = self.view.told(look(1.0, status("leader", uptime=0.5, calls=calls(get=10))))
+        self.view.update(look(0.0, status("leader", calls=calls(get=1000))))
+        told = self.view.update(look(1.0, status("leader", uptime=0.5, calls=calls(get=10))))
         self.assertEqual(told["groups"][0]["reads_per_second"], 0)
 
     def test_after_a_pause_rates_begin_anew(self) -> None:
         for at in (0.0, STEP_SECONDS):
-            told = self.view.told(look(at, status("leader", calls=calls(get=10))))
+            told = self.view.update(look(at, status("leader", calls=calls(get=10))))
         self.assertEqual(told["groups"][0]["reads_per_second"], 0)
-        told = self.view.told(look(1.0 + STEP_SECONDS + GAP_SECONDS, status("leader", calls=calls(get=1000))))
+        told = self.view.update(look(1.0 + STEP_SECONDS + GAP_SECONDS, status("leader", calls=calls(get=1000))))
         self.assertEqual((len(told["history"]), told["groups"][0]["reads_per_second"]), (1, None))
 
     def test_the_history_is_bounded(self) -> None:
         for at in range(HISTORY_POINTS + 20):
-            told = self.view.told(look(at * STEP_SECONDS, status("leader", calls=calls(get=at))))
+            told = self.view.update(look(at * STEP_SECONDS, status("leader", calls=calls(get=at))))
         self.assertEqual(len(told["history"]), HISTORY_POINTS)
 
     def test_viewers_do_not_shorten_the_history(self) -> None:
         """They ask once a second, and more than one may."""
         for at in range(60):
-            told = self.view.told(look(at * 0.9, status("leader", calls=calls(get=at))))
+            told = self.view.update(look(at * 0.9, status("leader", calls=calls(get=at))))
         self.assertEqual(len(told["history"]), 11)
 
     def test_of_what_several_tell_the_first_counts(self) -> None:
@@ -186,22 +186,22 @@ class ViewTest(SynchronousTestCase):
             NodeId(0, 3): status(events=[{"ago": 4.0, **lost}, {"ago": 1.0, "what": "back", "peer": 1}]),
         }
         before = time.time()
-        told = self.view.told(ClusterStatus(0.0, statuses, MAP, []))["events"]
+        told = self.view.update(ClusterStatus(0.0, statuses, MAP, []))["events"]
         self.assertEqual([(each["what"], each["node"]) for each in told], [("back", "s0.1"), ("lost", "s0.1"),
                                                                            ("leader", "s0.0")])  # fmt: skip
         self.assertTrue(0 <= told[1]["at"] / 1000 - (before - 4.0) + 0.001 < 0.5)
         self.assertEqual(told[2]["term"], 2)
 
     def test_a_node_that_stops_answering_is_an_event_also_where_no_peer_says_so(self) -> None:
-        self.view.told(look(0.0, status("leader"), status()))
-        self.view.told(look(1.0, status("leader"), None))
-        told = self.view.told(look(2.0, status("leader"), status()))["events"]
+        self.view.update(look(0.0, status("leader"), status()))
+        self.view.update(look(1.0, status("leader"), None))
+        told = self.view.update(look(2.0, status("leader"), status()))["events"]
         self.assertEqual([(each["what"], each["node"]) for each in told][::-1], [("lost", "s0.1"), ("back", "s0.1")])
 
     def test_snapshots(self) -> None:
         events = [{"ago": 2.0, "what": "snapshot begun", "peer": 1}, {"ago": 1.0, "what": "snapshot sent", "peer": 1}]
         installed = [{"ago": 1.5, "what": "snapshot installed", "index": 5}]
-        told = self.view.told(look(0.0, status("leader", events=events), status(events=installed)))["events"]
+        told = self.view.update(look(0.0, status("leader", events=events), status(events=installed)))["events"]
         self.assertEqual(
             [(each["what"], each["node"], each.get("by")) for each in told],
             [("snapshot sent", "s0.1", "s0.0"), ("snapshot installed", "s0.1", None),
