@@ -53,7 +53,7 @@ def test_the_teaching_recipes_are_listed_under_learning(module, names):
 @pytest.mark.parametrize(
     ("command", "ready"),
     [
-        ("start --dir {data} --address {address}", "serving on"),
+        ("start --dir {data} {address}", "serving on"),
         ("sim::lab open=no", r"http://127\.0\.0\.1:\d+"),
         ("p1::server {address}", NODE_IS_UP),
         *(
