@@ -52,7 +52,7 @@ if TYPE_CHECKING:  # importing typing would take as long as all other imports he
     from madkv.client.io.event_loop import Connector
     from madkv.tls import TLSFiles
 
-    Result = TypeVar("Answer")
+    Result = TypeVar("Result")
 
 
 class BlockingClient(BaseClient):

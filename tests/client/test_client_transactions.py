@@ -102,8 +102,8 @@ def test_repeated_conflicts_cause_waits_and_notices(steps: Played) -> None:
 
     run(steps, conflicting)
     assert steps.told == [
-        "a transaction has had 100 conflicts and is tried again; the last key: n",
-        "a transaction has had 1,000 conflicts and is tried again; the last key: n",
+        "a transaction has had 100 conflicts and is retrying; the last key: n",
+        "a transaction has had 1,000 conflicts and is retrying; the last key: n",
     ]
     assert 45 < steps.group.time < 50, "at most 0.05 s for each conflict, so that it cannot starve"
 

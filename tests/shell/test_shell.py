@@ -123,7 +123,7 @@ def test_every_command_answers(own_server: ServerProcess) -> None:
         ("delete shell-b", "deleted"),
         ("delete shell-b", "(the key did not exist)"),
         ("scan shell-b shell-b", "(0 pairs)"),
-        ("cas shell-a 4 5", "(the key has another value, or does not exist)"),
+        ("cas shell-a 4 5", "(the key has a different value, or does not exist)"),
         ("CAS shell-a 3 5", "replaced"),
         ("add shell-a 6", "(the key exists already)"),
         ("delete shell-a", "deleted"),
