@@ -121,7 +121,7 @@ def test_no_package_imports_one_above_it() -> None:
 
 
 def test_no_import_cycles_between_files() -> None:
-    assert "madkv.client.core.session" in graph()["madkv.client.core.writer"]
+    assert "madkv.client.core.session" in graph()["madkv.client.core.write_queue"]
     TopologicalSorter(graph()).prepare()  # raises CycleError
 
 

@@ -214,9 +214,8 @@ class Keeper:
             if exited.wait(min(seconds, POLL_SECONDS)):
                 return
         self._is_lost = True
-        say(
-            f"{'`madkv lock` has exited' if self._is_orphaned else f'{lock.shown} may be lost'}: terminating the command"
-        )
+        why = "`madkv lock` has exited" if self._is_orphaned else f"{lock.shown} may be lost"
+        say(f"{why}: terminating the command")
         _terminate(command, _kill_at(lock))
 
 
