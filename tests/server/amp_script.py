@@ -1,6 +1,6 @@
-"""What a user's script looks like: the public commands and twisted.protocols.amp, nothing else.
+"""A typical user script, which uses only the public commands and twisted.protocols.amp.
 
-Run as `amp_script.py HOST PORT`. It says "all is well" when every answer was as it should be.
+Run as `amp_script.py HOST PORT`. It prints "all is well" if every response was as expected.
 """
 
 import sys
@@ -17,14 +17,14 @@ from madkv.wire.commands import Add, CloseSession, Delete, Get, Hello, OpenSessi
 
 
 class StartTLS(amp.Command):
-    """By its name alone what Twisted's own command is, which wants a TLS library before it sends anything."""
+    """A stand-in for Twisted's command of the same name, which needs a TLS library before it sends anything."""
 
 
 BIG = bytes(range(256)) * 4096
 
 
 async def scan(server: amp.AMP, start: bytes, end: bytes) -> tuple[list[tuple[bytes, bytes]], int]:
-    """All pairs, and in how many pages they came."""
+    """Return all pairs, and the number of pages."""
     page = await server.callRemote(Scan, start=start, end=end)
     pairs, pages = page["pairs"], 1
     while page["cursor"] is not None:
@@ -35,7 +35,7 @@ async def scan(server: amp.AMP, start: bytes, end: bytes) -> tuple[list[tuple[by
 
 
 async def refused(call: Deferred[Any], error: type[Exception]) -> None:
-    """The call must fail with this error."""
+    """Assert that the call fails with this error."""
     try:
         await call
     except error as refusal:
@@ -45,7 +45,7 @@ async def refused(call: Deferred[Any], error: type[Exception]) -> None:
 
 
 async def main(host: str, port: str) -> None:
-    """Every command, and every error that one can provoke."""
+    """Exercise every command, and every error that a client can provoke."""
     server = await connectProtocol(TCP4ClientEndpoint(reactor, host, int(port)), amp.AMP())
     call = server.callRemote
     hello = await call(Hello, version=1)
@@ -87,7 +87,7 @@ async def main(host: str, port: str) -> None:
     assert await call(OpenSession, client_id=b"c" * 16) == {"session": session}
     first = {"key": key, "value": b"y", "session": session, "sequence": 1, "floor": 1}
     assert await call(Swap, **first) == {"value": b"x"}
-    assert await call(Swap, **first) == {"value": b"x"}, "the retry of a call is the same call"
+    assert await call(Swap, **first) == {"value": b"x"}, "a retry is deduplicated"
     await refused(call(Swap, **{**first, "key": b"another"}), InvalidArgument)
     assert await call(Delete, key=key, session=session, sequence=2, floor=2) == {"found": True}
     await refused(call(Swap, **first), StaleCall)
@@ -99,7 +99,7 @@ async def main(host: str, port: str) -> None:
     await refused(call(Get, key=b"k" * 512), InvalidArgument)
     await refused(call(OpenSession, client_id=b"short"), InvalidArgument)
     await refused(call(StartTLS), amp.UnhandledCommand)
-    assert await call(Get, key=key) == {"value": None}, "after all that the connection goes on"
+    assert await call(Get, key=key) == {"value": None}, "the connection survives all these errors"
     print("all is well", flush=True)
 
 

@@ -1,4 +1,4 @@
-"""Backups as a server makes them: what a cut shows, its pages, and bounds on how many there are, and for how long."""
+"""The server side of backups: the contents of a read view, its pages, and the limits on concurrency and duration."""
 
 from collections.abc import Callable
 from functools import partial
@@ -34,7 +34,7 @@ from tools.sim.fake_storage import FakeDisk, FakeStorage
 ME = Member(0, bytes(16))
 OWNED = Ownership(3, (KeyRange(b"b", b"d"), KeyRange(b"m", None)))
 PAGE_PAIRS = 400
-"""Fewer than in the product, so that few writes make several pages."""
+"""Fewer than in production, so that a few writes fill several pages."""
 MANY = PAGE_PAIRS + 100
 
 
@@ -45,29 +45,29 @@ class Storage(FakeStorage):
 
     def open_pairs(self) -> Any:
         stored, close = super().open_pairs()
-        cut = object()
-        self.open_now.append(cut)
+        view = object()
+        self.open_now.append(view)
 
         def pairs() -> Any:
-            assert cut in self.open_now, "nobody reads what was closed"
+            assert view in self.open_now, "a closed view was read"
             yield from stored
 
         def closed() -> None:
-            self.open_now.remove(cut)
+            self.open_now.remove(view)
             close()
 
         return pairs(), closed
 
 
 class BackupsTest(SynchronousTestCase):
-    """A server whose replica answers at once, and whose threads read when the test says so."""
+    """A server whose replica responds immediately, and whose reader threads are controlled by the test."""
 
     def setUp(self) -> None:
         self.patch(backups, "next_page", partial(next_page, pairs_max=PAGE_PAIRS))
         self.clock: Any = Clock()
         self.failures: list[Exception] = []
         self.storage = Storage()
-        # Some of it reaches the tables, and the rest is applied in memory only.
+        # Some writes are flushed to the tables, and the rest are applied only in memory.
         alone = Alone(self.clock, storage=self.storage, failed=self.failures.append, flush_writes=50)
         self.machine, self.replica, pairs = alone.machine, alone.replica, alone.pairs
         self.replica.propose(Own(OWNED), lambda outcome: None)
@@ -125,22 +125,24 @@ class BackupsTest(SynchronousTestCase):
     def assert_error(self, box: Box, code: bytes) -> None:
         self.assertEqual(box.get(b"_error_code"), code, box)
 
-    def test_a_cut_shows_what_was_applied_then_and_nothing_later(self) -> None:
+    def test_a_backup_does_not_see_later_writes(self) -> None:
         expected = self.fill()
         self.assertLess(self.storage.applied_index, self.machine.last_applied, "some of it is in memory only")
         box = self.ask()
         self.assertEqual((box[b"group"], box[b"index"]), (b"s0", b"%d" % self.machine.last_applied))
         self.assertEqual(box[b"term"], b"%d" % self.replica.core.term)
         self.assertEqual(Ownership.decode(codec.take_blob(box, b"ownership")), OWNED)
-        for number in range(200):  # so that what follows reaches the tables, too
+        for number in range(200):  # enough that the later writes are flushed too
             self.put(b"c%05d" % (MANY - 1 - number), b"later")
             self.put(b"m%d" % number, b"later")
         self.client.call(codec.DELETE, field(b"key", b"c%05d" % (MANY - 1)))
         self.assertEqual(self.rest(box), expected)
         self.assertEqual(self.storage.open_now, [], "after its last page it is closed")
 
-    def test_what_is_bound_to_a_lease_stays_behind(self) -> None:
-        """In another cluster nobody would renew the lease. The highest token comes along: none may be given again."""
+    def test_keys_attached_to_a_lease_are_omitted(self) -> None:
+        """No client would renew the lease in another cluster. The highest token is included, so that none is
+        reissued.
+        """
         answers: list[Any] = []
         for operation in (
             RaiseLevel(LATEST),
@@ -152,29 +154,29 @@ class BackupsTest(SynchronousTestCase):
         self.put(b"c1", b"not bound any more")
         self.assertEqual((self.rest(box), box[b"token"]), ({b"c2": b"v"}, b"2"))
 
-    def test_a_transaction_that_another_group_has_committed_is_complete(self) -> None:
-        """It was acknowledged, and this group does not know that yet."""
+    def test_a_backup_includes_a_transaction_committed_by_its_coordinator(self) -> None:
+        """It has been acknowledged, although this participant does not know that yet."""
         self.put(b"c1", b"old")
         self.factory.lock_waits.attach(self.machine)
         answers: list[Any] = []
-        part = PreparedTransaction(TransactionId(7, 1, 1), 1, Checks(), [Change(b"c1", b"new")])
-        for operation in (RaiseLevel(LATEST), single(PREPARE, b"c1", encode_prepare(part))):
+        txn = PreparedTransaction(TransactionId(7, 1, 1), 1, Checks(), [Change(b"c1", b"new")])
+        for operation in (RaiseLevel(LATEST), single(PREPARE, b"c1", encode_prepare(txn))):
             self.replica.propose(operation, answers.append)
         self.client.send(codec.BACKUP)
         self.assertEqual(self.client.answers(), [])
-        self.replica.propose(Settle(((RESOLVE_COMMIT, part.transaction),)), answers.append)
+        self.replica.propose(Settle(((RESOLVE_COMMIT, txn.transaction),)), answers.append)
         (box,) = self.client.answers()
         self.assertEqual(self.rest(box), {b"c1": b"new"})
-        self.replica.propose(single(PREPARE, b"c1", encode_prepare(part)), answers.append)
+        self.replica.propose(single(PREPARE, b"c1", encode_prepare(txn)), answers.append)
         self.client.send(codec.BACKUP)
         self.clock.pump([POLL_SECONDS] * 5)
         self.assert_error(self.client.answers()[0], b"BUSY")
 
-    def test_a_group_without_pairs(self) -> None:
+    def test_an_empty_group_returns_one_empty_page(self) -> None:
         box = self.ask()
         self.assertEqual((box[b"pairs"], b"cursor" in box, b"token" in box), (b"", False, False))
 
-    def test_with_tls_it_is_for_operators(self) -> None:
+    def test_with_tls_only_operators_may_back_up(self) -> None:
         self.fill()
         cursor = self.ask()[b"cursor"]
         other = Client(self.factory, "madkv://client/alice")
@@ -186,15 +188,15 @@ class BackupsTest(SynchronousTestCase):
             )
         self.assertNotIn(b"_error", other.call(codec.GET, field(b"key", b"c1")))
         self.assertIn(b"cursor", self.ask(client=Client(self.factory, "madkv://operator/bob", "madkv://client/bob")))
-        self.assertNotIn(b"cursor", self.ask(cursor), "one that is under way goes on")
+        self.assertNotIn(b"cursor", self.ask(cursor), "a backup in progress continues")
 
-    def test_only_a_leader_makes_one(self) -> None:
+    def test_only_the_leader_serves_a_backup(self) -> None:
         self.replica.read = lambda key, released, reader=None: released(NotLeader("another leads", 2))  # type: ignore[method-assign]
         box = self.ask()
         self.assert_error(box, b"NOT_LEADER")
         self.assertEqual(box[b"leader"], b"2")
 
-    def test_a_cursor_is_good_on_its_connection_until_the_end(self) -> None:
+    def test_a_cursor_is_valid_once_and_only_on_its_connection(self) -> None:
         self.fill()
         cursor = self.ask()[b"cursor"]
         self.assert_error(self.ask(cursor, Client(self.factory)), b"SCAN_EXPIRED")
@@ -203,14 +205,14 @@ class BackupsTest(SynchronousTestCase):
         self.assertNotIn(b"cursor", self.ask(cursor))
         self.assert_error(self.ask(cursor), b"SCAN_EXPIRED")
 
-    def test_there_are_few_at_a_time(self) -> None:
+    def test_concurrent_backups_are_limited(self) -> None:
         self.fill()
         cursors = [self.ask()[b"cursor"] for _ in range(BACKUPS_MAX)]
         self.assert_error(self.ask(), b"BUSY")
         self.assertNotIn(b"cursor", self.ask(cursors[0]))
         self.assertIn(b"cursor", self.ask())
 
-    def test_one_waits_until_its_client_has_read_other_groups(self) -> None:
+    def test_a_backup_stays_parked_while_its_client_reads_other_groups(self) -> None:
         expected = self.fill()
         box = self.ask(waits=True)
         self.assertEqual((box[b"pairs"], box[b"index"]), (b"", b"%d" % self.machine.last_applied))
@@ -222,7 +224,7 @@ class BackupsTest(SynchronousTestCase):
             box = self.ask(box[b"cursor"], waits=True)
         self.assertEqual(self.rest(box), expected)
 
-    def test_a_new_one_that_waits_replaces_the_last(self) -> None:
+    def test_a_new_parked_backup_replaces_the_previous_one(self) -> None:
         cursors = [self.ask(waits=True)[b"cursor"] for _ in range(BACKUPS_MAX + 1)]
         self.assertEqual(len(self.storage.open_now), 1)
         self.assert_error(self.ask(cursors[0]), b"SCAN_EXPIRED")
@@ -230,15 +232,15 @@ class BackupsTest(SynchronousTestCase):
         self.assert_error(self.ask(cursors[-1], waits=True), b"SCAN_EXPIRED")
         self.assertEqual(self.storage.open_now, [])
 
-    def test_nobody_who_is_gone_keeps_one(self) -> None:
+    def test_a_disconnect_closes_the_backup(self) -> None:
         self.fill()
         self.ask()
         self.assertEqual(len(self.storage.open_now), 1)
         self.client.protocol.connectionLost()
         self.assertEqual((self.storage.open_now, len(self.backups)), ([], 0))
 
-    def test_one_that_a_thread_still_reads_counts_when_its_owner_is_gone(self) -> None:
-        """Each has a place in LMDB's table of readers. Where that is full, the store cannot be read: a leader ends."""
+    def test_a_backup_still_being_read_counts_after_a_disconnect(self) -> None:
+        """Each takes a slot in LMDB's reader table. If that fills up, the store is unreadable and the leader fails."""
         self.fill()
         clients = [Client(self.factory) for _ in range(BACKUPS_MAX)]
         self.holds_reads = True
@@ -254,7 +256,7 @@ class BackupsTest(SynchronousTestCase):
         self.assertEqual(self.storage.open_now, [])
         self.assertIn(b"cursor", self.ask())
 
-    def test_none_begins_for_somebody_who_is_gone(self) -> None:
+    def test_no_backup_starts_for_a_disconnected_client(self) -> None:
         self.fill()
         read, waiting = self.replica.read, []
         self.replica.read = lambda key, released, reader=None: waiting.append((key, released))  # type: ignore[method-assign]
@@ -264,14 +266,14 @@ class BackupsTest(SynchronousTestCase):
             read(*each)
         self.assertEqual((len(waiting), self.storage.open_now, len(self.backups)), (1, [], 0))
 
-    def test_none_that_nobody_reads_lives_for_long(self) -> None:
+    def test_an_idle_backup_expires(self) -> None:
         self.fill()
         cursor = self.ask()[b"cursor"]
         self.clock.advance(BACKUP_IDLE_SECONDS_MAX)
         self.assertEqual(self.storage.open_now, [])
         self.assert_error(self.ask(cursor), b"SCAN_EXPIRED")
 
-    def test_none_lives_for_very_long(self) -> None:
+    def test_a_backup_expires_at_its_deadline(self) -> None:
         self.fill(3 * PAGE_PAIRS)
         box = self.ask()
         self.holds_reads = True
@@ -282,14 +284,14 @@ class BackupsTest(SynchronousTestCase):
         self.assert_error(box, b"SCAN_EXPIRED")
         self.assertEqual(self.storage.open_now, [])
 
-    def test_none_holds_what_would_fill_the_disk(self) -> None:
+    def test_a_backup_is_aborted_if_the_data_file_grows_too_much(self) -> None:
         self.fill(2 * MANY)
         box = self.ask()
         self.file.used_bytes += self.file.used_bytes + 1
         self.assert_error(self.ask(box[b"cursor"]), b"SCAN_EXPIRED")
         self.assertEqual(self.storage.open_now, [])
 
-    def test_one_page_at_a_time(self) -> None:
+    def test_only_one_page_is_read_at_a_time(self) -> None:
         self.fill()
         cursor = self.ask()[b"cursor"]
         self.holds_reads = True
@@ -299,8 +301,8 @@ class BackupsTest(SynchronousTestCase):
         (box,) = self.client.answers()
         self.assertNotIn(b"_error", box)
 
-    def test_what_a_thread_reads_is_closed_when_it_is_through(self) -> None:
-        """Also at the end: the store is closed only then."""
+    def test_a_view_is_closed_only_after_its_thread_finishes(self) -> None:
+        """This includes shutdown: the store is closed only afterwards."""
         self.fill()
         cursor = self.ask()[b"cursor"]
         self.holds_reads = True
@@ -315,7 +317,7 @@ class BackupsTest(SynchronousTestCase):
         (box,) = self.client.answers()
         self.assert_error(box, b"SCAN_EXPIRED")
 
-    def test_what_cannot_be_read_ends_it(self) -> None:
+    def test_damaged_data_fails_the_backup_and_the_replica(self) -> None:
         self.fill()
         cursor = self.ask()[b"cursor"]
         damaged = Damaged("data.mdb: a record is damaged")
@@ -324,9 +326,9 @@ class BackupsTest(SynchronousTestCase):
         self.assert_error(box, b"INTERNAL_ERROR")
         self.assertIn(b"a record is damaged", box[b"_error_description"])
         self.assertEqual(self.storage.open_now, [])
-        self.assertEqual(self.failures.pop(), damaged, "another replica is better off as leader")
+        self.assertEqual(self.failures.pop(), damaged, "another replica should take over")
 
-    def test_servers_without_one(self) -> None:
+    def test_starting_and_in_memory_servers_reject_backups(self) -> None:
         self.factory.backups = None
         self.assert_error(self.ask(), b"NOT_LEADER")
         self.factory.ownership = None

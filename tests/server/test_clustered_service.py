@@ -1,4 +1,4 @@
-"""The service of a server in a cluster: what its group owns, scans page by page, and where else to go."""
+"""A cluster server's service: ownership, format levels, paginated scans and redirects."""
 
 import json
 from typing import Any
@@ -29,7 +29,7 @@ from tools.fixtures.replicas import Alone
 
 ME = Member(0, bytes(16))
 OWNED = Ownership(3, (KeyRange(b"b", b"d"), KeyRange(b"d", b"f"), KeyRange(b"m", None)))
-"""Two ranges that touch, and one that has no end."""
+"""Two adjacent ranges, and an unbounded one."""
 
 
 class ClusteredServiceTest(SynchronousTestCase):
@@ -56,8 +56,8 @@ class ClusteredServiceTest(SynchronousTestCase):
         self.assertNotIn(b"_error", box)
         return [key for key, _ in codec.take_page(box)[0]], box
 
-    def test_writes_that_a_group_of_an_older_level_cannot_execute(self) -> None:
-        """They are refused one by one: the others in the message are of callers who know nothing of them."""
+    def test_writes_above_the_format_level_are_rejected(self) -> None:
+        """They are rejected individually, because the other writes in the message come from unrelated callers."""
         self.own()
         clock: Any = self.clock
         self.factory.level = GroupLevel(self.replica, "s0", lambda number: fail(MadKVError("no others")), clock)
@@ -103,8 +103,8 @@ class ClusteredServiceTest(SynchronousTestCase):
         self.replica.propose(RaiseLevel(LATEST), lambda outcome: None)
         self.assertEqual(self.client.call(codec.ADD, add)[b"value"], b"5")
 
-    def test_writes_do_not_wait_for_the_refusal_of_others(self) -> None:
-        """A member that hangs does not answer the question for its level."""
+    def test_writes_do_not_wait_for_the_rejection_of_others(self) -> None:
+        """A hung member does not respond to the query for its level."""
         self.own()
         clock: Any = self.clock
         self.factory.level = level = GroupLevel(self.replica, "s0", lambda number: Deferred(), clock)
@@ -122,7 +122,7 @@ class ClusteredServiceTest(SynchronousTestCase):
         self.assertIsInstance(decode_outcomes(answer[b"outcomes"], 1)[0], Rejected)
         self.assertEqual(level.level, 1)
 
-    def test_it_owns_nothing_until_its_log_says_so(self) -> None:
+    def test_a_group_owns_nothing_until_its_log_assigns_ranges(self) -> None:
         for answer in (
             self.put(b"c"),
             self.client.call(codec.GET, field(b"key", b"c")),
@@ -133,7 +133,7 @@ class ClusteredServiceTest(SynchronousTestCase):
         self.assertEqual(self.put(b"c")[b"found"], b"False")
         self.assertEqual(self.put(b"g")[b"epoch"], b"3")
 
-    def test_gets_in_one_message_of_which_some_keys_are_not_owned(self) -> None:
+    def test_a_multi_key_read_rejects_unowned_keys_individually(self) -> None:
         self.own()
         self.put(b"c")
         answer = self.client.call(codec.READ, blob(b"keys", encode_keys([b"c", b"g", b"d"])))
@@ -144,8 +144,8 @@ class ClusteredServiceTest(SynchronousTestCase):
         refused = self.client.call(codec.READ, blob(b"keys", encode_keys([b"g", b"c"])))
         self.assertEqual(refused[b"_error_code"], b"WRONG_PARTITION")
 
-    def test_one_that_is_starting_sends_clients_to_others(self) -> None:
-        """They would wait for one that is busy, while another leads."""
+    def test_a_starting_server_redirects_clients(self) -> None:
+        """Clients would wait for a busy server even though another is the leader."""
         client = Client(ServerFactory(self.clock, _Starting(), b"s0", b"", ownership=lambda: NOTHING))
         for answer in (
             client.call(codec.PUT, field(b"key", b"c") + blob(b"value", b"")),
@@ -156,7 +156,7 @@ class ClusteredServiceTest(SynchronousTestCase):
                 (answer[b"_error_code"], answer[b"_error_description"]), (b"NOT_LEADER", b"this server is starting")
             )
 
-    def test_a_scan_goes_no_further_than_what_is_owned_without_a_gap(self) -> None:
+    def test_a_scan_stops_at_the_first_gap_in_ownership(self) -> None:
         self.own()
         for key in (b"b", b"c", b"d", b"e~", b"m", b"z"):
             self.put(key)
@@ -170,7 +170,7 @@ class ClusteredServiceTest(SynchronousTestCase):
         self.assertEqual((keys, box.get(b"until")), ([b"m", b"z"], None))
         self.assertEqual(self.scan(b"c", b"b")[1][b"pairs"], b"")
 
-    def test_a_long_scan_comes_in_pages_each_of_a_point_of_its_own(self) -> None:
+    def test_each_page_of_a_long_scan_is_a_separate_read(self) -> None:
         self.own()
         count = SCAN_PAGE_PAIRS + 10
         for number in range(count):
@@ -183,20 +183,20 @@ class ClusteredServiceTest(SynchronousTestCase):
         self.put(b"d")
         news = self.client.call(codec.WATCH, WatchRange(b"d", b"e", box[b"position"]).request())
         self.assertEqual([changes for _, changes in decode_changes(news[b"changes"])], [[(b"d", b"v")]])
-        again = Client(self.factory)  # the cursor is good anywhere
+        again = Client(self.factory)  # the cursor is valid on any connection
         fields = field(b"start", b"b") + field(b"end", b"z") + field(b"cursor", cursor)
         box = again.call(codec.SCAN, fields)
         pairs, rest = codec.take_page(box)
         self.assertEqual([key for key, _ in pairs], [b"c%05d" % n for n in range(SCAN_PAGE_PAIRS, count)] + [b"d"])
         self.assertEqual((pairs[-2][1], rest, box[b"until"]), (b"changed", None, b"f"))
 
-    def test_a_scan_over_many_removed_keys_comes_in_pages_too(self) -> None:
-        """They may have no pairs. One page for all of them would hold up the server."""
+    def test_a_scan_over_many_deleted_keys_is_paginated(self) -> None:
+        """Such pages may be empty. One page for all the keys would block the server."""
         self.own()
         self.patch(memory, "SCAN_PAGE_KEYS_WALKED", 4)
         for number in range(10):
             self.put(b"c%d" % number)
-        self.pairs.freeze()  # A commit writes them now, so it has to be known that they were removed.
+        self.pairs.freeze()  # A flush is writing them now, so their deletion needs tombstones.
         for number in range(9):
             self.client.call(codec.DELETE, field(b"key", b"c%d" % number))
         found, cursor = [], None
@@ -206,7 +206,7 @@ class ClusteredServiceTest(SynchronousTestCase):
             found.append((keys, cursor))
         self.assertEqual(found, [([], b"c3"), ([], b"c7"), ([b"c9"], None)])
 
-    def test_a_page_whose_range_was_taken_away_is_refused(self) -> None:
+    def test_a_page_of_a_reassigned_range_is_rejected(self) -> None:
         self.own()
         self.put(b"c")
         self.own(Ownership(4, (KeyRange(b"m", None),)))
@@ -214,13 +214,13 @@ class ClusteredServiceTest(SynchronousTestCase):
         answer = self.client.call(codec.SCAN, fields)
         self.assertEqual((answer[b"_error_code"], answer[b"epoch"]), (b"WRONG_PARTITION", b"4"))
 
-    def test_a_cursor_that_is_none(self) -> None:
+    def test_an_invalid_cursor_is_rejected(self) -> None:
         self.own()
         for cursor in (b"", b"x" * 512):
             fields = field(b"start", b"b") + field(b"end", b"z") + field(b"cursor", cursor)
             self.assertEqual(self.client.call(codec.SCAN, fields)[b"_error_code"], b"INVALID_ARGUMENT")
 
-    def test_who_it_is_and_how(self) -> None:
+    def test_hello_and_status_identify_the_server(self) -> None:
         self.factory.cluster = b"c0ffee"
         hello = self.client.call(codec.HELLO, codec.integer(b"version", codec.PROTOCOL_VERSION))
         self.assertEqual((hello[b"role"], hello[b"cluster"], hello[b"boot"]), (b"server", b"c0ffee", b""))

@@ -1,4 +1,4 @@
-"""What daemons count of their own work: calls by how long they took, commits, elections, snapshots, peers lost."""
+"""The daemons' own metrics: request latencies, commits, elections, snapshots and lost peers."""
 
 from pathlib import Path
 from typing import Any
@@ -27,7 +27,7 @@ from tools.fixtures.connections import Client
 
 
 @given(st.lists(st.floats(0, 10)))
-def test_a_histogram_counts_what_is_up_to_each_bound(values: list[float]) -> None:
+def test_a_histogram_counts_the_values_up_to_each_bound(values: list[float]) -> None:
     found = Histogram()
     for value in values:
         found.add(value)
@@ -44,10 +44,10 @@ def test_quantiles_lie_between_the_bounds() -> None:
     assert quantile(bounds, [0, 10, 0, 0], 0.5) == 1.5
     assert quantile(bounds, [10, 0, 0, 0], 0.99) == pytest.approx(0.99)
     assert quantile(bounds, [50, 0, 49, 1], 0.99) == pytest.approx(4.0)
-    assert quantile(bounds, [0, 0, 0, 5], 0.5) == 4.0, "beyond the last bound nothing is known but that"
+    assert quantile(bounds, [0, 0, 0, 5], 0.5) == 4.0, "values beyond the last bound are clamped to it"
 
 
-def test_calls_count_by_kind_and_by_how_long_they_took() -> None:
+def test_requests_are_counted_by_kind_and_latency() -> None:
     clock, replica = Clock(), LaterReplica()
     factory = ServerFactory(clock, replica, b"s0", b"boot")
     factory.startFactory()
@@ -67,15 +67,19 @@ def test_calls_count_by_kind_and_by_how_long_they_took() -> None:
     assert found["put"][SECONDS.index(0.00025)] == 1
     assert found["get"][SECONDS.index(0.05)] == found["get"][-1] == 1
     assert factory.times["get"].total == pytest.approx(20.03)
-    told = factory.counted()
-    assert (told["connections"], told["in_flight"], told["uptime"]) == (1, 0, pytest.approx(20.03, abs=0.001))
-    assert told["calls"] == {name: times.counts for name, times in factory.times.items()}
+    reported = factory.counted()
+    assert (reported["connections"], reported["in_flight"], reported["uptime"]) == (
+        1,
+        0,
+        pytest.approx(20.03, abs=0.001),
+    )
+    assert reported["calls"] == {name: times.counts for name, times in factory.times.items()}
     client.send(codec.GET, KEY)
     replica.go_on()
-    assert sum(told["calls"]["get"]) == 2, "what was told stays as it was"
+    assert sum(reported["calls"]["get"]) == 2, "a report is a copy"
 
 
-def test_refused_calls_count_by_their_error_and_not_as_answered() -> None:
+def test_rejected_requests_are_counted_only_as_errors() -> None:
     factory = ServerFactory(Clock(), RefusingReplica(), b"s0", b"boot")
     client = Client(factory)
     for command, fields in ((codec.PUT, KEY + VALUE), (codec.GET, KEY), (codec.PUT, KEY)):
@@ -84,7 +88,7 @@ def test_refused_calls_count_by_their_error_and_not_as_answered() -> None:
     assert not any(any(times.counts) for times in factory.times.values())
 
 
-def test_a_read_that_waits_for_its_client_counts_once_it_is_answered() -> None:
+def test_a_parked_read_is_counted_when_it_is_answered() -> None:
     clock, replica = Clock(), LaterReplica()
     factory = ServerFactory(clock, replica, b"s0", b"boot")
     client = Client(factory)
@@ -98,7 +102,7 @@ def test_a_read_that_waits_for_its_client_counts_once_it_is_answered() -> None:
     assert factory.times["get"].counts[SECONDS.index(1.0)] == 1
 
 
-def test_commits_count_with_what_is_synced_and_how_many_entries(tmp_path: Path) -> None:
+def test_commits_are_counted_with_sync_time_and_batch_size(tmp_path: Path) -> None:
     member = Member(0, bytes(16))
     directory = Directory(tmp_path / "backer", "c0ffee0123456789", "s0.0", member.disk)
     store: Any = DurableStorage(directory, Configuration(frozenset({member})))
@@ -116,22 +120,22 @@ def test_commits_count_with_what_is_synced_and_how_many_entries(tmp_path: Path) 
     store.close()
 
 
-def test_few_events_are_kept_and_each_says_how_long_ago_it_was() -> None:
+def test_only_recent_events_are_kept_with_their_age() -> None:
     clock = Clock()
     events = Events(clock)
     for number in range(EVENTS_KEPT + 5):
         events.add("lost", peer=number)
         clock.advance(1.5)
-    told = events.recent()
-    assert [each["peer"] for each in told] == list(range(5, EVENTS_KEPT + 5))
-    assert told[-1] == {"ago": 1.5, "what": "lost", "peer": EVENTS_KEPT + 4}
+    reported = events.recent()
+    assert [each["peer"] for each in reported] == list(range(5, EVENTS_KEPT + 5))
+    assert reported[-1] == {"ago": 1.5, "what": "lost", "peer": EVENTS_KEPT + 4}
 
 
 class GroupCountingTest(ReplicaTestCase):
     """Elections and snapshots of a group."""
 
     def left_behind(self, group: Group) -> None:
-        """Cut the third member off until the log that it needs is gone."""
+        """Isolate the third member until the log entries that it needs are compacted."""
         leader = group.elect(0)
         group.settle()
         group.cut = {2}
@@ -139,7 +143,7 @@ class GroupCountingTest(ReplicaTestCase):
             leader.propose(put(b"k%02d" % number, b"x" * 100))
             group.tick()
 
-    def test_elections(self) -> None:
+    def test_elections_are_counted(self) -> None:
         group = self.make(3)
         leader = group.elect(0)
         group.tick(2)
@@ -152,8 +156,8 @@ class GroupCountingTest(ReplicaTestCase):
         other = group.machines[1].replica.core
         self.assertEqual((other.campaigns, other.elections_won), (0, 0))
 
-    def test_a_follower_knows_how_far_its_leader_is(self) -> None:
-        """Also while it gets what it lacks piece by piece: its own commit index says nothing of that."""
+    def test_a_follower_knows_its_lag(self) -> None:
+        """This holds while it catches up in batches, when its own commit index does not reveal the lag."""
         group = self.make(3, bounds=Bounds(append_entries=2))
         leader, behind = group.elect(0), group.machines[2].replica.core
         group.settle()
@@ -169,7 +173,7 @@ class GroupCountingTest(ReplicaTestCase):
         self.assertGreater(max(lags), 30)
         self.assertEqual(lags[-1], 0)
 
-    def test_snapshots(self) -> None:
+    def test_snapshots_are_counted(self) -> None:
         group = self.make(3, flush_writes=4, log_entries_kept=0, restart_ticks=0)
         self.left_behind(group)
         group.cut = set()
@@ -180,11 +184,11 @@ class GroupCountingTest(ReplicaTestCase):
         self.assertEqual((sent["snapshots_under_way"], received["snapshots_installed"]), (0, 1))
         self.assertGreater(received["snapshot_bytes_received"], 3000)
         self.assertGreaterEqual(sent["snapshot_bytes_sent"], received["snapshot_bytes_received"])
-        told = [(each["what"], each["peer"]) for each in leader.events.recent() if "snapshot" in each["what"]]
-        self.assertEqual(told, [("snapshot begun", 2), ("snapshot sent", 2)])
+        reported = [(each["what"], each["peer"]) for each in leader.events.recent() if "snapshot" in each["what"]]
+        self.assertEqual(reported, [("snapshot begun", 2), ("snapshot sent", 2)])
         self.assertEqual(behind.events.recent()[-1]["what"], "snapshot installed")
 
-    def test_a_snapshot_that_is_given_up(self) -> None:
+    def test_an_aborted_snapshot_is_counted(self) -> None:
         group = self.make(3, flush_writes=4, log_entries_kept=0, restart_ticks=0)
         self.left_behind(group)
         behind = group.machines[2]

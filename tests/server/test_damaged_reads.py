@@ -1,4 +1,4 @@
-"""A replica that finds its pairs damaged when somebody reads them: it ends, since another one has them whole."""
+"""A replica stops when a read finds damaged data, since another replica has an intact copy."""
 
 from typing import Any
 
@@ -17,7 +17,7 @@ from tools.fixtures.replicas import replica_in_memory
 
 
 class DamagedStore(MemoryStore):
-    """Writes go well, and reads find damage."""
+    """A store whose writes succeed and whose reads find damage."""
 
     def get(self, key: bytes) -> bytes | None:
         raise Damaged("data.mdb: a record is damaged")
@@ -27,7 +27,7 @@ class DamagedStore(MemoryStore):
 
 
 class DamagedReadsTest(SynchronousTestCase):
-    """What was not answered is asked of the next leader."""
+    """Unanswered requests are left for the client to retry on the next leader."""
 
     def setUp(self) -> None:
         self.failures: list[Exception] = []
@@ -36,22 +36,22 @@ class DamagedReadsTest(SynchronousTestCase):
         self.replica.start()
         self.client = Client(ServerFactory(clock, self.replica, b"s0", b"boot"))
 
-    def assert_ends(self) -> None:
+    def assert_stopped(self) -> None:
         (failure,) = self.failures
         self.assertIsInstance(failure, Damaged)
         self.assertEqual(self.client.answers(), [])
         self.assertEqual(self.client.call(codec.PUT, KEY + VALUE)[b"_error_code"], b"INTERRUPTED")
 
-    def test_get(self) -> None:
+    def test_a_get_stops_the_replica(self) -> None:
         self.assertNotIn(b"_error", self.client.call(codec.PUT, KEY + VALUE))
         self.client.send(codec.GET, KEY)
-        self.assert_ends()
+        self.assert_stopped()
 
-    def test_scan(self) -> None:
+    def test_a_scan_stops_the_replica(self) -> None:
         self.client.send(codec.SCAN, field(b"start", b"") + field(b"end", b"z"))
-        self.assert_ends()
+        self.assert_stopped()
 
-    def test_reads_that_waited(self) -> None:
-        """All of them were released by one turn."""
+    def test_queued_reads_stop_the_replica_once(self) -> None:
+        """All of them are released in one reactor iteration."""
         self.replica.propose(CloseSession(7), lambda _: [self.client.send(codec.GET, KEY) for _ in range(3)])
-        self.assert_ends()
+        self.assert_stopped()

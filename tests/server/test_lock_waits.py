@@ -1,4 +1,4 @@
-"""Calls that meet a part of a transaction across partitions: they wait for its end, but not for long."""
+"""Requests that hit the lock of a prepared transaction wait for its resolution, for a bounded time."""
 
 from types import SimpleNamespace
 from typing import Any
@@ -35,8 +35,8 @@ from tools.fixtures.replicas import started_replica
 PREPARED = TransactionId(7, 1, 1)
 
 
-class LockedTest(SynchronousTestCase):
-    """The keys a, b and c have the value 1. A part has read `a` and will set `b` to 2."""
+class LockWaitsTest(SynchronousTestCase):
+    """The keys a, b and c have the value 1. A prepared transaction has read `a` and will set `b` to 2."""
 
     def setUp(self) -> None:
         self.clock = Clock()
@@ -51,8 +51,8 @@ class LockedTest(SynchronousTestCase):
         self.write(*[(PUT, key, b"1") for key in (b"a", b"b", b"c")])
         checks = Checks()
         checks.value_check(b"a", b"1")
-        part = encode_prepare(PreparedTransaction(PREPARED, 1, checks, [Change(b"b", b"2")]))
-        self.assertEqual(decode_verdict(self.write((PREPARE, b"a", part))[0]), Verdict())
+        txn = encode_prepare(PreparedTransaction(PREPARED, 1, checks, [Change(b"b", b"2")]))
+        self.assertEqual(decode_verdict(self.write((PREPARE, b"a", txn))[0]), Verdict())
 
     def tearDown(self) -> None:
         for protocol in list(self.factory.connections):
@@ -99,19 +99,19 @@ class LockedTest(SynchronousTestCase):
         for page in pages:
             self.assertIn((b"b", b"2"), codec.decode_pairs(codec.take_answer_blob(page, b"pairs")))
 
-    def test_parts_that_follow_each_other_do_not_keep_a_scan_waiting(self) -> None:
-        """There is always another one when the last one ends."""
+    def test_successive_transactions_do_not_starve_a_scan(self) -> None:
+        """Another transaction is always prepared before the previous one is resolved."""
         self.other.send(codec.SCAN, field(b"start", b"a") + field(b"end", b"z"))
         last = PREPARED
         for number, key in enumerate([b"c", b"b"] * STARVATION_WAITS, 2):
-            part = PreparedTransaction(TransactionId(7, 1, number), 1, Checks(), [Change(key, b"%d" % number)])
-            outcomes = self.write((PREPARE, key, encode_prepare(part)), (PUT, b"d", b"1"))
+            txn = PreparedTransaction(TransactionId(7, 1, number), 1, Checks(), [Change(key, b"%d" % number)])
+            outcomes = self.write((PREPARE, key, encode_prepare(txn)), (PUT, b"d", b"1"))
             self.assertEqual(self.other.answers(), [])
             if outcomes[1] is ASK_AGAIN:
                 break
             self.other.send(codec.SETTLE, blob(b"steps", encode_steps([(RESOLVE_COMMIT, last)])))
             self.other.answers()
-            last = part.transaction
+            last = txn.transaction
         self.assertEqual(decode_verdict(outcomes[0]), Verdict(conflict=key))
         self.assertEqual(number, 2 + STARVATION_WAITS)
         elsewhere = PreparedTransaction(TransactionId(7, 1, 99), 1, Checks(), [Change(b"zz", b"")])
@@ -119,38 +119,38 @@ class LockedTest(SynchronousTestCase):
         self.other.send(codec.SETTLE, blob(b"steps", encode_steps([(RESOLVE_COMMIT, last)])))
         self.assertIn(b"pairs", self.other.answers()[0])
 
-    def end(self, *steps: tuple[int, TransactionId]) -> None:
-        """As the client of a transaction does, which wants no answer."""
+    def resolve(self, *steps: tuple[int, TransactionId]) -> None:
+        """Send a one-way Settle, as the client of a transaction does."""
         self.other.protocol.dataReceived(codec.unanswered(codec.SETTLE, blob(b"steps", encode_steps(steps))))
 
-    def test_a_committed_part_ends_with_the_next_write(self) -> None:
+    def test_a_committed_transaction_is_resolved_with_the_next_write(self) -> None:
         replica = self.factory.replica
         entries = replica.last_applied
-        self.end((RESOLVE_COMMIT, PREPARED))
+        self.resolve((RESOLVE_COMMIT, PREPARED))
         self.assertEqual(self.client.call(codec.GET, field(b"key", b"b"))[b"value"], b"2")
         answer = self.client.call(codec.READ, blob(b"keys", encode_keys([b"b", b"a"])))
         self.assertEqual(decode_outcomes(answer[b"outcomes"], 2), [b"2", b"1"])
-        self.assertEqual(replica.last_applied, entries, "reads do not need its end")
-        part = encode_prepare(PreparedTransaction(TransactionId(7, 1, 2), 1, Checks(), [Change(b"b", b"3")]))
-        self.assertEqual(decode_verdict(self.write((PREPARE, b"b", part))[0]), Verdict(), "the lock is gone")
+        self.assertEqual(replica.last_applied, entries, "reads do not need the resolution")
+        txn = encode_prepare(PreparedTransaction(TransactionId(7, 1, 2), 1, Checks(), [Change(b"b", b"3")]))
+        self.assertEqual(decode_verdict(self.write((PREPARE, b"b", txn))[0]), Verdict(), "the lock is gone")
         self.assertEqual(replica.last_applied, entries + 2)
         self.client.send(codec.GET, field(b"key", b"b"))
-        self.assertEqual(self.client.answers(), [], "the next part has not committed yet")
+        self.assertEqual(self.client.answers(), [], "the next transaction has not committed yet")
 
-    def test_a_committed_part_ends_soon(self) -> None:
-        self.end((RESOLVE_COMMIT, PREPARED))
+    def test_a_committed_transaction_is_resolved_soon_without_a_write(self) -> None:
+        self.resolve((RESOLVE_COMMIT, PREPARED))
         self.clock.advance(PIGGYBACK_SECONDS)
         self.assertFalse(self.factory.lock_waits.prepared.transactions)
 
-    def test_reads_of_a_moment_end_committed_parts_before(self) -> None:
-        """The part makes its change after this position."""
-        self.end((RESOLVE_COMMIT, PREPARED))
+    def test_a_positioned_read_resolves_committed_transactions_first(self) -> None:
+        """Otherwise the transaction's change would come after the returned position."""
+        self.resolve((RESOLVE_COMMIT, PREPARED))
         keys = blob(b"keys", encode_keys([b"b"])) + field(b"positioned", b"True")
         self.assertEqual(decode_outcomes(self.client.call(codec.READ, keys)[b"outcomes"], 1), [b"2"])
         self.assertFalse(self.factory.lock_waits.prepared.transactions)
 
-    def test_a_dropped_part_ends_at_once(self) -> None:
-        self.end((RESOLVE_ABORT, PREPARED))
+    def test_an_aborted_transaction_is_resolved_immediately(self) -> None:
+        self.resolve((RESOLVE_ABORT, PREPARED))
         self.assertEqual(self.client.call(codec.GET, field(b"key", b"b"))[b"value"], b"1")
 
     def test_reads_of_other_keys_do_not_wait(self) -> None:
@@ -165,7 +165,7 @@ class LockedTest(SynchronousTestCase):
         answer = self.client.call(codec.READ, blob(b"keys", encode_keys([b"b", b"a"])))
         self.assertEqual(decode_outcomes(answer[b"outcomes"], 2), [ASK_AGAIN, b"1"])
 
-    def test_writes_wait_for_the_end(self) -> None:
+    def test_writes_wait_for_resolution(self) -> None:
         transaction = encode_transaction(Checks(), [Change(b"a", b"3")])
         for write in (
             (PUT, b"a", b"3"),
@@ -181,7 +181,7 @@ class LockedTest(SynchronousTestCase):
     def test_writes_to_other_keys_do_not_wait(self) -> None:
         self.assertEqual(self.write((PUT, b"a", b"3"), (PUT, b"c", b"3")), [ASK_AGAIN, True])
 
-    def test_the_answer_says_whether_writes_that_must_be_sent_again_were_executed(self) -> None:
+    def test_the_response_reports_whether_writes_to_resend_were_executed(self) -> None:
         self.write((PUT, b"c", bytes(VALUE_BYTES_MAX)))
         self.write((PUT, b"d", b"1"))
         for others, flag in (([(PUT, b"e", b"")], b"True"), ([(SWAP, b"c", b""), (SWAP, b"d", b"")], None)):
@@ -190,19 +190,19 @@ class LockedTest(SynchronousTestCase):
             self.assertEqual(answer.get(b"unexecuted"), flag)
 
     def test_prepares_and_commits_never_wait(self) -> None:
-        part = encode_prepare(PreparedTransaction(TransactionId(7, 1, 2), 1, Checks(), [Change(b"a", b"3")]))
+        txn = encode_prepare(PreparedTransaction(TransactionId(7, 1, 2), 1, Checks(), [Change(b"a", b"3")]))
         commit = encode_commit([1], Checks(), [Change(b"b", b"3")])
-        outcomes = self.write((PREPARE, b"a", part), (COMMIT, b"b", commit))
+        outcomes = self.write((PREPARE, b"a", txn), (COMMIT, b"b", commit))
         self.assertEqual([decode_verdict(each).conflict for each in outcomes], [b"a", b"b"])
 
-    def test_nothing_waits_for_long(self) -> None:
-        """Otherwise clients would take the server for dead. They tell their users why, and send the call again."""
+    def test_lock_waits_time_out(self) -> None:
+        """Otherwise clients would consider the server dead. They report the reason to their users, and retry."""
         self.send((PUT, b"b", b"3"))
         self.other.send(codec.PUT, field(b"key", b"b") + blob(b"value", b"3"))
         self.other.send(codec.GET, field(b"key", b"b"))
         self.other.send(codec.WATCH, field(b"start", b"") + field(b"after", b"x"))
         self.clock.pump([POLL_SECONDS] * int(WAIT_SECONDS / POLL_SECONDS - 1))
-        self.assertEqual(len(self.other.answers()), 1, "the watch, which begins again")
+        self.assertEqual(len(self.other.answers()), 1, "the watch, which starts over")
         self.assertEqual(self.client.answers(), [])
         self.clock.advance(POLL_SECONDS)
         (refusal,) = self.outcomes()
@@ -210,8 +210,8 @@ class LockedTest(SynchronousTestCase):
         self.assertEqual(str(refusal), "the key is locked by a cross-partition transaction until s7 decides it")
         self.assertEqual([answer[b"_error_code"] for answer in self.other.answers()], [b"BUSY"] * 2)
 
-    def test_a_server_that_no_longer_leads_says_so(self) -> None:
-        """The part may end on another replica, and this one may never hear of it."""
+    def test_a_deposed_leader_redirects_waiting_requests(self) -> None:
+        """The transaction may be resolved on another replica without this one ever hearing of it."""
         self.send((PUT, b"b", b"3"))
         self.client.send(codec.GET, field(b"key", b"b"))
 
@@ -225,12 +225,12 @@ class LockedTest(SynchronousTestCase):
 
     # --- Watches ------------------------------------------------------------------------------------------------------
 
-    def test_a_question_for_changes_waits(self) -> None:
-        """The part may have committed. A scan must not take its pairs for those of one moment."""
+    def test_scan_validation_waits_for_resolution(self) -> None:
+        """The prepared transaction may have committed, so a scan must not mistake its pairs for a snapshot."""
         everything = field(b"start", b"")
         position = self.client.call(codec.WATCH, everything)[b"position"]
         self.client.send(codec.WATCH, everything + field(b"after", position))
-        self.assertEqual(self.client.answers(), [], "a part will write")
+        self.assertEqual(self.client.answers(), [], "a prepared transaction will write")
         others = field(b"start", b"c") + field(b"after", position)
         self.assertEqual(join_blob(self.other.call(codec.WATCH, others), b"changes"), b"")
         self.settle((RESOLVE_COMMIT, PREPARED))
@@ -239,7 +239,7 @@ class LockedTest(SynchronousTestCase):
 
     # --- Settle -------------------------------------------------------------------------------------------------------
 
-    def test_answers_to_steps(self) -> None:
+    def test_settle_returns_one_result_per_step(self) -> None:
         commit = encode_commit([1], Checks(), [Change(b"c", b"3")])
         self.write((COMMIT, b"c", commit))
         ids = [TransactionId(0, self.session, number) for number in (self.number, self.number + 1)]
@@ -247,13 +247,13 @@ class LockedTest(SynchronousTestCase):
         self.assertEqual(self.settle(*[(QUERY_STATUS, each) for each in ids])[b"answers"], b"\1\0")
         self.assertEqual(self.settle((FORGET, ids[0]), (FORGET, ids[0]))[b"answers"], b"\0\0")
 
-    def test_questions_for_another_partition(self) -> None:
-        """Their numbers would belong to calls of other clients here."""
+    def test_steps_for_another_coordinator_are_rejected(self) -> None:
+        """Their sequence numbers would refer to other clients' requests here."""
         for action in (QUERY_STATUS, FORGET):
             answer = self.settle((action, TransactionId(1, self.session, 9)))
             self.assertIn(b"partition 1 coordinates this transaction, not 0", answer[b"_error_description"])
 
-    def test_a_group_below_level_4(self) -> None:
+    def test_a_group_below_level_4_rejects_two_phase_commit(self) -> None:
         async def require(level: int, what: str, seconds_max: float = 0) -> None:
             raise Rejected(f"{what} needs format level {level}: run finish-upgrade")
 
@@ -261,7 +261,7 @@ class LockedTest(SynchronousTestCase):
         self.factory.level = level
         self.assertEqual(self.settle()[b"_error_code"], b"REFUSED")
         transaction = encode_transaction(Checks(), [Change(b"c", b"3")])
-        part = encode_prepare(PreparedTransaction(TransactionId(7, 1, 2), 1, Checks(), [Change(b"c", b"3")]))
-        done, put, refused = self.write((TRANSACT, b"c", transaction), (PUT, b"c", b"4"), (PREPARE, b"c", part))
+        txn = encode_prepare(PreparedTransaction(TransactionId(7, 1, 2), 1, Checks(), [Change(b"c", b"3")]))
+        done, put, refused = self.write((TRANSACT, b"c", transaction), (PUT, b"c", b"4"), (PREPARE, b"c", txn))
         self.assertTrue(decode_verdict(done).is_done and put)
         self.assertEqual(str(refused), "a cross-partition transaction needs format level 4: run finish-upgrade")

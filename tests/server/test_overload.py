@@ -1,4 +1,4 @@
-"""A server as a real process that is asked too much of: connections, half boxes, answers that nobody reads."""
+"""A real server process under overload: too many connections, partial boxes and unread responses."""
 
 import asyncio
 from contextlib import ExitStack
@@ -31,7 +31,7 @@ KEYS = [b"large-%d" % number for number in range(100)]
 LARGE = b"v" * MIB
 
 
-def test_connections_beyond_the_bound_are_closed_and_those_within_stay() -> None:
+def test_only_connections_beyond_the_limit_are_closed() -> None:
     with ServerProcess(files=FILES_RESERVED + CONNECTIONS) as server, ExitStack() as stack, witness(server):
         assert server.wait_for(r"676 open files allow 100 client connections, not 12,000: see ulimit -Hn")
         connections = [stack.enter_context(raw(server)) for _ in range(CONNECTIONS - 1)]
@@ -48,12 +48,12 @@ def test_connections_beyond_the_bound_are_closed_and_those_within_stay() -> None
         seconds = {line[: len("2000-01-01T00:00:00")] for line in lines}
         assert 0 < len(lines) <= len(seconds) + 1, lines
         connections[0].close()
-        with BlockingClient(server.address) as client:  # Refused at first, maybe, it tries again.
+        with BlockingClient(server.address) as client:  # It may be refused at first, and then retries.
             assert client.get(b"k") is None
     assert "Traceback" not in server.output
 
 
-def test_there_are_fewer_connections_with_tls(tmp_path: Path) -> None:
+def test_tls_lowers_the_connection_limit(tmp_path: Path) -> None:
     """Each takes ten times the memory."""
     words = Certificates(tmp_path, ["s0"]).words("s0")
     with ServerProcess(*words, files=FILES_RESERVED + CONNECTIONS) as server:
@@ -69,7 +69,7 @@ def test_a_server_with_too_few_files_does_not_start() -> None:
     assert server.lines["stderr"][-1] == "madkv-server: 639 open files are too few, 640 are needed: see ulimit -Hn"
 
 
-def test_half_boxes_of_many_connections_leave_memory_bounded() -> None:
+def test_memory_stays_bounded_with_many_partial_boxes() -> None:
     half = codec.request(1, codec.PUT, field(b"key", b"half") + blob(b"value", b"v" * (BOX_BYTES_MAX - 8 * KIB)))[:-9]
     count = 2 * BUFFERED_BYTES_MAX // len(half)
     with ServerProcess() as server, ExitStack() as stack, witness(server):
@@ -87,8 +87,8 @@ def test_half_boxes_of_many_connections_leave_memory_bounded() -> None:
         assert server.memory_bytes() - before < BUFFERED_BYTES_MAX + 48 * MIB
 
 
-def test_large_values_that_many_ask_for_and_do_not_read_leave_memory_bounded() -> None:
-    """Each asks for one, in a few bytes; all of it comes within a turn or two of the reactor."""
+def test_memory_stays_bounded_with_many_unread_large_values() -> None:
+    """Each client requests one in a few bytes, and all requests arrive within a reactor iteration or two."""
     count = 5 * BUFFERED_BYTES_MAX // MIB
     with ServerProcess() as server, ExitStack() as stack:
         load(server, [(b"large", LARGE)])
@@ -97,13 +97,13 @@ def test_large_values_that_many_ask_for_and_do_not_read_leave_memory_bounded() -
         for connection in connections:
             connection.send(codec.request(1, codec.GET, field(b"key", b"large")))
         for connection in connections:
-            connection.closed_by_server()  # or it has begun to answer
+            connection.closed_by_server()  # or it has started responding
         assert "connection buffers exceeded the memory limit" in server.output
         assert server.memory_bytes() - before < BUFFERED_BYTES_MAX + 64 * MIB
 
 
-def test_swaps_whose_answers_nobody_reads_leave_memory_bounded() -> None:
-    """Small calls whose answers are large."""
+def test_memory_stays_bounded_with_unread_swap_responses() -> None:
+    """The requests are small, but their responses are large."""
     with ServerProcess() as server, witness(server), raw(server) as connection:
         load(server, [(key, LARGE) for key in KEYS])
         before = server.memory_bytes()
@@ -117,8 +117,8 @@ def test_swaps_whose_answers_nobody_reads_leave_memory_bounded() -> None:
             assert (answer[b"_answer"], join_blob(answer, b"value")) == (b"%d" % tag, LARGE)
 
 
-def test_one_that_floods_with_large_values_leaves_room_for_others() -> None:
-    """It sends as fast as it can, and reads nothing."""
+def test_a_flood_of_large_values_does_not_starve_other_clients() -> None:
+    """The client sends as fast as it can, and reads nothing."""
     with ServerProcess() as server, ExitStack() as stack, witness(server):
         put = field(b"key", b"large") + blob(b"value", LARGE)
         connections = [stack.enter_context(raw(server)) for _ in range(10)]
@@ -130,7 +130,7 @@ def test_one_that_floods_with_large_values_leaves_room_for_others() -> None:
         assert server.memory_bytes() < BUFFERED_BYTES_MAX + CALL_BYTES_MAX + 200 * MIB
 
 
-def test_clients_that_are_refused_at_first_get_in_when_there_is_room() -> None:
+def test_refused_clients_connect_once_there_is_capacity() -> None:
     noticed: list[str] = []
     with ServerProcess(files=FILES_RESERVED + CONNECTIONS_MIN) as server, ExitStack() as stack:
         connections: list[RawConnection] = []
@@ -142,7 +142,7 @@ def test_clients_that_are_refused_at_first_get_in_when_there_is_room() -> None:
                     connection.send(codec.request(1, codec.GET, field(b"key", b"nothing")))
                     connection.box()
                 except (AssertionError, ConnectionError):
-                    continue  # The server has yet to see that a client before has closed.
+                    continue  # The server has not yet noticed that an earlier client has closed.
                 connections.append(connection)
 
         def make_room(line: str) -> None:

@@ -1,4 +1,4 @@
-"""Pages of pairs: what the command Page answers, against a model, and what it reads for that."""
+"""The Page command: its responses compared with a model, and how much it reads to produce them."""
 
 from collections.abc import Iterator
 from random import Random
@@ -24,7 +24,7 @@ from tools.fixtures.replicas import Alone, started_replica
 
 ME = Member(0, bytes(16))
 OWNED = Ownership(3, (KeyRange(b"\x01", b"\x02\x02"), KeyRange(b"\x02\x02", b"\x03"), KeyRange(b"\x04", None)))
-"""Two ranges that touch, and one that has no end."""
+"""Two adjacent ranges, and an unbounded one."""
 
 
 class Server:
@@ -44,8 +44,8 @@ class Server:
             self.factory = ServerFactory(clock, self.replica, b"s0", b"", ownership=lambda: machine.ownership)
         self.client = Client(self.factory)
 
-    def page(self, asked: PageRange) -> tuple[list[codec.Pair], Box]:
-        box = self.client.call(codec.PAGE, asked.request())
+    def page(self, query: PageRange) -> tuple[list[codec.Pair], Box]:
+        box = self.client.call(codec.PAGE, query.request())
         assert b"_error" not in box, box
         return codec.take_page(box)[0], box
 
@@ -61,8 +61,8 @@ def any_key(draw: Random) -> bytes:
     return bytes(draw.choices(range(6), k=draw.randint(1, 3)))
 
 
-def test_pages_show_what_a_model_holds(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whatever is written between two pages. Each answer says where the next page begins."""
+def test_pages_match_a_model(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    """This holds whatever is written between pages. Each response says where the next page starts."""
     monkeypatch.setattr(memory, "SCAN_PAGE_KEYS_WALKED", 15)
     draw = Random(23)
     model: dict[bytes, bytes] = {}
@@ -79,27 +79,27 @@ def test_pages_show_what_a_model_holds(server: Server, monkeypatch: pytest.Monke
         server.factory.scan_page_pairs = draw.randint(1, 20)
         start = draw.choice((b"", any_key(draw)))
         before = draw.choice((None, any_key(draw)))
-        asked = PageRange(start, before, draw.random() < 0.5, draw.choice((None, 1, 3)))
-        held = owned.range_of(asked.first_key)
+        query = PageRange(start, before, draw.random() < 0.5, draw.choice((None, 1, 3)))
+        held = owned.range_of(query.first_key)
         if held is None:
-            answer = server.client.call(codec.PAGE, asked.request())
+            answer = server.client.call(codec.PAGE, query.request())
             assert (answer[b"_error_code"], answer[b"epoch"]) == (b"WRONG_PARTITION", b"3")
             continue
         wanted = [
             pair
-            for pair in sorted(model.items(), reverse=asked.reverse)
+            for pair in sorted(model.items(), reverse=query.reverse)
             if start <= pair[0] and (before is None or pair[0] < before) and pair[0] in held
         ]
-        page, box = server.page(asked)
+        page, box = server.page(query)
         assert page == wanted[: len(page)]
-        assert len(page) <= min(asked.limit or 20, server.factory.scan_page_pairs)
+        assert len(page) <= min(query.limit or 20, server.factory.scan_page_pairs)
         assert box[b"index"] == b"%d" % server.replica.last_applied
         rest = box.get(b"rest")
         if rest is None:
             assert page == wanted
             ends_here = held.end is None or (before is not None and before <= held.end)
-            assert asked.is_empty or (held.start <= start if asked.reverse else ends_here), "others own the rest"
-        elif asked.reverse:
+            assert query.is_empty or (held.start <= start if query.reverse else ends_here), "others own the rest"
+        elif query.reverse:
             assert all(key >= rest for key, _ in page) and all(key < rest for key, _ in wanted[len(page) :])
             assert start < rest
         else:
@@ -107,24 +107,24 @@ def test_pages_show_what_a_model_holds(server: Server, monkeypatch: pytest.Monke
             assert before is None or rest < before
 
 
-def test_the_longest_keys(server: Server) -> None:
-    """A key of 511 bytes is followed by a bound of 512."""
+def test_the_longest_keys_are_paginated(server: Server) -> None:
+    """The successor of a 511-byte key is a 512-byte bound."""
     server.factory.scan_page_pairs = 1
     keys = [b"\xfe" * KEY_BYTES_MAX, b"\xff" * (KEY_BYTES_MAX - 1), b"\xff" * KEY_BYTES_MAX]
     for key in keys:
         server.pairs.put(key, b"")
-    asked = PageRange(keys[0], None)
+    query = PageRange(keys[0], None)
     for key in keys:
-        page, box = server.page(asked)
+        page, box = server.page(query)
         assert page == [(key, b"")]
-        asked = PageRange(box[b"rest"], None)
-    assert server.page(asked)[0] == []
-    asked = PageRange(b"\x04", None, reverse=True)
+        query = PageRange(box[b"rest"], None)
+    assert server.page(query)[0] == []
+    query = PageRange(b"\x04", None, reverse=True)
     for key in reversed(keys):
-        page, box = server.page(asked)
+        page, box = server.page(query)
         assert page == [(key, b"")]
-        asked = PageRange(b"\x04", box[b"rest"], reverse=True)
-    page, box = server.page(asked)
+        query = PageRange(b"\x04", box[b"rest"], reverse=True)
+    page, box = server.page(query)
     assert (page, b"rest" in box) == ([], False)
 
 
@@ -139,7 +139,7 @@ def test_the_longest_keys(server: Server) -> None:
         (field(b"start", b"") + field(b"limit", b"-1"), "'limit' is not an integer"),
     ],
 )
-def test_arguments_that_are_refused(fields: bytes, words: str) -> None:
+def test_invalid_arguments_are_rejected(fields: bytes, words: str) -> None:
     server = Server()
     answer = server.client.call(codec.PAGE, fields)
     assert answer[b"_error_code"] == b"INVALID_ARGUMENT"
@@ -148,7 +148,7 @@ def test_arguments_that_are_refused(fields: bytes, words: str) -> None:
 
 
 class CountingStore:
-    """A store with very many pairs, that counts what is read of it."""
+    """A very large virtual store that counts its reads."""
 
     def __init__(self, count: int, value: bytes = b"v") -> None:
         self.count, self.value = count, value
@@ -170,11 +170,11 @@ class CountingStore:
             yield key, None if is_changed else self.value
 
     def open_pairs(self) -> Any:
-        raise AssertionError("a page needs no cut")
+        raise AssertionError("a page needs no read view")
 
 
 @pytest.mark.parametrize("reverse", [False, True])
-def test_a_page_reads_no_more_than_it_answers(reverse: bool) -> None:
+def test_a_page_reads_no_more_than_it_returns(reverse: bool) -> None:
     store = CountingStore(10**6)
     pairs = OverlaidPairs(store)
     page, rest = read_page(pairs, PageRange(b"", None, reverse), KeyRange(), 3)
@@ -186,8 +186,8 @@ def test_a_page_reads_no_more_than_it_answers(reverse: bool) -> None:
 
 
 @pytest.mark.parametrize("reverse", [False, True])
-def test_many_removed_keys_do_not_hold_up_a_page(reverse: bool) -> None:
-    """Their values are not read, and the page ends after a number of them. The next one goes on there."""
+def test_many_deleted_keys_do_not_stall_a_page(reverse: bool) -> None:
+    """Their values are not read, and the page ends after a bounded number of them. The next page resumes there."""
     removed = SCAN_PAGE_KEYS_WALKED + 100
     store = CountingStore(removed + 1)
     pairs = OverlaidPairs(store)

@@ -1,4 +1,4 @@
-"""What a leader does that clients do not find."""
+"""A leader that clients cannot reach transfers its leadership."""
 
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
@@ -7,58 +7,58 @@ from madkv.errors import NotLeader, Rejected
 from madkv.server.reachability import CLIENTS_MIN, PROBE_SECONDS, ReachabilityCheck
 
 
-class FindableTest(SynchronousTestCase):
+class ReachabilityCheckTest(SynchronousTestCase):
     def setUp(self) -> None:
         self.clock = Clock()
         self.connections = 0
-        self.asked: list[int] = []
+        self.targets: list[int] = []
         self.refusals: dict[int, Exception] = {}
-        self.findable = ReachabilityCheck(self.clock, "s0.1", self.transfer, lambda: self.connections)
+        self.check = ReachabilityCheck(self.clock, "s0.1", self.transfer, lambda: self.connections)
 
     async def transfer(self, replica: int) -> int:
-        self.asked.append(replica)
+        self.targets.append(replica)
         if replica in self.refusals:
             raise self.refusals[replica]
         return 7
 
-    def look(self, missed: str = "", found: tuple[int, ...] = ()) -> bool:
-        """Register once; whether the managers were asked."""
-        is_asked = self.findable.wants_probe()
-        self.findable.answered(missed, found)
-        return is_asked
+    def register(self, missed: str = "", found: tuple[int, ...] = ()) -> bool:
+        """Register once. Return whether a probe was requested."""
+        is_probed = self.check.wants_probe()
+        self.check.answered(missed, found)
+        return is_probed
 
-    def test_one_that_is_found_asks_now_and_then(self) -> None:
-        self.assertEqual([self.look(), self.look()], [True, False])
+    def test_a_reachable_leader_is_probed_periodically(self) -> None:
+        self.assertEqual([self.register(), self.register()], [True, False])
         self.clock.advance(PROBE_SECONDS)
-        self.assertEqual([self.look(), self.look()], [True, False])
-        self.findable.reset()
-        self.assertTrue(self.look(), "it leads anew")
-        self.assertEqual(self.asked, [])
+        self.assertEqual([self.register(), self.register()], [True, False])
+        self.check.reset()
+        self.assertTrue(self.register(), "it was re-elected")
+        self.assertEqual(self.targets, [])
 
-    def test_one_that_is_missed_twice_hands_over(self) -> None:
-        self.look("old:1", (0, 2))
-        self.assertEqual(self.asked, [])
-        self.look("old:1", (0, 2))
-        self.assertEqual(self.asked, [0])
+    def test_a_leader_steps_down_after_two_failed_probes(self) -> None:
+        self.register("old:1", (0, 2))
+        self.assertEqual(self.targets, [])
+        self.register("old:1", (0, 2))
+        self.assertEqual(self.targets, [0])
 
-    def test_one_with_many_clients_stays(self) -> None:
-        """After an election they may come so fast that no connection is left for the managers."""
-        self.look("new:1", (0, 2))
+    def test_a_leader_with_many_clients_stays(self) -> None:
+        """After an election, clients may reconnect so fast that no connection is left for the managers' probe."""
+        self.register("new:1", (0, 2))
         self.connections = CLIENTS_MIN
         for _ in range(3):
-            self.look("new:1", (0, 2))
-        self.assertEqual(self.asked, [])
+            self.register("new:1", (0, 2))
+        self.assertEqual(self.targets, [])
 
-    def test_the_next_one_is_asked_if_one_is_behind(self) -> None:
+    def test_a_lagging_transfer_target_is_skipped(self) -> None:
         self.refusals = {0: Rejected("it is behind")}
         for _ in range(2):
-            self.look("old:1", (0, 2))
-        self.assertEqual(self.asked, [0, 2])
+            self.register("old:1", (0, 2))
+        self.assertEqual(self.targets, [0, 2])
         self.refusals = {0: NotLeader("another leads by now")}
-        self.look("old:1", (0, 2))
-        self.assertEqual(self.asked, [0, 2, 0])
+        self.register("old:1", (0, 2))
+        self.assertEqual(self.targets, [0, 2, 0])
 
-    def test_one_stays_if_clients_find_no_other(self) -> None:
+    def test_a_leader_stays_if_no_other_replica_is_reachable(self) -> None:
         for _ in range(5):
-            self.assertTrue(self.look("old:1"))
-        self.assertEqual(self.asked, [])
+            self.assertTrue(self.register("old:1"))
+        self.assertEqual(self.targets, [])

@@ -1,4 +1,4 @@
-"""Transactions across partitions whose clients have stopped: the servers end them."""
+"""Servers recover cross-partition transactions that their clients have abandoned."""
 
 from typing import Any
 
@@ -25,7 +25,7 @@ from tools.fixtures.replicas import started_replica
 
 
 class Others:
-    """Other partitions, which answer when the test says so."""
+    """Other partitions, whose responses are controlled by the test."""
 
     def __init__(self) -> None:
         self.asked: list[tuple[int, list[Step], Deferred[bytes]]] = []
@@ -41,7 +41,7 @@ class Others:
 
 
 class Group:
-    """A group whose leader settles."""
+    """A group whose leader runs recovery."""
 
     def __init__(self) -> None:
         self.clock = Clock()
@@ -62,16 +62,18 @@ class Group:
         self.number += 1
         self.done(single(kind, b"k", value, self.session, self.number, 1))
 
-    def prepare(self, transaction: TransactionId, patience: int = 1) -> None:
+    def prepare(self, transaction: TransactionId, recovery_seconds: int = 1) -> None:
         key = b"%d" % transaction.sequence
-        self.call(PREPARE, encode_prepare(PreparedTransaction(transaction, patience, Checks(), [Change(key, b"new")])))
+        self.call(
+            PREPARE, encode_prepare(PreparedTransaction(transaction, recovery_seconds, Checks(), [Change(key, b"new")]))
+        )
 
     def commit(self, *partitions: int) -> TransactionId:
         self.call(COMMIT, encode_commit(partitions, Checks(), [Change(b"k", b"v")]))
         return TransactionId(3, self.session, self.number)
 
     def answer(self, partition: int, steps: list[Step], answers: bytes) -> None:
-        """Answer the oldest question, which must be this one."""
+        """Respond to the oldest request, which must match these arguments."""
         asked = self.others.asked.pop(0)
         assert asked[:2] == (partition, steps)
         asked[2].callback(answers)
@@ -87,12 +89,12 @@ def running_group() -> Any:
     assert group.clock.getDelayedCalls() == []
 
 
-def test_an_old_part_ends_as_its_transaction_did(group: Group) -> None:
+def test_an_abandoned_transaction_is_resolved_as_its_coordinator_decided(group: Group) -> None:
     one, two, three = (TransactionId(partition, 9, number) for number, partition in ((1, 0), (2, 0), (3, 1)))
     for each in (one, two, three):
         group.prepare(each)
     group.clock.advance(POLL_SECONDS)
-    assert not group.others.asked, "its client may still live"
+    assert not group.others.asked, "its client may still be alive"
     group.clock.advance(POLL_SECONDS)
     group.answer(0, [(QUERY_STATUS, one), (QUERY_STATUS, two)], b"\1\0")
     group.answer(1, [(QUERY_STATUS, three)], b"\1")
@@ -100,21 +102,21 @@ def test_an_old_part_ends_as_its_transaction_did(group: Group) -> None:
     assert not group.prepared.transactions
 
 
-def test_a_later_attempt_has_more_time(group: Group) -> None:
-    """Otherwise slow disks would let the servers end every attempt."""
+def test_a_later_attempt_has_a_longer_recovery_timeout(group: Group) -> None:
+    """Otherwise slow disks would make the servers abort every attempt."""
     one = TransactionId(0, 9, 1)
-    group.prepare(one, patience=4)
+    group.prepare(one, recovery_seconds=4)
     group.clock.pump([POLL_SECONDS] * 4)
     assert not group.others.asked
     group.clock.advance(POLL_SECONDS)
     group.answer(0, [(QUERY_STATUS, one)], b"\0")
 
 
-def test_a_partition_that_does_not_answer_delays_no_other(group: Group) -> None:
+def test_an_unreachable_partition_does_not_delay_others(group: Group) -> None:
     one, two = TransactionId(0, 9, 1), TransactionId(1, 9, 2)
     group.prepare(one)
     group.clock.pump([POLL_SECONDS] * 9)
-    assert len(group.others.asked) == 1, "it is asked once at a time"
+    assert len(group.others.asked) == 1, "only one query is outstanding"
     assert (group.recovery.oldest_seconds, group.recovery.awaited) == (8, [0])
     group.prepare(two)
     group.clock.pump([POLL_SECONDS] * 2)
@@ -127,7 +129,7 @@ def test_a_partition_that_does_not_answer_delays_no_other(group: Group) -> None:
     assert (group.recovery.oldest_seconds, group.recovery.awaited) == (0, [])
 
 
-def test_a_decision_is_forgotten_when_all_parts_have_ended(group: Group) -> None:
+def test_a_commit_record_is_deleted_once_all_participants_have_committed(group: Group) -> None:
     one = group.commit(0, 1)
     two = group.commit(1)
     group.clock.pump([POLL_SECONDS] * int(COMMIT_RECORD_SECONDS / POLL_SECONDS + 1))
@@ -137,8 +139,8 @@ def test_a_decision_is_forgotten_when_all_parts_have_ended(group: Group) -> None
     assert not group.prepared.commit_records
 
 
-def test_a_server_without_transactions_has_nothing_to_do(group: Group) -> None:
-    """An idle process must not wake up for nothing."""
+def test_a_server_without_transactions_does_not_poll(group: Group) -> None:
+    """An idle process must not wake up needlessly."""
     one = group.commit(0)
     group.prepared.forget(one[1:])
     group.clock.advance(POLL_SECONDS)

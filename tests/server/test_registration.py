@@ -1,4 +1,4 @@
-"""A server registers at whichever manager leads, in whatever order it was told of them."""
+"""A server registers with the managers' leader, in whatever order their addresses are configured."""
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -28,7 +28,7 @@ CLAIM = Claim(0, 0, bytes(16), 1, 0, "", 1)
 
 
 class Manager(BoxProtocol):
-    """Answers as manager `number` of a group that manager 0 leads."""
+    """Responds as manager `number` of a group whose leader is manager 0."""
 
     number = 0
     refusal: MadKVError | None = None
@@ -49,7 +49,7 @@ class Manager(BoxProtocol):
 
 
 def manager(number: int) -> Callable[[], Manager]:
-    """What makes the connections of a manager."""
+    """Return a protocol factory function for this manager."""
 
     def make() -> Manager:
         protocol = Manager(network)
@@ -61,7 +61,7 @@ def manager(number: int) -> Callable[[], Manager]:
 
 @asynccontextmanager
 async def listening(*makes: Callable[[], Manager]) -> AsyncIterator[list[Address]]:
-    """The addresses of managers whose connections these functions make."""
+    """Listen with each of these protocol factories, and yield the addresses."""
     ports = []
     for make in makes:
         factory = Factory.forProtocol(make)
@@ -78,18 +78,18 @@ async def listening(*makes: Callable[[], Manager]) -> AsyncIterator[list[Address
 async def registering(
     addresses: list[Address], accept: Callable[[Assignment], object], reject: Any = print, cluster: str = ""
 ) -> AsyncIterator[Registration]:
-    """A server that registers at these managers."""
+    """Run a registration against these managers."""
     registration = Registration(network, addresses, CLAIM, cluster, lambda: False, lambda: False, accept, reject)
     try:
         registration.start()
         yield registration
-        await deferLater(network, 0)  # not from within its own call
+        await deferLater(network, 0)  # do not stop it from within its own callback
     finally:
         await registration.stop()
 
 
-class Stranger(Manager):
-    """Somebody else, at the address of a manager."""
+class WrongNode(Manager):
+    """Another process at a manager's address."""
 
     role, cluster = b"server", b"another"
     registered = 0
@@ -104,26 +104,26 @@ class Stranger(Manager):
             super().box_received(box)
 
 
-class OtherManager(Stranger):
+class OtherManager(WrongNode):
     """A manager of another cluster."""
 
     role = b"manager"
 
 
 class WaitingManager(Manager):
-    """Has not found the other managers, and never will."""
+    """A manager that never finds the other managers."""
 
     refusal = Busy("this manager is waiting for the others")
 
 
 @pytest_twisted.ensureDeferred
-async def test_one_that_waits_for_others_keeps_no_server_waiting() -> None:
+async def test_a_bootstrapping_manager_does_not_block_registration() -> None:
     assert await lines_until([WaitingManager, Manager], cluster="") == []
 
 
 @pytest_twisted.ensureDeferred
 async def test_a_server_knows_each_manager_at_one_address() -> None:
-    """If the one where it has answered took turns with another, each change would be a write to the disk."""
+    """If the address that responded alternated with another one, each change would cause a disk write."""
     accepted: Deferred[Assignment] = Deferred()
     async with listening(manager(0)) as addresses, registering(addresses, accepted.callback):
         assignment = await accepted.addTimeout(10, network)
@@ -131,13 +131,13 @@ async def test_a_server_knows_each_manager_at_one_address() -> None:
 
 
 class RefusingManager(Manager):
-    """Knows this server on another disk."""
+    """A manager that has this server registered with another disk."""
 
     refusal = Rejected("this disk was replaced")
 
 
 class StoppedManager(Manager):
-    """Was stopped after it had been greeted."""
+    """A manager that hangs after the handshake."""
 
     def box_received(self, box: Box) -> None:
         if box[COMMAND] == codec.HELLO:
@@ -145,21 +145,21 @@ class StoppedManager(Manager):
 
 
 @pytest_twisted.ensureDeferred
-async def test_a_manager_that_is_stopped_is_said_not_to_answer(monkeypatch: pytest.MonkeyPatch) -> None:
-    said: list[str] = []
+async def test_a_hung_manager_is_logged_as_unresponsive(monkeypatch: pytest.MonkeyPatch) -> None:
+    logged: list[str] = []
     monkeypatch.setattr(module, "CALL_SECONDS_MAX", 0.05)
-    monkeypatch.setattr(Registration, "_say", lambda _, text, **__: said.append(text))
+    monkeypatch.setattr(Registration, "_log_failure", lambda _, text, **__: logged.append(text))
     assert await lines_until([StoppedManager, Manager]) == []
-    assert len(said) == 1 and said[0].endswith(": no answer within 0.05 seconds"), said
+    assert len(logged) == 1 and logged[0].endswith(": no answer within 0.05 seconds"), logged
 
 
 async def lines_until(kinds: list[type[Manager]], rejections: int = 0, cluster: str = "c") -> list[str]:
-    """Register at managers of these kinds until one accepts, or none and there were so many rejections; those."""
+    """Register with managers of these kinds until one accepts, or until `rejections` rejections. Return the latter."""
     over: Deferred[object] = Deferred()
     lines: list[str] = []
 
-    def rejected(why: Exception, by_strangers: bool) -> None:
-        assert by_strangers == (RefusingManager not in kinds)
+    def rejected(why: Exception, by_wrong_nodes: bool) -> None:
+        assert by_wrong_nodes == (RefusingManager not in kinds)
         lines.append(str(why))
         if len(lines) == rejections:
             over.callback(None)
@@ -173,19 +173,19 @@ async def lines_until(kinds: list[type[Manager]], rejections: int = 0, cluster: 
 
 
 @pytest_twisted.ensureDeferred
-async def test_strangers_at_some_addresses_keep_no_server_from_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    """They are of another cluster, or no managers: whoever listens there since a manager was moved away."""
+async def test_wrong_nodes_at_some_addresses_do_not_block_registration(monkeypatch: pytest.MonkeyPatch) -> None:
+    """After a manager has moved, its old address may belong to another cluster, or to a node that is not a manager."""
     monkeypatch.setattr(module, "AGAIN_SECONDS", 0.01)
-    for kinds in ([Stranger, Manager], [OtherManager, Stranger, Manager], [OtherManager, Manager]):
+    for kinds in ([WrongNode, Manager], [OtherManager, WrongNode, Manager], [OtherManager, Manager]):
         assert await lines_until(kinds) == []
 
 
 @pytest_twisted.ensureDeferred
-async def test_nothing_is_said_to_strangers(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Not by the next try, either, on a connection that was found to be one to somebody else."""
+async def test_no_registration_is_sent_to_a_wrong_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nor does a retry reuse a connection that turned out to lead to the wrong node."""
     monkeypatch.setattr(module, "AGAIN_SECONDS", 0.01)
     for kind, why in (
-        (Stranger, "is server s0.0, not a manager"),
+        (WrongNode, "is server s0.0, not a manager"),
         (OtherManager, "these managers belong to cluster"),
     ):
         monkeypatch.setattr(kind, "registered", 0)
@@ -196,13 +196,13 @@ async def test_nothing_is_said_to_strangers(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 @pytest_twisted.ensureDeferred
-async def test_its_own_managers_are_no_strangers(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_rejection_by_its_own_managers_is_reported_as_such(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "AGAIN_SECONDS", 0.01)
     assert await lines_until([RefusingManager, Manager], 2) == ["this disk was replaced"] * 2
 
 
 class Silent(Manager):
-    """Says nothing."""
+    """A manager that never responds."""
 
     made: Deferred["Silent"]
     ended: Deferred[None]
@@ -220,7 +220,7 @@ class Silent(Manager):
 
 
 @pytest_twisted.ensureDeferred
-async def test_it_ends_while_it_greets() -> None:
+async def test_stopping_during_the_handshake_closes_the_connection() -> None:
     Silent.made, Silent.ended = Deferred(), Deferred()
     async with listening(partial(Silent, network)) as addresses:
         async with registering(addresses, print):
@@ -229,8 +229,8 @@ async def test_it_ends_while_it_greets() -> None:
 
 
 @pytest_twisted.ensureDeferred
-async def test_it_stays_with_the_manager_that_leads(monkeypatch: pytest.MonkeyPatch) -> None:
-    """And on the same connection: a server registers every few seconds for as long as it runs."""
+async def test_registration_sticks_to_the_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It also reuses the connection, since a server registers every few seconds for as long as it runs."""
     monkeypatch.setattr(module, "AGAIN_SECONDS", 0.01)
     made: list[int] = []
 
@@ -264,7 +264,7 @@ async def test_the_managers_may_be_given_in_any_order() -> None:
 
 
 @pytest_twisted.ensureDeferred
-async def test_peers_tell_of_managers_when_all_known_ones_have_left() -> None:
+async def test_peers_supply_managers_when_all_known_ones_have_left() -> None:
     async with listening(manager(0)) as gone:
         pass
     accepted: Deferred[Assignment] = Deferred()

@@ -1,4 +1,4 @@
-"""The server as a real process: bad input on its port, many connections, large values, and how it starts and ends."""
+"""The server as a real process: bad input, many connections, large values, start-up and shutdown."""
 
 import random
 import resource
@@ -33,7 +33,7 @@ SECONDS_MAX = 60.0
 
 
 class RawConnection:
-    """A plain socket to the server, for what no client would send."""
+    """A raw socket to the server, for data that no client would send."""
 
     def __init__(self, server: ServerProcess) -> None:
         self._socket = socket.create_connection((server.host, server.port), SECONDS_MAX)
@@ -41,15 +41,15 @@ class RawConnection:
         self._boxes: list[Box] = []
 
     def close(self) -> None:
-        """Close it."""
+        """Close the socket."""
         self._socket.close()
 
     def send(self, data: bytes) -> None:
-        """Send all of it. OSError when the server has closed the connection."""
+        """Send all of `data`. Raises OSError if the server has closed the connection."""
         self._socket.sendall(data)
 
     def box(self) -> Box:
-        """The next box that the server sends."""
+        """Return the next box from the server."""
         while not self._boxes:
             data = self._socket.recv(1 << 18)
             assert data, "the server closed the connection"
@@ -58,7 +58,7 @@ class RawConnection:
         return self._boxes.pop(0)
 
     def closed_by_server(self) -> bool:
-        """Wait until the server closes the connection; False when it sends something instead."""
+        """Wait until the server closes the connection. Return False if it sends data instead."""
         try:
             return self._socket.recv(1) == b""
         except ConnectionError:
@@ -73,7 +73,7 @@ def raw(server: ServerProcess) -> Iterator[RawConnection]:
 
 @contextmanager
 def witness(server: ServerProcess) -> Iterator[None]:
-    """A client that works all the while, and must not notice anything of what happens beside it."""
+    """Run a background client that must be unaffected by whatever the test does."""
     key = b"witness-%d" % random.getrandbits(64)
     noticed: list[str] = []
     wrong: list[str] = []
@@ -104,7 +104,7 @@ def witness(server: ServerProcess) -> Iterator[None]:
         deadline = time.monotonic() + SECONDS_MAX
         goal = calls + 2
         while calls < goal and worker.is_alive():
-            assert time.monotonic() < deadline, "the witness came to a halt"
+            assert time.monotonic() < deadline, "the witness has stalled"
             worker.join(0.001)
     finally:
         stop.set()
@@ -114,7 +114,7 @@ def witness(server: ServerProcess) -> Iterator[None]:
 
 
 def load(server: ServerProcess, pairs: list[tuple[bytes, bytes]]) -> None:
-    """Put all pairs, many calls in flight."""
+    """Put all pairs, with pipelined requests."""
     with raw(server) as connection:
         for start in range(0, len(pairs), 500):
             batch = pairs[start : start + 500]
@@ -129,7 +129,7 @@ def load(server: ServerProcess, pairs: list[tuple[bytes, bytes]]) -> None:
 
 
 def tls_hello() -> bytes:
-    """The first bytes that a TLS client sends."""
+    """Return the first bytes that a TLS client sends."""
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
     tls = ssl.create_default_context().wrap_bio(incoming, outgoing, server_hostname="madkv.example")
     with pytest.raises(ssl.SSLWantReadError):
@@ -152,7 +152,7 @@ def tls_hello() -> bytes:
         pytest.param(field(b"a", b"b") * 1000 + b"\0\0", id="fields"),
     ],
 )
-def test_garbage_costs_its_sender_the_connection(server: ServerProcess, data: bytes) -> None:
+def test_garbage_closes_only_its_own_connection(server: ServerProcess, data: bytes) -> None:
     with witness(server), raw(server) as connection:
         try:
             connection.send(data)
@@ -162,14 +162,14 @@ def test_garbage_costs_its_sender_the_connection(server: ServerProcess, data: by
     assert "Traceback" not in server.output
 
 
-def test_start_tls_is_refused_and_the_connection_goes_on(server: ServerProcess) -> None:
+def test_start_tls_is_rejected_and_the_connection_stays_open(server: ServerProcess) -> None:
     with witness(server), raw(server) as connection:
         connection.send(codec.request(1, b"StartTLS", b"") + codec.request(2, codec.GET, field(b"key", b"nothing")))
         assert connection.box()[b"_error_code"] == b"UNHANDLED"
         assert connection.box() == {b"_answer": b"2"}
 
 
-def test_half_boxes_and_silence_cost_nobody_else_anything(server: ServerProcess) -> None:
+def test_stalled_partial_boxes_do_not_affect_other_clients(server: ServerProcess) -> None:
     half = codec.request(1, codec.PUT, field(b"key", b"half-a-box") + blob(b"value", b"v" * 100_000))[:-1]
     with ExitStack() as stack, witness(server):
         connections = [stack.enter_context(raw(server)) for _ in range(50)]
@@ -196,7 +196,7 @@ def test_a_client_that_reads_nothing_leaves_memory_flat() -> None:
             assert connection.box()[b"_answer"] == b"%d" % tag
 
 
-def test_1000_idle_connections(server: ServerProcess) -> None:
+def test_1000_idle_connections_do_not_affect_other_clients(server: ServerProcess) -> None:
     need("open files")
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, 2000), hard))
@@ -214,18 +214,18 @@ def test_1000_idle_connections(server: ServerProcess) -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
-# --- What it is for ---------------------------------------------------------------------------------------------------
+# --- Normal use -------------------------------------------------------------------------------------------------------
 
 
-def test_a_script_with_stock_amp(server: ServerProcess) -> None:
+def test_a_script_with_stock_amp_works(server: ServerProcess) -> None:
     script = Path(__file__).with_name("amp_script.py")
     with Process([sys.executable, str(script), server.host, str(server.port)]) as process:
         process.wait_for("all is well")
         assert process.wait() == 0
 
 
-def test_a_scan_of_10000_records_is_one_cut_while_a_writer_goes_on(server: ServerProcess) -> None:
-    """The writer's n-th write goes to pair n modulo their number, so what one point looked like can be told exactly."""
+def test_a_scan_of_10000_records_is_a_snapshot_under_concurrent_writes(server: ServerProcess) -> None:
+    """The n-th write goes to pair n modulo the pair count, so the state at any point in time is known exactly."""
     count = 10_000
     keys = [b"cut-user%019d" % number for number in range(count)]
     filler = b"v" * 1060
@@ -252,7 +252,7 @@ def test_a_scan_of_10000_records_is_one_cut_while_a_writer_goes_on(server: Serve
                 before = written
                 pairs = client.scan(b"cut-user", b"cut-user~")
                 after = written
-                assert after > before, "the writer stood still, so this showed nothing"
+                assert after > before, "the writer made no progress, so this proves nothing"
                 assert [key for key, _ in pairs] == keys
                 latest = [int(each[:20]) for _, each in pairs]
                 newest = max(latest)
@@ -265,10 +265,10 @@ def test_a_scan_of_10000_records_is_one_cut_while_a_writer_goes_on(server: Serve
     assert not writer.is_alive()
 
 
-# --- Start and end ----------------------------------------------------------------------------------------------------
+# --- Start-up and shutdown --------------------------------------------------------------------------------------------
 
 
-def test_sigterm_ends_it_at_once_with_status_0() -> None:
+def test_sigterm_exits_promptly_with_status_0() -> None:
     with ServerProcess() as server, raw(server) as idle, raw(server) as half, raw(server) as deaf:
         load(server, [(b"big", b"v" * MIB)])
         with BlockingClient(server.address) as client, client.lock(b"lock") as lock:
@@ -283,11 +283,11 @@ def test_sigterm_ends_it_at_once_with_status_0() -> None:
         with ServerProcess(listen=server.address) as again, BlockingClient(again.address) as client:
             assert client.get(b"big") is None, "a server in memory starts empty"
             with client.lock(b"lock") as later:
-                assert later.token > lock.token, "resources may have seen the tokens of the last start"
+                assert later.token > lock.token, "resources may have seen the tokens of the previous run"
 
 
-def test_a_sigint_that_was_ignored_stays_so() -> None:
-    """A script that starts servers in its background, and is interrupted, does not end them."""
+def test_an_ignored_sigint_stays_ignored() -> None:
+    """Interrupting a script that started servers in the background does not terminate them."""
     ignoring = ["sh", "-c", "trap '' INT; exec \"$@\"", "sh", *server_command("--listen", "127.0.0.1:0")]
     with Process(ignoring) as server:
         server.wait_for("serving clients on")
@@ -316,7 +316,7 @@ run()
 """
 
 
-def test_a_replica_that_fails_ends_the_process_and_answers_nobody() -> None:
+def test_a_failed_replica_exits_the_process_without_responding() -> None:
     with Process([sys.executable, "-c", SERVER_THAT_BREAKS]) as server:
         port = int(server.wait_for(r"serving clients on \S+:(\d+)")[1])
         with socket.create_connection(("127.0.0.1", port), SECONDS_MAX) as connection:
@@ -324,7 +324,7 @@ def test_a_replica_that_fails_ends_the_process_and_answers_nobody() -> None:
             connection.sendall(put + codec.request(2, codec.GET, field(b"key", b"the last")))
             assert server.wait() == 1
             with suppress(ConnectionError):
-                assert connection.recv(1) == b"", "somebody was answered"
+                assert connection.recv(1) == b"", "a response was sent"
         assert server.output.count("Traceback") == 1
         assert "OSError: the store is broken" in server.output and "cannot continue" in server.output
 
@@ -333,7 +333,7 @@ def run(*options: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(server_command(*options), capture_output=True, text=True, timeout=SECONDS_MAX)
 
 
-def test_port_in_use(server: ServerProcess) -> None:
+def test_a_port_in_use_is_a_one_line_error(server: ServerProcess) -> None:
     ended = run("--listen", server.address)
     assert ended.returncode == 1
     (line,) = ended.stderr.splitlines()
@@ -343,27 +343,27 @@ def test_port_in_use(server: ServerProcess) -> None:
         assert client.get(b"nothing") is None
 
 
-def test_port_in_use_in_the_background(server: ServerProcess, tmp_path: Path) -> None:
-    """Without -n twistd waits for its child to say that it has started; it must hear that it has not."""
+def test_a_port_in_use_is_reported_when_daemonising(server: ServerProcess, tmp_path: Path) -> None:
+    """Without -n, twistd waits for its child to report a successful start, so it must be told of the failure."""
     command = [sys.executable, str(TWISTD), "madkv-server", "--listen", server.address]
     ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=SECONDS_MAX, check=False)
     assert ended.returncode == 1
     assert f"Couldn't listen on {server.address}" in ended.stderr
-    for left in tmp_path.glob("*.pid"):  # the child has told that it failed, and may not have ended yet
+    for left in tmp_path.glob("*.pid"):  # the child has reported its failure, but may not have exited yet
         with suppress(FileNotFoundError, psutil.NoSuchProcess):
             psutil.Process(int(left.read_text())).wait(SECONDS_MAX)
     assert list(tmp_path.glob("*.pid")) == []
 
 
-def test_a_mistake_in_the_options_is_one_line() -> None:
-    """The options themselves are tested below without a process."""
+def test_an_invalid_option_is_a_one_line_error() -> None:
+    """The options themselves are tested below, without a process."""
     ended = run("--backer", "d")
     assert (ended.returncode, ended.stderr) == (1, "madkv-server: --backer goes with --managers (see --help)\n")
     assert "Usage" not in ended.stdout
 
 
 def node_at(host: str) -> Any:
-    """A server that was not started."""
+    """Return a server node that has not been started."""
     options = Options()
     options.parseOptions(["--listen", f"{host}:0"])
     process: Any = makeService(options)
@@ -371,7 +371,7 @@ def node_at(host: str) -> Any:
 
 
 @pytest.mark.parametrize("host", ["192.0.2.1", "no-such-host.invalid"])
-def test_addresses_that_are_not_ours(host: str, capfd: pytest.CaptureFixture[str]) -> None:
+def test_a_non_local_listen_address_is_a_one_line_error(host: str, capfd: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as ended:
         node_at(host).listen((host, 0), Factory())
     assert ended.value.code == 1
@@ -387,7 +387,7 @@ def test_addresses_that_are_not_ours(host: str, capfd: pytest.CaptureFixture[str
         *("localhost:x", "localhost:-1", "localhost:65536", "localhost:" + "1" * 5000, "localhost:\u0663\u0667"),
     ],
 )
-def test_what_is_no_address(listen: str) -> None:
+def test_malformed_addresses_are_rejected(listen: str) -> None:
     with pytest.raises(UsageError) as caught:
         Options().parseOptions(["--listen", listen])
     (line,) = str(caught.value).splitlines()
@@ -402,13 +402,13 @@ def test_what_is_no_address(listen: str) -> None:
         ("--sheep=3", "option --sheep not recognized"),
     ],
 )
-def test_words_that_make_no_sense(word: str, why: str) -> None:
+def test_unknown_arguments_are_rejected(word: str, why: str) -> None:
     with pytest.raises(UsageError) as caught:
         Options().parseOptions([word])
     assert str(caught.value) == why
 
 
-def test_one_port_for_clients_and_replicas() -> None:
+def test_clients_and_replicas_share_a_port_by_default() -> None:
     for words in ((), ("--p2p-port", "3777")):
         options = Options()
         options.parseOptions(["--managers", "a:1", "--backer", "d", "--replica", "2", *words])
@@ -416,7 +416,7 @@ def test_one_port_for_clients_and_replicas() -> None:
         assert (setup.node, setup.port, setup.p2p_port, setup.peers) == ("s0.2", 3777, 3777, {})
 
 
-def test_certificates_in_a_directory_that_was_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_certificates_in_a_deleted_directory_are_a_usage_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "gone").mkdir()
     monkeypatch.chdir(tmp_path / "gone")
     (tmp_path / "gone").rmdir()
@@ -426,7 +426,7 @@ def test_certificates_in_a_directory_that_was_removed(tmp_path: Path, monkeypatc
 
 
 @pytest.mark.parametrize(("host", "is_warned"), [("0.0.0.0", True), ("127.0.0.1", False), ("localhost", False)])
-def test_it_warns_once_when_other_machines_reach_it_without_tls(host: str, is_warned: bool) -> None:
+def test_listening_publicly_without_tls_warns_once(host: str, is_warned: bool) -> None:
     warned: list[str] = []
 
     def observe(event: LogEvent) -> None:
@@ -455,8 +455,8 @@ def test_help_documents_every_option() -> None:
     assert all(f"--tls-{name}=" in words for name in ("ca", "cert", "key"))
 
 
-def test_it_counts_by_the_clock_that_nobody_sets() -> None:
-    """Set back by an hour, no timer would fire for an hour; set forward, every session would expire."""
+def test_the_reactor_uses_the_monotonic_clock() -> None:
+    """If the clock were set back an hour, no timer would fire for an hour; if forward, every session would expire."""
     script = """
 import time
 from twisted.internet import reactor

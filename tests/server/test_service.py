@@ -1,4 +1,4 @@
-"""The server's side of a connection: what each call gets, bad ones too, and bounds on calls in flight."""
+"""The server side of a connection: responses to valid and invalid requests, and backpressure."""
 
 from collections import deque
 from collections.abc import Callable, Hashable, Iterator
@@ -46,7 +46,7 @@ from tools.fixtures.replicas import started_replica
 
 
 class LaterReplica:
-    """A real replica whose answers come when the test says so, as those of a larger group would."""
+    """A real replica whose responses are delayed until the test releases them, as in a larger group."""
 
     def __init__(self) -> None:
         self.store = MemoryStore()
@@ -74,7 +74,7 @@ class LaterReplica:
 
 
 class RefusingReplica:
-    """Keeps every operation from being applied, as one that is no leader does."""
+    """A replica that rejects every operation, as a follower does."""
 
     def propose(self, operation: Operation, answered: Callback) -> None:
         answered(Busy("not now"))
@@ -89,7 +89,7 @@ LARGE_PUT = KEY + blob(b"value", b"v" * MIB)
 
 
 class ServerProtocolTest(SynchronousTestCase):
-    """Calls on a server whose replica answers at once."""
+    """Requests to a server whose replica responds immediately."""
 
     def setUp(self) -> None:
         self.clock = Clock()
@@ -109,7 +109,7 @@ class ServerProtocolTest(SynchronousTestCase):
         self.assertEqual(self.store._undo_bytes, 0)
 
     def refused(self, code: bytes, words: str, command: bytes, fields: bytes = b"") -> None:
-        """One line that holds these words, and the connection goes on."""
+        """Assert a one-line error that contains `words`, and that the connection stays usable."""
         answer = self.client.call(command, fields)
         self.assertEqual(answer.get(b"_error_code"), code, answer)
         description = answer[b"_error_description"].decode()
@@ -118,7 +118,7 @@ class ServerProtocolTest(SynchronousTestCase):
         self.assertNotIn(b"_error", self.client.call(codec.GET, KEY))
         self.assertFalse(self.client.transport.disconnecting)
 
-    def test_calls(self) -> None:
+    def test_basic_commands_work(self) -> None:
         call = self.client.call
         hello = call(codec.HELLO, codec.integer(b"version", codec.PROTOCOL_VERSION))
         self.assertEqual((hello[b"node"], hello[b"boot"], hello[b"version"]), (b"s0", b"boot", b"1"))
@@ -140,7 +140,7 @@ class ServerProtocolTest(SynchronousTestCase):
         self.assertEqual(set(call(codec.CLOSE_SESSION, codec.integer(b"session", session))), {b"_answer"})
         self.assertEqual(call(codec.PUT, put)[b"_error_code"], b"UNKNOWN_SESSION")
 
-    def test_writes_that_come_together(self) -> None:
+    def test_a_write_batch_executes_in_order_exactly_once(self) -> None:
         session = int(self.client.call(codec.OPEN_SESSION, field(b"client_id", b"c" * 16))[b"session"])
         writes = [(PUT, 1, b"a", b"1"), (SWAP, 2, b"a", b"2"), (PUT, 3, b"a", b"3"), (DELETE, 4, b"b", b"")]
         expected = [False, b"1", True, False]
@@ -156,13 +156,13 @@ class ServerProtocolTest(SynchronousTestCase):
         self.assertEqual(again, [False, True])
         self.assertIsInstance(write(99, 1, writes)[3], UnknownSession)
         counts = {name: sum(times.counts) for name, times in self.factory.times.items()}
-        self.assertEqual((counts["put"], counts["swap"], counts["delete"]), (6, 2, 2), "without those refused")
+        self.assertEqual((counts["put"], counts["swap"], counts["delete"]), (6, 2, 2), "excluding rejected writes")
         self.refused(b"INVALID_ARGUMENT", "malformed", codec.WRITE, blob(b"writes", encode_writes(0, 1, writes)))
         self.factory.replica = RefusingReplica()
         refused = self.client.call(codec.WRITE, blob(b"writes", encode_writes(session, 1, writes)))
         self.assertEqual(refused[b"_error_code"], b"BUSY")
 
-    def test_gets_in_one_message(self) -> None:
+    def test_read_returns_several_keys(self) -> None:
         self.store.put(b"a", b"1")
         self.store.put(b"large", b"v" * MIB)
 
@@ -185,8 +185,8 @@ class ServerProtocolTest(SynchronousTestCase):
             self.refused(b"INVALID_ARGUMENT", words, codec.READ, blob(b"keys", encode_keys(keys)))
         self.refused(b"INVALID_ARGUMENT", "do not add up", codec.READ, blob(b"keys", encode_keys([b"a"]) + b"b"))
 
-    def test_gets_in_one_message_from_a_slow_disk(self) -> None:
-        """The server must not be busy with them for so long that its group elects another leader."""
+    def test_read_is_time_sliced_on_a_slow_disk(self) -> None:
+        """They must not block the server for so long that its group elects another leader."""
         get = self.store.get
 
         def slow_get(key: bytes) -> bytes | None:
@@ -198,8 +198,8 @@ class ServerProtocolTest(SynchronousTestCase):
         outcomes = decode_outcomes(codec.take_blob(answer, b"outcomes"), 4)
         self.assertEqual(outcomes, [None, None, ASK_AGAIN, ASK_AGAIN])
 
-    def test_a_lock(self) -> None:
-        """A server in memory has the latest format level, so it takes all kinds of writes."""
+    def test_a_lock_is_acquired_and_expires(self) -> None:
+        """An in-memory server has the latest format level, so it accepts all kinds of writes."""
         hello = self.client.call(codec.HELLO, codec.integer(b"version", codec.PROTOCOL_VERSION))
         self.assertEqual(hello[b"writes"], b"5")
         session = int(self.client.call(codec.OPEN_SESSION, field(b"client_id", b"c" * 16))[b"session"])
@@ -221,7 +221,7 @@ class ServerProtocolTest(SynchronousTestCase):
         malformed = encode_writes(session, 4, [(GRANT, 4, b"lock", encode_number(0))])
         self.refused(b"INVALID_ARGUMENT", "a lease's TTL is 1 to 86,400 s", codec.WRITE, blob(b"writes", malformed))
 
-    def test_missing_arguments(self) -> None:
+    def test_missing_arguments_are_rejected(self) -> None:
         end, sequence = field(b"end", b""), codec.integer(b"sequence", 1)
         for command, fields, missing in (
             (codec.PUT, b"", "key"),
@@ -242,7 +242,7 @@ class ServerProtocolTest(SynchronousTestCase):
             self.refused(b"INVALID_ARGUMENT", f"'{missing}' is missing", command, fields)
         self.assertEqual(len(self.store), 0)
 
-    def test_malformed_arguments(self) -> None:
+    def test_malformed_arguments_are_rejected(self) -> None:
         def key(size: int) -> bytes:
             return field(b"key", b"k" * size)
 
@@ -268,19 +268,19 @@ class ServerProtocolTest(SynchronousTestCase):
             self.assertEqual(self.client.call(codec.PUT, key(size) + blob(b"value", b"v" * MIB))[b"found"], b"False")
             self.assertEqual(join_blob(self.client.call(codec.GET, key(size)), b"value"), b"v" * MIB)
 
-    def test_other_refusals(self) -> None:
+    def test_unknown_versions_sessions_and_cursors_are_rejected(self) -> None:
         self.refused(b"VERSION_MISMATCH", "version 1", codec.HELLO, codec.integer(b"version", 2))
         self.refused(b"UNKNOWN_SESSION", "session 7", codec.DELETE, KEY + codec.session_fields(7, 1, 1))
         bounds = field(b"start", b"") + field(b"end", b"z")
-        self.refused(b"SCAN_EXPIRED", "begin again", codec.SCAN, bounds + codec.integer(b"cursor", 1))
+        self.refused(b"SCAN_EXPIRED", "start again", codec.SCAN, bounds + codec.integer(b"cursor", 1))
 
     def test_a_connection_opens_sessions_for_a_bounded_number_of_clients(self) -> None:
         for number in range(SESSIONS_PER_CONNECTION_MAX):
             self.client.call(codec.OPEN_SESSION, field(b"client_id", b"%016d" % number))
         self.refused(b"BUSY", "at most 64 clients", codec.OPEN_SESSION, field(b"client_id", b"x" * 16))
 
-    def test_a_client_may_ask_for_its_session_as_often_as_it_has_to(self) -> None:
-        """A replica that does not lead refuses it several times a second, on a connection that may live for months."""
+    def test_a_client_may_retry_open_session_indefinitely(self) -> None:
+        """A follower rejects it several times a second, on a connection that may stay open for months."""
         client_id = field(b"client_id", b"x" * 16)
         replica, self.factory.replica = self.factory.replica, RefusingReplica()
         for _ in range(2 * SESSIONS_PER_CONNECTION_MAX):
@@ -288,24 +288,24 @@ class ServerProtocolTest(SynchronousTestCase):
         self.factory.replica = replica
         self.assertIn(b"session", self.client.call(codec.OPEN_SESSION, client_id))
 
-    def test_a_read_that_wants_no_answer_is_not_made(self) -> None:
-        """Nothing would hold it back: its sender has no answers to read."""
+    def test_a_one_way_read_is_not_executed(self) -> None:
+        """No backpressure would apply, since its sender has no responses to read."""
         self.patch(self.store, "read_view", lambda *_: self.fail("read for nobody"))
         bounds = field(b"start", b"") + field(b"end", b"z")
         self.client.protocol.dataReceived(field(b"_command", codec.SCAN) + bounds + b"\0\0")
         self.assertEqual(self.client.answers(), [])
 
-    def test_commands_it_does_not_have(self) -> None:
+    def test_unknown_commands_are_rejected(self) -> None:
         self.refused(b"UNHANDLED", "StartTLS", amp.StartTLS.commandName)
         self.refused(b"UNHANDLED", "no command 'put'", b"put", KEY + VALUE)
         self.refused(b"UNHANDLED", r"\xff\x00", b"\xff\x00" * 1000)
 
-    def test_a_box_that_is_no_call(self) -> None:
+    def test_a_box_without_a_command_closes_the_connection(self) -> None:
         self.client.protocol.dataReceived(codec.answer(b"1", b""))
         self.assertTrue(self.client.transport.disconnecting)
         self.assertEqual(self.client.answers(), [])
 
-    def test_calls_that_want_no_answer(self) -> None:
+    def test_one_way_requests_get_no_response(self) -> None:
         def untagged(command: bytes, fields: bytes) -> bytes:
             return field(b"_command", command) + fields + b"\0\0"
 
@@ -319,7 +319,7 @@ class ServerProtocolTest(SynchronousTestCase):
         self.assertEqual(self.client.transport.value(), b"")
         self.assertEqual(self.store.get(b"k"), b"v")
 
-    def test_a_responder_that_fails(self) -> None:
+    def test_a_failing_handler_returns_an_internal_error(self) -> None:
         def broken(key: bytes) -> bytes:
             raise RuntimeError("nobody thought of this")
 
@@ -332,7 +332,7 @@ class ServerProtocolTest(SynchronousTestCase):
         self.assertEqual(self.client.call(codec.DELETE, KEY)[b"found"], b"False")
         self.assertFalse(self.client.transport.disconnecting)
 
-    def test_a_page_that_fails_leaves_no_cut(self) -> None:
+    def test_a_failed_page_closes_its_read_view(self) -> None:
         def broken(*_: object) -> Iterator[tuple[bytes, bytes]]:
             raise RuntimeError("nobody thought of this")
 
@@ -342,7 +342,7 @@ class ServerProtocolTest(SynchronousTestCase):
         self.assertEqual(len(self.flushLoggedErrors(RuntimeError)), 1)
         self.assertEqual(len(self.store._views), 0)
 
-    def test_errors_that_the_replica_answers(self) -> None:
+    def test_replica_errors_reach_the_client(self) -> None:
         client = Client(ServerFactory(self.clock, RefusingReplica(), b"s0", b""))
         bounds = field(b"start", b"") + field(b"end", b"z")
         for command, fields in ((codec.PUT, KEY + VALUE), (codec.GET, KEY), (codec.SCAN, bounds)):
@@ -360,7 +360,7 @@ class ServerProtocolTest(SynchronousTestCase):
                 return
             fields = bounds + field(b"cursor", answer[b"cursor"])
 
-    def test_a_scan_of_many_pages_is_one_cut(self) -> None:
+    def test_a_multi_page_scan_uses_one_read_view(self) -> None:
         for number in range(2000):
             self.store.put(b"user%05d" % number, b"v" * 1000)
         before = sorted(self.store._live.items())
@@ -376,7 +376,7 @@ class ServerProtocolTest(SynchronousTestCase):
         self.assertEqual(found, before)
         self.assertEqual(self.store._undo_bytes, 0)
 
-    def test_cursors_belong_to_their_connection_and_go_with_it(self) -> None:
+    def test_cursors_belong_to_their_connection_and_close_with_it(self) -> None:
         for number in range(1000):
             self.store.put(b"user%05d" % number, b"v" * 1000)
         bounds = field(b"start", b"") + field(b"end", b"z")
@@ -389,8 +389,8 @@ class ServerProtocolTest(SynchronousTestCase):
         self.client.protocol.connectionLost()
         self.assertEqual((len(self.factory.cursors), len(self.store._views)), (0, 0))
 
-    def test_no_page_is_made_for_a_scan_that_could_not_go_on(self) -> None:
-        """It would take its time from the scans that are under way, until they are given up for one another."""
+    def test_no_page_is_encoded_for_a_scan_without_a_free_cursor(self) -> None:
+        """It would take time from the scans in progress, until they evicted each other."""
         for number in range(SCAN_PAGE_PAIRS + 1):
             self.store.put(b"%04d" % number, b"")
         bounds = field(b"start", b"") + field(b"end", b"z")
@@ -412,7 +412,7 @@ class ServerProtocolTest(SynchronousTestCase):
 
 
 class InFlightTest(SynchronousTestCase):
-    """Calls whose answers take their time, and bounds on how many may."""
+    """Requests with delayed responses, and the limits on how many may be in flight."""
 
     def setUp(self) -> None:
         self.clock = Clock()
@@ -421,13 +421,13 @@ class InFlightTest(SynchronousTestCase):
         self.client = Client(self.factory)
 
     def finish(self) -> None:
-        """Let everything be answered; nothing may count as in flight after that."""
+        """Release all responses, and assert that nothing is left in flight."""
         while self.replica.waiting:
             self.replica.go_on()
         self.assertEqual((self.factory.in_flight.count, self.factory.in_flight.size_bytes), (0, 0))
         self.assertEqual(self.client.transport.producerState, "producing")
 
-    def test_answers_come_when_they_are_there(self) -> None:
+    def test_responses_are_sent_as_they_become_ready(self) -> None:
         tags = [self.client.send(codec.PUT, KEY + VALUE), self.client.send(codec.GET, KEY)]
         self.assertEqual(self.client.answers(), [])
         self.replica.go_on()
@@ -435,7 +435,7 @@ class InFlightTest(SynchronousTestCase):
         self.finish()
         self.assertEqual([answer[b"_answer"] for answer in self.client.answers()], tags[1:])
 
-    def test_answers_to_many_calls_share_writes(self) -> None:
+    def test_responses_to_many_requests_are_batched(self) -> None:
         tags = [self.client.send(codec.GET, KEY) for _ in range(2 * BATCH_RESPONSES)]
         writes: list[int] = []
         write = self.client.transport.write
@@ -445,25 +445,25 @@ class InFlightTest(SynchronousTestCase):
         self.assertGreaterEqual(writes[0], BATCH_RESPONSES * writes[-1] - 10)
         self.assertEqual(len(writes), BATCH_RESPONSES)
 
-    def test_a_connection_at_its_bound_waits(self) -> None:
+    def test_a_connection_is_paused_at_its_request_limit(self) -> None:
         count = CALLS_PER_CONNECTION_MAX + 10
         self.client.protocol.dataReceived(b"".join(codec.request(n, codec.GET, KEY) for n in range(1, count + 1)))
         self.assertEqual(len(self.replica.waiting), CALLS_PER_CONNECTION_MAX)
         self.assertEqual(self.client.transport.producerState, "paused")
         other = Client(self.factory)
         other.send(codec.GET, KEY)
-        self.assertEqual(len(self.replica.waiting), CALLS_PER_CONNECTION_MAX + 1, "others go on")
+        self.assertEqual(len(self.replica.waiting), CALLS_PER_CONNECTION_MAX + 1, "other connections continue")
         self.replica.go_on(3)
         self.assertEqual(
-            self.factory.in_flight.count, CALLS_PER_CONNECTION_MAX + 1, "each answer lets the next call in"
+            self.factory.in_flight.count, CALLS_PER_CONNECTION_MAX + 1, "each response admits the next request"
         )
         self.assertEqual(self.client.transport.producerState, "paused")
         self.finish()
         tags = [answer[b"_answer"] for answer in self.client.answers()]
         self.assertEqual(sorted(map(int, tags)), list(range(1, count + 1)))
 
-    def test_a_client_that_does_not_read_gets_no_more_answers_made(self) -> None:
-        """Its reads are released all at once, and their answers may be a gigabyte."""
+    def test_no_responses_are_encoded_for_a_client_that_does_not_read(self) -> None:
+        """Its reads are all released together, and their responses could total a gigabyte."""
         tags = [self.client.send(codec.GET, KEY) for _ in range(10)]
         self.client.protocol.pauseProducing()
         self.replica.go_on(10)
@@ -478,7 +478,7 @@ class InFlightTest(SynchronousTestCase):
         self.finish()
         self.assertEqual([answer[b"_answer"] for answer in self.client.answers()], tags)
 
-    def test_reads_of_a_client_that_went_without_reading_are_over(self) -> None:
+    def test_parked_reads_are_released_on_disconnect(self) -> None:
         for _ in range(10):
             self.client.send(codec.GET, KEY)
         self.client.protocol.pauseProducing()
@@ -487,13 +487,13 @@ class InFlightTest(SynchronousTestCase):
         self.assertEqual((self.factory.in_flight.count, self.factory.in_flight.size_bytes), (0, 0))
 
     def flood(self, command: bytes, fields: bytes, count: int = 1000) -> Client:
-        """A new client that sends so many calls at once."""
+        """Return a new client that has pipelined `count` requests."""
         client = Client(self.factory)
         client.protocol.dataReceived(b"".join(codec.request(n, command, fields) for n in range(1, count + 1)))
         return client
 
-    def test_many_that_flood_leave_room_for_others(self) -> None:
-        """Each may have a share of what is left, so the last one finds something, too."""
+    def test_flooding_clients_leave_capacity_for_others(self) -> None:
+        """Each may use only a share of the remaining capacity, so some is always left for the next."""
         count = CALLS_PER_CONNECTION_MAX + 1
         flooding = [self.flood(codec.GET, KEY, count) for _ in range(50)]
         self.assertLess(self.factory.in_flight.count, CALLS_MAX)
@@ -504,7 +504,7 @@ class InFlightTest(SynchronousTestCase):
         self.assertEqual([len(client.answers()) for client in flooding], [count] * 50)
         self.assertEqual({client.transport.producerState for client in flooding}, {"producing"})
 
-    def test_the_server_at_its_bound_is_busy(self) -> None:
+    def test_the_server_is_busy_at_its_request_limit(self) -> None:
         self.patch(backpressure, "CALLS_MAX", 2000)
         while self.factory.in_flight.count < 2000:
             self.flood(codec.GET, KEY, 50)
@@ -515,7 +515,7 @@ class InFlightTest(SynchronousTestCase):
         (answer,) = self.client.answers()
         self.assertIn(b"_answer", answer)
 
-    def test_a_connection_at_its_bound_of_bytes_waits(self) -> None:
+    def test_a_connection_is_paused_at_its_byte_limit(self) -> None:
         client = self.flood(codec.PUT, LARGE_PUT, 20)
         self.assertEqual(len(self.replica.waiting), CALL_BYTES_PER_CONNECTION_MAX // MIB)
         self.assertEqual(client.transport.producerState, "paused")
@@ -523,7 +523,7 @@ class InFlightTest(SynchronousTestCase):
         self.assertEqual(len(client.answers()), 20)
         self.assertEqual(client.transport.producerState, "producing")
 
-    def test_the_server_at_its_bound_of_bytes_is_busy_for_what_does_not_fit(self) -> None:
+    def test_the_server_is_busy_for_requests_beyond_its_byte_limit(self) -> None:
         while CALL_BYTES_MAX - self.factory.in_flight.size_bytes > MIB:
             self.flood(codec.PUT, LARGE_PUT, 2)
         self.assertEqual(self.client.call(codec.PUT, LARGE_PUT)[b"_error_code"], b"BUSY")
@@ -532,8 +532,8 @@ class InFlightTest(SynchronousTestCase):
         (answer,) = self.client.answers()
         self.assertIn(b"_answer", answer)
 
-    def test_large_calls_leave_time_for_small_ones_of_others(self) -> None:
-        """One at a time, and after each a rest as long as it took, for each of the others."""
+    def test_large_requests_yield_to_small_ones_of_other_clients(self) -> None:
+        """They run one at a time, each followed by a pause of its own duration for every small request."""
         small = [Client(self.factory) for _ in range(2)]
         large = [Client(self.factory) for _ in range(2)]
         for client in small:
@@ -557,8 +557,8 @@ class InFlightTest(SynchronousTestCase):
         self.finish()
         self.assertEqual([len(client.answers()) for client in large], [0, 2])
 
-    def test_large_calls_leave_no_time_for_what_waits_for_its_own_client(self) -> None:
-        """It reads no answers, so its calls in flight would be small ones for as long as it likes."""
+    def test_large_requests_do_not_yield_to_parked_reads(self) -> None:
+        """Such a client reads no responses, so it could keep small requests in flight indefinitely."""
         for _ in range(10):
             self.client.send(codec.GET, KEY)
         self.client.protocol.pauseProducing()
@@ -569,7 +569,7 @@ class InFlightTest(SynchronousTestCase):
         self.assertEqual(self.factory.in_flight.parked, 0)
         self.finish()
 
-    def test_large_calls_of_one_that_is_alone_do_not_wait(self) -> None:
+    def test_large_requests_of_a_sole_client_are_not_throttled(self) -> None:
         client = self.flood(codec.PUT, LARGE_PUT, 4)
         client.protocol.dataReceived(codec.request(5, codec.GET, KEY))
         client.protocol.dataReceived(codec.request(6, codec.PUT, LARGE_PUT))
@@ -578,7 +578,7 @@ class InFlightTest(SynchronousTestCase):
         self.finish()
         self.assertEqual(len(client.answers()), 6)
 
-    def test_a_large_call_that_waits_goes_with_its_connection(self) -> None:
+    def test_a_queued_large_request_is_dropped_with_its_connection(self) -> None:
         self.client.send(codec.GET, KEY)
         first, second, third = (self.flood(codec.PUT, LARGE_PUT, 1) for _ in range(3))
         second.protocol.connectionLost()
@@ -587,7 +587,7 @@ class InFlightTest(SynchronousTestCase):
         self.finish()
         self.assertEqual([len(client.answers()) for client in (first, second, third)], [1, 0, 1])
 
-    def test_one_that_does_not_read_keeps_no_large_calls_of_others_waiting(self) -> None:
+    def test_a_client_that_does_not_read_does_not_block_other_large_requests(self) -> None:
         self.client.send(codec.GET, KEY)
         first, second, third = (self.flood(codec.PUT, LARGE_PUT, 1) for _ in range(3))
         second.protocol.pauseProducing()
@@ -602,7 +602,7 @@ class InFlightTest(SynchronousTestCase):
         self.finish()
         self.assertEqual(len(second.answers()), 1)
 
-    def test_answers_for_a_connection_that_is_gone(self) -> None:
+    def test_responses_for_a_closed_connection_are_discarded(self) -> None:
         for number in range(1000):
             self.replica.store.put(b"%d" % number, b"v" * 1000)
         self.client.send(codec.GET, KEY)
@@ -614,8 +614,8 @@ class InFlightTest(SynchronousTestCase):
         self.assertEqual((len(self.factory.cursors), len(self.replica.store._views)), (0, 0))
         self.assertEqual(self.clock.getDelayedCalls(), [])
 
-    def test_a_replica_that_fails_keeps_nothing_in_flight(self) -> None:
-        """Otherwise the bounds fill up with calls that nobody will ever answer."""
+    def test_a_failing_replica_leaves_nothing_in_flight(self) -> None:
+        """Otherwise the limits would fill up with requests that are never answered."""
         self.replica.fails = True
         bounds = field(b"start", b"") + field(b"end", b"z")
         for command, fields in ((codec.GET, KEY), (codec.PUT, KEY + VALUE), (codec.SCAN, bounds)):
@@ -623,7 +623,7 @@ class InFlightTest(SynchronousTestCase):
         self.assertEqual(len(self.flushLoggedErrors(RuntimeError)), 3)
         self.finish()
 
-    def test_an_answer_that_fails_later_is_its_calls_alone(self) -> None:
+    def test_a_late_failure_affects_only_its_own_request(self) -> None:
         def broken(key: bytes) -> bytes:
             raise RuntimeError("nobody thought of this")
 

@@ -1,4 +1,4 @@
-"""Turns of transactions: what the leader holds back for them, and for how long."""
+"""Transaction turns: which writes the leader defers for them, and for how long."""
 
 from functools import partial
 from types import SimpleNamespace
@@ -25,7 +25,7 @@ N = [key_range(b"n")]
 
 
 class Competitor(Client):
-    """A client that adds to the counter `n`."""
+    """A client that increments the counter `n`."""
 
     def __init__(self, factory: ServerFactory, number: int) -> None:
         super().__init__(factory)
@@ -35,13 +35,13 @@ class Competitor(Client):
         self.session = int(self.answers()[0][b"session"])
         self.sequence = 0
 
-    def ask(self, turn: int = 1, ranges: list[Range] = N, key: bytes = b"n") -> None:
+    def request_turn(self, turn: int = 1, ranges: list[Range] = N, key: bytes = b"n") -> None:
         request = read_request(codec.TURN_VERSION, [key], turn, ranges)
         assert request is not None
         self.send(*request)
 
     def write(self, *writes: tuple[int, bytes, bytes], turn: int = 0) -> None:
-        """Send writes in one message, the first of them in this turn."""
+        """Send writes in one message, the first of them in `turn`."""
         numbered: list[Write] = []
         for kind, key, value in writes:
             self.sequence += 1
@@ -53,14 +53,14 @@ class Competitor(Client):
         self.write((PUT, key, value))
 
     def add(self, read: bytes | None, turn: int = 1) -> None:
-        """Send the transaction of a client that has read this value."""
+        """Send the increment transaction of a client that has read this value."""
         checks = Checks()
         checks.value_check(b"n", read)
         value = encode_transaction(checks, [Change(b"n", b"%d" % (int(read or b"0") + 1))])
         self.write((TRANSACT, b"n", value), turn=turn)
 
     def outcomes(self, count: int = 1) -> list[Any]:
-        """Return the outcomes in the only answer that has come."""
+        """Return the outcomes in the single response received."""
         (answer,) = self.answers()
         return decode_outcomes(codec.take_answer_blob(answer, b"outcomes"), count)
 
@@ -68,8 +68,8 @@ class Competitor(Client):
         return decode_verdict(self.outcomes()[0]).conflict
 
 
-class GateTest(SynchronousTestCase):
-    """The replica answers when `go_on` is called, as one with slow disks would."""
+class TurnQueueTest(SynchronousTestCase):
+    """The replica's responses are delayed until the test releases them, as with slow disks."""
 
     def setUp(self) -> None:
         self.clock = Clock()
@@ -88,11 +88,11 @@ class GateTest(SynchronousTestCase):
         self.assertEqual(self.clock.getDelayedCalls(), [])
         self.assertEqual((self.turn_queue.turns, self.turn_queue.in_flight, self.factory.in_flight.count), ({}, {}, 0))
 
-    def test_turns_come_in_order_and_share_an_entry(self) -> None:
-        """Each client gets the value that the counter will have, although nothing is applied yet."""
+    def test_turns_are_granted_in_order_and_share_an_entry(self) -> None:
+        """Each client receives the counter's expected value, although nothing has been applied yet."""
         everyone = [self.one, self.two, self.three]
         for each in everyone:
-            each.ask()
+            each.request_turn()
         for number, each in enumerate(everyone):
             self.assertEqual([other.transport.value() for other in everyone[number + 1 :]], [b""] * (2 - number))
             (value,) = each.outcomes()
@@ -104,22 +104,22 @@ class GateTest(SynchronousTestCase):
         self.assertEqual(self.replica.store.get(b"n"), b"3")
 
     def test_other_writes_wait_for_one_turn(self) -> None:
-        self.one.ask()
-        self.two.ask()
+        self.one.request_turn()
+        self.two.request_turn()
         self.three.put(b"n", b"7")
         self.three.put(b"other")
         self.assertEqual(len(self.replica.waiting), 1, "only the write to another key has passed")
         self.replica.go_on()
         self.assertEqual(self.three.outcomes(), [False])
         self.one.add(self.one.outcomes()[0])
-        self.assertEqual(self.two.outcomes(), [b"7"], "the held write comes before the next turn")
+        self.assertEqual(self.two.outcomes(), [b"7"], "the deferred write comes before the next turn")
         self.replica.go_on(2)
         self.assertEqual((self.one.conflict(), self.three.outcomes()), (None, [True]))
 
-    def test_a_turn_begins_when_a_counter_is_known(self) -> None:
+    def test_a_turn_starts_once_a_pending_increment_is_applied(self) -> None:
         """Only the replica knows its next value."""
-        self.one.ask()
-        self.two.ask()
+        self.one.request_turn()
+        self.two.request_turn()
         self.three.write((ADD, b"n", b"5"))
         self.assertEqual(len(self.replica.waiting), 0)
         self.one.add(self.one.outcomes()[0])
@@ -131,16 +131,16 @@ class GateTest(SynchronousTestCase):
         self.replica.go_on()
         self.assertEqual((self.two.conflict(), self.replica.store.get(b"n")), (None, b"7"))
 
-    def test_writes_in_the_same_message_do_not_wait(self) -> None:
-        """The client sends the other one again."""
-        self.one.ask()
+    def test_unblocked_writes_in_the_same_message_do_not_wait(self) -> None:
+        """The client resends the blocked write."""
+        self.one.request_turn()
         self.three.write((PUT, b"n", b"7"), (PUT, b"other", b""))
         self.replica.go_on()
         self.assertEqual(self.three.outcomes(2), [ASK_AGAIN, False])
 
-    def test_writes_without_an_answer_wait_together(self) -> None:
-        """Their client could not send them again."""
-        self.one.ask()
+    def test_one_way_writes_wait_together(self) -> None:
+        """Their client could not resend them."""
+        self.one.request_turn()
         writes = encode_writes(self.three.session, 1, [(PUT, 1, b"other", b""), (PUT, 2, b"n", b"7")])
         self.three.protocol.dataReceived(field(b"_command", codec.WRITE) + blob(b"writes", writes) + b"\0\0")
         self.assertEqual(len(self.replica.waiting), 0)
@@ -148,27 +148,27 @@ class GateTest(SynchronousTestCase):
         self.replica.go_on()
         self.assertEqual(self.replica.store.get(b"n"), b"7")
 
-    def test_parts_of_a_transaction_across_partitions(self) -> None:
-        """Its turn goes on until the client ends it. Parts of others do not wait, since they have locks elsewhere."""
-        part = partial(PreparedTransaction, checks=Checks(), changes=[Change(b"n", b"1")], recovery_seconds=1)
-        self.one.ask()
+    def test_a_turn_spans_two_phase_commit(self) -> None:
+        """The turn lasts until the client releases it. Other PREPAREs do not wait, since they hold locks elsewhere."""
+        prepare = partial(PreparedTransaction, checks=Checks(), changes=[Change(b"n", b"1")], recovery_seconds=1)
+        self.one.request_turn()
         self.one.answers()
-        self.two.write((PREPARE, b"n", encode_prepare(part(TransactionId(1, 1, 1)))))
+        self.two.write((PREPARE, b"n", encode_prepare(prepare(TransactionId(1, 1, 1)))))
         self.assertEqual(self.two.conflict(), b"n")
-        self.one.write((PREPARE, b"n", encode_prepare(part(TransactionId(1, 1, 2)))), turn=1)
+        self.one.write((PREPARE, b"n", encode_prepare(prepare(TransactionId(1, 1, 2)))), turn=1)
         self.replica.go_on()
         self.assertIsNone(self.one.conflict())
-        self.two.ask()
+        self.two.request_turn()
         self.three.put(b"n")
         self.assertEqual((self.two.answers(), len(self.replica.waiting)), ([], 0))
         self.one.send(codec.TURN, codec.integer(b"turn", 1))
         self.replica.go_on()
-        self.assertEqual(len(self.two.answers()), 1, "the next turn begins at once")
+        self.assertEqual(len(self.two.answers()), 1, "the next turn starts immediately")
 
-    def test_a_range(self) -> None:
-        """A turn for a range begins when nothing is in flight, since a scan shows only what was applied."""
-        self.one.ask()
-        self.two.ask(ranges=[(b"m", b"o")], key=b"m")
+    def test_a_range_turn_starts_once_nothing_is_in_flight(self) -> None:
+        """A scan sees only applied writes."""
+        self.one.request_turn()
+        self.two.request_turn(ranges=[(b"m", b"o")], key=b"m")
         self.one.add(self.one.outcomes()[0])
         self.assertEqual(self.two.answers(), [])
         self.replica.go_on()
@@ -178,15 +178,15 @@ class GateTest(SynchronousTestCase):
         self.three.put(b"mm")
         self.assertEqual(len(self.replica.waiting), 1, "only the second one is outside")
 
-    def test_a_turn_lasts_as_long_when_the_disks_are_slow(self) -> None:
-        """Or transactions that scan would never get one."""
-        self.one.ask()
-        self.two.ask(ranges=[(b"m", b"o")], key=b"m")
+    def test_slow_disks_do_not_shorten_a_turn(self) -> None:
+        """Otherwise transactions that scan would never get one."""
+        self.one.request_turn()
+        self.two.request_turn(ranges=[(b"m", b"o")], key=b"m")
         self.one.add(self.one.outcomes()[0])
         for _ in range(3):
             self.clock.advance(TURN_WAIT_SECONDS)
             self.assertNotIn(b"outcomes", self.two.answers()[0])
-            self.two.ask(ranges=[(b"m", b"o")], key=b"m")
+            self.two.request_turn(ranges=[(b"m", b"o")], key=b"m")
         self.three.put(b"n")
         self.replica.go_on()
         self.two.outcomes()
@@ -194,26 +194,26 @@ class GateTest(SynchronousTestCase):
         self.clock.advance(TURN_SECONDS_MAX)
         self.assertEqual(len(self.replica.waiting), 1)
 
-    def test_clients_that_do_nothing_hold_writes_back_for_half_of_the_time(self) -> None:
-        held = passed = 0
+    def test_idle_clients_defer_writes_for_at_most_half_of_the_time(self) -> None:
+        deferred = passed = 0
         for turn in range(1, 200):
-            self.one.ask(turn)
+            self.one.request_turn(turn)
             self.two.put(b"n")
             if self.replica.waiting:
                 passed += 1
             else:
-                held += 1
+                deferred += 1
                 self.clock.advance(TURN_SECONDS_MAX)
                 self.assertEqual(len(self.replica.waiting), 1, "no write waits for longer")
             self.replica.go_on()
             self.clock.advance(TURN_SECONDS_MAX / 10)
-        self.assertGreater(held, 5)
-        self.assertGreater(passed, 8 * held)
+        self.assertGreater(deferred, 5)
+        self.assertGreater(passed, 8 * deferred)
 
     def test_turns_leave_time_for_transactions_without_one(self) -> None:
         """A program may use compare_and_swap in a loop, or an older version of the client."""
-        self.one.ask()
-        self.two.ask()
+        self.one.request_turn()
+        self.two.request_turn()
         self.clock.advance(TURN_STREAK_SECONDS)
         self.one.add(self.one.outcomes()[0])
         self.replica.go_on()
@@ -224,111 +224,111 @@ class GateTest(SynchronousTestCase):
         self.replica.go_on()
         self.assertEqual((self.three.conflict(), self.two.outcomes()), (None, [b"2"]))
 
-    def test_a_client_that_waits_for_long_keeps_its_place(self) -> None:
-        """The others do nothing in their turns."""
+    def test_a_client_keeps_its_place_during_a_long_wait(self) -> None:
+        """The other clients waste their turns."""
         late = Competitor(self.factory, 4)
         for each in (self.one, self.two, self.three):
             for turn in range(2):
-                each.ask(turn)
-        late.ask()
+                each.request_turn(turn)
+        late.request_turn()
         self.clock.advance(TURN_WAIT_SECONDS)
         (answer,) = late.answers()
         self.assertNotIn(b"outcomes", answer)
-        late.ask()
+        late.request_turn()
         self.one.answers()
-        self.one.ask(9)
-        while not (come := late.answers()) or b"outcomes" not in come[0]:
-            if come:
-                late.ask()
+        self.one.request_turn(9)
+        while not (responses := late.answers()) or b"outcomes" not in responses[0]:
+            if responses:
+                late.request_turn()
             self.clock.advance(TURN_WAIT_SECONDS / 10)
         self.assertFalse(any(b"outcomes" in each for each in self.one.answers()))
 
-    def test_a_turn_ends_with_its_connection_or_when_the_client_says_so(self) -> None:
+    def test_a_turn_is_released_on_disconnect_or_on_request(self) -> None:
         for each in (self.one, self.two, self.three):
-            each.ask()
+            each.request_turn()
         self.one.protocol.connectionLost()
         self.two.outcomes()
         self.two.send(codec.TURN, codec.integer(b"turn", 1))
         self.three.outcomes()
         self.assertEqual(len(self.two.answers()), 1)
 
-    def test_all_turns_end_when_the_leadership_is_lost(self) -> None:
-        """Clients that wait find out together, and not one after another."""
+    def test_all_turns_are_released_when_the_leadership_is_lost(self) -> None:
+        """Waiting clients are redirected together, not sequentially."""
         waiting = [self.two, *[Competitor(self.factory, number) for number in range(10, 20)]]
         for each in (self.one, *waiting):
-            each.ask()
+            each.request_turn()
         self.three.put(b"n")
         self.replica.peek = lambda key, released: released(NotLeader("another replica leads"))  # type: ignore[method-assign]
         self.clock.advance(TURN_SECONDS_MAX)
-        self.assertEqual(len(self.replica.waiting), 1, "the held write")
+        self.assertEqual(len(self.replica.waiting), 1, "the deferred write")
         self.replica.go_on()
         self.clock.advance(TURN_SECONDS_MAX)
         self.assertEqual([each.answers()[0][b"_error_code"] for each in waiting], [b"NOT_LEADER"] * len(waiting))
         self.assertEqual(self.turn_queue.turns, {})
 
-    def test_a_held_write_is_made_once_when_the_leadership_is_lost(self) -> None:
-        """Its turn is over then, but its keys stay open for a moment."""
-        self.one.ask()
+    def test_a_deferred_write_is_proposed_once_when_the_leadership_is_lost(self) -> None:
+        """Its turn has been released by then, but its keys are still left open."""
+        self.one.request_turn()
         self.three.put(b"n")
         self.clock.advance(TURN_SECONDS_MAX)
         self.replica.peek = lambda key, released: released(NotLeader("another replica leads"))  # type: ignore[method-assign]
-        self.two.ask(ranges=[key_range(b"other")])
+        self.two.request_turn(ranges=[key_range(b"other")])
         self.assertEqual(len(self.replica.waiting), 1)
 
     def test_a_group_without_transactions_has_no_turns(self) -> None:
-        """A server that has lost the lead accepts them, and may lead again when the turn is over."""
+        """A deposed leader accepts them, and may be the leader again by the time the turn is released."""
         level: Any = SimpleNamespace(level=level_of(TRANSACT) - 1, is_missing=lambda level: False)
         self.factory.level = level
-        self.two.ask()
+        self.two.request_turn()
         self.one.add(None, turn=0)
         self.assertEqual(len(self.replica.waiting), 1, "the replica has to refuse it now")
 
-    def test_each_call_is_answered_once(self) -> None:
-        """Even if a client asks for the same turn before it has the last answer."""
-        self.one.ask()
-        self.two.ask()
-        self.two.ask()
+    def test_each_request_is_answered_once(self) -> None:
+        """This holds even if a client requests the same turn again before the previous response."""
+        self.one.request_turn()
+        self.two.request_turn()
+        self.two.request_turn()
         self.assertNotIn(b"outcomes", self.two.answers()[0])
         self.one.add(self.one.outcomes()[0])
         self.two.outcomes()
 
     def test_a_client_that_does_not_read_gets_no_values(self) -> None:
-        """Each answer may have a mebibyte, and a thousand turns can begin at the same moment."""
-        self.one.ask()
+        """Each response may be a mebibyte, and a thousand turns can start simultaneously."""
+        self.one.request_turn()
         self.two.put(b"other")
-        self.two.ask(1, [key_range(b"a")])
+        self.two.request_turn(1, [key_range(b"a")])
         self.two.protocol.pauseProducing()
         self.replica.go_on()
         answer, _ = self.two.answers()
         self.assertNotIn(b"outcomes", answer)
         self.two.protocol.resumeProducing()
-        self.two.ask(1, [key_range(b"a")])
+        self.two.request_turn(1, [key_range(b"a")])
         self.two.outcomes()
 
     def test_turns_for_other_keys_cost_a_write_nothing(self) -> None:
         compared = []
         self.patch(turns, "_overlap", lambda one, other: compared.append(other))
         for turn in range(10):
-            self.one.ask(turn, [key_range(b"%d" % turn)])
-        self.one.ask(10, [(b"a", b"b")])
+            self.one.request_turn(turn, [key_range(b"%d" % turn)])
+        self.one.request_turn(10, [(b"a", b"b")])
         compared.clear()
         self.two.put(b"n")
         self.assertEqual(compared, [(b"a", b"b")])
 
     def test_beyond_the_limit_there_are_no_turns(self) -> None:
-        """The keys of all turns count, since each new turn is compared with them, and ranges with each write, too."""
+        """The keys of all turns count, because each new turn is compared with them, and each write with every range."""
         count = TURNS_MAX // TURN_RANGES_MAX
         for turn in range(count // 2):
-            self.one.ask(turn, [key_range(b"%d %d" % (turn, number)) for number in range(TURN_RANGES_MAX)])
+            self.one.request_turn(turn, [key_range(b"%d %d" % (turn, number)) for number in range(TURN_RANGES_MAX)])
         for turn in range(count // 2, count):
-            self.one.ask(turn, [(b"%d" % turn, b"%d!" % turn)])
+            self.one.request_turn(turn, [(b"%d" % turn, b"%d!" % turn)])
         self.assertEqual(len(self.one.answers()), count)
-        self.two.ask()
+        self.two.request_turn()
         self.assertEqual(self.two.outcomes(), [None])
         self.three.put(b"n")
         self.assertEqual(len(self.replica.waiting), 1)
 
-    def test_malformed_turns(self) -> None:
+    def test_malformed_turns_are_rejected(self) -> None:
         many = [key_range(b"%d" % number) for number in range(TURN_RANGES_MAX + 1)]
         for ranges in ([], many, [(b"b", b"a")], [(b"a", b"b" * 513)]):
             request = read_request(codec.TURN_VERSION, [b"n"], 1, ranges or [(b"", b"")])

@@ -1,4 +1,4 @@
-"""The command Watch: positions, waits for a change, and who may answer."""
+"""The Watch command: positions, long polling, and which replica may respond."""
 
 from typing import Any
 from unittest.mock import patch
@@ -26,7 +26,7 @@ from tools.fixtures.replicas import started_replica
 
 
 class WatchTest(SynchronousTestCase):
-    """A server in memory, with a client that writes and one that watches."""
+    """An in-memory server, with one client that writes and one that watches."""
 
     def setUp(self) -> None:
         self.clock = Clock()
@@ -66,8 +66,8 @@ class WatchTest(SynchronousTestCase):
         self.assertEqual((box[b"changes"], box[b"fresh"]), (b"", b"True"))
         return box[b"position"]
 
-    def test_changes_after_a_position(self) -> None:
-        """At once, or as soon as there is one. Those of other keys are not waited for."""
+    def test_a_watch_returns_the_changes_after_its_position(self) -> None:
+        """The response is immediate, or sent on the first change. Changes to other keys do not wake the watch."""
         self.put(b"a", b"0")
         position = self.begin(b"a", b"c")
         self.put(b"b", b"1")
@@ -88,7 +88,7 @@ class WatchTest(SynchronousTestCase):
         self.send(position, b"a", b"c", 0)
         self.assertEqual(self.answer(), ([], position))
 
-    def test_many_answers_leave_time_for_other_calls(self) -> None:
+    def test_waking_many_watches_does_not_stall_other_requests(self) -> None:
         position = self.begin()
         for _ in range(100):
             self.send(position)
@@ -107,8 +107,8 @@ class WatchTest(SynchronousTestCase):
         self.assertEqual((len(self.client.answers()), len(answered)), (100, 100))
         self.assertLess(seen[0], 10)
 
-    def test_a_wait_that_ends_moves_the_position(self) -> None:
-        """So that the next answer need not look at the same changes again."""
+    def test_a_timeout_advances_the_position(self) -> None:
+        """The next response then need not rescan the same changes."""
         position = self.begin(b"a", b"b")
         self.send(position, b"a", b"b")
         for number in range(CHANGES_SCANNED_MAX + 1):
@@ -121,8 +121,8 @@ class WatchTest(SynchronousTestCase):
         self.send(position, b"a", b"b")
         self.assertEqual((entries, self.answer()[0][0][1]), ([], [(b"a", b"v")]))
 
-    def test_an_answer_says_whether_there_is_more(self) -> None:
-        """Otherwise a client could take the first part of all changes for the whole."""
+    def test_a_response_reports_whether_there_is_more(self) -> None:
+        """Otherwise a client could mistake a partial response for a complete one."""
         position = self.begin(b"a", b"b")
         for number in range(CHANGES_SCANNED_MAX):
             self.put(b"c%d" % number)
@@ -133,7 +133,7 @@ class WatchTest(SynchronousTestCase):
         self.assertEqual([changes for _, changes in decode_changes(box[b"changes"])], [[(b"a", b"v")]])
         self.assertNotIn(b"more", box)
 
-    def test_the_changes_after_a_read(self) -> None:
+    def test_a_watch_can_start_at_the_position_of_a_read(self) -> None:
         self.put(b"a")
         box = self.client.call(codec.READ, blob(b"keys", encode_keys([b"a"])) + field(b"positioned", b"True"))
         self.assertEqual(decode_outcomes(box[b"outcomes"], 1), [b"v"])
@@ -141,7 +141,7 @@ class WatchTest(SynchronousTestCase):
         changes = decode_changes(self.watch(box[b"position"], b"", None, 0)[b"changes"])
         self.assertEqual([changed for _, changed in changes], [[(b"b", b"v")]])
 
-    def test_what_is_not_known_any_more_begins_anew(self) -> None:
+    def test_a_watch_behind_the_history_starts_over(self) -> None:
         position = self.begin()
         value = bytes(VALUE_BYTES_MAX)
         for _ in range(CHANGES_BYTES_MAX // VALUE_BYTES_MAX + 1):
@@ -153,8 +153,8 @@ class WatchTest(SynchronousTestCase):
         self.clock.advance(0)
         self.assertEqual([changes for _, changes in self.answer()[0]], [[(b"a", b"v")]])
 
-    def test_positions_that_do_not_fit(self) -> None:
-        """Of another start of this server, or of a time that it has not seen: it would wait for ever."""
+    def test_a_watch_with_an_invalid_position_starts_over(self) -> None:
+        """A watch with a position from another run of this server, or from its future, would otherwise wait forever."""
         for _ in range(3):
             self.put(b"a")
         old = self.begin()
@@ -166,8 +166,8 @@ class WatchTest(SynchronousTestCase):
         for wrong in (old, ahead, b"", b"x" * 16, position + b"\0"):
             self.assertEqual(self.watch(wrong)[b"position"], position)
 
-    def test_when_the_lead_is_lost(self) -> None:
-        """A watch that went on waiting would be told of nothing."""
+    def test_losing_the_leadership_redirects_waiting_watches(self) -> None:
+        """A watch that kept waiting would never be notified."""
         position = self.begin()
         self.send(position)
         self.assertEqual((self.client.answers(), self.factory.watches.waiting), ([], 1))
@@ -181,8 +181,8 @@ class WatchTest(SynchronousTestCase):
         owned = Ownership(epoch, tuple(KeyRange(*each) for each in ranges))
         self.replica.propose(Own(owned), lambda outcome: self.assertIsNone(outcome))
 
-    def test_what_the_group_owns(self) -> None:
-        """A range may have keys of other groups. One without a key of this group is refused."""
+    def test_a_range_must_overlap_the_owned_ranges(self) -> None:
+        """A range may include keys of other groups, but is rejected if it has none of this group's."""
         self.own(7, (b"c", b"e"), (b"m", b"n"))
         position = self.begin()
         for start, before in ((b"", b"c\0"), (b"d", None), (b"e", b"x"), (b"m", b"m\0")):
@@ -191,8 +191,8 @@ class WatchTest(SynchronousTestCase):
             refusal = self.watch(None, start, before)
             self.assertEqual((refusal[b"_error_code"], refusal[b"epoch"]), (b"WRONG_PARTITION", b"7"))
 
-    def test_when_the_group_owns_other_ranges(self) -> None:
-        """What others have changed there before is not in this log. A new epoch alone changes nothing."""
+    def test_a_change_of_ownership_restarts_watches(self) -> None:
+        """Earlier changes by the previous owner are not in this log. A new epoch alone has no effect."""
         self.own(7, (b"c", b"e"))
         position = self.begin()
         self.own(8, (b"c", b"e"))
@@ -204,7 +204,7 @@ class WatchTest(SynchronousTestCase):
         (answer,) = self.client.answers()
         self.assertIn(b"fresh", answer)
 
-    def test_wrong_arguments(self) -> None:
+    def test_invalid_arguments_are_rejected(self) -> None:
         for fields, words in (
             (b"", "'start' is missing"),
             (WatchRange(b"b", b"a").request(), "ends before it starts"),
@@ -217,7 +217,7 @@ class WatchTest(SynchronousTestCase):
             self.assertEqual(refusal[b"_error_code"], b"INVALID_ARGUMENT")
             self.assertIn(words, refusal[b"_error_description"].decode())
 
-    def test_a_connection_has_so_many_waits(self) -> None:
+    def test_waiting_watches_are_limited_per_connection(self) -> None:
         position = self.begin()
         for _ in range(CALLS_PER_CONNECTION_MAX):
             self.send(position)
@@ -240,25 +240,25 @@ def waiting_for(start: bytes, before: bytes | None) -> Waiting:
 @patch.object(watches, "BLOCK_RANGES_MAX", 2)
 @given(st.lists(st.tuples(keys, st.none() | keys), max_size=20), st.lists(keys, min_size=1, max_size=8))
 def test_watches_are_found_by_key(ranges: list[tuple[bytes, bytes | None]], changed: list[bytes]) -> None:
-    """Against a look at each of them."""
+    """The index is compared with a linear search."""
     waits = Waits()
-    filed = []
+    indexed = []
     for start, before in ranges:
         if before is None or start < before:
-            filed.append(waiting_for(start, before))
-            waits.add(filed[-1])
+            indexed.append(waiting_for(start, before))
+            waits.add(indexed[-1])
     for key in changed:
-        assert set(waits.of(key)) == {each for each in filed if key in each.request}
-        if filed:
-            waits.remove(filed.pop())
-    for waiting in filed:
+        assert set(waits.of(key)) == {each for each in indexed if key in each.request}
+        if indexed:
+            waits.remove(indexed.pop())
+    for waiting in indexed:
         waits.remove(waiting)
     assert (waits.count, waits.all(), waits.by_owner) == (0, [], {})
     assert not any(map(waits.of, changed))
 
 
 class CountingKey(bytes):
-    """A key that counts how often it is compared."""
+    """A key that counts its comparisons."""
 
     compared = 0
 
@@ -271,8 +271,8 @@ class CountingKey(bytes):
         return bytes(self) >= other
 
 
-def test_a_write_looks_at_few_watches_of_other_keys() -> None:
-    """Or a client with many watches of any kind could keep the leader busy."""
+def test_a_write_examines_few_watches_of_other_keys() -> None:
+    """Otherwise a client with many watches of any shape could keep the leader busy."""
     count = 8192
     for ranges in (
         [(b"a", b"b%d" % number) for number in range(count)],
@@ -290,7 +290,7 @@ def test_a_write_looks_at_few_watches_of_other_keys() -> None:
         assert CountingKey.compared < count / 10
 
 
-def test_a_key_that_is_shorter_than_the_prefix_of_another_watch_ends_its_watch_once() -> None:
+def test_a_key_shorter_than_the_prefix_of_another_watch_matches_once() -> None:
     waits = Waits()
     for start, before in (b"a/lock", b"a/lock\0"), (b"a/config/", b"a/config0"):
         waits.add(waiting_for(start, before))

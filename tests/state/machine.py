@@ -1,4 +1,4 @@
-"""A state machine whose entries and time come from the test."""
+"""A state machine whose entries and clock are driven by the test."""
 
 from typing import Any
 
@@ -22,7 +22,7 @@ from tools.fixtures.writes import entry, only
 
 
 class Machine:
-    """A state machine and its rows. Each call is an entry of its own."""
+    """A state machine and its stored rows. Each method call applies one entry."""
 
     def __init__(self, level: int = LATEST, store: Any = None, **limits: Any) -> None:
         self.store = MemoryStore() if store is None else store
@@ -61,12 +61,12 @@ class Machine:
         return decode_deleted(self.apply(entry(DELETE_RANGE, start, encode_range_delete(before, limit))))
 
     def pass_ms(self, milliseconds: int) -> None:
-        """Let time pass, and bring it to the group's notice."""
+        """Advance the clock, and apply a Tick that carries the new time."""
         self.now_ms += milliseconds
         self.apply(Tick())
 
     def restart(self) -> None:
-        """Make the state anew of its rows, as a restart or a snapshot does."""
+        """Rebuild the state from its rows, as a restart or a snapshot does."""
         changes = self.rows | self.machine.take_changes()
         self.rows = {key: row for key, row in changes.items() if row is not None}
         last_applied = self.machine.last_applied

@@ -1,4 +1,4 @@
-"""What transactions, leases and range deletes do to the state of a group."""
+"""The effect of transactions, counters, TTLs, leases and range deletes on a group's state."""
 
 from typing import Any
 
@@ -55,7 +55,7 @@ LIMITS = LeaseLimits(
 
 
 def filled() -> Machine:
-    """Return one that holds the keys a, b, c and d."""
+    """Return a state machine that holds the keys a, b, c and d."""
     group = Machine(lease_limits=LIMITS)
     for key in (b"a", b"b", b"c", b"d"):
         group.apply(entry(PUT, key, b"1"))
@@ -75,7 +75,7 @@ def value_check(key: bytes, value: bytes | None) -> Checks:
 
 
 class CountingStore:
-    """A store that has every key. It counts the values that are read."""
+    """A store that contains every key, and counts value reads."""
 
     values_read = 0
 
@@ -104,7 +104,9 @@ def transaction(checks: Checks, *changes: Change) -> Operation:
     ],
 )
 def test_only_a_write_that_needs_the_old_value_reads_it(write: Operation, values_read: int) -> None:
-    """A thousand of them in one entry, each to a long value, would block the replica for longer than an election."""
+    """A thousand such reads of large values in one entry would block the replica for longer than an election
+    timeout.
+    """
     store: Any = CountingStore()
     machine = StateMachine(OverlaidPairs(store))
     machine.apply(1, 1000, write)
@@ -114,7 +116,7 @@ def test_only_a_write_that_needs_the_old_value_reads_it(write: Operation, values
 # --- Transactions -----------------------------------------------------------------------------------------------------
 
 
-def test_all_changes_or_none(group: Machine) -> None:
+def test_a_transaction_is_atomic(group: Machine) -> None:
     changes = Change(b"a", b"2"), Change(b"b", None), Change(b"e", b"2")
     checks = value_check(b"a", b"1")
     checks.value_check(b"e", None)
@@ -127,8 +129,8 @@ def test_all_changes_or_none(group: Machine) -> None:
     assert group.transact(checks, *changes) == Verdict(conflict=b"a")
 
 
-def test_a_range_that_was_read(group: Machine) -> None:
-    """It ends before `d`. A key that has come, has changed or is gone is a conflict."""
+def test_a_change_in_a_read_range_is_a_conflict(group: Machine) -> None:
+    """The range ends before `d`. An inserted, modified or deleted key is a conflict."""
     checks = Checks()
     checks.range_check(b"b", b"d", [(b"b", b"1"), (b"c", b"1")])
     assert group.transact(checks, Change(b"d", b"2")).is_done
@@ -140,8 +142,8 @@ def test_a_range_that_was_read(group: Machine) -> None:
     assert b"x" not in group.pairs()
 
 
-def test_a_retry_gets_the_first_verdict(group: Machine) -> None:
-    """And changes nothing, although the check would not hold any more."""
+def test_a_retry_returns_the_original_verdict(group: Machine) -> None:
+    """The retry changes nothing, even though its read set would no longer validate."""
     session = group.apply(OpenSession(b"c" * 16))
     checks = value_check(b"a", b"1")
     for _ in range(2):
@@ -152,8 +154,8 @@ def test_a_retry_gets_the_first_verdict(group: Machine) -> None:
     assert group.pairs()[b"a"] == b"1"
 
 
-def test_a_refusal_leaves_no_record(group: Machine) -> None:
-    """The same call is executed once there is room."""
+def test_a_rejected_write_is_not_recorded(group: Machine) -> None:
+    """The same request executes once there is capacity."""
     session = group.apply(OpenSession(b"c" * 16))
     leases = [group.grant() for _ in range(LIMITS.leases_max)]
     grant = entry(GRANT, b"a", encode_number(1000), session, 1, 1)
@@ -163,7 +165,7 @@ def test_a_refusal_leaves_no_record(group: Machine) -> None:
     assert decode_number(group.apply(grant)) == leases[-1] + 1
 
 
-def test_keys_of_another_partition(group: Machine) -> None:
+def test_keys_of_another_partition_are_rejected(group: Machine) -> None:
     group.apply(Own(Ownership(1, (KeyRange(b"a", b"b"), KeyRange(b"b", b"c")))))
     assert group.transact(value_check(b"b", b"1"), Change(b"a", b"2")).is_done
     over_both, beyond = Checks(), Checks()
@@ -176,7 +178,7 @@ def test_keys_of_another_partition(group: Machine) -> None:
         (beyond, []),
     ):
         refusal = group.apply(entry(TRANSACT, b"a", encode_transaction(checks, changes)))
-        assert isinstance(refusal, InvalidArgument), "there is no use in trying again"
+        assert isinstance(refusal, InvalidArgument), "a retry would not help"
     assert isinstance(group.apply(entry(GRANT, b"c", encode_number(1000))), WrongPartition)
 
 
@@ -198,8 +200,8 @@ def test_a_counter_is_text_and_counts_a_retry_once(group: Machine) -> None:
 @pytest.mark.parametrize(
     ("value", "number"), [(b"", b"1"), (b"1 ", b"1"), (b"%d" % (2**63 - 1), b"1"), (b"-2", b"%d" % -(2**63))]
 )
-def test_what_is_not_an_integer_stays_as_it_is(group: Machine, value: bytes, number: bytes) -> None:
-    """The same call succeeds later if the value is an integer then."""
+def test_an_invalid_increment_leaves_the_value_unchanged(group: Machine, value: bytes, number: bytes) -> None:
+    """The same request succeeds later, once the value is an integer."""
     session = group.apply(OpenSession(b"c" * 16))
     group.apply(entry(PUT, b"n", value))
     refusal = group.apply(entry(ADD, b"n", number, session, 1, 1))
@@ -210,15 +212,15 @@ def test_what_is_not_an_integer_stays_as_it_is(group: Machine, value: bytes, num
     assert group.apply(entry(ADD, b"n", number, session, 1, 1)) == number
 
 
-# --- Keys that expire -------------------------------------------------------------------------------------------------
+# --- TTL expiry -------------------------------------------------------------------------------------------------------
 
 
 def put_for(seconds: int, key: bytes, value: bytes = b"1") -> Operation:
     return entry(PUT_FOR, key, encode_expiring(value, 1000 * seconds))
 
 
-def test_a_key_expires_after_its_time(group: Machine) -> None:
-    """At most half a second later, also if the replica was restarted, and only once."""
+def test_a_key_expires_after_its_ttl(group: Machine) -> None:
+    """It expires once, at most half a second late, even across a restart."""
     group.now_ms = 1_300
     assert [group.apply(put_for(10, key)) for key in (b"a", b"k")] == [True, False]
     group.restart()
@@ -232,7 +234,7 @@ def test_a_key_expires_after_its_time(group: Machine) -> None:
     assert group.rows.keys() & {b"b", b"g"} == set()
 
 
-def test_what_other_writes_do_to_a_key_that_expires(group: Machine) -> None:
+def test_every_write_but_add_replaces_the_ttl(group: Machine) -> None:
     keeps = {
         b"a": entry(PUT, b"a", b"1"),
         b"b": entry(TRANSACT, b"b", encode_transaction(Checks(), [Change(b"b", b"1")])),
@@ -248,15 +250,15 @@ def test_what_other_writes_do_to_a_key_that_expires(group: Machine) -> None:
 
 
 def test_a_counter_can_expire(group: Machine) -> None:
-    """Its time begins when it is created."""
+    """Its TTL starts when it is created."""
     for count in (b"1", b"2"):
         assert group.apply(entry(ADD, b"n", encode_addition(1, 5_000))) == count
         group.pass_ms(3_000)
     assert b"n" not in group.pairs()
 
 
-def test_keys_that_expire_have_a_limit_of_their_own(group: Machine) -> None:
-    """Otherwise a cache could keep all clients from their locks."""
+def test_keys_with_a_ttl_have_a_separate_limit(group: Machine) -> None:
+    """Otherwise a cache could prevent all clients from acquiring locks."""
     for key in (b"k", b"l", b"k"):
         assert group.apply(put_for(10, key)) in (True, False)
     refused = [group.apply(put_for(10, b"m")), group.apply(entry(ADD, b"m", encode_addition(1, 5_000)))]
@@ -269,7 +271,7 @@ def test_keys_that_expire_have_a_limit_of_their_own(group: Machine) -> None:
     assert len(group.machine.leases) == 3
 
 
-def test_no_client_can_use_the_lease_of_a_key_that_expires(group: Machine) -> None:
+def test_clients_cannot_use_an_ownerless_lease(group: Machine) -> None:
     group.apply(put_for(10, b"k"))
     (number,) = group.machine.leases._leases
     assert not group.renew(number)
@@ -288,7 +290,7 @@ def test_a_counter_keeps_its_lease(group: Machine) -> None:
 # --- Leases -----------------------------------------------------------------------------------------------------------
 
 
-def test_the_keys_of_a_lease_go_with_it(group: Machine) -> None:
+def test_attached_keys_expire_with_their_lease(group: Machine) -> None:
     lease, other = group.grant(10), group.grant(20)
     group.transact(Checks(), Change(b"k", b"v", lease), Change(b"l", b"v", lease), Change(b"m", b"v", other))
     group.pass_ms(10_000)
@@ -300,7 +302,7 @@ def test_the_keys_of_a_lease_go_with_it(group: Machine) -> None:
     assert b"k" not in group.pairs()
 
 
-def test_a_renewal_begins_the_life_again(group: Machine) -> None:
+def test_a_renewal_restarts_the_ttl(group: Machine) -> None:
     lease = group.grant(10)
     group.bind(b"k", lease)
     for _ in range(5):
@@ -309,11 +311,11 @@ def test_a_renewal_begins_the_life_again(group: Machine) -> None:
     group.pass_ms(10_000)
     assert b"k" in group.pairs()
     group.now_ms += 1
-    assert not group.renew(lease), "the entry that brings the renewal has ended the lease"
+    assert not group.renew(lease), "the entry that carries the renewal has expired the lease"
     assert b"k" not in group.pairs()
 
 
-def test_revoke(group: Machine) -> None:
+def test_revoking_a_lease_deletes_its_keys(group: Machine) -> None:
     lease = group.grant()
     group.bind(b"k", lease)
     assert group.revoke(lease)
@@ -322,12 +324,12 @@ def test_revoke(group: Machine) -> None:
     assert len(group.machine.leases) == 0
 
 
-def test_tokens_only_grow(group: Machine) -> None:
+def test_fencing_tokens_increase_across_restarts(group: Machine) -> None:
     given = []
     for _ in range(3):
         lease = group.grant()
         given += [lease, group.bind(b"k", lease).token, group.bind(b"k", lease).token]
-        assert group.transact(Checks(), Change(b"a", b"")) == Verdict(0), "nothing is bound"
+        assert group.transact(Checks(), Change(b"a", b"")) == Verdict(0), "nothing is attached"
         group.revoke(lease)
         group.restart()
     assert given == sorted(set(given))
@@ -337,7 +339,7 @@ def test_tokens_only_grow(group: Machine) -> None:
     assert group.grant() == 1001
 
 
-def test_a_token_in_a_value(group: Machine) -> None:
+def test_a_stamped_value_starts_with_the_fencing_token(group: Machine) -> None:
     verdict = group.transact(Checks(), Change(b"k", b"me", group.grant(), is_stamped=True))
     assert group.pairs()[b"k"] == encode_number(verdict.token) + b"me"
 
@@ -353,8 +355,8 @@ def test_a_token_in_a_value(group: Machine) -> None:
         entry(DELETE_RANGE, b"k", encode_range_delete(None)),
     ],
 )
-def test_a_later_write_removes_the_binding(group: Machine, later: Operation) -> None:
-    """Otherwise, the end of the old owner's lease would delete what the next one has written."""
+def test_a_later_write_detaches_the_key(group: Machine, later: Operation) -> None:
+    """Otherwise the expiry of the old owner's lease would delete what the next owner has written."""
     group.bind(b"k", group.grant())
     group.apply(later)
     group.restart()
@@ -374,12 +376,12 @@ def test_a_key_moves_to_another_lease(group: Machine) -> None:
     assert b"k" not in group.pairs()
 
 
-def test_a_limited_number_of_keys_ends_with_each_entry(group: Machine) -> None:
+def test_each_entry_expires_a_bounded_number_of_keys(group: Machine) -> None:
     lease, empty = group.grant(5), group.grant(5)
     for key in (b"k", b"l", b"m", b"n"):
         group.bind(key, lease)
     group.pass_ms(5_001)
-    assert group.pairs().keys() == {b"a", b"b", b"c", b"d", b"k"}, "the key first that was bound last"
+    assert group.pairs().keys() == {b"a", b"b", b"c", b"d", b"k"}, "keys expire in reverse attachment order"
     assert not group.renew(lease)
     assert not group.renew(empty)
     assert group.machine.tick_due_ms is not None
@@ -394,7 +396,7 @@ def test_a_limited_number_of_keys_ends_with_each_entry(group: Machine) -> None:
     assert group.pairs().keys() == {b"a", b"b", b"c", b"d", b"k"}, "long values count, too"
 
 
-def test_limits(group: Machine) -> None:
+def test_attached_keys_are_limited(group: Machine) -> None:
     lease = group.grant()
     for key in (b"k", b"l", b"m", b"n"):
         group.bind(key, lease)
@@ -403,19 +405,19 @@ def test_limits(group: Machine) -> None:
     assert b"o" not in group.pairs()
 
 
-def test_a_bound_key_can_be_changed_at_the_limit(group: Machine) -> None:
+def test_an_attached_key_can_be_modified_at_the_limit(group: Machine) -> None:
     lease = group.grant()
     for key in (b"a", b"b", b"c", b"d"):
         group.bind(key, lease)
     assert group.bind(b"a", lease, b"again").token
     both = Change(b"b", b"", lease), Change(b"new", b"", lease)
     assert isinstance(group.apply(entry(TRANSACT, b"a", encode_transaction(Checks(), both))), Busy)
-    assert group.transact(Checks(), Change(b"c", None), *both).token, "one key takes the place of another"
+    assert group.transact(Checks(), Change(b"c", None), *both).token, "one key replaces another"
     assert group.pairs() == {b"a": b"again", b"b": b"", b"d": b"bound", b"new": b""}
 
 
-def test_an_older_group_refuses_that(group: Machine) -> None:
-    """Replicas of an older version would refuse it, too."""
+def test_level_3_rejects_modifying_an_attached_key_at_the_limit(group: Machine) -> None:
+    """Replicas of an older version would reject it too."""
     group.machine = StateMachine(group.store, lease_limits=LIMITS)
     group.apply(RaiseLevel(3))
     lease = group.grant()
@@ -436,11 +438,11 @@ def test_a_transaction_keeps_the_lease_of_a_key(group: Machine) -> None:
     assert group.pairs() == {**dict.fromkeys((b"a", b"b", b"c"), b"kept"), b"d": b"1"}
     group.pass_ms(6000)
     assert group.transact(Checks(), *changes) == Verdict(lost_lease=NONE_TO_KEEP)
-    assert group.pairs() == {b"c": b"kept", b"d": b"1"}, "otherwise, the keys would come back for ever"
+    assert group.pairs() == {b"c": b"kept", b"d": b"1"}, "otherwise, the keys would reappear permanently"
 
 
 def test_an_older_group_cannot_keep_a_lease(group: Machine) -> None:
-    """Replicas of an older version take it for a lease that does not exist."""
+    """Replicas of an older version treat KEPT as an unknown lease."""
     group.machine = StateMachine(group.store, lease_limits=LIMITS)
     group.apply(RaiseLevel(3))
     group.bind(b"a", group.grant())
@@ -448,7 +450,7 @@ def test_an_older_group_cannot_keep_a_lease(group: Machine) -> None:
     assert group.pairs()[b"a"] == b"bound"
 
 
-def test_when_an_entry_is_needed(group: Machine) -> None:
+def test_a_tick_is_due_only_while_there_are_leases(group: Machine) -> None:
     assert group.machine.tick_due_ms is None
     lease = group.grant(5)
     assert group.machine.tick_due_ms == group.now_ms + TICK_MS
@@ -461,7 +463,7 @@ def test_when_an_entry_is_needed(group: Machine) -> None:
 # --- Range deletes ----------------------------------------------------------------------------------------------------
 
 
-def test_a_range_is_deleted_in_parts(group: Machine) -> None:
+def test_a_range_is_deleted_in_batches(group: Machine) -> None:
     assert group.delete_range(b"b", b"d", 1) == (1, b"c")
     assert group.delete_range(b"c", b"d", 1) == (1, None)
     assert group.pairs().keys() == {b"a", b"d"}
@@ -472,7 +474,7 @@ def test_a_range_is_deleted_in_parts(group: Machine) -> None:
 
 
 def test_one_entry_does_a_limited_amount_of_work(group: Machine) -> None:
-    """A thousand clients may share it, and no call is answered meanwhile."""
+    """A thousand clients may share the entry, and no request is served while it is applied."""
     deletes = [(DELETE_RANGE, 0, b"b", encode_range_delete(None, 2))] * 3
     first, second, third = group.machine.apply(group.machine.last_applied + 1, 0, WriteBatch([Writes(0, 0, deletes)]))
     assert [decode_deleted(each) for each in (first, second, third)] == [(2, b"d"), (1, None), (0, None)]
@@ -485,14 +487,14 @@ def test_one_entry_does_a_limited_amount_of_work(group: Machine) -> None:
     assert decode_verdict(group.apply(entry(*reads[0][::2], value))).is_done
 
 
-def test_a_range_ends_where_the_group_does(group: Machine) -> None:
+def test_a_range_delete_stops_where_ownership_ends(group: Machine) -> None:
     group.apply(Own(Ownership(1, (KeyRange(b"a", b"b"), KeyRange(b"b", b"c")))))
     assert group.delete_range(b"a", None) == (2, b"c")
     assert group.delete_range(b"a", b"c") == (0, None)
     assert group.pairs().keys() == {b"c", b"d"}
 
 
-# --- All of it --------------------------------------------------------------------------------------------------------
+# --- Determinism ------------------------------------------------------------------------------------------------------
 
 KEYS = st.sampled_from([b"a", b"b", b"c", b"d", b"e", b"f"])
 SMALL = st.integers(1, 12)
@@ -506,7 +508,7 @@ OPERATIONS = (
         st.sampled_from([b"1", None]),
         st.lists(st.tuples(KEYS, st.just(0) | SMALL).map(lambda each: Change(each[0], b"1", each[1])), max_size=3),
     )
-    | st.builds(lambda key, life: entry(PUT_FOR, key, encode_expiring(b"1", life)), KEYS, st.sampled_from((1000, 1400)))
+    | st.builds(lambda key, ttl: entry(PUT_FOR, key, encode_expiring(b"1", ttl)), KEYS, st.sampled_from((1000, 1400)))
     | st.builds(lambda key: entry(ADD, key, encode_addition(1, 1000)), KEYS)
     | st.builds(lambda key: entry(DELETE_RANGE, key, encode_range_delete(b"e", 2)), st.sampled_from([b"a", b"b"]))
 )
@@ -514,8 +516,8 @@ OPERATIONS = (
 
 @settings(deadline=None, max_examples=60)
 @given(st.lists(st.tuples(st.sampled_from((0, 1, 700)), OPERATIONS), max_size=60), st.integers(1, 9))
-def test_replicas_come_to_the_same(steps: list[tuple[int, Operation]], restarted_every: int) -> None:
-    """Also if one of them is made of its rows again and again; and what watchers hear of is what has changed."""
+def test_replicas_converge(steps: list[tuple[int, Operation]], restarted_every: int) -> None:
+    """This holds even if one is repeatedly rebuilt from its rows. The watch history also matches the actual changes."""
     steady, restarted = filled(), filled()
     for count, (passed_ms, operation) in enumerate(steps):
         if count % restarted_every == 0:

@@ -1,4 +1,4 @@
-"""Operations come out of the log as they went in, and nothing else does."""
+"""Operations round-trip through their log encoding, and malformed payloads are rejected."""
 
 from hypothesis import example, given
 from hypothesis import strategies as st
@@ -42,7 +42,7 @@ MEMBERS = st.builds(Member, SHORT, SIXTEEN)
 
 
 @st.composite
-def foundings(draw: st.DrawFn) -> Found:
+def bootstraps(draw: st.DrawFn) -> Found:
     rf, partitions = draw(st.sampled_from([1, 3])), draw(st.integers(1, 50))
     settings = Settings(rf, tuple(("host", 1000 + number) for number in range(rf * partitions)))
     return Found(settings, Configuration(draw(st.frozensets(MEMBERS, max_size=9))), initial_ranges(partitions))
@@ -61,7 +61,7 @@ OPERATIONS = st.one_of(
     st.builds(OpenSession, SIXTEEN),
     st.builds(CloseSession, LONG),
     st.builds(lambda epoch, start: Own(Ownership(epoch, (KeyRange(start),))), LONG, KEYS),
-    foundings(),
+    bootstraps(),
     st.builds(Register, SHORT, SHORT, SIXTEEN, st.lists(SHORT, max_size=9).map(tuple), st.booleans()),
     st.builds(Vacate, SHORT, SHORT),
     st.builds(FillManager, SHORT, SIXTEEN, st.booleans()),
@@ -88,24 +88,28 @@ KINDS = dict(
 
 class OperationsTest(SynchronousTestCase):
     @given(LONG, OPERATIONS)
-    def test_they_come_back(self, time_ms: int, operation: Operation) -> None:
+    def test_operations_round_trip(self, time_ms: int, operation: Operation) -> None:
         payload = encode(time_ms, operation)
         self.assertEqual(decode(payload), (time_ms, operation))
         kind = operation[0].writes[0][0] if isinstance(operation, WriteBatch) else KINDS[type(operation)]
         self.assertEqual(payload[1], kind)
 
     @given(LONG, st.lists(st.builds(Writes, LONG, LONG, WRITES), min_size=1, max_size=3))
-    def test_batches_come_back_from_level_2_on(self, time_ms: int, messages: list[Writes]) -> None:
+    def test_batches_round_trip_from_level_2_on(self, time_ms: int, messages: list[Writes]) -> None:
         batch = WriteBatch(tuple(messages))
         payload = encode(time_ms, batch, 2)
         self.assertEqual(decode(payload), (time_ms, batch))
-        self.assertTrue(payload.endswith(b"".join(message.data for message in messages)), "as they came")
+        self.assertTrue(
+            payload.endswith(b"".join(message.data for message in messages)), "messages are logged verbatim"
+        )
         for cut in range(len(payload) - len(messages[-1].data) + 1, len(payload)):
             self.assertRaises(ValueError, decode, payload[:cut])
 
     @given(OPERATIONS, st.data())
-    def test_a_part_of_one_is_none(self, operation: Operation, data: st.DataObject) -> None:
-        """But a write whose value is cut is a write, and a founding or a Settle may lose whole parts at its end."""
+    def test_a_truncated_operation_is_rejected(self, operation: Operation, data: st.DataObject) -> None:
+        """Except that a write with a truncated value is still valid, as is a Found or Settle without its trailing
+        items.
+        """
         payload = encode(7, operation)
         cut = data.draw(st.integers(0, len(payload) - 1))
         try:
@@ -124,12 +128,12 @@ class OperationsTest(SynchronousTestCase):
     @given(
         OPERATIONS.filter(lambda operation: not isinstance(operation, WriteBatch)), st.binary(min_size=1, max_size=3)
     )
-    def test_more_than_one_is_none(self, operation: Operation, more: bytes) -> None:
+    def test_trailing_bytes_are_rejected(self, operation: Operation, more: bytes) -> None:
         self.assertRaises(ValueError, decode, encode(7, operation) + more)
 
     @given(st.integers(0, 29), st.binary(max_size=120))
     @example(24, b"")
-    def test_garbage_raises_nothing_else(self, kind: int, rest: bytes) -> None:
+    def test_garbage_raises_only_value_error(self, kind: int, rest: bytes) -> None:
         payload = bytes((1, kind)) + rest
         try:
             time_ms, operation = decode(payload)
@@ -137,18 +141,18 @@ class OperationsTest(SynchronousTestCase):
             return
         self.assertEqual(encode(time_ms, operation, 2 if kind == 25 else 1), payload)
 
-    def test_another_version(self) -> None:
+    def test_an_unknown_version_is_rejected(self) -> None:
         self.assertRaises(ValueError, decode, b"\x02" + encode(0, Vacate(0, 0))[1:])
 
-    def test_a_level_that_this_version_does_not_know(self) -> None:
+    def test_an_unsupported_level_is_rejected(self) -> None:
         self.assertRaises(ValueError, decode, encode(0, RaiseLevel(LATEST + 1)))
         self.assertRaises(ValueError, decode, encode(0, RaiseLevel(1)))
 
-    def test_a_flag_is_one_or_the_other(self) -> None:
+    def test_an_invalid_boolean_is_rejected(self) -> None:
         payload = encode(0, FillManager(1, b"d" * 16, True))
         self.assertRaises(ValueError, decode, payload[:-1] + b"\x02")
 
-    def test_cuts_that_are_none(self) -> None:
+    def test_invalid_initial_ranges_are_rejected(self) -> None:
         settings, managers = Settings(1, (("a", 1), ("b", 2))), Configuration(frozenset())
         for cut in ((), ((b"a", 0),), ((b"", 0), (b"b", 1), (b"a", 0)), ((b"", 0), (b"", 1)), ((b"", 2),)):
             self.assertRaises(ValueError, decode, encode(0, Found(settings, managers, cut)))

@@ -1,4 +1,4 @@
-"""Parts of transactions across groups: what they lock, how they end, and what a group remembers."""
+"""Two-phase commit in the state machine: locks, resolution and commit records."""
 
 from typing import Any
 
@@ -47,16 +47,16 @@ class Group(Machine):
         self.number = 0
 
     def call(self, kind: int, value: bytes, number: int = 0) -> Any:
-        """Make a call of the session. `number` repeats an earlier one."""
+        """Execute a write in the session. `number` retries an earlier one."""
         self.number += not number
         outcome = self.apply(entry(kind, b"a", value, self.session, number or self.number, 1))
         return decode_verdict(outcome) if isinstance(outcome, bytes) else outcome
 
     def prepare(self, transaction: int, checks: Checks | None = None, *changes: Change, number: int = 0) -> Any:
-        part = PreparedTransaction(
+        txn = PreparedTransaction(
             TransactionId(7, 1, transaction), 1, Checks() if checks is None else checks, list(changes)
         )
-        return self.call(PREPARE, encode_prepare(part), number)
+        return self.call(PREPARE, encode_prepare(txn), number)
 
     def commit(self, checks: Checks, *changes: Change, number: int = 0) -> Any:
         return self.call(COMMIT, encode_commit([2, 7], checks, changes), number)
@@ -65,7 +65,7 @@ class Group(Machine):
         (answer,) = self.apply(Settle(((action, TransactionId(7, 1, transaction)),)))
         return bool(answer)
 
-    def ask(self, number: int, session: int = 0) -> bool:
+    def query_status(self, number: int, session: int = 0) -> bool:
         (answer,) = self.apply(Settle(((QUERY_STATUS, TransactionId(7, session or self.session, number)),)))
         return bool(answer)
 
@@ -91,8 +91,8 @@ def read_range(start: bytes, before: bytes | None, *keys: bytes) -> Checks:
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-def test_what_a_part_locks(group: Group, restarts: bool) -> None:
-    """It has read `a` and all from `c` on, and will write `b`."""
+def test_a_prepared_transaction_locks_its_read_set_and_write_set(group: Group, restarts: bool) -> None:
+    """The transaction has read `a` and every key from `c` on, and will write `b`."""
     checks = read(b"a") + read_range(b"c", None, b"c", b"d")
     assert group.prepare(1, Checks(checks), Change(b"b", b"2")) == Verdict()
     if restarts:
@@ -121,14 +121,14 @@ def test_what_a_part_locks(group: Group, restarts: bool) -> None:
     group.settle(RESOLVE_COMMIT, 1)
     assert group.pairs()[b"b"] == b"2"
     assert group.apply(entry(PUT, b"b", b"3"))
-    assert isinstance(group.apply(entry(PUT, b"a", b"3")), Locked), "the other part has read it, too"
+    assert isinstance(group.apply(entry(PUT, b"a", b"3")), Locked), "the other transaction has read it, too"
     group.settle(RESOLVE_ABORT, 2)
     for operation in refused:
         assert not isinstance(group.apply(operation), Locked)
     assert not group.machine.prepared.transactions and not group.machine.prepared.size_bytes
 
 
-def test_a_refused_write_can_be_repeated_after_the_end(group: Group) -> None:
+def test_a_rejected_write_can_be_retried_after_resolution(group: Group) -> None:
     group.prepare(1, None, Change(b"a", b"2"))
     put = entry(SWAP, b"a", b"3", group.session, 2, 1)
     assert isinstance(group.apply(put), Locked)
@@ -137,7 +137,7 @@ def test_a_refused_write_can_be_repeated_after_the_end(group: Group) -> None:
     assert group.apply(put) == b"2"
 
 
-def test_a_range_delete_goes_on_up_to_a_lock(group: Group) -> None:
+def test_a_range_delete_stops_at_a_lock(group: Group) -> None:
     group.prepare(1, read(b"c"))
     assert group.delete_range(b"a", None) == (2, b"c")
     group.settle(RESOLVE_ABORT, 1)
@@ -146,18 +146,18 @@ def test_a_range_delete_goes_on_up_to_a_lock(group: Group) -> None:
     assert group.pairs().keys() == {b"d"}
 
 
-def test_checks_that_do_not_hold_are_a_conflict(group: Group) -> None:
-    """And so is a part that is there already, which only a broken client sends again."""
+def test_failed_validation_causes_a_conflict(group: Group) -> None:
+    """So does a transaction that is already prepared, which only a faulty client would send again."""
     assert group.prepare(1, read(b"a", b"2"), Change(b"a", b"3")) == Verdict(conflict=b"a")
     assert group.prepare(1, read(b"a")) == Verdict()
     assert group.prepare(1, read(b"a")) == Verdict(conflict=b"a")
-    assert group.prepare(1, read(b"a"), number=2) == Verdict(), "a retry gets the first answer"
+    assert group.prepare(1, read(b"a"), number=2) == Verdict(), "a retry returns the original outcome"
     group.settle(RESOLVE_COMMIT, 1)
     assert group.prepare(1, read(b"a"), number=2) == Verdict()
-    assert not group.machine.prepared.transactions, "a late copy does not come back"
+    assert not group.machine.prepared.transactions, "a late duplicate does not prepare it again"
 
 
-def test_keys_of_other_groups(group: Group) -> None:
+def test_keys_of_other_groups_are_rejected(group: Group) -> None:
     group.apply(Own(Ownership(1, (KeyRange(b"a", b"c"),))))
     for checks, changes in (
         (read(b"a"), [Change(b"c", b"2")]),
@@ -169,8 +169,8 @@ def test_keys_of_other_groups(group: Group) -> None:
     assert group.prepare(1, read_range(b"b", b"c", b"b")) == Verdict()
 
 
-def test_limits(group: Group) -> None:
-    """The answer is Busy and not recorded, so the same call can succeed later."""
+def test_prepared_transactions_are_limited(group: Group) -> None:
+    """The outcome is Busy and is not recorded, so the same request can succeed later."""
     assert group.prepare(1, read_range(b"a", b"b", b"a")).is_done
     assert isinstance(group.prepare(2, Checks(read_range(b"a", b"b", b"a") * 2)), Busy)
     assert group.prepare(3, read(b"a")).is_done
@@ -187,7 +187,7 @@ def test_limits(group: Group) -> None:
 
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize(("locked", "free"), [(b"lock", b"lock2"), (b"lock2", b"lock")])
-def test_a_key_of_an_ended_lease_waits_for_the_part_that_has_read_it(
+def test_an_expired_key_stays_until_its_reader_is_resolved(
     group: Group, locked: bytes, free: bytes, restarts: bool
 ) -> None:
     lease = group.grant(1)
@@ -200,15 +200,15 @@ def test_a_key_of_an_ended_lease_waits_for_the_part_that_has_read_it(
         group.restart()
         group.pass_ms(1)
     assert locked in group.pairs() and free not in group.pairs()
-    assert group.machine.tick_due_ms is None, "time alone does not end the wait"
-    assert not group.renew(lease), "the lease has ended all the same"
+    assert group.machine.tick_due_ms is None, "a tick would not unblock the key"
+    assert not group.renew(lease), "the lease has expired regardless"
     group.settle(RESOLVE_COMMIT, 1)
     assert locked not in group.pairs()
     assert not group.machine.leases
 
 
-def test_an_owner_ends_its_lease_when_no_part_locks_its_keys(group: Group) -> None:
-    """When it gets the answer, all its keys must be gone."""
+def test_a_lease_cannot_be_revoked_while_its_keys_are_locked(group: Group) -> None:
+    """All its keys must be gone by the time the owner receives the response."""
     lease = group.grant(10)
     group.bind(b"lock", lease)
     group.bind(b"lock2", lease)
@@ -222,7 +222,7 @@ def test_an_owner_ends_its_lease_when_no_part_locks_its_keys(group: Group) -> No
 
 @pytest.mark.parametrize("commits", [False, True])
 @pytest.mark.parametrize("expires", [False, True])
-def test_a_part_can_replace_a_bound_key(group: Group, expires: bool, commits: bool) -> None:
+def test_a_prepared_transaction_can_replace_an_attached_key(group: Group, expires: bool, commits: bool) -> None:
     if expires:
         group.apply(entry(PUT_FOR, b"lock", encode_expiring(b"", 1000)))
     else:
@@ -236,9 +236,9 @@ def test_a_part_can_replace_a_bound_key(group: Group, expires: bool, commits: bo
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-@pytest.mark.parametrize("ends", ["", "revoked", "by its time"])
-def test_a_part_binds_keys_to_a_lease(group: Group, ends: str, restarts: bool) -> None:
-    """If the lease ends before the part, the keys never appear."""
+@pytest.mark.parametrize("ends", ["", "revoked", "expired"])
+def test_a_prepared_transaction_attaches_keys_to_a_lease(group: Group, ends: str, restarts: bool) -> None:
+    """If the lease expires before the transaction is resolved, the keys never appear."""
     lease = group.grant(3)
     assert group.prepare(1, None, Change(b"new", b"2", lease), Change(b"a", b"2", lease)).is_done
     if ends == "revoked":
@@ -255,7 +255,7 @@ def test_a_part_binds_keys_to_a_lease(group: Group, ends: str, restarts: bool) -
     assert not group.machine.leases
 
 
-def test_a_part_does_not_bind_keys_to_an_ended_lease(group: Group) -> None:
+def test_a_prepare_with_an_expired_lease_fails(group: Group) -> None:
     lease = group.grant(1)
     group.pass_ms(2000)
     assert group.prepare(1, None, Change(b"a", b"2", lease)) == Verdict(lost_lease=lease)
@@ -263,14 +263,14 @@ def test_a_part_does_not_bind_keys_to_an_ended_lease(group: Group) -> None:
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-def test_parts_reserve_places_for_the_keys_that_they_bind(group: Group, restarts: bool) -> None:
+def test_a_prepare_reserves_capacity_for_the_keys_it_attaches(group: Group, restarts: bool) -> None:
     lease = group.grant()
     group.bind(b"a", lease)
     assert group.prepare(1, None, Change(b"b", b"2", lease), Change(b"c", b"2", lease)).is_done
     if restarts:
         group.restart()
     assert isinstance(group.prepare(2, None, Change(b"d", b"2", lease)), Busy)
-    assert group.prepare(2, None, Change(b"a", b"2", lease)).is_done, "it is bound already"
+    assert group.prepare(2, None, Change(b"a", b"2", lease)).is_done, "it is already attached"
     group.settle(RESOLVE_ABORT, 1)
     assert group.prepare(3, None, Change(b"d", b"2", lease)).is_done
     group.settle(RESOLVE_COMMIT, 2)
@@ -281,7 +281,7 @@ def test_parts_reserve_places_for_the_keys_that_they_bind(group: Group, restarts
 
 @pytest.mark.parametrize("is_late", [False, True])
 @pytest.mark.parametrize("expires", [False, True])
-def test_a_part_keeps_the_lease_of_a_key(group: Group, expires: bool, is_late: bool) -> None:
+def test_a_prepared_transaction_keeps_the_lease_of_a_key(group: Group, expires: bool, is_late: bool) -> None:
     if expires:
         group.apply(entry(PUT_FOR, b"a", encode_expiring(b"", 1000)))
     else:
@@ -297,29 +297,29 @@ def test_a_part_keeps_the_lease_of_a_key(group: Group, expires: bool, is_late: b
     assert group.pairs()[b"b"] == b"2", "it had no lease"
 
 
-# --- Decisions --------------------------------------------------------------------------------------------------------
+# --- Commit records ---------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-def test_a_commit_is_remembered_without_its_session(group: Group, restarts: bool) -> None:
+def test_a_commit_record_outlives_its_session(group: Group, restarts: bool) -> None:
     assert group.commit(read(b"a"), Change(b"a", b"2")) == Verdict()
     assert group.pairs()[b"a"] == b"2"
-    decision = group.session, 1
-    assert group.machine.prepared.commit_records == {decision: [2, 7]}
+    commit_id = group.session, 1
+    assert group.machine.prepared.commit_records == {commit_id: [2, 7]}
     group.apply(CloseSession(group.session))
     if restarts:
         group.restart()
-    assert group.ask(1)
-    group.apply(Settle(((FORGET, TransactionId(7, *decision)),)))
-    assert not group.ask(1)
+    assert group.query_status(1)
+    group.apply(Settle(((FORGET, TransactionId(7, *commit_id)),)))
+    assert not group.query_status(1)
     assert not group.machine.prepared.commit_records
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-def test_a_commit_that_was_asked_about_is_a_conflict_for_ever(group: Group, restarts: bool) -> None:
-    """Whatever its key is, and even if it is the first call of its session."""
-    assert not group.ask(1)
-    assert not group.ask(1)
+def test_a_status_query_permanently_fences_the_commit(group: Group, restarts: bool) -> None:
+    """This holds for any key, and even for the first request of its session."""
+    assert not group.query_status(1)
+    assert not group.query_status(1)
     if restarts:
         group.restart()
     assert group.commit(Checks(), Change(b"a", b"2")) == Verdict(conflict=b"")
@@ -327,33 +327,33 @@ def test_a_commit_that_was_asked_about_is_a_conflict_for_ever(group: Group, rest
     assert group.prepare(1, read(b"a")).is_done, "the next call of the session"
 
 
-def test_questions_about_calls_that_cannot_come(group: Group) -> None:
-    assert not group.ask(1, session=999)
+def test_a_commit_that_cannot_execute_is_reported_as_aborted(group: Group) -> None:
+    assert not group.query_status(1, session=999)
     group.apply(entry(PUT, b"a", b"2", group.session, 9, 9))
-    assert not group.ask(8)
+    assert not group.query_status(8)
     assert isinstance(group.apply(entry(PUT, b"a", b"3", group.session, 8, 8)), StaleCall)
-    assert not group.ask(9), "a Put is not a COMMIT"
+    assert not group.query_status(9), "a Put is not a COMMIT"
     group.apply(CloseSession(group.session))
-    assert not group.ask(10)
+    assert not group.query_status(10)
     assert isinstance(group.commit(Checks(), Change(b"a", b"2")), UnknownSession)
 
 
-def test_a_conflict_and_a_recorded_commit(group: Group) -> None:
+def test_a_status_query_falls_back_to_the_session_record(group: Group) -> None:
     assert not group.commit(read(b"a", b"2")).is_done
-    assert not group.ask(1)
+    assert not group.query_status(1)
     assert group.commit(read(b"a")).is_done
     group.apply(Settle(((FORGET, TransactionId(7, group.session, 2)),)))
-    assert group.ask(2), "the record still says so"
+    assert group.query_status(2), "the record still says so"
 
 
-def test_a_question_keeps_the_order_of_sessions(group: Group) -> None:
-    """Sessions expire in the order of their last writes, and a question counts as one."""
+def test_a_status_query_preserves_the_expiry_order_of_sessions(group: Group) -> None:
+    """Sessions expire in the order of their last writes, and a status query counts as a write."""
     other = group.apply(OpenSession(b"d" * 16))
     group.apply(entry(PUT, b"a", b"2", other, 1, 1))
     group.now_ms += 3_000_000
     group.apply(Tick())
     reopened = group.apply(OpenSession(b"e" * 16))
-    assert not group.ask(1, reopened)
+    assert not group.query_status(1, reopened)
     group.now_ms += 1_000_000
     group.apply(Tick())
     assert isinstance(group.apply(entry(PUT, b"a", b"2", other, 2, 2)), UnknownSession)
@@ -363,7 +363,7 @@ def test_a_question_keeps_the_order_of_sessions(group: Group) -> None:
 # --- Rows -------------------------------------------------------------------------------------------------------------
 
 
-def test_rows_that_contradict_each_other(group: Group) -> None:
+def test_inconsistent_rows_are_rejected(group: Group) -> None:
     group.prepare(1, read(b"a"), Change(b"b", b"2"))
     group.commit(read(b"c"))
     group.restart()
@@ -387,8 +387,8 @@ def test_rows_that_contradict_each_other(group: Group) -> None:
             checker.finish(99)
 
 
-def test_steps_are_divided_by_what_they_write(group: Group) -> None:
-    """A replica does nothing else while it applies an entry."""
+def test_steps_are_batched_by_write_size(group: Group) -> None:
+    """Applying an entry blocks the replica."""
     group.machine.prepared.limits = PrepareLimits()
     for number in range(1, 5):
         assert group.prepare(number, None, Change(b"%d" % number, b"v" * 400_000)).is_done

@@ -1,4 +1,4 @@
-"""What each operation means, exactly-once through the whole of `apply`, and that replicas come to the same."""
+"""The semantics of each operation, exactly-once execution through `apply`, and determinism across replicas."""
 
 from typing import Any
 
@@ -20,7 +20,7 @@ ALICE, BOB = b"a" * 16, b"b" * 16
 
 
 class StateMachineTest(SynchronousTestCase):
-    """One state machine on the real store; `apply` gives the next index."""
+    """One state machine on the real store. `apply` assigns the next index."""
 
     def setUp(self) -> None:
         self.store = MemoryStore()
@@ -36,14 +36,16 @@ class StateMachineTest(SynchronousTestCase):
         assert isinstance(session, int)
         return session
 
-    def test_the_same_number_with_another_key(self) -> None:
+    def test_a_reused_sequence_number_with_another_key_is_rejected(self) -> None:
         session = self.open()
         self.apply(entry(PUT, b"one", b"1", session, 1, 1))
         self.assertIsInstance(self.apply(entry(PUT, b"two", b"2", session, 1, 1)), InvalidArgument)
         self.assertIsNone(self.store.get(b"two"))
 
     def test_session_limits_belong_to_the_level(self) -> None:
-        """And not to the version: replicas of two versions must come to the same outcomes."""
+        """They must not depend on the version, because replicas of different versions must produce the same
+        outcomes.
+        """
         clients = [b"%016d" % number for number in range(4)]
         self.assertEqual([self.open(client) for client in clients[:2]], [1, 2])
         self.assertIsInstance(self.apply(OpenSession(clients[2])), Busy)
@@ -52,7 +54,7 @@ class StateMachineTest(SynchronousTestCase):
         self.assertIsInstance(self.apply(OpenSession(clients[3])), Busy)
 
     def test_the_level_is_a_row_above_level_1_only(self) -> None:
-        """Tables of level 1 are what the first version writes, byte for byte."""
+        """Level 1 tables are byte-identical to those of the first release."""
         self.assertEqual(self.machine.take_changes().keys(), {TIME_KEY})
         self.apply(RaiseLevel(2))
         rows = self.machine.take_changes()
@@ -64,17 +66,17 @@ class StateMachineTest(SynchronousTestCase):
         self.assertEqual(other.level, 1)
         self.assertRaises(ValueError, other.decode_rows, [(LEVEL_KEY, b"\0\x63")])
 
-    def test_put(self) -> None:
+    def test_put_reports_whether_the_key_existed(self) -> None:
         self.assertIs(self.apply(entry(PUT, b"k", b"1")), False)
         self.assertIs(self.apply(entry(PUT, b"k", b"2")), True)
         self.assertEqual(self.store.get(b"k"), b"2")
 
-    def test_swap(self) -> None:
+    def test_swap_returns_the_old_value(self) -> None:
         self.assertIsNone(self.apply(entry(SWAP, b"k", b"1")))
         self.assertEqual(self.apply(entry(SWAP, b"k", b"2")), b"1")
         self.assertEqual(self.store.get(b"k"), b"2")
 
-    def test_delete(self) -> None:
+    def test_delete_reports_whether_the_key_existed(self) -> None:
         self.assertIs(self.apply(entry(DELETE, b"k")), False)
         self.apply(entry(PUT, b"k", b"1"))
         self.assertIs(self.apply(entry(DELETE, b"k")), True)
@@ -90,13 +92,13 @@ class StateMachineTest(SynchronousTestCase):
         self.apply(entry(PUT, b"k", b""))
         self.assertIs(self.apply(entry(DELETE, b"k")), True)
 
-    def test_a_session_is_named_by_its_index(self) -> None:
+    def test_a_session_is_identified_by_its_log_index(self) -> None:
         self.apply(entry(PUT, b"k", b"1"))
         self.assertEqual(self.apply(OpenSession(ALICE)), 2)
         self.assertEqual(self.apply(OpenSession(BOB)), 3)
         self.assertEqual(self.apply(OpenSession(ALICE)), 2)
 
-    def test_a_retry_changes_nothing_and_gets_the_first_answer(self) -> None:
+    def test_a_retry_changes_nothing_and_returns_the_original_outcome(self) -> None:
         session = self.open()
         self.apply(entry(PUT, b"k", b"first"))
         swap = entry(SWAP, b"k", b"second", session, 1, 1)
@@ -107,17 +109,17 @@ class StateMachineTest(SynchronousTestCase):
         self.assertEqual([self.apply(each) for each in (swap, delete, put)], [b"first", True, False])
         self.assertEqual(self.store.get(b"k"), b"somebody else's")
 
-    def test_without_a_session_each_arrival_counts(self) -> None:
+    def test_writes_without_a_session_are_not_deduplicated(self) -> None:
         swap = entry(SWAP, b"k", b"v")
         self.assertEqual([self.apply(swap), self.apply(swap)], [None, b"v"])
 
     def refused(self, write: WriteBatch, error: type[MadKVError]) -> None:
-        """Refused with this error, and not executed."""
+        """Assert that a write fails with this error and is not executed."""
         before = dict(self.store._live)
         self.assertIsInstance(self.apply(write), error)
         self.assertEqual(self.store._live, before)
 
-    def test_refusals_execute_nothing(self) -> None:
+    def test_rejected_writes_are_not_executed(self) -> None:
         session = self.open()
         self.apply(entry(PUT, b"k", b"1", session, 5, 5))
         self.refused(entry(PUT, b"k", b"2", session, 4, 4), StaleCall)
@@ -129,14 +131,14 @@ class StateMachineTest(SynchronousTestCase):
         self.refused(entry(PUT, b"k", b"2", session, 6, 6), UnknownSession)
         self.assertIsNone(self.apply(CloseSession(session)))
 
-    def test_a_full_table_is_busy_and_evicts_nobody(self) -> None:
+    def test_a_full_table_is_busy_and_evicts_no_session(self) -> None:
         first, second = self.open(ALICE), self.open(BOB)
         for sequence in (1, 2):
             for session in (first, second):
                 self.assertIs(self.apply(entry(PUT, b"%d" % session, b"", session, sequence, 1)), sequence == 2)
             self.assertIsInstance(self.apply(OpenSession(b"c" * 16)), Busy)
 
-    def test_a_session_expires_by_carried_time_alone(self) -> None:
+    def test_a_session_expires_by_group_time_only(self) -> None:
         session = self.open()
         for _ in range(1000):
             self.apply(entry(PUT, b"k", b"v"))
@@ -150,8 +152,10 @@ class StateMachineTest(SynchronousTestCase):
         self.assertEqual(self.machine._sessions.record_bytes, 0)
         self.assertNotEqual(self.open(), session)
 
-    def test_time_does_not_go_back(self) -> None:
-        """A new leader may say an earlier one: a write at that time keeps its session as long as any other."""
+    def test_group_time_never_decreases(self) -> None:
+        """A new leader may send an earlier time. A write with that timestamp still renews its session for the full
+        TTL.
+        """
         session = self.open()
         self.now_ms = 10_000
         self.apply(entry(PUT, b"k", b"v"))
@@ -161,7 +165,7 @@ class StateMachineTest(SynchronousTestCase):
         self.now_ms = 20_000
         self.assertIs(self.apply(entry(PUT, b"k", b"v", session, 2, 1)), True)
 
-    def test_an_operation_out_of_turn_stops(self) -> None:
+    def test_an_entry_out_of_order_fails_an_assertion(self) -> None:
         self.apply(entry(PUT, b"k", b"v"))
         for index in (0, 1, 3):
             with self.assertRaises(AssertionError):
@@ -200,7 +204,7 @@ history = st.lists(st.tuples(st.integers(0, 4000), operations), max_size=60)
 
 
 def run(steps: list[tuple[int, Operation]], restored_every: int = 1000) -> tuple[list[Any], Any, int]:
-    """Outcomes, everything that is kept, and the record bytes; with the state made of its rows after so many steps."""
+    """Return the outcomes, the final state and the record bytes, rebuilding the state every `restored_every` steps."""
     store, limits = MemoryStore(), SessionLimits(2, record_bytes_max=700, unused_ms=10_000, life_ms=10_000)
     machine = StateMachine(store, session_limits={1: limits, 2: attrs.evolve(limits, sessions_max=3, life_ms=20_000)})
     sessions = machine._sessions
@@ -233,7 +237,7 @@ def run(steps: list[tuple[int, Operation]], restored_every: int = 1000) -> tuple
 
 @settings(deadline=None)
 @given(history)
-def test_replicas_come_to_the_same(steps: list[tuple[int, Operation]]) -> None:
+def test_replicas_converge(steps: list[tuple[int, Operation]]) -> None:
     outcomes, state, record_bytes = run(steps)
     assert run(steps)[0] == outcomes
     assert repr(run(steps)[1]) == repr(state)
@@ -245,7 +249,7 @@ def test_replicas_come_to_the_same(steps: list[tuple[int, Operation]]) -> None:
 @settings(deadline=None)
 @given(st.lists(st.tuples(writes, st.integers(1, 3)), max_size=30))
 def test_every_write_sent_several_times_takes_effect_once(sent: list[tuple[WriteBatch, int]]) -> None:
-    """Against the same calls sent once: the same answers, the same pairs."""
+    """The outcomes and pairs match those of sending each write once."""
 
     def pairs_and_answers(times: bool) -> tuple[dict[bytes, bytes], list[Outcome]]:
         store = MemoryStore()

@@ -1,4 +1,4 @@
-"""The changes that a replica keeps for watchers."""
+"""The history of changes that a replica keeps for watchers."""
 
 import pytest
 
@@ -13,8 +13,8 @@ from tools.fixtures.writes import entry
 ALL = b"", None, 1 << 18
 
 
-def test_the_state_machine_notes_what_changed() -> None:
-    """Not a write that was executed before, nor the deletion of a key that is not there."""
+def test_the_state_machine_records_its_changes() -> None:
+    """Retried writes and deletes of missing keys are not changes."""
     machine = StateMachine(MemoryStore())
     machine.apply(1, 0, OpenSession(b"a" * 16))
     put = entry(PUT, b"a", b"1", 1, 1, 1)
@@ -34,8 +34,8 @@ def test_the_state_machine_notes_what_changed() -> None:
     assert (changes.horizon, changes.count, changes.size_bytes) == (7, 0, 0)
 
 
-def test_the_oldest_entries_are_forgotten() -> None:
-    """And `horizon` is the last one of these: what follows it is complete."""
+def test_the_oldest_entries_are_evicted() -> None:
+    """`horizon` is the last evicted entry, and the history after it is complete."""
     changes = WatchHistory()
     value = bytes(1 << 16)
     last = 3 * CHANGES_BYTES_MAX // len(value)
@@ -51,8 +51,8 @@ def test_the_oldest_entries_are_forgotten() -> None:
     assert len(kept) == changes.count > CHANGES_BYTES_MAX // len(value) * 9 // 10
 
 
-def test_an_entry_that_no_answer_can_hold() -> None:
-    """Nothing before it may be given out as if nothing followed."""
+def test_an_entry_too_large_for_a_response_clears_the_history() -> None:
+    """Earlier entries must not be served as if nothing had followed them."""
     changes = WatchHistory()
     changes.add(1, [(b"a", b"1")])
     changes.add(2, [(b"%d" % number, bytes(1 << 20)) for number in range(2)])
@@ -62,7 +62,7 @@ def test_an_entry_that_no_answer_can_hold() -> None:
 
 
 @pytest.mark.parametrize("size", [1, 1 << 10, 1 << 19, (1 << 20) - 100])
-def test_answers_are_bounded_and_end_between_entries(size: int) -> None:
+def test_responses_are_bounded_and_never_split_an_entry(size: int) -> None:
     changes = WatchHistory()
     entries = [(index, [(b"%d" % number, bytes(size)) for number in range(index % 2 + 1)]) for index in range(1, 16)]
     for each in entries:
@@ -80,8 +80,8 @@ def test_answers_are_bounded_and_end_between_entries(size: int) -> None:
     assert got == [each for each in expected if each[0] > changes.horizon]
 
 
-def test_an_answer_looks_at_so_many_changes() -> None:
-    """Also when it finds none: a thousand watchers come back after a leader change."""
+def test_a_response_scans_a_bounded_number_of_changes() -> None:
+    """This holds even if none matches: a thousand watchers reconnect after a leader change."""
     changes = WatchHistory()
     for index in range(1, 2 * CHANGES_SCANNED_MAX):
         changes.add(index, [(b"a", b"")])

@@ -1,4 +1,4 @@
-"""Boxes and calls held to Twisted's own AMP, byte for byte, and to their bounds."""
+"""Boxes and commands are byte-compatible with Twisted's AMP, and respect their limits."""
 
 import re
 from collections.abc import Callable
@@ -39,7 +39,7 @@ def stock(box: Box) -> bytes:
 
 
 def ours(box: Box) -> bytes:
-    """The box in the order in which the stock serializer writes fields, which AMP leaves open."""
+    """Encode a box in the stock serialiser's field order, which AMP leaves unspecified."""
     return b"".join(field(name, box[name]) for name in sorted(box)) + END
 
 
@@ -49,14 +49,14 @@ def parsed(data: bytes) -> tuple[list[Box], int]:
 
 
 def parsed_whole(data: bytes) -> Box:
-    """The one box that `data` must be."""
+    """Parse `data`, which must be exactly one box."""
     (box,), consumed = parsed(data)
     assert consumed == len(data)
     return box
 
 
 def content(size: int) -> bytes:
-    """Bytes in which no two pieces are alike."""
+    """Return bytes in which no two chunks are equal."""
     return (b"%08d" * (size // 8 + 1) % tuple(range(size // 8 + 1)))[:size]
 
 
@@ -87,7 +87,7 @@ def test_any_chunking_gives_the_same_boxes(sent: list[Box], sizes: list[int]) ->
     assert found == sent and rest == b""
 
 
-def test_one_byte_at_a_time() -> None:
+def test_boxes_parse_one_byte_at_a_time() -> None:
     sent = [{b"a": b"", b"bb": b"2"}, {b"_ask": b"1", b"_command": b"Get", b"key": b"k" * 300}]
     found: list[Box] = []
     rest = b""
@@ -102,7 +102,7 @@ def test_one_byte_at_a_time() -> None:
 @example(b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03")
 @example(b"GET / HTTP/1.1\r\nHost: madkv\r\n\r\n")
 @example(b"\0\0")
-def test_random_bytes_wait_or_are_refused(data: bytes) -> None:
+def test_random_bytes_are_incomplete_or_rejected(data: bytes) -> None:
     found: list[Box] = []
     try:
         consumed = parse_boxes(data, found)
@@ -114,7 +114,7 @@ def test_random_bytes_wait_or_are_refused(data: bytes) -> None:
 
 
 @given(boxes, st.data())
-def test_a_changed_byte_never_does_worse(box: Box, data: st.DataObject) -> None:
+def test_a_corrupted_byte_raises_only_protocol_error(box: Box, data: st.DataObject) -> None:
     raw = bytearray(stock(box))
     raw[data.draw(st.integers(0, len(raw) - 1))] = data.draw(st.integers(0, 255))
     try:
@@ -123,7 +123,7 @@ def test_a_changed_byte_never_does_worse(box: Box, data: st.DataObject) -> None:
         pass
 
 
-def test_what_is_refused_at_once() -> None:
+def test_invalid_lengths_are_rejected_immediately() -> None:
     for data in (b"\x01\x00", b"\xff\xff", END, stock({b"a": b"b"}) + END, stock({b"a": b"b"}) + b"GE"):
         with pytest.raises(ProtocolError):
             parsed(data)
@@ -135,12 +135,12 @@ def test_what_is_refused_at_once() -> None:
         field(b"n", b"v" * (AMP_VALUE_BYTES_MAX + 1))
 
 
-def test_box_bytes_bound() -> None:
-    """The longest box goes through; a byte more is refused, also while its end has not come."""
-    piece = field(b"n", b"v" * AMP_VALUE_BYTES_MAX)
+def test_box_size_is_limited() -> None:
+    """The largest box is accepted. One byte more is rejected, even before the box is complete."""
+    chunk = field(b"n", b"v" * AMP_VALUE_BYTES_MAX)
     body = b"".join(field(b"%d" % number, b"v" * AMP_VALUE_BYTES_MAX) for number in range(31))
     left = BOX_BYTES_MAX - len(body) - len(END)
-    assert AMP_NAME_BYTES_MAX + 4 < left < len(piece)
+    assert AMP_NAME_BYTES_MAX + 4 < left < len(chunk)
     longest = body + field(b"last", b"v" * (left - 8)) + END
     assert len(longest) == BOX_BYTES_MAX
     assert len(parsed_whole(longest)) == 32
@@ -150,13 +150,13 @@ def test_box_bytes_bound() -> None:
     with pytest.raises(ProtocolError, match="more than"):
         parsed(body + field(b"last", b"v" * (left - 6)) + b"\0")
     small = stock({b"a": b"b"})
-    assert len(parsed(small * 3 + longest + small)[0]) == 5, "the bound is one box's, not the read's"
+    assert len(parsed(small * 3 + longest + small)[0]) == 5, "the limit is per box, not per read"
 
 
-def test_box_fields_bound() -> None:
+def test_field_count_is_limited() -> None:
     most = {b"%d" % number: b"" for number in range(BOX_FIELDS_MAX)}
     assert parsed_whole(stock(most)) == most
-    assert len(parsed(stock(most) * 3)[0]) == 3, "the bound is one box's, not the read's"
+    assert len(parsed(stock(most) * 3)[0]) == 3, "the limit is per box, not per read"
     with pytest.raises(ProtocolError, match="fields"):
         parsed(stock({**most, b"one more": b""}))
     with pytest.raises(ProtocolError, match="fields"):
@@ -167,14 +167,14 @@ def test_box_fields_bound() -> None:
 
 
 @pytest.mark.parametrize("size", INTERESTING_BLOBS)
-def test_blob_sizes(size: int) -> None:
+def test_blobs_round_trip_at_chunk_boundaries(size: int) -> None:
     value = content(size)
     data = blob(b"value", value) + END
     box = parsed_whole(data)
     assert join_blob(box, b"value") == value
     assert [dict(each) for each in amp.parseString(data)] == [box]
-    pieces = split_blob(b"value", value)
-    assert dict(pieces) == box and len(pieces) == len(box) == max(1, -(-size // AMP_VALUE_BYTES_MAX))
+    chunks = split_blob(b"value", value)
+    assert dict(chunks) == box and len(chunks) == len(box) == max(1, -(-size // AMP_VALUE_BYTES_MAX))
     strings: dict[bytes, bytes] = {}
     commands.Blob().toBox(b"value", strings, {"value": value}, None)
     assert strings == box
@@ -187,15 +187,15 @@ def test_blob_sizes(size: int) -> None:
     "lengths",
     [(None, 1), (10, 1), (AMP_VALUE_BYTES_MAX - 1, 1), (AMP_VALUE_BYTES_MAX, 1, 1), (AMP_VALUE_BYTES_MAX, 0, 1)],
 )
-def test_blob_whose_pieces_are_not_full(lengths: tuple[int | None, ...]) -> None:
-    """What a careless script might send; taking the first piece alone would store half a value without a word."""
+def test_a_blob_with_a_short_chunk_is_rejected(lengths: tuple[int | None, ...]) -> None:
+    """A careless script might send this. Taking only the first chunk would silently store half a value."""
     names = [b"value", b"value.1", b"value.2"]
-    pieces = {name: b"x" * length for name, length in zip(names, lengths, strict=False) if length is not None}
+    chunks = {name: b"x" * length for name, length in zip(names, lengths, strict=False) if length is not None}
     with pytest.raises(InvalidArgument, match="split incorrectly"):
-        join_blob(pieces, b"value")
+        join_blob(chunks, b"value")
 
 
-def test_blob_that_is_not_there() -> None:
+def test_a_missing_blob_is_none_only_if_optional() -> None:
     assert join_blob({b"other": b"x"}, b"value") is None
     objects: dict[str, Any] = {}
     commands.Blob(optional=True).fromBox(b"value", {}, objects, None)
@@ -215,17 +215,17 @@ def test_blob_that_is_not_there() -> None:
 
 
 @given(pair_lists)
-def test_pairs_come_back(pairs: list[tuple[bytes, bytes]]) -> None:
+def test_pairs_round_trip(pairs: list[tuple[bytes, bytes]]) -> None:
     assert codec.decode_pairs(codec.encode_pairs(pairs)) == pairs
 
 
-def test_pairs_of_any_size() -> None:
+def test_pairs_of_any_size_round_trip() -> None:
     pairs = [(b"k" * KEY_BYTES_MAX, content(size)) for size in INTERESTING_BLOBS]
     assert codec.decode_pairs(codec.encode_pairs(pairs)) == pairs
 
 
 @given(pair_lists.filter(bool), st.data())
-def test_pairs_cut_short_are_refused(pairs: list[tuple[bytes, bytes]], data: st.DataObject) -> None:
+def test_truncated_pairs_are_rejected(pairs: list[tuple[bytes, bytes]], data: st.DataObject) -> None:
     encoded = codec.encode_pairs(pairs)
     whole = {len(codec.encode_pairs(pairs[:count])) for count in range(len(pairs) + 1)}
     short = data.draw(st.integers(0, len(encoded)).filter(lambda size: size not in whole))
@@ -233,11 +233,11 @@ def test_pairs_cut_short_are_refused(pairs: list[tuple[bytes, bytes]], data: st.
         codec.decode_pairs(encoded[:short])
 
 
-# --- Calls: the declared commands against what the hot path writes and reads ------------------------------------------
+# --- Commands: the declarations against the fast encoding -------------------------------------------------------------
 
 
 def declared_request(command: type[amp.Command], **arguments: object) -> bytes:
-    """A call as stock AMP puts it into bytes."""
+    """Encode a request with stock AMP."""
     box = command.makeArguments(arguments, None)
     box[amp.ASK] = b"7"
     box[amp.COMMAND] = command.commandName
@@ -262,21 +262,20 @@ def read_answer(command: type[amp.Command], data: bytes) -> dict[str, Any]:
 
 
 def assert_same(left: bytes, right: bytes) -> None:
-    """The same box, in whatever order its fields come."""
+    """Assert that two boxes are equal, ignoring field order."""
     assert parsed_whole(left) == parsed_whole(right)
     assert len(left) == len(right)
 
 
-def test_names() -> None:
-    """`codec` has the name of each command."""
+def test_codec_names_every_command() -> None:
     named = {value for value in vars(codec).values() if isinstance(value, bytes)}
     assert {name for name in named if re.fullmatch(rb"([A-Z][a-z]+)+", name)} == {
         command.commandName for command in COMMANDS
     }
 
 
-def test_rarely_used_calls_and_answers() -> None:
-    """Their encoders write what the commands declare, and nothing else."""
+def test_infrequent_messages_match_their_declarations() -> None:
+    """Their encoders write exactly the declared fields."""
     member = Member(1, b"d" * 16)
     first = Configuration(frozenset({member}))
     claim = Claim(0, 1, member.disk, 3777, 3778, "host:3779", 2)
@@ -299,7 +298,7 @@ def test_rarely_used_calls_and_answers() -> None:
 
 
 @given(numbers, st.binary(max_size=20), st.binary(max_size=20))
-def test_hello(version: int, node: bytes, boot: bytes) -> None:
+def test_hello_matches_its_declaration(version: int, node: bytes, boot: bytes) -> None:
     request = codec.request(7, codec.HELLO, codec.integer(b"version", version))
     assert_same(request, declared_request(commands.Hello, version=version))
     assert codec.take_integer(parsed_whole(request), b"version") == version
@@ -311,7 +310,7 @@ def test_hello(version: int, node: bytes, boot: bytes) -> None:
 
 
 @given(st.binary(min_size=16, max_size=16), numbers)
-def test_sessions(client_id: bytes, session: int) -> None:
+def test_session_commands_match_their_declarations(client_id: bytes, session: int) -> None:
     request = codec.request(7, codec.OPEN_SESSION, field(b"client_id", client_id))
     assert_same(request, declared_request(commands.OpenSession, client_id=client_id))
     assert codec.take_bytes(parsed_whole(request), b"client_id") == client_id
@@ -329,7 +328,7 @@ def test_sessions(client_id: bytes, session: int) -> None:
     values | st.sampled_from(INTERESTING_BLOBS).map(content),
     st.none() | st.tuples(numbers.filter(bool), st.integers(10, 2**40), st.integers(1, 10)),
 )
-def test_writes(key: bytes, value: bytes, carried: tuple[int, int, int] | None) -> None:
+def test_writes_match_their_declarations(key: bytes, value: bytes, carried: tuple[int, int, int] | None) -> None:
     extra = codec.session_fields(*carried) if carried else b""
     named = dict(zip(("session", "sequence", "floor"), carried, strict=True)) if carried else {}
     for command, arguments in (
@@ -350,14 +349,14 @@ def test_writes(key: bytes, value: bytes, carried: tuple[int, int, int] | None) 
 
 
 @given(keys, st.integers(-(2**63), 2**63 - 1))
-def test_add(key: bytes, number: int) -> None:
+def test_add_matches_its_declaration(key: bytes, number: int) -> None:
     request = codec.request(7, codec.ADD, field(b"key", key) + codec.integer(b"number", number))
     assert_same(request, declared_request(commands.Add, key=key, number=number))
     assert read_answer(commands.Add, codec.answer_value(b"7", b"%d" % number)) == {"value": number}
 
 
 @pytest.mark.parametrize("found", [True, False])
-def test_found(found: bool) -> None:
+def test_found_responses_match_their_declarations(found: bool) -> None:
     answer = codec.answer_found(b"7", found)
     for command in (commands.Put, commands.Delete):
         assert read_answer(command, answer) == {"found": found}
@@ -367,7 +366,7 @@ def test_found(found: bool) -> None:
 
 @settings(max_examples=50)
 @given(st.none() | values | st.sampled_from(INTERESTING_BLOBS).map(content))
-def test_values(value: bytes | None) -> None:
+def test_value_responses_match_their_declarations(value: bytes | None) -> None:
     answer = codec.answer(b"7", b"" if value is None else blob(b"value", value))
     for command in (commands.Get, commands.Swap):
         assert read_answer(command, answer) == {"value": value}
@@ -376,7 +375,9 @@ def test_values(value: bytes | None) -> None:
 
 
 @given(st.binary(max_size=40), st.binary(max_size=40), st.none() | numbers, pair_lists)
-def test_scan(start: bytes, end: bytes, cursor: int | None, pairs: list[tuple[bytes, bytes]]) -> None:
+def test_scan_matches_its_declaration(
+    start: bytes, end: bytes, cursor: int | None, pairs: list[tuple[bytes, bytes]]
+) -> None:
     shown = None if cursor is None else b"%d" % cursor
     extra = b"" if cursor is None else codec.integer(b"cursor", cursor)
     request = codec.request(7, codec.SCAN, field(b"start", start) + field(b"end", end) + extra)
@@ -391,7 +392,7 @@ def test_scan(start: bytes, end: bytes, cursor: int | None, pairs: list[tuple[by
 
 
 @pytest.mark.parametrize("error", WIRE_ERRORS)
-def test_errors_come_back_by_code(error: type[errors.MadKVError]) -> None:
+def test_errors_round_trip_by_code(error: type[errors.MadKVError]) -> None:
     box = parsed_whole(codec.answer_error(b"7", error("why it is so – really")))
     assert box[b"_error"] == b"7"
     with pytest.raises(error, match="why it is so – really"):
@@ -403,7 +404,7 @@ def test_errors_come_back_by_code(error: type[errors.MadKVError]) -> None:
         assert command.reverseErrors[box[b"_error_code"]] is error
 
 
-def test_errors_of_unknown_code_and_odd_text() -> None:
+def test_unknown_codes_and_odd_descriptions_are_handled() -> None:
     with pytest.raises(ProtocolError, match=r"unexpected error UNHANDLED: no command"):
         codec.raise_if_error(parsed_whole(codec.answer_error_code(b"7", b"UNHANDLED", "no command")), codec.PUT)
     assert isinstance(from_code(b"\xff", ""), ProtocolError)
@@ -415,23 +416,23 @@ def test_errors_of_unknown_code_and_odd_text() -> None:
         codec.raise_if_error(long, codec.PUT)
     codec.raise_if_error({b"_answer": b"7"}, codec.PUT)
     for command, raised in ((codec.GET, WrongPartition), (codec.HELLO, ProtocolError), (codec.GET_MAP, ProtocolError)):
-        with pytest.raises(raised):  # where there is no key, none can be another group's
+        with pytest.raises(raised):  # a command without a key cannot be misrouted
             codec.raise_if_error(parsed_whole(codec.answer_error(b"7", WrongPartition("elsewhere", 2))), command)
 
 
 @pytest.mark.parametrize("code", [b"BUSY", b"\r\nGO ON"])
 @pytest.mark.parametrize("text", [b"", b"two\nlines", b"\x1b[2J", b"\xff\x00"])
-def test_what_others_say_is_one_line_for_people(code: bytes, text: bytes) -> None:
+def test_remote_error_text_becomes_one_printable_line(code: bytes, text: bytes) -> None:
     with pytest.raises(errors.MadKVError) as caught:
         codec.raise_if_error({b"_error": b"7", b"_error_code": code, b"_error_description": text}, codec.PUT)
     assert str(caught.value) and str(caught.value).isprintable()
 
 
-# --- What is read out of a box ----------------------------------------------------------------------------------------
+# --- Reading fields ---------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("digits", [b"", b"-1", b"+1", b" 1", b"1.0", b"0x1", b"x", b"9" * 20, b"9223372036854775808"])
-def test_no_whole_number(digits: bytes) -> None:
+def test_invalid_integers_are_rejected(digits: bytes) -> None:
     with pytest.raises(InvalidArgument, match="'version' is not an integer"):
         codec.take_integer({b"version": digits}, b"version")
     with pytest.raises(ProtocolError):
@@ -442,7 +443,7 @@ def test_no_whole_number(digits: bytes) -> None:
     "numbers_given",
     [(b"0", b"1", b"1"), (b"1", b"0", b"0"), (b"1", b"1", b"2"), (b"1", b"1", b"0"), (b"1", b"x", b"1")],
 )
-def test_session_that_does_not_fit(numbers_given: tuple[bytes, bytes, bytes]) -> None:
+def test_inconsistent_session_fields_are_rejected(numbers_given: tuple[bytes, bytes, bytes]) -> None:
     box = dict(zip((b"session", b"sequence", b"floor"), numbers_given, strict=True))
     with pytest.raises(InvalidArgument):
         codec.take_session(box)
@@ -461,6 +462,6 @@ def test_session_that_does_not_fit(numbers_given: tuple[bytes, bytes, bytes]) ->
         (lambda: codec.take_found({b"found": b"yes"}), ProtocolError),
     ],
 )
-def test_what_is_missing(take: Callable[[], object], error: type[Exception]) -> None:
+def test_missing_fields_are_rejected(take: Callable[[], object], error: type[Exception]) -> None:
     with pytest.raises(error):
         take()

@@ -1,4 +1,4 @@
-"""Raft's messages as bytes: there and back, and nothing but ProtocolError for whatever is none."""
+"""Raft messages round-trip through their encoding, and malformed data raises only ProtocolError."""
 
 import attrs
 import pytest
@@ -79,8 +79,8 @@ SAMPLE = Append(
 )
 
 
-def test_the_bytes_stay_what_they_are() -> None:
-    """What one release sends, the next must read."""
+def test_the_encoding_is_stable() -> None:
+    """Each release must be able to read what the previous one sends."""
     number = "%016x"
     assert encode(Heartbeat(sender=A, to=B, term=3, commit_index=4, round=5)).hex() == (
         "01" + "08" + "0000" + "61" * 16 + "ffff" + "62" * 16 + number % 3 + number % 4 + number % 5
@@ -92,7 +92,7 @@ def test_the_bytes_stay_what_they_are() -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_there_and_back(kind: type[Message]) -> None:
+def test_messages_round_trip(kind: type[Message]) -> None:
     @given(messages_of(kind))
     def check(message: Message) -> None:
         back = decode(encode(message))
@@ -102,53 +102,53 @@ def test_there_and_back(kind: type[Message]) -> None:
 
 
 @given(st.lists(appends(), max_size=4))
-def test_an_encoder_remembers_no_wrong_entries(sent: list[Append]) -> None:
-    """The same entries to several peers, then others: each message is as from an encoder that knows nothing."""
+def test_the_entry_cache_is_never_stale(sent: list[Append]) -> None:
+    """Send the same entries to several peers, and then others. Each message must match that of a fresh encoder."""
     encoder = Encoder()
     for message in sent:
         for copy in (message, attrs.evolve(message, to=B)):
             assert encoder.encode(copy) == encode(copy)
 
 
-def read_or_refuse(data: bytes) -> None:
+def decode_or_reject(data: bytes) -> None:
     try:
         message = decode(data)
     except ProtocolError:
         return
-    assert encode(message) == data, "two ways to write a message"
+    assert encode(message) == data, "the encoding is not canonical"
 
 
 @given(st.binary(max_size=200))
-def test_garbage(data: bytes) -> None:
-    read_or_refuse(data)
+def test_garbage_raises_only_protocol_error(data: bytes) -> None:
+    decode_or_reject(data)
 
 
 @given(st.integers(0, 255), st.binary(max_size=200))
-def test_garbage_that_begins_well(kind: int, data: bytes) -> None:
-    read_or_refuse(bytes([1, kind]) + data)
+def test_garbage_with_a_valid_header_raises_only_protocol_error(kind: int, data: bytes) -> None:
+    decode_or_reject(bytes([1, kind]) + data)
 
 
 @given(all_messages, st.data())
 @example(SAMPLE, None)
-def test_messages_with_a_fault(message: Message, data: st.DataObject | None) -> None:
-    """Bytes changed, missing or added anywhere."""
+def test_corrupted_messages_raise_only_protocol_error(message: Message, data: st.DataObject | None) -> None:
+    """Bytes are changed, removed or inserted at any position."""
     encoded = encode(message)
-    # The data of a piece of a snapshot ends where the message does; everything else has its length.
+    # A snapshot chunk's data extends to the end of the message. Everything else has an explicit length.
     least = len(encoded) - len(message.data) if isinstance(message, SnapshotChunk) else len(encoded)
     for cut in range(least):
         with pytest.raises(ProtocolError):
             decode(encoded[:cut])
     if data is not None:
         at = data.draw(st.integers(0, len(encoded) - 1))
-        read_or_refuse(encoded[:at] + data.draw(st.binary(max_size=3)) + encoded[at + 1 :])
+        decode_or_reject(encoded[:at] + data.draw(st.binary(max_size=3)) + encoded[at + 1 :])
     if not isinstance(message, SnapshotChunk):
         with pytest.raises(ProtocolError):
             decode(encoded + b"\0")
 
 
-def test_every_bit_flipped() -> None:
+def test_bit_flips_raise_only_protocol_error() -> None:
     vote = Vote(sender=A, to=B, term=3, last_index=4, last_term=2, transfer=True)
-    piece = SnapshotChunk(
+    chunk = SnapshotChunk(
         sender=A,
         to=B,
         term=3,
@@ -160,12 +160,12 @@ def test_every_bit_flipped() -> None:
         data=b"data",
         done=True,
     )
-    for message in (SAMPLE, vote, piece):
+    for message in (SAMPLE, vote, chunk):
         encoded = encode(message)
         for bit in range(8 * len(encoded)):
             flipped = bytearray(encoded)
             flipped[bit // 8] ^= 1 << bit % 8
-            read_or_refuse(bytes(flipped))
+            decode_or_reject(bytes(flipped))
 
 
 @pytest.mark.parametrize(
@@ -178,24 +178,24 @@ def test_every_bit_flipped() -> None:
         (encode(SAMPLE)[:70], r"2 entries in 70 bytes|unpack"),
     ],
 )
-def test_what_is_wrong_is_said(data: bytes, line: str) -> None:
+def test_errors_name_the_defect(data: bytes, line: str) -> None:
     with pytest.raises(ProtocolError, match=line):
         decode(data)
 
 
 @pytest.mark.parametrize("payload", [b"", operations.encode(0, RaiseLevel(LATEST + 1)), operations.encode(0, OTHER)])
-def test_an_entry_of_an_unknown_level_is_refused_on_its_way(payload: bytes) -> None:
-    """In the log it would end this replica, at each start again."""
+def test_an_entry_with_an_unsupported_level_is_rejected_on_arrival(payload: bytes) -> None:
+    """Once in the log, it would crash this replica on every start."""
     entry = Entry(8, 3, EntryKind.LEVEL, payload)
     with pytest.raises(ProtocolError):
         decode(encode(attrs.evolve(SAMPLE, entries=(entry,))))
 
 
-def test_a_snapshot_above_level_1_is_a_message_that_the_first_version_does_not_know() -> None:
-    piece = snapshot_piece(0, 1, b"data")
-    assert [encode(attrs.evolve(piece, level=level))[1] for level in (1, 2)] == [11, 13]
+def test_a_snapshot_above_level_1_has_a_kind_unknown_to_the_first_release() -> None:
+    chunk = snapshot_piece(0, 1, b"data")
+    assert [encode(attrs.evolve(chunk, level=level))[1] for level in (1, 2)] == [11, 13]
     with pytest.raises(ProtocolError):
-        decode(encode(attrs.evolve(piece, level=LATEST + 1)))
+        decode(encode(attrs.evolve(chunk, level=LATEST + 1)))
 
 
 def test_indexes_stay_within_what_the_store_can_hold() -> None:

@@ -1,4 +1,4 @@
-"""Transactions, leases and range deletes as bytes."""
+"""The encoding and validation of transactions, leases and range deletes."""
 
 from collections.abc import Iterator
 
@@ -58,7 +58,7 @@ CHANGES = st.lists(
 
 @settings(max_examples=30)
 @given(st.lists(st.tuples(KEYS, st.none() | VALUES)), st.lists(st.tuples(KEYS, st.none() | KEYS, PAIRS)), CHANGES)
-def test_a_transaction_comes_back(
+def test_a_transaction_round_trips(
     values: list[tuple[bytes, bytes | None]],
     ranges: list[tuple[bytes, bytes | None, list[Pair]]],
     changes: list[Change],
@@ -76,7 +76,7 @@ def test_a_transaction_comes_back(
 
 
 @given(st.none() | VALUES, st.none() | VALUES)
-def test_a_check_of_a_value_holds_for_that_value_alone(read: bytes | None, found: bytes | None) -> None:
+def test_a_value_check_holds_only_for_that_value(read: bytes | None, found: bytes | None) -> None:
     checks = Checks()
     checks.value_check(b"k", read)
     assert checks[0].holds_for(found) is (read == found)
@@ -84,22 +84,22 @@ def test_a_check_of_a_value_holds_for_that_value_alone(read: bytes | None, found
 
 @settings(max_examples=50)
 @given(PAIRS, PAIRS)
-def test_a_check_of_a_range_holds_for_these_pairs_alone(read: list[Pair], found: list[Pair]) -> None:
+def test_a_range_check_holds_only_for_those_pairs(read: list[Pair], found: list[Pair]) -> None:
     checks = Checks()
     checks.range_check(b"", None, read)
     assert checks[0].holds_for_pairs(iter(found)) is (read == found)
     assert checks[0].holds_for_pairs(iter(read))
 
 
-def test_where_a_key_ends_is_part_of_what_was_read() -> None:
+def test_the_digest_covers_the_boundary_between_key_and_value() -> None:
     checks = Checks()
     checks.range_check(b"a", b"b", [(b"a", b"bc")])
     assert not checks[0].holds_for_pairs(iter([(b"ab", b"c")]))
 
 
 @pytest.mark.parametrize("read", [[], [(b"k0", b"")], [(b"k0", b"0"), (b"k1", b"1")]])
-def test_a_replica_reads_no_more_than_was_read(read: list[Pair]) -> None:
-    """The range may have become as long as the store, and each replica checks it while its callers wait."""
+def test_validation_reads_no_more_than_the_transaction_did(read: list[Pair]) -> None:
+    """The range may have grown to the size of the store, and every replica validates it while its clients wait."""
     seen = 0
 
     def longer() -> Iterator[Pair]:
@@ -114,7 +114,7 @@ def test_a_replica_reads_no_more_than_was_read(read: list[Pair]) -> None:
     assert seen <= len(read) + 1
 
 
-def test_other_kinds_are_refused() -> None:
+def test_unknown_kinds_are_rejected() -> None:
     checks = Checks()
     checks.value_check(b"k", b"v")
     for changes, wrong in (([], b"\x09"), ([Change(b"k", b"v")], b"\x09")):
@@ -124,12 +124,12 @@ def test_other_kinds_are_refused() -> None:
 
 
 @pytest.mark.parametrize("verdict", [Verdict(), Verdict(2**62), Verdict(conflict=b"key"), Verdict(lost_lease=7)])
-def test_a_verdict_comes_back(verdict: Verdict) -> None:
+def test_a_verdict_round_trips(verdict: Verdict) -> None:
     assert decode_verdict(encode_verdict(verdict)) == verdict
     assert verdict.is_done is (verdict in (Verdict(), Verdict(2**62)))
 
 
-def test_what_is_not_a_verdict_a_number_or_a_count() -> None:
+def test_malformed_verdicts_numbers_and_counts_are_rejected() -> None:
     for data in (b"", b"\x07", b"\x00123"):
         with pytest.raises(ValueError, match=r"outcome of a transaction|number"):
             decode_verdict(data)
@@ -139,7 +139,7 @@ def test_what_is_not_a_verdict_a_number_or_a_count() -> None:
         decode_deleted(b"123")
 
 
-def test_range_deletes_come_back() -> None:
+def test_range_deletes_round_trip() -> None:
     assert decode_range_delete(encode_range_delete(b"z", 5)) == (5, b"z")
     assert decode_range_delete(encode_range_delete(None)) == (RANGE_DELETE_PAIRS_MAX, None)
     assert decode_deleted(encode_deleted(1000, b"k")) == (1000, b"k")
@@ -164,7 +164,7 @@ def range_of(start: bytes, before: bytes | None) -> bytes:
     return encode_transaction(checks, [])
 
 
-def test_what_a_server_takes() -> None:
+def test_valid_values_are_accepted() -> None:
     long = encode_transaction(Checks(), [Change(b"k", b"")])
     for kind, value in (
         (TRANSACT, encode_transaction(Checks(), [Change(b"k", b"v" * (TRANSACTION_BYTES_MAX - len(long)), 7)])),
@@ -231,6 +231,6 @@ def test_what_a_server_takes() -> None:
         (PUT_FOR, b"v", "a number of 1 bytes"),
     ],
 )
-def test_what_a_server_refuses(kind: int, value: bytes, why: str) -> None:
+def test_invalid_values_are_rejected(kind: int, value: bytes, why: str) -> None:
     with pytest.raises(InvalidArgument, match=f"write 5 is malformed: .*{why}"):
         check_values(single(kind, b"k", value, 1, 5, 1))

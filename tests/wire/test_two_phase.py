@@ -1,4 +1,4 @@
-"""Transactions across partitions as bytes."""
+"""The encoding of two-phase commit messages."""
 
 import pytest
 from hypothesis import given
@@ -31,21 +31,21 @@ PARTITIONS = st.sets(st.integers(0, PARTITIONS_MAX - 1))
 
 
 @given(IDS, PARTITIONS, KEYS, st.none() | VALUES, CHANGES)
-def test_parts_and_commits_come_back(transaction, partitions, key, value, changes):
+def test_prepares_and_commits_round_trip(transaction, partitions, key, value, changes):
     checks = Checks()
     checks.value_check(key, value)
-    part = PreparedTransaction(transaction, 30, checks, changes)
-    assert decode_prepare(encode_prepare(part)) == part
+    txn = PreparedTransaction(transaction, 30, checks, changes)
+    assert decode_prepare(encode_prepare(txn)) == txn
     assert decode_commit(encode_commit(partitions, checks, changes)) == (sorted(partitions), checks, changes)
 
 
 @given(st.lists(STEPS, max_size=5))
-def test_steps_come_back(steps):
+def test_steps_round_trip(steps):
     data = encode_steps(steps)
     assert decode_steps(data) == take_steps(data) == steps
 
 
-def test_the_bytes_are_those_of_the_documentation():
+def test_the_encoding_matches_the_documentation():
     transaction = TransactionId(2, 7, 9)
     assert transaction.encode() == bytes.fromhex("0002 0000000000000007 0000000000000009")
     assert encode_steps([(FORGET, transaction)]) == b"\4" + transaction.encode()
@@ -63,12 +63,12 @@ def test_the_bytes_are_those_of_the_documentation():
         (encode_steps([(QUERY_STATUS, TransactionId(0, 1, 1))]) * (SETTLE_STEPS_MAX + 1), "at most 1,000 are allowed"),
     ],
 )
-def test_steps_that_a_server_refuses(data, why):
+def test_invalid_steps_are_rejected(data, why):
     with pytest.raises(InvalidArgument, match=why):
         take_steps(data)
 
 
-def test_other_data_is_no_part():
+def test_malformed_prepares_and_commits_are_rejected():
     for decode, data in (
         (decode_prepare, TransactionId(0, 1, 1).encode()),
         (decode_prepare, TransactionId(0, 1, 1).encode() + b"\1"),

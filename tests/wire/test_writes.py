@@ -1,4 +1,4 @@
-"""Writes that travel together and their outcomes, as bytes."""
+"""The encoding of write batches and their outcomes."""
 
 import pytest
 from hypothesis import given
@@ -27,7 +27,7 @@ WRITES = st.lists(
 
 
 @given(st.lists(st.tuples(NUMBERS, NUMBERS, WRITES), min_size=1, max_size=3))
-def test_they_come_back(messages: list[tuple[int, int, list[Write]]]) -> None:
+def test_writes_round_trip(messages: list[tuple[int, int, list[Write]]]) -> None:
     data = b"before" + b"".join(encode_writes(*message) for message in messages)
     at = len(b"before")
     for message in messages:
@@ -38,18 +38,18 @@ def test_they_come_back(messages: list[tuple[int, int, list[Write]]]) -> None:
 
 
 @given(NUMBERS, NUMBERS, WRITES)
-def test_a_part_of_them_is_refused(session: int, floor: int, writes: list[Write]) -> None:
+def test_truncated_writes_are_rejected(session: int, floor: int, writes: list[Write]) -> None:
     data = encode_writes(session, floor, writes)
     for end in range(len(data)):
         with pytest.raises(ValueError, match="truncated"):
             decode_writes(data[:end])
 
 
-def test_what_a_client_may_send() -> None:
+def test_client_writes_are_validated() -> None:
     longest = [(PUT, 5, b"k" * 511, b"v" * VALUE_BYTES_MAX), (SWAP, 9, b"k", b""), (DELETE, 6, b"k", b"")]
     data = encode_writes(7, 5, longest)
     assert take_writes(data).writes == longest
-    assert take_writes(data).data is data, "the bytes are used as they came"
+    assert take_writes(data).data is data, "the bytes are not copied"
     many = [(PUT, number, b"k", b"v") for number in range(1, SESSION_CALLS_MAX + 2)]
     take_writes(encode_writes(1, 1, many[1:]))
     for session, floor, writes in (
@@ -72,14 +72,14 @@ def test_what_a_client_may_send() -> None:
             take_writes(garbage)
 
 
-def test_a_single_write() -> None:
+def test_single_builds_a_batch_of_one() -> None:
     assert single(SWAP, b"k", b"v", 3, 2, 1).writes == [(SWAP, 2, b"k", b"v")]
     assert single(SWAP, b"k", b"v", 3, 2, 1) == Writes(3, 1, [(SWAP, 2, b"k", b"v")])
     assert single(SWAP, b"k", b"v", 3, 2, 1) != single(SWAP, b"k", b"v", 3, 2, 2)
 
 
 @given(st.lists(st.none() | st.booleans() | st.binary(max_size=20), min_size=1))
-def test_outcomes_come_back(outcomes: list[bool | bytes | None]) -> None:
+def test_outcomes_round_trip(outcomes: list[bool | bytes | None]) -> None:
     data = encode_outcomes(list(outcomes))
     assert decode_outcomes(data, len(outcomes)) == outcomes
     for wrong in (data[:-1], data + b"x", b"\6" + data[1:], b"\4" + data[1:]):
@@ -101,7 +101,7 @@ def test_errors_are_outcomes() -> None:
     assert isinstance(outcomes[1], WrongPartition) and outcomes[1].epoch == 7
 
 
-def test_what_does_not_fit_is_asked_for_again() -> None:
+def test_a_value_that_does_not_fit_becomes_ask_again() -> None:
     longest = b"v" * VALUE_BYTES_MAX
     errors: list[bool | int | bytes | MadKVError | None] = [Busy("full")] * 3
     assert decode_outcomes(encode_outcomes([*errors, longest, b"x", b"", False]), 7)[3:] == [
