@@ -25,7 +25,7 @@ refresh.
 class StaleMapDetector:
     """Tracks where a follower has redirected the client of one connection."""
 
-    __slots__ = ("_leader", "_refused", "_sent")
+    __slots__ = ("_leader", "_redirected_at", "_rejecting_since")
 
     def __init__(self) -> None:
         self._leader: int | None = None
