@@ -6,13 +6,14 @@ import re
 import subprocess
 import sys
 
+import attrs
 import pytest
 
 from tests.exercises.answers import CORRECT, WITHOUT_TRACE, WRONG
 from tools.exercises import answer
 from tools.exercises.__main__ import main
 from tools.exercises.answer import Answer, AnswerFailed, EndlessRun
-from tools.exercises.exercise import HERE, exercises
+from tools.exercises.exercise import HERE, BadExercise, Feedback, exercises
 from tools.mutations.mutation import ROOT, copy_project
 from tools.mutations.replay import SCENES
 
@@ -183,6 +184,20 @@ def test_the_watchdog_aborts_an_endless_run(tmp_path, monkeypatch):
     with pytest.raises(EndlessRun), checked.watchdog():
         while True:
             checked(1, 1)
+
+
+@pytest.mark.parametrize(
+    ("change", "why"),
+    [
+        ({"examples": "[(1, 2, 3)]"}, "each example must have 2 values"),
+        ({"examples": "pairs(3)"}, "examples: name 'pairs' is not defined"),
+        ({"feedback": (Feedback("typo", "vote > 1", ""),)}, "feedback.typo is invalid: name 'vote' is not defined"),
+    ],
+)
+def test_invalid_examples_and_feedback_are_blamed_on_the_exercise(tmp_path, change, why):
+    exercise = attrs.evolve(EXERCISES["02-majority"], **change)
+    with pytest.raises((BadExercise, AnswerFailed), match=why):
+        causes(exercise, write(tmp_path, exercise, "True"))
 
 
 def rejected(tmp_path, name, result):

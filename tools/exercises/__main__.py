@@ -7,6 +7,7 @@ Answer files are in `exercises/` under the working directory, and are never modi
 """
 
 import os
+import signal
 import subprocess
 import sys
 import tempfile
@@ -85,6 +86,7 @@ def main(argv: Sequence[str]) -> int:
             parser.error(f"there is no exercise {options.number}")
         answer = ANSWERS / f"{exercise}.py"
         if os.environ.get(PATCHED) == str(exercise):
+            signal.signal(signal.SIGINT, signal.SIG_DFL)  # the parent reports Ctrl-C
             from tools.exercises.search import search  # takes a second to load, and only the child needs it
 
             return search(Answer(exercise, answer), options)

@@ -51,7 +51,7 @@ PROMISES = (
         "Two replicas that have applied the log up to there hold different pairs or sessions.",
     ),
     Promise(
-        r"one vote a term",
+        r"one vote (a|per) term",
         "A replica votes for at most one candidate in a term (5.2)",
         "It has voted for one candidate, and is about to vote for another one. Both could win.",
     ),
@@ -81,7 +81,7 @@ PROMISES = (
         "A replica takes the newest entries of its log for stored, and has not given them to its disk yet.",
     ),
     Promise(
-        r"cuts its log|log is cut",
+        r"cuts its log|only flushed entries are compacted",
         "Entries stay in the log until their effects are in the tables on disk (7)",
         "A replica discards log entries whose effects are not on its disk yet.",
     ),
