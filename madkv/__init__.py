@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from madkv.client.coordination.live_copy import AsyncLiveCopy, LiveCopy
     from madkv.client.coordination.locks import AsyncLease, AsyncLock, Lease, Lock
     from madkv.client.coordination.semaphores import AsyncSemaphore, Semaphore
-    from madkv.client.coordination.transactions import Transaction
+    from madkv.client.coordination.transactions import AsyncTransaction, Transaction
     from madkv.client.coordination.watches import Change, Watch
     from madkv.client.core.pairs import AsyncPairs, PairsIterator
     from madkv.errors import (
@@ -64,6 +64,7 @@ __all__ = [
     "AsyncLock",
     "AsyncPairs",
     "AsyncSemaphore",
+    "AsyncTransaction",
     "BlockingClient",
     "BlockingLease",
     "BlockingLiveCopy",
@@ -105,19 +106,19 @@ __all__ = [
 ]
 
 _MODULES = {
-    "client.aio": ("AsyncClient"),
-    "client.api": ("TwistedClient DeferredTransaction"),
-    "client.blocking": ("BlockingClient"),
+    "client.aio": "AsyncClient",
+    "client.api": "TwistedClient DeferredTransaction",
+    "client.blocking": "BlockingClient",
     "client.coordination.blocking": (
         "BlockingLease BlockingLiveCopy BlockingLock BlockingSemaphore BlockingTransaction BlockingWatch"
     ),
-    "client.coordination.live_copy": ("AsyncLiveCopy LiveCopy"),
-    "client.coordination.locks": ("AsyncLease AsyncLock Lease Lock"),
-    "client.coordination.semaphores": ("AsyncSemaphore Semaphore"),
-    "client.coordination.transactions": ("Transaction"),
-    "client.coordination.watches": ("Change Watch"),
-    "client.core.pairs": ("AsyncPairs PairsIterator"),
-    "tls": ("TLSFiles"),
+    "client.coordination.live_copy": "AsyncLiveCopy LiveCopy",
+    "client.coordination.locks": "AsyncLease AsyncLock Lease Lock",
+    "client.coordination.semaphores": "AsyncSemaphore Semaphore",
+    "client.coordination.transactions": "AsyncTransaction Transaction",
+    "client.coordination.watches": "Change Watch",
+    "client.core.pairs": "AsyncPairs PairsIterator",
+    "tls": "TLSFiles",
 }
 """Where the public names are defined. All others are in `madkv.errors`."""
 

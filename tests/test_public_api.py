@@ -17,16 +17,20 @@ from madkv import BlockingKlient  # type: ignore[attr-defined]
 def move(txn: Transaction) -> None:
     txn.put(b"to", b"1")
 
+async def read(txn: Transaction) -> None:
+    await txn.get(b"key")
+
 def use(blocking: BlockingClient, twisted: TwistedClient) -> bytes | None:
     held: Lock = blocking.lock(b"name")
     change: Change = next(iter(blocking.watch(prefix=b"a")))
+    blocking.transact(move)
     blocking.get(1)  # type: ignore[arg-type]
     twisted.transact(lambda txn: txn.get(b"key"))
     return blocking.get(b"key")
 
 async def use_async(store: AsyncClient) -> Lock:
     try:
-        await store.get(b"key")
+        await store.transact(read)
     except MadKVError:
         pass
     return store.lock(b"name")
@@ -37,6 +41,12 @@ def test_every_public_name_is_the_class_of_that_name() -> None:
     assert {"AsyncClient", "BlockingClient", "TwistedClient", "Transaction", "Lock", "Change"} <= set(madkv.__all__)
     assert [getattr(madkv, name).__name__ for name in madkv.__all__] == madkv.__all__
     assert set(madkv.__all__) <= set(dir(madkv))
+
+
+@pytest.mark.parametrize("base", ["Transaction", "Lock", "Lease", "Semaphore", "LiveCopy"])
+def test_one_type_annotates_the_objects_of_all_clients(base: str) -> None:
+    kinds = [getattr(madkv, prefix + base) for prefix in ("Blocking", "Async")]
+    assert all(issubclass(kind, getattr(madkv, base)) for kind in kinds)
 
 
 def test_an_unknown_name_raises_attribute_error() -> None:

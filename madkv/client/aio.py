@@ -26,7 +26,7 @@ from madkv.wire.writes import DELETE, PUT, SWAP
 
 if TYPE_CHECKING:
     from madkv.client.coordination.aio import AsyncioLease, AsyncioLock, AsyncioSemaphore
-    from madkv.client.coordination.transactions import Transaction
+    from madkv.client.coordination.transactions import AsyncTransaction
 
 T = TypeVar("T")
 
@@ -132,7 +132,7 @@ class AsyncClient(InFlightClient):
     async def scan(self, start: bytes, end: bytes) -> list[tuple[bytes, bytes]]:
         return await self._current_calls().scan(start, end)
 
-    async def transact(self, function: "Callable[[Transaction], Awaitable[T]]") -> T:
+    async def transact(self, function: "Callable[[AsyncTransaction], Awaitable[T]]") -> T:
         from madkv.client.coordination.transactions import transact
 
         return await transact(self._ops(), function)

@@ -148,7 +148,7 @@ class TwistedClient(InFlightClient):
 
 
 class DeferredTransaction(TransactionAdapter):
-    """The `txn` of the Twisted client: a `Transaction` whose reads return Deferreds."""
+    """The `txn` of the Twisted client: a `AsyncTransaction` whose reads return Deferreds."""
 
     def get(self, key: bytes) -> Deferred[bytes | None]:
         """Return the value of a key, or None if it does not exist."""

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from madkv.client.coordination.blocking import BlockingTransaction
-from madkv.client.coordination.transactions import Transaction, compare_and_swap, transact
+from madkv.client.coordination.transactions import AsyncTransaction, compare_and_swap, transact
 from madkv.errors import InvalidArgument, LockLost, Rejected, TimedOut
 from madkv.limits import CONTENDED_SECONDS, READ_KEYS_MAX, TRANSACTION_BYTES_MAX, VALUE_BYTES_MAX
 from madkv.wire.pages import PageRange
@@ -386,7 +386,7 @@ def test_two_tasks_of_a_transaction_scan_the_same_range(steps: Played) -> None:
         await asyncio.sleep(0)
         return read
 
-    async def copy_range(txn: Transaction) -> None:
+    async def copy_range(txn: AsyncTransaction) -> None:
         async def later() -> list[tuple[bytes, bytes]]:
             if not seen:
                 steps.group.pairs[b"a"] = b"new"
@@ -410,7 +410,7 @@ def test_what_two_tasks_of_a_transaction_read_together_counts_once(steps: Played
         await asyncio.sleep(0)
         return await read_page(asked)
 
-    async def read(txn: Transaction) -> list[int]:
+    async def read(txn: AsyncTransaction) -> list[int]:
         return [len(pairs) for pairs in await asyncio.gather(txn.scan(b"a", b"b"), txn.scan(b"a", b"b"))]
 
     steps.page = page
@@ -426,7 +426,7 @@ def test_a_transaction_that_is_used_after_its_end_says_so(steps: Played) -> None
 
 
 def test_a_function_may_be_a_coroutine(steps: Played) -> None:
-    async def add(txn: Transaction) -> int:
+    async def add(txn: AsyncTransaction) -> int:
         value = int(await txn.get(b"n") or b"0") + 1
         txn.put(b"n", b"%d" % value)
         return value
@@ -434,22 +434,22 @@ def test_a_function_may_be_a_coroutine(steps: Played) -> None:
     assert [finished(transact(steps, add)) for _ in range(2)] == [1, 2]
 
 
-def _with_yield(txn: Transaction) -> Any:
+def _with_yield(txn: AsyncTransaction) -> Any:
     txn.put(b"a", b"lost")
     yield
 
 
-async def _with_yield_and_async(txn: Transaction) -> Any:
+async def _with_yield_and_async(txn: AsyncTransaction) -> Any:
     txn.put(b"a", b"lost")
     yield
 
 
-async def _without_await(txn: Transaction) -> Any:
+async def _without_await(txn: AsyncTransaction) -> Any:
     await txn.get(b"a")
     return txn.get(b"b")
 
 
-async def _without_gather(txn: Transaction) -> Any:
+async def _without_gather(txn: AsyncTransaction) -> Any:
     return [txn.get(key) for key in (b"a", b"b")]
 
 
@@ -465,7 +465,7 @@ async def _without_gather(txn: Transaction) -> Any:
     ],
 )
 def test_a_function_that_would_run_after_its_transaction_is_refused(
-    steps: Played, function: Callable[[Transaction], Any], what: str
+    steps: Played, function: Callable[[AsyncTransaction], Any], what: str
 ) -> None:
     steps.group.pairs.update({b"a": b"1"})
     with pytest.raises(

@@ -19,7 +19,7 @@ from madkv.client.blocking import BlockingClient
 from madkv.histogram import SECONDS
 from madkv.levels import LATEST
 from madkv.limits import HTTP_CONNECTIONS_MAX
-from madkv.server.service import CALLS
+from madkv.server.context import CALLS
 from madkv.server.tap import Options
 from madkv.status.health import owners
 from madkv.topology import NodeId

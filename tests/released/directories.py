@@ -19,7 +19,7 @@ import lmdb
 
 from madkv.client.aio import AsyncClient
 from madkv.client.blocking import BlockingClient
-from madkv.client.coordination.transactions import Transaction
+from madkv.client.coordination.transactions import AsyncTransaction
 from madkv.levels import LATEST
 from madkv.limits import EXPIRY_SECONDS_MAX, LEASE_SECONDS_MAX
 from madkv.operate.backup import backup
@@ -152,11 +152,11 @@ def leave(level: int, scratch: Path) -> None:
 async def _use_all(store: StoreProcess) -> None:
     """Keep keys that expire, that are bound to a lease by a transaction, and that an open part will bind."""
 
-    def bind(txn: Transaction) -> None:
+    def bind(txn: AsyncTransaction) -> None:
         txn.put(b"leased", b"1", lease)
         txn.put(b"stays", b"1")
 
-    def keep(txn: Transaction) -> None:
+    def keep(txn: AsyncTransaction) -> None:
         txn.put(b"leased", b"2", keep_lease=True)
 
     async with AsyncClient(store.address) as client:

@@ -14,10 +14,10 @@ SECONDS_MAX = 60
 SCRIPT = """
 import socket, subprocess, sys
 from tools.harness.network import Network, enter
-from madkv.topology import Node
+from madkv.topology import NodeId
 
 enter()
-one, other = Node(0, 0), Node(0, 1)
+one, other = NodeId(0, 0), NodeId(0, 1)
 network = Network([one, other])
 ECHO = '''
 import socket

@@ -16,7 +16,7 @@ from statistics import median
 from madkv.client.aio import AsyncClient
 from madkv.client.blocking import BlockingClient
 from madkv.client.coordination.blocking import BlockingTransaction
-from madkv.client.coordination.transactions import Transaction
+from madkv.client.coordination.transactions import AsyncTransaction
 from tools.common.entry_point import run_tool
 from tools.common.options import Parser, whole
 from tools.harness.cluster import Cluster, measure_on_cluster
@@ -83,7 +83,7 @@ def work(managers: str, workers: int, accounts: int, moves: bool, seconds: float
         while (began := time.monotonic()) < ends:
             one, other = map(account, random.sample(range(accounts), 2))
 
-            async def move(txn: Transaction, one: bytes = one, other: bytes = other) -> None:
+            async def move(txn: AsyncTransaction, one: bytes = one, other: bytes = other) -> None:
                 balances = [int(await txn.get(key) or b"0") for key in (one, other)]
                 txn.put(one, b"%d" % (balances[0] - 1))
                 txn.put(other, b"%d" % (balances[1] + 1))

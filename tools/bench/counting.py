@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from madkv.client.aio import AsyncClient
 from madkv.client.blocking import BlockingClient
-from madkv.client.coordination.transactions import Transaction
+from madkv.client.coordination.transactions import AsyncTransaction
 from tools.common.entry_point import run_tool
 from tools.common.options import Parser, check_cluster, whole
 from tools.harness.cluster import measure_on_cluster
@@ -43,7 +43,7 @@ def count(managers: str, clients: int, seconds_max: float, way: str) -> Counted:
     tries = 0
     ends = 0.0
 
-    async def add(txn: Transaction) -> None:
+    async def add(txn: AsyncTransaction) -> None:
         nonlocal tries
         tries += 1
         txn.put(KEY, b"%d" % (int(await txn.get(KEY) or b"0") + 1))

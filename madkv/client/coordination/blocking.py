@@ -18,7 +18,7 @@ from madkv.client.coordination.live_copy import LiveCopy
 from madkv.client.coordination.locks import Lease, Lock
 from madkv.client.coordination.semaphores import Semaphore
 from madkv.client.coordination.store_ops import StoreOps
-from madkv.client.coordination.transactions import Transaction, TransactionAdapter, transact
+from madkv.client.coordination.transactions import AsyncTransaction, TransactionAdapter, transact
 from madkv.client.coordination.watches import Change, Item, Watch, WatchedRange
 from madkv.client.core.groups import CLOSED, SingleFlight, ignore_result
 from madkv.client.io.event_loop import ABANDON_POLL_SECONDS, READ_BYTES, Loop, Waiter
@@ -71,9 +71,9 @@ class BlockingWatch(Generic[Item]):
 
 
 class BlockingTransaction(TransactionAdapter):
-    """The `txn` of the blocking client: a `Transaction` with synchronous reads."""
+    """The `txn` of the blocking client: a `AsyncTransaction` with synchronous reads."""
 
-    def __init__(self, transaction: Transaction, run: Callable[[Coroutine[Any, Any, Any]], Any]) -> None:
+    def __init__(self, transaction: AsyncTransaction, run: Callable[[Coroutine[Any, Any, Any]], Any]) -> None:
         super().__init__(transaction)
         self._run = run
 
@@ -110,7 +110,7 @@ def transact_blocking(calls: FastPath, function: Callable[[BlockingTransaction],
         free.append(None)
         return result
 
-    def called(transaction: Transaction) -> Any:
+    def called(transaction: AsyncTransaction) -> Any:
         try:
             result = function(BlockingTransaction(transaction, run))
         except Exception as error:

@@ -11,13 +11,14 @@ client validates its reads before propagating the exception.
 
 import gc
 import math
+from abc import ABC, abstractmethod
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterator
 from functools import partial
 from itertools import chain
 from types import BuiltinMethodType, CellType, FunctionType, MethodType
-from typing import Protocol, TypeVar, runtime_checkable
+from typing import Any, Protocol, TypeVar, runtime_checkable
 
 from madkv.arguments import check_key, check_scan, check_seconds, check_value, range_of
 from madkv.client.coordination.store_ops import Prefetched, StoreOps, Turn
@@ -84,11 +85,37 @@ class Lease(Protocol):
     async def confirm(self) -> None: ...
 
 
-class Transaction:
-    """A transaction's view of the store, which includes its own writes.
+class Transaction(ABC):
+    """A transaction's view of the store, which includes its own writes. The base of what `transact` passes on.
 
-    Reads are repeatable: reading a key or range twice gives the same result.
+    Reads are repeatable: reading a key or range twice gives the same result. Like the client's own methods, they return
+    a value, a coroutine or a Deferred. Writes are buffered until the commit.
     """
+
+    @abstractmethod
+    def get(self, key: bytes) -> Any:
+        """Return the value of a key, or None if it does not exist."""
+
+    @abstractmethod
+    def scan(self, start: bytes, end: bytes) -> Any:
+        """Return all pairs with start <= key <= end, in key order."""
+
+    @abstractmethod
+    def put(self, key: bytes, value: bytes, lease: Lease | None = None, keep_lease: bool = False) -> None:
+        """Set the value of a key when the transaction commits.
+
+        With `lease` (a lease or a lock), the key is attached to it, and deleted on its release or expiry. With
+        `keep_lease`, the key keeps its current lease or TTL; if the key no longer exists, the transaction raises
+        LeaseLost. With neither, the key is permanent.
+        """
+
+    @abstractmethod
+    def delete(self, key: bytes) -> None:
+        """Delete a key when the transaction commits."""
+
+
+class AsyncTransaction(Transaction):
+    """The asyncio client's transaction. The other clients wrap it."""
 
     def __init__(
         self, ops: StoreOps, turn: Turn, prefetched: Prefetched | None = None, recovery_seconds: int = 1
@@ -191,12 +218,6 @@ class Transaction:
             )
 
     def put(self, key: bytes, value: bytes, lease: Lease | None = None, keep_lease: bool = False) -> None:
-        """Set the value of a key when the transaction commits.
-
-        With `lease` (a lease or a lock), the key is attached to it, and deleted on its release or expiry. With
-        `keep_lease`, the key keeps its current lease or TTL; if the key no longer exists, the transaction raises
-        LeaseLost. With neither, the key is permanent.
-        """
         check_key(key)
         check_value(value)
         if lease is not None:
@@ -211,7 +232,6 @@ class Transaction:
             self._leases.pop(key, None)
 
     def delete(self, key: bytes) -> None:
-        """Delete a key when the transaction commits."""
         check_key(key)
         self._write(key, None)
         self._leases.pop(key, None)
@@ -318,13 +338,17 @@ class Transaction:
         return (conflict, max(ends) + b"\0") if ends else key_range(conflict)
 
 
-class TransactionAdapter:
+class TransactionAdapter(Transaction):
     """The base of the client-specific `txn` wrappers. Subclasses define `get` and `scan`."""
 
-    def __init__(self, transaction: Transaction) -> None:
+    def __init__(self, transaction: AsyncTransaction) -> None:
         self._transaction = transaction
-        self.put = transaction.put
-        self.delete = transaction.delete
+
+    def put(self, key: bytes, value: bytes, lease: Lease | None = None, keep_lease: bool = False) -> None:
+        self._transaction.put(key, value, lease, keep_lease)
+
+    def delete(self, key: bytes) -> None:
+        self._transaction.delete(key)
 
 
 async def _number(lease: Lease | None, key: bytes) -> int:
@@ -357,7 +381,7 @@ def _check_size(size_bytes: int) -> None:
         )
 
 
-async def transact(ops: StoreOps, function: Callable[[Transaction], Awaitable[T] | T]) -> T:
+async def transact(ops: StoreOps, function: Callable[[AsyncTransaction], Awaitable[T] | T]) -> T:
     """Call a function with a Transaction, retrying on conflict, and return its result.
 
     The function may return an awaitable.
@@ -366,7 +390,7 @@ async def transact(ops: StoreOps, function: Callable[[Transaction], Awaitable[T]
     conflicts, notice_at, seconds = 0, CONFLICTS_BEFORE_NOTICE, CONFLICT_SECONDS_MIN
     recovery_seconds = 1
     turn = Turn(ops)
-    transaction = Transaction(ops, turn)
+    transaction = AsyncTransaction(ops, turn)
     try:
         while True:
             try:
@@ -392,13 +416,13 @@ async def transact(ops: StoreOps, function: Callable[[Transaction], Awaitable[T]
             seconds = min(2 * seconds, CONFLICT_SECONDS_MAX)
             needs_turn = transaction.writes or conflicts >= CONFLICTS_BEFORE_TURN
             prefetched = await turn.after_conflict(transaction.contended(conflict), transaction.keys_read(), needs_turn)
-            transaction = Transaction(ops, turn, prefetched, recovery_seconds)
+            transaction = AsyncTransaction(ops, turn, prefetched, recovery_seconds)
     finally:
         if not transaction.is_executed:
             ops.end_turn()
 
 
-async def _call(function: Callable[[Transaction], Awaitable[T] | T], transaction: Transaction) -> T:
+async def _call(function: Callable[[AsyncTransaction], Awaitable[T] | T], transaction: AsyncTransaction) -> T:
     """Return the function's result. Raises InvalidArgument if some of its work is still deferred.
 
     A generator function, for example, returns immediately, and would read and write after the commit. Iterators and
@@ -419,7 +443,7 @@ async def _call(function: Callable[[Transaction], Awaitable[T] | T], transaction
     return result
 
 
-def _escapes(result: object, transaction: Transaction) -> bool:
+def _escapes(result: object, transaction: AsyncTransaction) -> bool:
     """Return whether the result contains deferred code that references the transaction."""
     if isinstance(result, Awaitable) and transaction.reads:
         return True

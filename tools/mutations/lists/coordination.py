@@ -36,7 +36,12 @@ MUTATIONS: list[Mutation] = [
     (
         "a lock that the program has dropped is renewed for ever",
         "client/coordination/locks.py",
-        [("partial(_keep_alive, ref(self), self.seconds, grant)", "partial(_keep_alive, lambda: self, self.seconds, grant)")],
+        [
+            (
+                "partial(_keep_alive, ref(self), self.seconds, grant)",
+                "partial(_keep_alive, lambda: self, self.seconds, grant)",
+            )
+        ],
     ),
     (
         "the loss of a lock told again after it was confirmed",
