@@ -42,7 +42,7 @@ def main(addresses: str, name: bytes) -> int:
                 assert int(store.swap(b"token", b"%d" % lock.token) or 0) < lock.token, "a fencing token decreased"
                 increment(store, locked)
             assert store.get(b"alive/" + name) == b"", "the lease was lost"
-            if select.select([sys.stdin], [], [], 0.01)[0]:
+            if select.select([sys.stdin], [], [], 0.05)[0]:
                 break
     return rounds
 

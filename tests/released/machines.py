@@ -15,7 +15,7 @@ from tests.processes import ROOT, Process, madkv, madkv_command, wait_until_it_s
 from tools.harness import released
 
 WAIT_SECONDS_MAX = 120.0
-POLL_SECONDS = 0.05
+POLL_SECONDS = 0.2
 
 
 def wait_until(condition: Callable[[], object], describe: Callable[[], object]) -> None:
