@@ -30,6 +30,7 @@ NOT_RUN = {
     r"^\./justw utils::ycsb": "downloads from the internet; tests/tools/test_setup.py runs it against a local server",
     r"^twistd (-n|--logfile=\S+)$": "a fragment of a command line",
     r"^(\.venv/bin/)?(mypy|ruff|pytest) ?": "a development tool that `./justw test` runs with the same packages",
+    r"sim::replay .*(scene|mistake)=.* page=yes": "a step of docs/tour.md; `sim::tour` runs all of them",
     r"^MADKV_PICTURES=": "runs a browser test that CI runs anyway",
 }
 """Patterns of commands, each with the reason."""
@@ -48,7 +49,7 @@ SUBSTITUTIONS = {
     r"madkv-server …": "madkv-server --listen 127.0.0.1:3777",
     r"madkv-manager …": "madkv-manager --man-port 3666 --servers 127.0.0.1:3777 --backer backer.m",
     # Other hosts and system directories.
-    r"192\.0\.2\.\d+": "127.0.0.1",
+    r"192\.0\.2\.9:4777": "$address",
     r"--dir /\S+": "--dir madkv-data",
     # Sizes that are positional arguments.
     r"(sim::run|storage::crash|storage::kill|storage\.flips) \d+": r"\1 2",
@@ -96,7 +97,7 @@ NODE = "serves on port"
 INVOCATIONS = {
     "demo": completes(HISTORY_CHECKED),
     "start": until("serving on"),
-    "bench::across": completes("bound", "calls=5 seconds=0.2"),
+    "bench::across": completes("bound", "calls=10 seconds=0.2"),
     "bench::compare": Invocation("systems=madkv-rf3,pysyncobj cells=put-1 repeats=1 seconds=0.5 records=10"),
     "bench::counting": completes("bound", "clients=2 rf=1 seconds=0.5"),
     "bench::cpu": completes("bound", "calls=1000 runs=1 starts=1"),
@@ -107,12 +108,12 @@ INVOCATIONS = {
     "bench::threads": completes("bound", "threads=2 calls=100 runs=1 rf=1"),
     "bench::watchers": completes("bound", "count=2 rf=1 runs=1 seconds=0.2"),
     "chaos::catchup": completes(HISTORY_CHECKED, "writes=300 value-bytes=250000 clients=2"),
-    "chaos::coordinate": Invocation(f"seconds=3 {SMALL_CLUSTER}"),
-    "chaos::flood": completes(HISTORY_CHECKED, "seconds=1 idle=10 half=2 rf=1"),
+    "chaos::coordinate": completes("Locks: ", f"seconds=3 {SMALL_CLUSTER}"),
+    "chaos::flood": completes(HISTORY_CHECKED, "seconds=1 idle=10 half=2"),
     "chaos::grow": until("meanwhile: ", options="seconds=1 clients=1"),
     "chaos::killall": completes(HISTORY_CHECKED, f"rounds=1 {SMALL_CLUSTER}"),
     "chaos::machine": completes(HISTORY_CHECKED, "cases=frozen seconds=3 clients=2"),
-    "chaos::rolling": completes(HISTORY_CHECKED, SMALL_CLUSTER),
+    "chaos::rolling": completes(HISTORY_CHECKED, "partitions=1 clients=2"),
     "chaos::run": completes(HISTORY_CHECKED, f"seconds=3 {SMALL_CLUSTER}"),
     "chaos::watch": Invocation("changes=1000"),
     "cluster::down": Invocation(script="./justw cluster::up partitions=1 rf=1 managers=1\n{command}"),
@@ -158,7 +159,11 @@ INVOCATIONS = {
     "madkv lock": Invocation(
         arguments="name -- true", script="ln -sf /bin/true report.sh\n{command}", service="madkv start"
     ),
-    "madkv move": Invocation(arguments="s0.1=127.0.0.1:4777 --managers $managers", service="madkv cluster"),
+    "madkv move": Invocation(
+        arguments="s0.1=$address --managers $managers",
+        script="address=localhost:$(grep -oP 'serves on port \\K[0-9]+' madkv-cluster/s0.1.log)\n{command}",
+        service="madkv cluster",
+    ),
     "madkv replace-disk": Invocation(
         arguments="s0.1 --managers $managers",
         script=f"{SERVICES['madkv cluster']}\nmadkv cluster kill-node s0.1\n{{command}}",
