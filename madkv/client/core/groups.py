@@ -327,7 +327,7 @@ class Groups:
     ) -> None:
         """Back off before the next attempt. Notify the user, unless already done since the group last responded.
 
-        If a group is too busy for some calls but serves others, the notice repeats every SAME_NOTICE_SECONDS.
+        If a group is too busy for some calls but serves others, the notice repeats every NOTICE_THROTTLE_SECONDS.
         """
         now = self.driver.now()
         self.last_wait = f"{tries.target()}: {why}"
