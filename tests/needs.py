@@ -65,7 +65,7 @@ REQUIREMENTS = {
     "terminals": Requirement(_can_open_terminal, "no pseudo-terminals (as root, mount -t devpts devpts /dev/pts)"),
     "open files": Requirement(_allows_many_open_files, f"a hard limit below {OPEN_FILES_MIN} open files"),
     "root": Requirement(lambda: os.geteuid() == 0, "no root privileges for this user"),
-    "namespaces": Requirement(network.is_possible, "no private namespaces (they need root and iproute2)"),
+    "network namespaces": Requirement(network.is_possible, "no network namespaces (they need root and iproute2)"),
 }
 
 

@@ -21,7 +21,7 @@ def test_one_copy_wins_the_election(face: str, way: str, server: ServerProcess) 
     if way == "namespaces":
         if not hasattr(os, "unshare"):
             pytest.skip("os.unshare needs Python 3.12 and Linux")
-        need("namespaces")
+        need("network namespaces")
     program = [sys.executable, PROGRAM, face, way, server.address, f"copies.{face}.{way}"]
     done = subprocess.run(program, capture_output=True, text=True, check=False)
     assert (done.stdout, done.stderr, done.returncode) == ("1\n", "", 0)

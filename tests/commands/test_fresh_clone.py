@@ -14,10 +14,11 @@ from tests.commands.installation import copy_checkout, pip_install, run, user_en
 from tests.commands.invocations import Case, cases
 from tests.needs import need
 
-pytestmark = pytest.mark.ci
+# The first test of a package set also waits for its installation.
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(900)]
 
 CONCURRENCY = 3
-SECONDS_MAX = 240
+SECONDS_MAX = 600
 UNSHARE = ("unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc")
 
 
@@ -76,7 +77,7 @@ class Runner:
 
 @pytest.fixture(scope="module")
 def runner(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Runner]:
-    need("git", "namespaces", "compiler")
+    need("git", "network namespaces", "compiler")
     root = tmp_path_factory.mktemp("commands")
     selected = [item.callspec.params["case"] for item in request.session.items if item.path == Path(__file__)]
     pool = ThreadPoolExecutor(CONCURRENCY)

@@ -16,7 +16,7 @@ SECONDS_MAX = 200
 
 
 def test_the_commands_of_the_page_work(tmp_path: Path) -> None:
-    need("git", "namespaces")
+    need("git", "network namespaces")
     pip_install(tmp_path / "venv")
     command = [sys.executable, "-m", "tests.e2e.played", str(tmp_path), str(tmp_path / "venv")]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=SECONDS_MAX)

@@ -16,7 +16,7 @@ SECONDS_MAX = 300
 
 @pytest.mark.parametrize("words", [("ipv6",), ("names", "tls")], ids=["IPv6 alone", "names with _ and --, and TLS"])
 def test_clients_of_every_kind_find_the_next_leader(words: tuple[str, ...], tmp_path: Path) -> None:
-    need("namespaces")
+    need("network namespaces")
     kind, *options = words
     command = ["unshare", "--net", "--mount", sys.executable, "-m", "tests.e2e.reached", kind, str(tmp_path), *options]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=SECONDS_MAX)

@@ -20,7 +20,7 @@ from tests.released.content import PAIRS
 from tests.released.machines import Machines, program, run, wait_until
 from tools.harness import released
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.ci
 
 OLD_VERSION, OLD_LEVEL = "0.1.0", 4
 ROUNDS_PER_STEP = 3

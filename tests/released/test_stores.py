@@ -25,7 +25,7 @@ def test_madkv_check_finds_no_damage(name: str, tmp_path: Path) -> None:
         assert re.findall(r'"node": "(.*)"', done.stdout) == [f"m.{number}", f"s0.{number}"]
 
 
-@pytest.mark.full
+@pytest.mark.ci
 @pytest.mark.parametrize("name", STORES)
 def test_every_machine_serves_all_pairs_sessions_locks_and_leases(name: str, tmp_path: Path) -> None:
     need("network namespaces")

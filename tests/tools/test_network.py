@@ -54,7 +54,7 @@ server.wait()
 
 
 def test_a_node_is_cut_off_and_connected_again() -> None:
-    need("namespaces")
+    need("network namespaces")
     command = [sys.executable, "-c", SCRIPT]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=SECONDS_MAX)
     assert done.returncode == 0, done.stderr
