@@ -115,13 +115,13 @@ def test_each_number_of_the_page_is_that_of_the_code():
 
 SAID = {
     "clients": (
-        f"up to {SESSION_CALLS_MAX:,} writes are in flight",
-        f"does not answer for {FIRST_ATTEMPT_SECONDS} s",
-        f"deletes up to {RANGE_DELETE_PAIRS_MAX:,} pairs at a time",
+        f"Up to {SESSION_CALLS_MAX:,} writes per partition are in flight",
+        f"does not respond within {FIRST_ATTEMPT_SECONDS} s",
+        f"in batches of up to {RANGE_DELETE_PAIRS_MAX:,} pairs",
     ),
     "coordination": (
         f"can write {TRANSACTION_BYTES_MAX // MIB} MiB and read {TRANSACTION_READ_BYTES_MAX // MIB} MiB",
-        f"({CHANGES_BYTES_MAX // MIB} MiB in each partition)",
+        f"({CHANGES_BYTES_MAX // MIB} MiB per partition)",
     ),
     "guarantees": (
         f"at the same speed, to {100 * CLOCK_ERROR:g} %",

@@ -141,7 +141,7 @@ class ClusterState:
     def ownership_of(self, partition: int) -> Ownership:
         """Return the ranges that a partition owns in the current epoch."""
         assert self.founded is not None
-        cut = self.founded.cut
+        cut = self.founded.ranges
         ends = [start for start, _ in cut[1:]]
         ranges = [
             KeyRange(start, end) for (start, owner), end in zip(cut, [*ends, None], strict=True) if owner == partition
@@ -163,7 +163,7 @@ class ClusterState:
                 known += [address] * (replica - len(known) + 1)
         for partition, known in replicas.items():  # A client may be about to use a number from its previous map.
             known += known[-1:] * (max(self.numbers_left(partition), default=0) - len(known) + 1)
-        starts, owners = zip(*self.founded.cut, strict=True)
+        starts, owners = zip(*self.founded.ranges, strict=True)
         return PartitionMap(self.epoch, self.cluster, list(starts), list(owners), list(replicas.values()))
 
     def missing(self) -> list[str]:

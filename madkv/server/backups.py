@@ -37,7 +37,7 @@ Page = tuple[bytes, bool]
 
 @attrs.define(eq=False)
 class _Backup:
-    cut: OverlayReadView
+    view: OverlayReadView
     pairs: Iterator[tuple[bytes, bytes]]
     began_bytes: int
     """The size of the data file when the backup started."""
@@ -45,7 +45,7 @@ class _Backup:
     """The deadline for reading all pages. Time spent parked does not count."""
 
     def close(self) -> None:
-        self.cut.close()
+        self.view.close()
 
 
 @attrs.define(eq=False, slots=False)
@@ -101,11 +101,11 @@ class Backups:
         assert term is not None, "the term of the last applied entry is known"
         machine = host.fsm
         assert isinstance(machine, StateMachine)
-        bound, token = frozenset(machine.leases.attached), machine.leases.token
-        cut = host.pairs.read_view()
+        attached, token = frozenset(machine.leases.attached), machine.leases.token
+        view = host.pairs.read_view()
         # Omit attached keys: a lease's owner will not renew it in the cluster that the backup is restored to.
-        pairs = (pair for pair in cut if pair[0] not in bound)
-        backup = _Backup(cut, pairs, host.storage.file.used_bytes, self._clock.seconds() + BACKUP_SECONDS_MAX)
+        pairs = (pair for pair in view if pair[0] not in attached)
+        backup = _Backup(view, pairs, host.storage.file.used_bytes, self._clock.seconds() + BACKUP_SECONDS_MAX)
         self._start_log.emit(f"a backup of group {host.group} begins, as of entry {index}")
         head = codec.fields(group=host.group, index=index, term=term, ownership=ownership, token=token or None)
         return head + field(b"position", watches.position) + await self._next(backup, owner, waits=waits)

@@ -197,8 +197,8 @@ class ServerProtocol(WritingProtocol):
             self._read(tag, request.start, partial(self._stretch_answer, request), len(start) + len(end), times)
         elif b"cursor" in box:
             began = self._seconds()
-            cut = self._service.cursors.take(take_integer(box, b"cursor"), self)
-            self._respond(tag, self._page_answer(tag, cut))
+            view = self._service.cursors.take(take_integer(box, b"cursor"), self)
+            self._respond(tag, self._page_answer(tag, view))
             times.add(self._seconds() - began)
         else:
             self._read(tag, start, partial(self._first_page_answer, start, end), len(start) + len(end), times)
@@ -246,16 +246,16 @@ class ServerProtocol(WritingProtocol):
             self._service.cursors.check_room(self)  # before encoding the page, which delays other requests
         return self._page_answer(tag, pairs.read_view(start, end))
 
-    def _page_answer(self, tag: bytes, cut: ReadView) -> bytes:
+    def _page_answer(self, tag: bytes, view: ReadView) -> bytes:
         try:
-            fields = blob(b"pairs", codec.encode_pairs(cut.page()))
-            if cut.done or not self.open:
-                cut.close()
+            fields = blob(b"pairs", codec.encode_pairs(view.page()))
+            if view.done or not self.open:
+                view.close()
             else:
-                fields += codec.integer(b"cursor", self._service.cursors.keep(cut, self))
+                fields += codec.integer(b"cursor", self._service.cursors.keep(view, self))
             return codec.answer(tag, fields)
         except BaseException:
-            cut.close()
+            view.close()
             raise
 
     def _watch(self, tag: bytes, box: Box) -> None:

@@ -224,8 +224,8 @@ class Watches:
         requests.
         """
         self._is_due = False
-        ends = self._clock.seconds() + SLICE_SECONDS
-        while self._ready and self._clock.seconds() < ends:
+        deadline = self._clock.seconds() + SLICE_SECONDS
+        while self._ready and self._clock.seconds() < deadline:
             self._ready.popleft().ready(False)
         self._answer_soon()
 

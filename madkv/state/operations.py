@@ -57,13 +57,13 @@ class Own:
 class Found:
     """Bootstrap the cluster with its settings, initial managers and initial ranges.
 
-    `cut` is a list of (start, partition), as in `PartitionMap`. It is part of the entry because another version of
+    `ranges` is a list of (start, partition), as in `PartitionMap`. It is part of the entry because another version of
     MadKV may split the key space differently, so the managers must not compute it independently.
     """
 
     settings: Settings
     managers: Configuration
-    cut: tuple[tuple[bytes, int], ...]
+    ranges: tuple[tuple[bytes, int], ...]
 
 
 @attrs.frozen
@@ -319,7 +319,7 @@ def _encode_rare(operation: Any) -> tuple[int, bytes]:
     assert isinstance(operation, Found)
     settings, managers = operation.settings.encode(), operation.managers.encode()
     parts = [_FOUND.pack(len(settings), len(managers)), settings, managers]
-    for start, partition in operation.cut:
+    for start, partition in operation.ranges:
         parts += (_RANGE.pack(partition, len(start)), start)
     return _FOUND_KIND, b"".join(parts)
 
@@ -355,17 +355,17 @@ def _decode_rare(kind: int, rest: bytes) -> Operation:
     settings = Settings.decode(rest[_FOUND.size : at])
     managers = Configuration.decode(rest[at : at + managers_bytes])
     at += managers_bytes
-    cut = []
+    ranges = []
     while at < len(rest):
         partition, start_bytes = _RANGE.unpack_from(rest, at)
         at += _RANGE.size + start_bytes
         if at > len(rest) or partition >= settings.partitions:
             raise ValueError("the initial ranges are invalid")
-        cut.append((rest[at - start_bytes : at], partition))
-    starts = [start for start, _ in cut]
+        ranges.append((rest[at - start_bytes : at], partition))
+    starts = [start for start, _ in ranges]
     if starts[:1] != [b""] or starts != sorted(set(starts)):
         raise ValueError("the initial ranges are not sorted, or do not start at the first key")
-    return Found(settings, managers, tuple(cut))
+    return Found(settings, managers, tuple(ranges))
 
 
 def _decode_move(rest: bytes) -> Move:

@@ -354,7 +354,7 @@ def test_a_cluster_keeps_its_initial_ranges() -> None:
     group = Machine(partitions=2)
     cut = ((b"", 1), (b"old", 0))
     founded = ClusterFSM()
-    founded.apply(1, 0, attrs.evolve(group.found, cut=cut))
+    founded.apply(1, 0, attrs.evolve(group.found, ranges=cut))
     again = ClusterFSM()
     again.restore([(key, row) for key, row in founded.take_changes().items() if row is not None], 1)
     partition_map = again.partition_map()

@@ -118,7 +118,7 @@ class OperationsTest(SynchronousTestCase):
             return
         if isinstance(operation, Found):
             assert isinstance(found, Found)
-            self.assertEqual(found.cut, operation.cut[: len(found.cut)])
+            self.assertEqual(found.ranges, operation.ranges[: len(found.ranges)])
         elif isinstance(operation, Settle):
             assert isinstance(found, Settle)
             self.assertEqual(found.steps, operation.steps[: len(found.steps)])
