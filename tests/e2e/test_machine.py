@@ -78,7 +78,7 @@ def test_all_answers_were_right_and_every_node_went_on(done: subprocess.Complete
             "readonly",
             "disk read-only",
             "a commit failed: .*(Read-only file system|Input/output error)",
-            "cannot be made: Read-only file system",
+            "cannot be created: Read-only file system",
         ),
         ("sync", "syncs fail", "a commit failed: .*Input/output error", "a commit failed: .*Input/output error"),
     ],

@@ -16,7 +16,7 @@ from madkv.storage.directory import DATA_FILE, Identity, WrongDirectory, parse_d
 from madkv.storage.index import LogIndex
 from madkv.storage.pages import used_bytes
 from tools.fixtures.stores import commit, entries, entry, opened
-from tools.fuzzing.draw import refused
+from tools.fuzzing.draw import accepted, refused
 
 
 def stored_records(data: bytes) -> None:
@@ -38,7 +38,7 @@ def stored_records(data: bytes) -> None:
 
 def _index(entry: Entry) -> None:
     index = LogIndex(entry.index - 1, 0, Configuration(frozenset()))
-    if refused(ValueError, lambda: index.append(entry) or True):
+    if accepted(ValueError, lambda: index.append(entry)):
         assert (index.last_index, index.term_of(entry.index)) == (entry.index, entry.term)
         assert len(index.configurations) == 1 + (entry.kind is EntryKind.CONFIGURATION)
 

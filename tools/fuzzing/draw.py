@@ -18,6 +18,11 @@ def refused(declared: type[Exception] | tuple[type[Exception], ...], decode: Cal
         return None
 
 
+def accepted(declared: type[Exception] | tuple[type[Exception], ...], check: Callable[[], object]) -> bool:
+    """Return whether `check` returns rather than raising a declared error. Any other error propagates."""
+    return refused(declared, lambda: [check()]) is not None
+
+
 class Draw:
     """Takes choices off the front of the bytes: the same bytes are always the same choices.
 

@@ -357,7 +357,7 @@ def peers(data: bytes) -> None:
         )
 
         async def introduce(box: Box) -> bytes:
-            return introduction.answer(IntroduceRequest.read(box)).fields()
+            return introduction.respond(IntroduceRequest.read(box)).fields()
 
         factory = PeerFactory(clock, introduce)
         addresses = {1: ("127.0.0.1", 1001), 2: ("127.0.0.1", 1002)}

@@ -17,7 +17,7 @@ from madkv.wire.transactions import encode_number
 from madkv.wire.validation import check_values
 from madkv.wire.writes import GRANT, PUT, SWAP, TRANSACT, single
 from tools.fixtures.writes import entry
-from tools.fuzzing.draw import Draw, refused
+from tools.fuzzing.draw import Draw, accepted, refused
 from tools.sim.fake_storage import FakeDisk, FakeStorage
 
 NOBODY = Configuration(frozenset())
@@ -70,10 +70,10 @@ def sessions(data: bytes) -> None:
 def coordination(data: bytes) -> None:
     """Values of transactions, leases and range deletes: what a server takes, each replica can execute and store."""
     kind, value = TRANSACT + data[0] % 6 if data else TRANSACT, data[1:]
-    if refused(InvalidArgument, lambda: check_values(single(kind, b"k", value)) or True) is None:
+    if not accepted(InvalidArgument, lambda: check_values(single(kind, b"k", value))):
         return
     machine = StateMachine(MemoryStore())
-    steps = (
+    steps: tuple[Operation, ...] = (
         RaiseLevel(LATEST),
         entry(GRANT, b"k", encode_number(1000)),
         entry(PUT, b"k", b"v"),
@@ -119,9 +119,8 @@ def cluster_rows(data: bytes) -> None:
     for key, row in rows:
         slot = refused(ValueError, lambda: Slot.decode(row))  # noqa: B023 called at once
         assert slot is None or slot.encode() == row
-        one = refused((ValueError, MadKVError), lambda: machine.restore([(key, row)], 0) or True)  # noqa: B023
-        if one is None:
-            assert refused((ValueError, MadKVError), lambda: machine.restore(rows, 0) or True) is None
+        if not accepted((ValueError, MadKVError), lambda: machine.restore([(key, row)], 0)):  # noqa: B023
+            assert not accepted((ValueError, MadKVError), lambda: machine.restore(rows, 0))
             return
     machine.restore(rows, 0)
     if machine.founded is not None:
