@@ -43,7 +43,7 @@ class ProbesTest(ReplicaTestCase):
         group = self.make(3)
         group.elect(0)
         group.tick(2)
-        group.cut = {2}
+        group.isolated = {2}
         group.tick(ELECTION_TICKS_MAX)
         inside = self.inside(group.machines[2])
         self.assertEqual(unhealthy(inside), [], "the process is well")
@@ -81,7 +81,7 @@ class ProbesTest(ReplicaTestCase):
         group = self.make(3)
         leader = group.elect(0)
         group.tick(2)
-        leader.disk.is_quick = False
+        leader.disk.is_fast = False
         leader.propose(put(b"k", b"v"))
         group.tick(SLOW_TICKS_MAX)
         inside = self.inside(leader)

@@ -1,4 +1,4 @@
-"""Adds the transcript of the group to the report of a test that fails."""
+"""Attaches the group's transcript to the report of a failed test."""
 
 from collections.abc import Generator
 

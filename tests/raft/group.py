@@ -1,7 +1,7 @@
-"""A group of Raft cores. The test controls their disks and the network.
+"""A test harness for a group of Raft cores, whose disks and network the test controls.
 
-`Node.check_sent` compares everything that a core sends with the data on its disk. `Node.check` compares what a leader
-assumes about its peers with their disks.
+`Node.check_sent` validates every outgoing message against the sender's disk. `Node.check` validates a leader's view of
+its peers against their disks.
 """
 
 from collections.abc import Callable, Iterable
@@ -27,10 +27,10 @@ from tests.raft.transcript import begin
 from tools.sim.invariants import CoreState, GroupHistory, check_state, check_step
 
 CHUNK_BYTES = 16
-"""The data of a snapshot is a digest of all applied entries with 32 bytes, so it has two pieces."""
+"""A snapshot's data is a 32-byte digest of all applied entries, so it has two chunks."""
 BOUNDS = DEFAULT_BOUNDS
-PATIENCE = 4 * HEARTBEAT_TICKS
-"""If a snapshot makes no progress for this many ticks, the leader stops sending it."""
+STREAM_TIMEOUT_TICKS = 4 * HEARTBEAT_TICKS
+"""The leader aborts a snapshot transfer after this many ticks without progress."""
 
 
 def member(number: int, disk: int = 0) -> Member:
@@ -43,7 +43,7 @@ def members(*numbers: int) -> frozenset[Member]:
     return frozenset(member(number) for number in numbers)
 
 
-def said(kind: type[Message], sender: int, to: int, **fields: Any) -> Message:
+def make_message(kind: type[Message], sender: int, to: int, **fields: Any) -> Message:
     """Return a message from one replica to another."""
     return kind(sender=member(sender), to=member(to), **fields)
 
@@ -54,7 +54,7 @@ def entry(index: int, term: int) -> Entry:
 
 
 class Disk:
-    """The data on a disk, which is also the core's LogReader. It has the state machine as of `snapshot_index`."""
+    """A replica's durable state, including the state machine at `snapshot_index`. Also the core's LogReader."""
 
     def __init__(self, configuration: Configuration) -> None:
         self.hard_state = HardState()
@@ -100,7 +100,7 @@ class Disk:
             self.log += persist.entries
 
     def compact(self, index: int, state: bytes) -> None:
-        """Make a snapshot up to `index`, and delete the log up to there."""
+        """Take a snapshot at `index`, and delete the log up to it."""
         term = self.term_of(index)
         assert term is not None
         self.base = [each for at, each in self.configurations() if at <= index][-1]
@@ -108,7 +108,7 @@ class Disk:
         self.snapshot_index, self.snapshot_term, self.state = index, term, state
 
     def install(self, chunk: SnapshotChunk, state: bytes) -> None:
-        """Replace the state with a snapshot. Keep the log after it if the log has the snapshot's last entry (7)."""
+        """Install a snapshot. Retain the later entries if the log contains its last entry (section 7)."""
         if self.term_of(chunk.last_index) == chunk.last_term:
             del self.log[: chunk.last_index - self.snapshot_index]
         else:
@@ -117,7 +117,7 @@ class Disk:
         self.base, self.state = chunk.configuration, state
 
     def configurations(self) -> list[tuple[int, Configuration]]:
-        """Return the configurations in the log, with their indexes. The first one is that of the snapshot."""
+        """Return (index, configuration) for the snapshot and for each configuration entry in the log."""
         in_log = [
             (entry.index, Configuration.decode(entry.payload))
             for entry in self.log
@@ -128,7 +128,7 @@ class Disk:
 
 @attrs.define
 class Stream:
-    """A snapshot that a leader sends to a peer, as its driver keeps it."""
+    """The driver's state for an outgoing snapshot transfer."""
 
     number: int
     last_index: int
@@ -140,7 +140,7 @@ class Stream:
 
 
 class Node:
-    """A core with its disk and its results. It also does the driver's work for snapshots."""
+    """A core with its disk and its outputs. Also acts as the driver for snapshot transfers."""
 
     def __init__(self, group: "Group", who: Member, disk: Disk) -> None:
         self.group = group
@@ -157,11 +157,11 @@ class Node:
         self.started = 0
         self.staging: tuple[int, int] = (0, 0)
         self.installing: SnapshotChunk | None = None
-        self.is_switching = False
+        self.is_installing = False
         self._seen = CoreState.of(self.core)
 
     def check(self) -> None:
-        """Check the invariants, also against the last state. Compare a leader's view of its peers with their disks."""
+        """Check the invariants, including those across steps, and a leader's view of its peers' disks."""
         core = self.core
         check_state(core)
         before, self._seen = self._seen, check_step(self._seen, core)
@@ -170,7 +170,7 @@ class Node:
             for who, progress in core.progress.items():
                 peer = self.group.nodes.get(who)
                 if peer is not None and peer.core.term == core.term:
-                    assert progress.match_index <= on_disk[who], f"{core.member} believes too much of {who}"
+                    assert progress.match_index <= on_disk[who], f"{core.member} overestimates the match index of {who}"
             if core.commit_index > before.commit_index and before.role is Role.LEADER:
                 assert core.log.term_of(core.commit_index) == core.term, "an entry of an old term committed by counting"
                 holders = [who for who, index in on_disk.items() if index >= core.commit_index]
@@ -178,7 +178,7 @@ class Node:
         self.group.commit_index_max = max(self.group.commit_index_max, core.commit_index)
 
     def matched_on_disk(self, peer: "Node") -> int:
-        """Return up to which index a peer's disk has this leader's log. Snapshots always agree with it."""
+        """Return how far a peer's disk matches this leader's log. A snapshot always matches."""
         disk, log = peer.disk, self.core.log
         index = min(disk.last_index, log.last_index)
         while index > disk.snapshot_index:
@@ -199,7 +199,7 @@ class Node:
             assert message.match_index <= disk.last_index, f"{message} before the entries are on disk"
 
     def drain(self) -> list[Message]:
-        """Handle all Readys of the core, and return their messages. A Persist is in progress until `write`."""
+        """Handle all pending Readys and return their messages. A Persist stays in progress until `write`."""
         sent: list[Message] = []
         while ready := self.core.ready():
             self.take(ready, sent)
@@ -213,10 +213,10 @@ class Node:
         """Handle one Ready."""
         sent += ready.messages
         if ready.persist is not None:
-            assert self.writing is None and not self.is_switching
+            assert self.writing is None and not self.is_installing
             self.writing = ready.persist
         for entry in ready.committed:
-            assert not self.is_switching
+            assert not self.is_installing
             self.state = sha256(self.state + repr(entry).encode()).digest()
             self.states[entry.index] = self.state
         self.applied += ready.committed
@@ -237,7 +237,7 @@ class Node:
             self.stage(chunk)
 
     def step(self, message: Message) -> None:
-        """Handle a message as the driver does. The core gets all messages, and streams get the replies to snapshots."""
+        """Handle a message like the driver: step the core, and pass snapshot replies to their stream."""
         self.core.step(message)
         self.group.transcript.add(self.core, message)
         self.check()
@@ -248,7 +248,7 @@ class Node:
                 self.group.network.append(self.chunk(message.sender))
 
     def tick(self) -> None:
-        """Advance the time by a tick. Send unanswered pieces of snapshots again, and finally give them up."""
+        """Advance by one tick. Retransmit unacknowledged snapshot chunks, and eventually abort their stream."""
         self.core.tick()
         self.check()
         for to, stream in list(self.streams.items()):
@@ -257,14 +257,14 @@ class Node:
                 del self.streams[to]
                 continue
             stream.silent_ticks += 1
-            if stream.silent_ticks >= PATIENCE:
+            if stream.silent_ticks >= STREAM_TIMEOUT_TICKS:
                 del self.streams[to]
                 self.core.leading.snapshot_aborted(to)
             elif stream.silent_ticks % HEARTBEAT_TICKS == 0:
                 self.group.network.append(self.chunk(to))
 
     def chunk(self, to: Member) -> SnapshotChunk:
-        """Return the next piece of the snapshot for a peer."""
+        """Return the next snapshot chunk for a peer."""
         stream = self.streams[to]
         data = stream.state[stream.offset : stream.offset + CHUNK_BYTES]
         return SnapshotChunk(
@@ -281,7 +281,7 @@ class Node:
         )
 
     def stage(self, chunk: SnapshotChunk) -> None:
-        """Store a received piece of a snapshot, if it is the next one."""
+        """Stage a received snapshot chunk if it is the next in order."""
         if self.installing is not None or (chunk.term, chunk.stream) < self.staging:
             return
         if self.staging != (chunk.term, chunk.stream):
@@ -293,32 +293,32 @@ class Node:
         self.core.snapshot_staged(chunk, len(self.staged))
 
     def write(self) -> None:
-        """Finish the disk's current work: a Persist, or the switch to a snapshot. Begin such a switch if it is due."""
+        """Complete the current disk job (a Persist or an installation), and start any pending installation."""
         if self.writing is not None:
             persist, self.writing = self.writing, None
             self.disk.write(persist)
             self.core.persisted(persist)
             self.group.transcript.add(self.core, "its disk has written")
             self.check()
-            self.begin_switch()
-        elif self.is_switching:
+            self.begin_install()
+        elif self.is_installing:
             chunk, state = self.installing, self.staged
             assert chunk is not None
             self.disk.install(chunk, state)
             self.state = state
             self.states[chunk.last_index] = state
             self.core.snapshot_installed(chunk.last_index, chunk.configuration)
-            self.installing, self.is_switching, self.staged, self.staging = None, False, b"", (0, 0)
+            self.installing, self.is_installing, self.staged, self.staging = None, False, b"", (0, 0)
             self.group.check_state_machine(chunk.last_index, state)
             self.check()
         else:
-            self.begin_switch()
+            self.begin_install()
 
-    def begin_switch(self) -> None:
-        """Begin to install a complete snapshot, if the core agrees. This is only possible between two Persists."""
+    def begin_install(self) -> None:
+        """Start installing a fully staged snapshot if the core allows it. Only possible between two Persists."""
         if self.installing is not None:
-            self.is_switching = self.core.snapshot_install(self.installing.last_index, self.installing.last_term)
-            if not self.is_switching:
+            self.is_installing = self.core.snapshot_install(self.installing.last_index, self.installing.last_term)
+            if not self.is_installing:
                 self.installing, self.staged, self.staging = None, b"", (0, 0)
 
     @property
@@ -327,9 +327,9 @@ class Node:
         return self.writing is not None or self.installing is not None
 
     def compact(self, index: int | None = None) -> None:
-        """Compact the log up to `index`, or by default as far as it is applied and on this disk."""
+        """Compact the log up to `index`; by default, as far as it is both applied and durable."""
         index = min(self.core.applied_index, self.core.log.stable_index) if index is None else index
-        if index > self.disk.snapshot_index and not self.is_switching:
+        if index > self.disk.snapshot_index and not self.is_installing:
             self.disk.compact(index, self.states[index])
             self.check()
 
@@ -349,9 +349,9 @@ class Group:
         learners: Iterable[int] = (),
         absent: Iterable[int] = (),
     ) -> None:
-        everybody = [member(number) for number in range(1, size + 1)]
+        everyone = [member(number) for number in range(1, size + 1)]
         learning, unlisted = members(*learners), members(*absent)
-        self.configuration = Configuration(frozenset(everybody) - learning - unlisted, learning)
+        self.configuration = Configuration(frozenset(everyone) - learning - unlisted, learning)
         self.history = GroupHistory()
         self.transcript = begin()
         self.draw = draw
@@ -360,14 +360,14 @@ class Group:
         self.commit_index_max = 0
         self.read_floors: dict[Any, int] = {}
         self._states: dict[int, bytes] = {}
-        for who in everybody:
+        for who in everyone:
             self.add(who)
 
     def __getitem__(self, number: int) -> Node:
         return self.nodes[member(number)]
 
     def add(self, who: Member) -> Node:
-        """Add a member with an empty disk, which knows the group's first configuration."""
+        """Add a member with an empty disk and the group's initial configuration."""
         node = self.nodes[who] = Node(self, who, Disk(self.configuration))
         return node
 
@@ -382,7 +382,7 @@ class Group:
         return max(self.leaders, key=lambda node: node.core.term)
 
     def restart(self, number: int) -> Node:
-        """Crash a node, which loses everything that is not on its disk, and start it again."""
+        """Crash and restart a node, discarding everything that is not on its disk."""
         node = self.nodes[member(number)] = Node(self, member(number), self[number].disk)
         self.transcript.add(node.core, "starts again")
         return node
@@ -395,13 +395,13 @@ class Group:
         return self.restart(number)
 
     def read(self, number: int, request: Any) -> None:
-        """Start a read at a node. Its result must include everything that is committed now."""
+        """Start a read on a node. Its result must reflect everything that is committed now."""
         self.read_floors[request] = self.commit_index_max
         self[number].core.read(request)
 
     def check_state_machine(self, index: int, state: bytes) -> None:
         """Check that all nodes have the same state at the same index."""
-        assert self._states.setdefault(index, state) == state, f"another state at {index}"
+        assert self._states.setdefault(index, state) == state, f"state machines diverge at {index}"
 
     def collect(self) -> None:
         """Move the messages of all nodes into the network."""
@@ -410,7 +410,7 @@ class Group:
         self.history.check(node.core for node in self.nodes.values())
 
     def deliver(self, message: Message) -> None:
-        """Deliver a message. The receiver's own messages go into the network."""
+        """Deliver a message, and put the recipient's output on the network."""
         node = self.nodes.get(message.to)
         if node is not None:
             node.step(message)
@@ -418,13 +418,13 @@ class Group:
             self.history.check([node.core])
 
     def write(self) -> None:
-        """Let all disks finish their current work."""
+        """Complete the current job on every disk."""
         for node in self.nodes.values():
             node.write()
         self.collect()
 
     def settle(self, reaches: Callable[[Message], bool] = lambda message: True) -> None:
-        """Finish the work of all disks, and deliver messages for which `reaches` is true, until nothing is left."""
+        """Run disks and network until both are idle, delivering only the messages that `reaches` accepts."""
         self.collect()
         while self.network or any(node.is_busy for node in self.nodes.values()):
             self.write()
@@ -434,7 +434,7 @@ class Group:
                     self.deliver(message)
 
     def elect(self, number: int, reaches: Callable[[Message], bool] = lambda message: True) -> Node:
-        """Let one member win an election, as after its time-out. The others forget their leader."""
+        """Elect this member, as if its election timeout had expired. The others forget their leader."""
         for node in self.nodes.values():
             if node is not self[number] and node.core.role is not Role.LEADER:
                 node.core.leader = None
@@ -444,14 +444,14 @@ class Group:
         return self[number]
 
     def tick(self, times: int = 1, only: Iterable[int] | None = None) -> None:
-        """Advance the time of all members, or of some."""
+        """Tick all members, or only the given ones."""
         for _ in range(times):
             for node in list(self.nodes.values()) if only is None else [self[number] for number in only]:
                 node.tick()
             self.collect()
 
     def run(self, times: int, reaches: Callable[[Message], bool] = lambda message: True) -> None:
-        """Advance the time of all members. After each tick, deliver all messages for which `reaches` is true."""
+        """Tick all members, and after each tick deliver the messages that `reaches` accepts."""
         for _ in range(times):
             self.tick()
             self.settle(reaches)
@@ -465,10 +465,10 @@ class Group:
         ]
 
 
-def without(*cut_off: int) -> Callable[[Message], bool]:
-    """Return a `reaches` function that loses all messages from and to these members."""
-    return lambda message: message.sender.replica not in cut_off and message.to.replica not in cut_off
+def without(*isolated: int) -> Callable[[Message], bool]:
+    """Return a `reaches` predicate that isolates these members."""
+    return lambda message: message.sender.replica not in isolated and message.to.replica not in isolated
 
 
 ELECTION = 2 * ELECTION_TICKS
-"""The number of ticks after which every election time-out has passed."""
+"""Ticks after which every election timeout has expired."""

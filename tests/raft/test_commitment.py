@@ -1,23 +1,23 @@
-"""When entries are committed, and how followers learn of it: sections 5.3, 5.4.2 and 8 of the paper."""
+"""Commitment, and how followers learn of it: sections 5.3, 5.4.2 and 8 of the paper."""
 
 from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.raft.bounds import ELECTION_TICKS, HEARTBEAT_TICKS, Bounds
 from madkv.raft.messages import Append, AppendReply, EntryKind, Heartbeat, Message
 from tests.raft import group as group_module
-from tests.raft.group import Group, Node, entry, member, said, without
+from tests.raft.group import Group, Node, entry, make_message, member, without
 
 
 def acknowledge(group: Group, sender: int, to: int, index: int) -> None:
     """Deliver an acknowledgement from a peer. Write the acknowledged entries to its disk first."""
     leader = group[to]
     if group[sender].disk.last_index < index:
-        hold(group, sender, to, index)
-    group.deliver(said(AppendReply, sender, to, term=leader.core.term, match_index=index))
+        copy_log(group, sender, to, index)
+    group.deliver(make_message(AppendReply, sender, to, term=leader.core.term, match_index=index))
 
 
-def hold(group: Group, sender: int, to: int, index: int) -> None:
-    """Write a leader's log up to an index to a peer's disk."""
+def copy_log(group: Group, sender: int, to: int, index: int) -> None:
+    """Copy the leader's log up to `index` to a peer's disk."""
     leader = group[to]
     entries = [*leader.disk.log, *leader.core.log.entries(1, leader.core.log.last_index, 10**9)]
     group[sender].disk.log = [next(each for each in entries if each.index == at) for at in range(1, index + 1)]
@@ -27,7 +27,7 @@ class CommitTest(SynchronousTestCase):
     """The last rule for leaders in Figure 2."""
 
     def leader(self, size: int, *log: int) -> tuple[Group, Node]:
-        """Return a leader whose log had these terms before its no-op. It does not know yet what its peers have."""
+        """Return a new leader whose log had these terms before its no-op, and whose peers' match indexes are 0."""
         group = Group(size)
         for number in range(1, size + 1):
             group.load(number, log if number == 1 else [])
@@ -45,13 +45,13 @@ class CommitTest(SynchronousTestCase):
             self.assertEqual(leader.core.commit_index, 1)
 
     def test_committing_an_entry_commits_all_before_it(self) -> None:
-        """5.3: this also commits all earlier entries, even of other leaders. Each is applied once, in order."""
+        """5.3: this includes entries of earlier leaders. Each entry is applied once, in order."""
         group, leader = self.leader(3, 1, 1, 2)
         acknowledge(group, 2, 1, 4)
         self.assertEqual([each.index for each in leader.applied], [1, 2, 3, 4])
 
     def test_an_old_terms_entry_is_not_committed_by_counting(self) -> None:
-        """5.4.2: an entry of an older term is not committed by being on a majority."""
+        """5.4.2: being replicated on a majority does not commit an entry of an older term."""
         group, leader = self.leader(3, 1, 1, 2)
         for number in (2, 3):
             acknowledge(group, number, 1, 3)
@@ -82,15 +82,15 @@ class CommitTest(SynchronousTestCase):
             self.assertEqual(group[number].core.log.term_of(2), 3)
 
     def test_a_no_op_opens_the_term(self) -> None:
-        """8: a leader commits a no-op at the start of its term, to find out which entries are committed."""
+        """8: a leader commits a no-op at the start of its term, to learn the commit index."""
         group = Group(3)
         for number in (1, 2, 3):
             group.load(number, [1, 1])
         leader = group.elect(1)
         self.assertEqual([each.kind for each in leader.applied], [EntryKind.OPERATION] * 2 + [EntryKind.NOOP])
 
-    def test_it_does_not_go_back(self) -> None:
-        """Reordered or repeated replies must not decrease the commit index."""
+    def test_commit_index_never_decreases(self) -> None:
+        """Reordered or duplicate replies must not decrease the commit index."""
         group, leader = self.leader(3)
         for _ in range(4):
             leader.core.propose(b"")
@@ -124,18 +124,18 @@ class CommitTest(SynchronousTestCase):
         group, leader = self.leader(3, 1, 1)
         group.collect()
         for number in (2, 3):
-            group.deliver(said(AppendReply, number, 1, term=1, match_index=3))
+            group.deliver(make_message(AppendReply, number, 1, term=1, match_index=3))
         self.assertEqual((leader.core.commit_index, leader.core.progress[member(2)].match_index), (0, 0))
 
-    def test_learners_commit_nothing(self) -> None:
+    def test_learners_do_not_count_towards_commitment(self) -> None:
         group = Group(5, learners=[4, 5])
         leader = group.elect(1, lambda message: not isinstance(message, Append))
         for number in (4, 5):
             acknowledge(group, number, 1, 1)
         self.assertEqual(leader.core.commit_index, 0)
 
-    def test_a_slow_follower_holds_up_nobody(self) -> None:
-        """5.3: a slow minority does not slow down the group."""
+    def test_a_slow_follower_does_not_delay_commits(self) -> None:
+        """5.3: a slow minority does not affect the group's latency."""
         group = Group(5)
         leader = group.elect(1)
         for number in range(20):
@@ -143,7 +143,7 @@ class CommitTest(SynchronousTestCase):
             group.settle(without(4, 5))
             self.assertEqual(len(leader.payloads), number + 1)
 
-    def test_what_is_applied_at_once_is_bounded(self) -> None:
+    def test_committed_entries_per_ready_are_bounded(self) -> None:
         self.patch(group_module, "BOUNDS", Bounds(apply_bytes=200))
         group, leader = self.leader(1)
         for _ in range(10):
@@ -160,7 +160,7 @@ class CommitTest(SynchronousTestCase):
 
 
 class FollowersCommitTest(SynchronousTestCase):
-    """How followers learn what is committed (Figure 2, AppendEntries, rule 5 for receivers)."""
+    """How followers learn the commit index (Figure 2, AppendEntries, receiver rule 5)."""
 
     def follower(self, *log: int) -> tuple[Group, Node]:
         group = Group(3)
@@ -170,17 +170,17 @@ class FollowersCommitTest(SynchronousTestCase):
         entries = tuple(entry(previous[0] + 1 + at, term) for at in range(count))
         index, previous_term = previous
         fields = {"previous_index": index, "previous_term": previous_term, "entries": entries, "commit_index": commit}
-        return said(Append, 2, 1, term=term, **fields)
+        return make_message(Append, 2, 1, term=term, **fields)
 
-    def test_it_follows_the_leaders_commit_index(self) -> None:
+    def test_a_follower_adopts_the_leaders_commit_index(self) -> None:
         """5.3: when a follower learns that an entry is committed, it applies all entries up to it, in order."""
         for commit in range(4):
             group, node = self.follower()
             group.deliver(self.append((0, 0), 3, commit))
             self.assertEqual([each.index for each in node.applied], list(range(1, commit + 1)))
 
-    def test_not_beyond_what_the_message_confirmed(self) -> None:
-        """Figure 2: a follower commits at most up to the message's last entry. Later ones may be another leader's."""
+    def test_commit_index_stops_at_the_last_verified_entry(self) -> None:
+        """Figure 2: a follower commits at most up to the message's last entry. Later ones may be stale."""
         group, node = self.follower(1, 1, 2, 2, 2)
         group.deliver(self.append((2, 1), 0, 5))
         self.assertEqual(node.core.commit_index, 2)
@@ -192,11 +192,11 @@ class FollowersCommitTest(SynchronousTestCase):
         group.deliver(self.append((2, 2), 1, 2))
         self.assertEqual(node.core.commit_index, 0)
 
-    def test_it_does_not_go_back(self) -> None:
+    def test_commit_index_never_decreases(self) -> None:
         group, node = self.follower()
         group.deliver(self.append((0, 0), 3, 3))
         group.deliver(self.append((0, 0), 3, 1))
-        group.deliver(said(Heartbeat, 2, 1, term=3, commit_index=1, round=0))
+        group.deliver(make_message(Heartbeat, 2, 1, term=3, commit_index=1, round=0))
         self.assertEqual(node.core.commit_index, 3)
 
     def test_an_idle_group_learns_by_heartbeats(self) -> None:
@@ -208,11 +208,11 @@ class FollowersCommitTest(SynchronousTestCase):
         for node in group.nodes.values():
             self.assertEqual(node.payloads, [b"last"])
 
-    def test_a_heartbeat_says_no_more_than_the_peer_holds(self) -> None:
-        """A heartbeat does not compare logs. So it must only name entries that the follower is known to have.
+    def test_heartbeat_commit_index_is_capped_at_the_match_index(self) -> None:
+        """A heartbeat has no consistency check, so its commit index must not exceed the follower's match index.
 
-        Otherwise, replica 3 could commit a wrong entry: it has entry 2 of an old leader, but the group has committed
-        another one. An older version of MadKV would trust the heartbeat, and apply its own entry.
+        Replica 3 holds an old leader's entry 2, while the group has committed a different one. An older version of
+        MadKV would trust the heartbeat and apply the wrong entry.
         """
         group = Group(3)
         for number, log in ((1, [1, 2]), (2, [1, 2]), (3, [1, 1])):
@@ -227,7 +227,7 @@ class FollowersCommitTest(SynchronousTestCase):
         self.assertEqual(group[3].applied, leader.applied)
 
     def test_a_minority_commits_nothing(self) -> None:
-        """5.4: a leader that only reaches a minority commits nothing, and its new entries are overwritten."""
+        """5.4: a leader that reaches only a minority commits nothing, and its new entries are overwritten."""
         group = Group(5)
         old = group.elect(1)
         old.core.propose(b"lost")

@@ -18,30 +18,32 @@ from madkv.raft.messages import (
     Vote,
     VoteReply,
 )
-from tests.raft.group import ELECTION, Group, Node, entry, member, said, without
+from tests.raft.group import ELECTION, Group, Node, entry, make_message, member, without
 
 SIZES = range(1, 10)
 
 
 def vote(sender: int, to: int, term: int, last_index: int = 0, last_term: int = 0, transfer: bool = False) -> Message:
-    return said(Vote, sender, to, term=term, last_index=last_index, last_term=last_term, transfer=transfer)
+    return make_message(Vote, sender, to, term=term, last_index=last_index, last_term=last_term, transfer=transfer)
 
 
 def heartbeat(sender: int, to: int, term: int) -> Message:
-    return said(Heartbeat, sender, to, term=term, commit_index=0, round=0)
+    return make_message(Heartbeat, sender, to, term=term, commit_index=0, round=0)
 
 
 def pre_vote(sender: int, to: int, term: int, last_index: int = 0, last_term: int = 0) -> Message:
-    return said(PreVote, sender, to, term=term, campaign_term=term + 1, last_index=last_index, last_term=last_term)
+    return make_message(
+        PreVote, sender, to, term=term, campaign_term=term + 1, last_index=last_index, last_term=last_term
+    )
 
 
-MAY_CAMPAIGN = said(PreVoteReply, 2, 1, term=0, campaign_term=1, granted=True)
+MAY_CAMPAIGN = make_message(PreVoteReply, 2, 1, term=0, campaign_term=1, granted=True)
 
 
 class TermsTest(SynchronousTestCase):
-    """Terms, which are a logical clock (5.1)."""
+    """Terms as a logical clock (5.1)."""
 
-    def test_everybody_starts_as_a_follower_in_term_0(self) -> None:
+    def test_replicas_start_as_followers_in_term_0(self) -> None:
         """5.2: a server starts as a follower."""
         for size in SIZES:
             for node in Group(size).nodes.values():
@@ -60,14 +62,14 @@ class TermsTest(SynchronousTestCase):
         self.assertIs(node.core.role, role)
         return group, node
 
-    def test_a_newer_term_makes_everybody_a_follower(self) -> None:
+    def test_a_newer_term_turns_any_role_into_a_follower(self) -> None:
         """5.1: a server that sees a higher term adopts it. A candidate or leader then becomes a follower."""
         for role in Role:
             for message in (
-                said(AppendReply, 2, 1, term=7, match_index=0),
-                said(HeartbeatReply, 2, 1, term=7, round=0),
-                said(VoteReply, 2, 1, term=7, granted=False),
-                said(PreVoteReply, 2, 1, term=7, campaign_term=7, granted=False),
+                make_message(AppendReply, 2, 1, term=7, match_index=0),
+                make_message(HeartbeatReply, 2, 1, term=7, round=0),
+                make_message(VoteReply, 2, 1, term=7, granted=False),
+                make_message(PreVoteReply, 2, 1, term=7, campaign_term=7, granted=False),
             ):
                 _, node = self.in_role(role)
                 node.step(message)
@@ -75,8 +77,8 @@ class TermsTest(SynchronousTestCase):
                 self.assertIsNone(node.core.hard_state.voted_for)
                 self.assertIsNone(node.core.leader)
 
-    def test_a_term_from_nowhere_is_not_taken_over(self) -> None:
-        """After adopting the highest possible term, no server could ever start an election again."""
+    def test_an_implausibly_high_term_is_ignored(self) -> None:
+        """After adopting the maximum term, no server could ever start another election."""
         group = Group(3)
         group.elect(1)
         for kind in (Heartbeat, Vote, HeartbeatReply):
@@ -86,7 +88,7 @@ class TermsTest(SynchronousTestCase):
                 HeartbeatReply: {"round": 0},
             }[kind]
             for number in (1, 2):
-                group.deliver(said(kind, 3, number, term=2**64 - 1, **fields))
+                group.deliver(make_message(kind, 3, number, term=2**64 - 1, **fields))
                 self.assertEqual(group[number].core.term, 1, kind)
 
     def test_a_leader_of_a_newer_term_is_followed(self) -> None:
@@ -95,12 +97,14 @@ class TermsTest(SynchronousTestCase):
             node.step(heartbeat(3, 1, 7))
             self.assertEqual((node.core.role, node.core.term, node.core.leader), (Role.FOLLOWER, 7, member(3)))
 
-    def test_a_request_of_an_old_term_is_refused(self) -> None:
-        """5.1: a request with an old term is refused. The answer has the new term, so the sender learns of it."""
+    def test_a_request_from_an_old_term_is_rejected(self) -> None:
+        """5.1: a request with a stale term is rejected, and the reply tells its sender the current term."""
         group = Group(3)
         group.load(1, [], term=5)
         old: list[Message] = [
-            said(Append, 2, 1, term=4, previous_index=0, previous_term=0, entries=(entry(1, 4),), commit_index=1),
+            make_message(
+                Append, 2, 1, term=4, previous_index=0, previous_term=0, entries=(entry(1, 4),), commit_index=1
+            ),
             heartbeat(2, 1, 4),
             vote(2, 1, 4, 9, 4),
             pre_vote(2, 1, 3, 9, 3),
@@ -114,24 +118,24 @@ class TermsTest(SynchronousTestCase):
         self.assertEqual(group[1].core.hard_state, HardState(5))
         self.assertEqual((group[1].core.leader, group[1].core.log.last_index), (None, 0))
 
-    def test_an_answer_of_an_old_term_changes_nothing(self) -> None:
+    def test_a_vote_from_an_old_term_does_not_count(self) -> None:
         """A vote of term 1 must not count in term 2, because the voter may vote for another candidate in term 2."""
         group = Group(3)
         for _ in range(2):
             group[1].core.campaign()
             group.settle(lambda message: isinstance(message, (PreVote, PreVoteReply)))
         self.assertEqual((group[1].core.role, group[1].core.term), (Role.CANDIDATE, 2))
-        group[1].step(said(VoteReply, 2, 1, term=1, granted=True))
+        group[1].step(make_message(VoteReply, 2, 1, term=1, granted=True))
         self.assertIs(group[1].core.role, Role.CANDIDATE)
-        group[1].step(said(VoteReply, 2, 1, term=2, granted=True))
+        group[1].step(make_message(VoteReply, 2, 1, term=2, granted=True))
         self.assertIs(group[1].core.role, Role.LEADER)
 
 
 class ElectionsTest(SynchronousTestCase):
-    """Elections and time-outs (5.2)."""
+    """Elections and timeouts (5.2)."""
 
-    def test_a_follower_campaigns_when_its_time_out_passes(self) -> None:
-        """5.2: a follower that hears nothing during its election time-out begins an election."""
+    def test_a_follower_campaigns_after_its_election_timeout(self) -> None:
+        """5.2: a follower that receives nothing during its election timeout starts an election."""
         group = Group(3)
         group.deliver(heartbeat(2, 1, 1))
         group.tick(ELECTION_TICKS - 1, only=[1])
@@ -139,17 +143,17 @@ class ElectionsTest(SynchronousTestCase):
         group.tick(1, only=[1])
         self.assertIs(group[1].core.role, Role.PRE_CANDIDATE)
 
-    def test_time_outs_are_spread(self) -> None:
-        """5.2: time-outs are random, from a fixed interval."""
-        waits = self._waits_after(heartbeat(2, 1, 1), has_asked=False)
+    def test_election_timeouts_are_randomised(self) -> None:
+        """5.2: timeouts are drawn at random from a fixed interval."""
+        waits = self._waits_after(heartbeat(2, 1, 1), has_campaigned=False)
         self.assertEqual(waits, set(range(ELECTION_TICKS, 2 * ELECTION_TICKS)))
 
-    def test_who_has_just_started_asks_soon(self) -> None:
-        """The whole group may have been down. Then it is useless to wait for the old leader."""
-        waits = self._waits_after(has_asked=False)
+    def test_the_first_timeout_after_start_up_is_short(self) -> None:
+        """The whole group may have been down, in which case there is no leader to wait for."""
+        waits = self._waits_after(has_campaigned=False)
         self.assertEqual(waits, set(range(STARTUP_ELECTION_TICKS, STARTUP_ELECTION_TICKS + CAMPAIGN_RETRY_TICKS)))
 
-    def test_who_has_just_started_disturbs_nobody(self) -> None:
+    def test_a_restarted_replica_does_not_disrupt_the_leader(self) -> None:
         group = Group(3)
         group.elect(1)
         term = group[1].core.term
@@ -159,71 +163,73 @@ class ElectionsTest(SynchronousTestCase):
         self.assertEqual((group[1].core.role, group[1].core.term), (Role.LEADER, term))
         self.assertEqual([group[id].core.leader for id in (1, 2)], [member(1)] * 2)
 
-    def test_who_got_no_answer_asks_again_soon(self) -> None:
-        """The whole group was down, and one replica starts before the others. When they are up, it must ask them soon.
+    def test_an_unanswered_pre_vote_is_retried_soon(self) -> None:
+        """After a full outage, the first replica to start must reach the others soon after they come up.
 
-        A PreVote costs no vote. So after the first round, time-outs are half as long. They are still random.
+        A PreVote consumes no votes, so after the first round the timeouts are halved, though still random.
         """
         group = Group(3, draw=Random(1).randrange)
-        self._ticks_until_it_asks(group)
-        waits = {self._ticks_until_it_asks(group) for _ in range(100)}
+        self._ticks_until_pre_vote(group)
+        waits = {self._ticks_until_pre_vote(group) for _ in range(100)}
         self.assertEqual(waits, set(range(CAMPAIGN_RETRY_TICKS, 2 * CAMPAIGN_RETRY_TICKS)))
         self.assertEqual(group[1].core.term, 0)
 
-    def test_whoever_has_asked_waits_as_long_as_others_for_a_leader_that_came(self) -> None:
+    def test_a_pre_candidate_that_finds_a_leader_uses_the_full_timeout(self) -> None:
         waits = self._waits_after(heartbeat(2, 1, 1), role=Role.FOLLOWER)
         self.assertEqual(waits, set(range(ELECTION_TICKS, 2 * ELECTION_TICKS)))
 
-    def test_a_candidate_waits_as_long_as_that_for_votes(self) -> None:
+    def test_a_candidate_uses_the_full_timeout(self) -> None:
         """Each election costs all replicas a new term and a disk write."""
         waits = self._waits_after(MAY_CAMPAIGN, role=Role.CANDIDATE)
         self.assertEqual(waits, set(range(ELECTION_TICKS, 2 * ELECTION_TICKS)))
 
-    def test_after_a_split_vote_it_asks_again_soon(self) -> None:
-        """In a group of three, 1 and 2 are candidates and 3 is down. None can win, and each knows of the other."""
-        waits = self._waits_after(MAY_CAMPAIGN, said(VoteReply, 2, 1, term=1, granted=False), role=Role.CANDIDATE)
+    def test_a_split_vote_is_retried_soon(self) -> None:
+        """In a group of three, 1 and 2 are candidates and 3 is down. Neither can win, and both know it."""
+        waits = self._waits_after(
+            MAY_CAMPAIGN, make_message(VoteReply, 2, 1, term=1, granted=False), role=Role.CANDIDATE
+        )
         self.assertEqual(waits, set(range(CAMPAIGN_RETRY_TICKS, 2 * CAMPAIGN_RETRY_TICKS)))
 
-    def _waits_after(self, *messages: Message, has_asked: bool = True, role: Role = Role.FOLLOWER) -> set[int]:
-        """Return all ticks after which 1 may ask for votes when it has got these messages, which give it a role."""
+    def _waits_after(self, *messages: Message, has_campaigned: bool = True, role: Role = Role.FOLLOWER) -> set[int]:
+        """Return the set of election timeouts observed for replica 1 after these messages have put it in `role`."""
         waits = set()
         for seed in range(100):
             group = Group(3, draw=Random(seed).randrange)
-            if has_asked:
-                self._ticks_until_it_asks(group)
+            if has_campaigned:
+                self._ticks_until_pre_vote(group)
             for message in messages:
                 group.deliver(message)
                 group.write()
             self.assertIs(group[1].core.role, role)
-            waits.add(self._ticks_until_it_asks(group))
+            waits.add(self._ticks_until_pre_vote(group))
         return waits
 
-    def _ticks_until_it_asks(self, group: Group) -> int:
+    def _ticks_until_pre_vote(self, group: Group) -> int:
         for ticks in range(1, 3 * ELECTION_TICKS):
             group[1].tick()
             if sent := group[1].drain():
                 self.assertEqual({type(message) for message in sent}, {PreVote})
                 return ticks
-        raise AssertionError("it does not ask")
+        raise AssertionError("no PreVote was sent")
 
-    def test_a_heartbeat_starts_the_time_out_again(self) -> None:
-        """5.2: a follower stays a follower while it hears from a valid leader."""
+    def test_a_heartbeat_resets_the_election_timer(self) -> None:
+        """5.2: a follower remains a follower as long as it hears from a valid leader."""
         group = Group(3)
         for _ in range(5):
             group.deliver(heartbeat(2, 1, 1))
             group.tick(ELECTION_TICKS - 1, only=[1])
         self.assertEqual((group[1].core.role, group[1].core.leader), (Role.FOLLOWER, member(2)))
 
-    def test_a_granted_vote_starts_the_time_out_again(self) -> None:
-        """Figure 2, rules for followers: granting a vote restarts the time-out, as an Append does."""
+    def test_granting_a_vote_resets_the_election_timer(self) -> None:
+        """Figure 2, rules for followers: granting a vote resets the election timer, like an Append."""
         group = Group(3)
         group.tick(STARTUP_ELECTION_TICKS - 1, only=[1])
         group.deliver(vote(2, 1, 1))
         group.tick(ELECTION_TICKS - 1, only=[1])
         self.assertIs(group[1].core.role, Role.FOLLOWER)
 
-    def test_a_refused_vote_does_not_start_it_again(self) -> None:
-        """A candidate that cannot win must not delay the elections of others, which could."""
+    def test_rejecting_a_vote_does_not_reset_the_election_timer(self) -> None:
+        """An unelectable candidate must not delay the campaigns of electable ones."""
         group = Group(3)
         group.load(1, [1], term=1)
         group.tick(STARTUP_ELECTION_TICKS - 1, only=[1])
@@ -234,8 +240,8 @@ class ElectionsTest(SynchronousTestCase):
         group.tick(1, only=[1])
         self.assertIs(group[1].core.role, Role.PRE_CANDIDATE)
 
-    def test_a_candidate_raises_its_term_votes_for_itself_and_asks_all(self) -> None:
-        """5.2: a candidate increments its term, votes for itself, and asks all others at the same time."""
+    def test_a_candidate_increments_its_term_and_requests_votes(self) -> None:
+        """5.2: a candidate increments its term, votes for itself, and requests all other votes in parallel."""
         group = Group(5)
         group[1].core.campaign()
         group.settle(lambda message: isinstance(message, (PreVote, PreVoteReply)))
@@ -247,28 +253,28 @@ class ElectionsTest(SynchronousTestCase):
         self.assertEqual(asked, [2, 3, 4, 5])
 
     def test_a_majority_wins(self) -> None:
-        """5.2: a candidate wins with the votes of a majority of the whole group. Half of the votes is not enough."""
+        """5.2: a candidate needs votes from a majority of the whole group. Exactly half is not enough."""
         for size in SIZES:
             for others in range(size):
                 group = Group(size)
                 group[1].core.campaign()
                 group.settle(lambda message: isinstance(message, (PreVote, PreVoteReply)))
                 for number in range(2, 2 + others):
-                    group[1].step(said(VoteReply, number, 1, term=1, granted=True))
+                    group[1].step(make_message(VoteReply, number, 1, term=1, granted=True))
                 wins = 2 * (others + 1) > size
                 self.assertEqual(group[1].core.role is Role.LEADER, wins, (size, others))
 
     def test_a_vote_counts_once(self) -> None:
-        """Messages may be repeated. Otherwise, one voter that counts twice could complete a majority of three."""
+        """Messages may be duplicated, and a vote that counted twice could complete a false majority."""
         group = Group(5)
         group[1].core.campaign()
         group.settle(lambda message: isinstance(message, (PreVote, PreVoteReply)))
         for _ in range(5):
-            group[1].step(said(VoteReply, 2, 1, term=1, granted=True))
+            group[1].step(make_message(VoteReply, 2, 1, term=1, granted=True))
         self.assertIs(group[1].core.role, Role.CANDIDATE)
 
-    def test_one_vote_a_term_first_come_first_served(self) -> None:
-        """5.2: a server votes for at most one candidate in a term. If this one asks again, it gets the same answer."""
+    def test_one_vote_per_term_first_come_first_served(self) -> None:
+        """5.2: a server votes for at most one candidate per term, and repeats its vote if that candidate retries."""
         group = Group(3)
         for sender, granted in ((2, True), (3, False), (2, True)):
             group.deliver(vote(sender, 1, 1))
@@ -287,8 +293,8 @@ class ElectionsTest(SynchronousTestCase):
         group.deliver(vote(3, 1, 1, 9, 1))
         self.assertIsNone(group[1].core.hard_state.voted_for)
 
-    def test_a_candidate_gives_way_to_the_leader_of_its_term(self) -> None:
-        """5.2: a candidate follows a leader with at least its own term. It ignores one with an older term."""
+    def test_a_candidate_follows_the_leader_of_its_term(self) -> None:
+        """5.2: a candidate follows a leader whose term is at least its own, and ignores an older one."""
         for term, follows in ((0, False), (1, True), (2, True)):
             group = Group(3)
             group[1].core.campaign()
@@ -296,8 +302,8 @@ class ElectionsTest(SynchronousTestCase):
             group[1].step(heartbeat(2, 1, term))
             self.assertEqual(group[1].core.role, Role.FOLLOWER if follows else Role.CANDIDATE)
 
-    def test_a_split_vote_ends_in_another_election(self) -> None:
-        """5.2: if no candidate gets a majority, each waits for its time-out and starts an election in a new term."""
+    def test_a_split_vote_leads_to_another_election(self) -> None:
+        """5.2: if no candidate wins a majority, each times out and starts an election in a new term."""
         group = Group(4)
         for number in (1, 2):
             group[number].core.campaign()
@@ -313,15 +319,15 @@ class ElectionsTest(SynchronousTestCase):
         group.settle()
         self.assertEqual((group.leader.core.member, group.leader.core.term), (member(2), 2))
 
-    def test_a_new_leader_tells_everybody(self) -> None:
-        """5.2: a new leader contacts all others at once, which prevents new elections."""
+    def test_a_new_leader_announces_itself(self) -> None:
+        """5.2: a new leader immediately sends heartbeats, which prevent further elections."""
         group = Group(5)
         group.elect(1)
         for number in range(2, 6):
             self.assertEqual((group[number].core.leader, group[number].core.term), (member(1), 1))
 
     def test_an_idle_leader_sends_heartbeats(self) -> None:
-        """5.2: an idle leader sends heartbeats, often enough to prevent time-outs."""
+        """5.2: an idle leader sends heartbeats often enough to prevent election timeouts."""
         group = Group(3)
         group.elect(1)
         group.tick(HEARTBEAT_TICKS)
@@ -330,7 +336,7 @@ class ElectionsTest(SynchronousTestCase):
         self.assertEqual((group.leader.core.member, group.leader.core.term), (member(1), 1))
 
     def test_groups_of_every_size_elect_and_commit(self) -> None:
-        """5.2 and 5.3: this also works while the largest possible minority is down."""
+        """5.2 and 5.3: even while the largest tolerable minority is down."""
         for size in SIZES:
             away = range(size, size - (size - 1) // 2, -1)
             group = Group(size)
@@ -342,7 +348,7 @@ class ElectionsTest(SynchronousTestCase):
             for node in group.nodes.values():
                 self.assertEqual(node.payloads, [b"value"], (size, node.core.member))
 
-    def test_a_group_of_one_elects_itself_at_once(self) -> None:
+    def test_a_single_voter_elects_itself_immediately(self) -> None:
         group = Group(1)
         group[1].core.campaign()
         group.settle()
@@ -371,8 +377,8 @@ class UpToDateTest(SynchronousTestCase):
                 (reply,) = group.network
                 self.assertEqual(reply.granted, granted, (last_index, last_term))
 
-    def test_who_lacks_a_committed_entry_cannot_win(self) -> None:
-        """5.4.1 and 5.4.3: a majority has each committed entry. So in every election, at least one voter has it."""
+    def test_a_candidate_without_a_committed_entry_cannot_win(self) -> None:
+        """5.4.1 and 5.4.3: every committed entry is on a majority, so every election quorum includes a copy."""
         group = Group(3)
         leader = group.elect(1)
         leader.core.propose(b"kept")
@@ -392,7 +398,7 @@ class UpToDateTest(SynchronousTestCase):
 class PreVoteTest(SynchronousTestCase):
     """A replica increments its term only if a majority would vote for it (dissertation 9.6)."""
 
-    def test_it_changes_nothing_that_lasts(self) -> None:
+    def test_a_pre_vote_changes_no_hard_state(self) -> None:
         """9.6: a PreVote changes neither the term nor the vote of any replica."""
         group = Group(3)
         group[1].core.campaign()
@@ -405,8 +411,8 @@ class PreVoteTest(SynchronousTestCase):
         group.deliver(group.sent(PreVoteReply, to=1)[0])
         self.assertEqual(group[1].core.hard_state, HardState(1, member(1)))
 
-    def test_its_term_is_not_taken_over(self) -> None:
-        """The sender may have a much higher term. If the leader adopted it, a mere question would depose the leader."""
+    def test_a_pre_votes_term_is_not_adopted(self) -> None:
+        """The sender's term may be much higher. If the leader adopted it, a mere PreVote would depose it."""
         group = Group(3)
         group.elect(1)
         for number in (1, 2):
@@ -418,20 +424,20 @@ class PreVoteTest(SynchronousTestCase):
         group = Group(5)
         group[1].core.campaign()
         for number, granted in ((2, True), (2, True), (3, False), (4, False)):
-            group[1].step(said(PreVoteReply, number, 1, term=0, campaign_term=1, granted=granted))
+            group[1].step(make_message(PreVoteReply, number, 1, term=0, campaign_term=1, granted=granted))
             self.assertIs(group[1].core.role, Role.PRE_CANDIDATE)
-        group[1].step(said(PreVoteReply, 5, 1, term=0, campaign_term=1, granted=True))
+        group[1].step(make_message(PreVoteReply, 5, 1, term=0, campaign_term=1, granted=True))
         self.assertIs(group[1].core.role, Role.CANDIDATE)
 
-    def test_an_answer_about_another_campaign_does_not_count(self) -> None:
+    def test_a_reply_for_another_campaign_does_not_count(self) -> None:
         group = Group(3)
         group.load(1, [], term=4)
         group[1].core.campaign()
-        group[1].step(said(PreVoteReply, 2, 1, term=3, campaign_term=4, granted=True))
+        group[1].step(make_message(PreVoteReply, 2, 1, term=3, campaign_term=4, granted=True))
         self.assertIs(group[1].core.role, Role.PRE_CANDIDATE)
 
-    def test_it_is_refused_while_the_leader_is_heard(self) -> None:
-        """9.6 and 4.2.3: the leader refuses, and so do replicas that heard from it within the shortest time-out."""
+    def test_a_pre_vote_is_rejected_while_the_leader_is_live(self) -> None:
+        """9.6 and 4.2.3: the leader rejects it, as do followers that heard from it within the minimum timeout."""
         group = Group(3)
         group.elect(1)
         group.tick(ELECTION_TICKS - 1, only=[2])
@@ -443,8 +449,8 @@ class PreVoteTest(SynchronousTestCase):
         group.deliver(pre_vote(3, 2, 1, 9, 9))
         self.assertTrue(group.sent(PreVoteReply)[0].granted)
 
-    def test_who_was_cut_off_comes_back_without_disturbing_anybody(self) -> None:
-        """9.6: a server that was partitioned away does not depose the leader when it comes back."""
+    def test_a_rejoining_replica_does_not_depose_the_leader(self) -> None:
+        """9.6: a server that rejoins after a network partition does not depose the leader."""
         group = Group(5)
         group.elect(1)
         group.run(5 * ELECTION, without(5))
@@ -453,11 +459,11 @@ class PreVoteTest(SynchronousTestCase):
         self.assertEqual((group.leader.core.member, group.leader.core.term), (member(1), 1))
         self.assertEqual(group[5].core.leader, member(1))
 
-    def test_who_is_ahead_in_terms_is_not_stuck(self) -> None:
-        """A member that was cut off may have a higher term, if it had won a PreVote just before.
+    def test_a_replica_with_a_higher_term_can_rejoin(self) -> None:
+        """A partitioned member may have a higher term, if it won a PreVote just before the partition.
 
-        Then it does not accept the leader, whose term is older. The others refuse its PreVotes, because they hear from
-        their leader. So the leader must learn of the higher term, or this member would stay excluded for ever.
+        It then ignores the leader's older term, and the others reject its PreVotes because they have a live leader.
+        Unless the leader learns of the higher term, the member is excluded forever.
         """
         group = Group(3)
         group.elect(1)
@@ -466,8 +472,8 @@ class PreVoteTest(SynchronousTestCase):
         self.assertGreater(group.leader.core.term, 8)
         self.assertEqual(group[3].core.leader, group.leader.core.member)
 
-    def test_who_asks_in_an_old_term_learns_of_the_new_one(self) -> None:
-        """Otherwise, no election might succeed: 1 has the longer log but term 1, 2 has term 5, and 3 is down."""
+    def test_a_stale_pre_candidate_learns_the_current_term(self) -> None:
+        """Otherwise no election could succeed: 1 has the longer log but term 1, 2 has term 5, and 3 is down."""
         group = Group(3)
         group.load(1, [1, 1])
         group.load(2, [1], term=5)
@@ -476,10 +482,10 @@ class PreVoteTest(SynchronousTestCase):
 
 
 class CheckQuorumTest(SynchronousTestCase):
-    """A leader without a majority steps down (dissertation 6.2). One with a majority is not deposed (4.2.3)."""
+    """A leader without a quorum steps down (dissertation 6.2); one with a quorum is not deposed (4.2.3)."""
 
-    def test_a_leader_that_is_cut_off_steps_down(self) -> None:
-        """6.2: a leader steps down if it gets no answers from a majority during an election time-out."""
+    def test_an_isolated_leader_steps_down(self) -> None:
+        """6.2: a leader steps down if no majority responds within an election timeout."""
         for size in SIZES[1:]:
             group = Group(size)
             group.elect(1)
@@ -487,28 +493,28 @@ class CheckQuorumTest(SynchronousTestCase):
             self.assertIs(group[1].core.role, Role.FOLLOWER)
             self.assertIsNone(group[1].core.leader)
 
-    def test_a_leader_that_is_not_heard_from_steps_down_too(self) -> None:
-        """Its heartbeats arrive, but the answers do not. While it sends heartbeats, no other replica can be elected."""
+    def test_a_leader_that_receives_no_replies_steps_down(self) -> None:
+        """Its heartbeats arrive and suppress elections, but the replies are lost."""
         group = Group(3, draw=Random(1).randrange)
         group.elect(1)
         group.run(5 * ELECTION, lambda message: message.to != member(1))
         self.assertIsNot(group[1].core.role, Role.LEADER)
         self.assertNotEqual(group.leader.core.member, member(1))
 
-    def test_a_majority_keeps_it(self) -> None:
+    def test_a_leader_with_a_quorum_stays(self) -> None:
         group = Group(5)
         group.elect(1)
         group.run(5 * ELECTION, without(4, 5))
         self.assertEqual((group.leader.core.member, group.leader.core.term), (member(1), 1))
 
-    def test_learners_keep_nobody_in_office(self) -> None:
+    def test_learners_do_not_count_for_check_quorum(self) -> None:
         group = Group(5, learners=[4, 5])
         group.elect(1)
         group.run(ELECTION, without(2, 3))
         self.assertEqual(group.leaders, [])
 
-    def test_a_vote_is_ignored_while_the_leader_is_heard(self) -> None:
-        """4.2.3: a replica ignores a Vote if it has heard from a leader within the shortest time-out."""
+    def test_a_vote_is_ignored_while_the_leader_is_live(self) -> None:
+        """4.2.3: a replica ignores a Vote if it has heard from a leader within the minimum timeout."""
         group = Group(3)
         group.elect(1)
         for number in (1, 2):

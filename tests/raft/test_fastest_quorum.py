@@ -1,4 +1,4 @@
-"""Which peers a batch of entries is sent to: at first only to the quickest ones that make a majority."""
+"""A batch is initially sent only to the fastest quorum."""
 
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -8,35 +8,35 @@ from tests.raft.group import Group, Node, member, without
 
 
 def entries_for(group: Group) -> list[int]:
-    """Return the receivers of the Appends in the network that have entries."""
+    """Return the recipients of the non-empty Appends in the network."""
     return sorted(message.to.replica for message in group.sent(Append) if message.entries)
 
 
-class QuickestTest(SynchronousTestCase):
+class FastestQuorumTest(SynchronousTestCase):
     def setUp(self) -> None:
         self.group = Group(5)
         self.leader: Node = self.group.elect(1)
 
-    def answer_first(self, *quick: int) -> None:
-        """Send a batch to all peers. These answer before the others."""
+    def answer_first(self, *fast: int) -> None:
+        """Broadcast a batch, and let these peers acknowledge it first."""
         self.leader.core.propose(b"measured")
         self.group.collect()
         self.group.tick(only=[1])
-        self.group.settle(lambda message: not isinstance(message, AppendReply) or message.sender.replica in quick)
+        self.group.settle(lambda message: not isinstance(message, AppendReply) or message.sender.replica in fast)
         self.group.settle()
 
-    def test_a_batch_goes_to_no_more_than_are_needed(self) -> None:
-        """They are the ones that answered first when the last batch went to all peers."""
-        for quick in ([4, 2], [5, 3], [2, 5]):
-            self.answer_first(*quick)
+    def test_a_batch_goes_only_to_the_fastest_quorum(self) -> None:
+        """It consists of the peers that were first to acknowledge the last broadcast."""
+        for fast in ([4, 2], [5, 3], [2, 5]):
+            self.answer_first(*fast)
             before = self.leader.core.commit_index
             self.leader.core.propose(b"value")
             self.group.collect()
-            self.assertEqual(entries_for(self.group), sorted(quick))
-            self.group.settle(without(*{2, 3, 4, 5} - set(quick)))
+            self.assertEqual(entries_for(self.group), sorted(fast))
+            self.group.settle(without(*{2, 3, 4, 5} - set(fast)))
             self.assertEqual(self.leader.core.commit_index, before + 1)
 
-    def test_the_others_get_it_with_the_next_tick(self) -> None:
+    def test_other_peers_receive_it_at_the_next_tick(self) -> None:
         self.answer_first(4, 2)
         for number in range(3):
             self.leader.core.propose(b"%d" % number)
@@ -49,8 +49,8 @@ class QuickestTest(SynchronousTestCase):
         self.group.settle()
         self.assertEqual(behind.payloads, self.leader.payloads)
 
-    def test_who_is_gone_is_waited_for_until_the_next_tick(self) -> None:
-        """The next batch does not wait: the peers that answer now are the quick ones."""
+    def test_a_failed_peer_delays_a_batch_until_the_next_tick(self) -> None:
+        """The next batch is not delayed: the peers that respond now become the fastest quorum."""
         self.answer_first(4, 2)
         before = self.leader.core.commit_index
         gone = without(4, 5)
@@ -63,11 +63,10 @@ class QuickestTest(SynchronousTestCase):
         self.group.settle(gone)
         self.assertEqual(self.leader.core.commit_index, before + 2, "without waiting")
 
-    def test_who_has_answered_before_all_are_asked_is_quick(self) -> None:
-        """The batch goes to 2 alone, and 2 answers. The leader's own disk is slow, so with the next tick the batch also
-        goes to 3.
+    def test_an_acknowledgement_before_the_broadcast_counts_as_fast(self) -> None:
+        """2 acknowledges the batch, but the leader's disk is slow, so the next tick also sends it to 3.
 
-        2 cannot answer again. So if 3 answers now, this does not show that 3 is quicker.
+        2 will not acknowledge it again, so a reply from 3 does not show that 3 is faster.
         """
         group = Group(3)
         leader = group.elect(1)
@@ -93,7 +92,7 @@ class QuickestTest(SynchronousTestCase):
         group.collect()
         self.assertEqual(entries_for(group), [2])
 
-    def test_a_batch_that_takes_long_goes_to_all(self) -> None:
+    def test_a_slow_batch_is_broadcast(self) -> None:
         self.answer_first(4, 2)
         before = self.leader.core.commit_index
         self.leader.core.propose(b"value")
@@ -104,15 +103,15 @@ class QuickestTest(SynchronousTestCase):
         self.assertEqual(self.leader.core.commit_index, before + 1)
         self.assertIsNone(self.leader.core.leading.batch_in_flight)
 
-    def test_a_large_batch_goes_to_all_at_once(self) -> None:
+    def test_a_large_batch_is_broadcast_immediately(self) -> None:
         self.answer_first(4, 2)
         for number in range(LARGE_BATCH):
             self.leader.core.propose(b"%d" % number)
         self.group.collect()
         self.assertEqual(entries_for(self.group), [2, 3, 4, 5])
 
-    def test_whoever_takes_over_gets_all_there_is(self) -> None:
-        """Dissertation 3.10: the target needs the leader's whole log. It gets it without waiting for the next tick."""
+    def test_a_transfer_target_receives_all_entries_immediately(self) -> None:
+        """Dissertation 3.10: the target needs the leader's whole log, and must not wait for the next tick."""
         self.answer_first(4, 2)
         self.leader.core.propose(b"value")
         self.group.settle()
@@ -130,8 +129,8 @@ class QuickestTest(SynchronousTestCase):
         group.run(1)
         self.assertEqual(group[4].payloads, leader.payloads)
 
-    def test_a_read_asks_who_answers_heartbeats_first(self) -> None:
-        """These may be other peers than those that write quickly, since heartbeats do not wait for disks."""
+    def test_reads_use_the_peers_with_the_fastest_heartbeats(self) -> None:
+        """These may differ from the fastest writers, since heartbeats do not wait for disks."""
         self.answer_first(4, 2)
         self.group.tick(2, only=[1])
         heartbeats = {message.to.replica: message for message in self.group.sent(Heartbeat)}

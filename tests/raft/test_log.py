@@ -1,4 +1,4 @@
-"""The log of one replica: entries on disk, entries that are being written, and entries in memory only."""
+"""RaftLog: entries that are durable, being written, or in memory only."""
 
 from random import Random
 
@@ -19,7 +19,7 @@ def disk(*terms: int) -> Disk:
 
 
 def write(log: RaftLog, on: Disk, entries: list[Entry]) -> None:
-    """Write entries to the disk, and report this to the log."""
+    """Write entries to the disk, and notify the log."""
     if entries:
         del on.log[entries[0].index - on.snapshot_index - 1 :]
         on.log += entries
@@ -35,7 +35,7 @@ class RaftLogTest(SynchronousTestCase):
         self.assertEqual((log.term_of(0), log.term_of(1)), (0, None))
         self.assertEqual(log.take_unpersisted(log.last_index), [])
 
-    def test_it_takes_up_where_the_disk_left_off(self) -> None:
+    def test_the_log_resumes_from_disk(self) -> None:
         log = RaftLog(disk(1, 1, 2))
         self.assertEqual((log.last_index, log.last_term, log.stable_index, log.taken_index), (3, 2, 3, 3))
         self.assertEqual(log.entries(2, 3, BIG), [entry(2, 1), entry(3, 2)])
@@ -46,7 +46,7 @@ class RaftLogTest(SynchronousTestCase):
         for last_index, last_term, is_up_to_date in ((3, 2, True), (2, 2, False), (9, 1, False), (1, 3, True)):
             self.assertEqual(log.is_up_to_date(last_index, last_term), is_up_to_date)
 
-    def test_entries_over_disk_and_memory(self) -> None:
+    def test_entries_are_read_from_disk_and_memory(self) -> None:
         log = RaftLog(disk(1, 1))
         log.append(entry(3, 2))
         log.append(entry(4, 2))
@@ -63,7 +63,7 @@ class RaftLogTest(SynchronousTestCase):
                 self.assertEqual(len(log.entries(1, 4, bytes_max)), count)
             self.assertEqual(len(log.entries(2, 3, BIG)), 2)
 
-    def test_what_is_taken_is_taken_once(self) -> None:
+    def test_entries_are_handed_to_the_disk_once(self) -> None:
         log = RaftLog(disk(1))
         log.append(entry(2, 1))
         self.assertEqual(log.take_unpersisted(log.last_index), [entry(2, 1)])
@@ -76,8 +76,8 @@ class RaftLogTest(SynchronousTestCase):
         log.persisted(2, 1)
         self.assertEqual(log.stable_index, 3)
 
-    def test_truncating_what_is_on_disk(self) -> None:
-        """The disk has the old entries until the next write. The log must ignore them."""
+    def test_truncating_durable_entries(self) -> None:
+        """The old entries stay on disk until the next write, and the log must ignore them."""
         log = RaftLog(disk(1, 1, 1, 1))
         log.truncate(3)
         self.assertEqual((log.last_index, log.taken_index, log.stable_index), (2, 2, 2))
@@ -86,8 +86,8 @@ class RaftLogTest(SynchronousTestCase):
         self.assertEqual((log.term_of(3), log.term_of(4)), (2, None))
         self.assertEqual(log.take_unpersisted(log.last_index), [entry(3, 2)])
 
-    def test_truncating_what_is_on_its_way(self) -> None:
-        """A completed write is identified by index and term. It does not count if its entries were replaced."""
+    def test_truncating_entries_that_are_being_written(self) -> None:
+        """A completed write is identified by index and term, and does not count if its entries were replaced."""
         log = RaftLog(disk(1))
         for index in (2, 3, 4):
             log.append(entry(index, 1))
@@ -103,7 +103,7 @@ class RaftLogTest(SynchronousTestCase):
         log.persisted(4, 2)
         self.assertEqual(log.stable_index, 4)
 
-    def test_memory_is_bounded_by_what_is_not_on_disk(self) -> None:
+    def test_durable_applied_entries_are_evicted_from_memory(self) -> None:
         on = disk()
         log = RaftLog(on)
         for index in range(1, 101):
@@ -111,12 +111,12 @@ class RaftLogTest(SynchronousTestCase):
             if index % 10 == 0:
                 write(log, on, log.take_unpersisted(log.last_index))
                 log.forget(index - 5, 200)
-                self.assertLessEqual(log._tail_first, index - 4, "what is not applied stays")
+                self.assertLessEqual(log._tail_first, index - 4, "unapplied entries stay")
         self.assertLess(len(log._tail), 8)
         self.assertEqual(log._tail_bytes, sum(each.size_bytes for each in log._tail))
         self.assertEqual([each.index for each in log.entries(1, 100, BIG)], list(range(1, log._tail_first)))
 
-    def test_compaction_below(self) -> None:
+    def test_compaction_advances_the_first_index(self) -> None:
         on = disk(1, 1, 2, 2)
         log = RaftLog(on)
         on.compact(3, bytes(32))
@@ -125,8 +125,8 @@ class RaftLogTest(SynchronousTestCase):
         on.compact(4, bytes(32))
         self.assertEqual((log.first_index, log.last_index, log.last_term), (5, 4, 2))
 
-    def test_it_equals_a_list(self) -> None:
-        """After random operations, the log has the same entries as a plain list, and so has the disk."""
+    def test_random_operations_match_a_list_model(self) -> None:
+        """After random operations, both the log and the disk match a plain list."""
         for seed in range(300):
             self.random_log(Random(seed))
 
@@ -135,7 +135,7 @@ class RaftLogTest(SynchronousTestCase):
         on = disk(*[1] * random.randrange(4))
         log = RaftLog(on)
         plain = list(on.log)
-        under_way: list[Entry] = []
+        writing: list[Entry] = []
         committed = 0
         for _ in range(60):
             match random.randrange(6):
@@ -151,11 +151,11 @@ class RaftLogTest(SynchronousTestCase):
                     log.append(plain[-1])
                     if first > 1:
                         committed = first
-                case 3 if not under_way:
-                    under_way = log.take_unpersisted(log.last_index)
+                case 3 if not writing:
+                    writing = log.take_unpersisted(log.last_index)
                 case 4:
-                    write(log, on, under_way)
-                    under_way = []
+                    write(log, on, writing)
+                    writing = []
                 case 5:
                     committed = max(committed, random.randrange(log.stable_index + 1))
                     log.forget(committed, bytes_kept)

@@ -1,4 +1,4 @@
-"""Changes of the members: chapter 4 of the dissertation. In MadKV, a member is a replica on a certain disk."""
+"""Membership changes: chapter 4 of the dissertation. In MadKV, a member is a replica on a specific disk."""
 
 from random import Random
 
@@ -19,7 +19,7 @@ from madkv.raft.messages import (
     Vote,
     VoteReply,
 )
-from tests.raft.group import ELECTION, Group, Node, member, members, said, without
+from tests.raft.group import ELECTION, Group, Node, make_message, member, members, without
 
 
 def voters(*numbers: int) -> Configuration:
@@ -27,12 +27,12 @@ def voters(*numbers: int) -> Configuration:
 
 
 class BatchTest(SynchronousTestCase):
-    """Entries that are being replicated while the members change."""
+    """Entries that are in flight during a membership change."""
 
-    def test_a_batch_that_fewer_voters_need_not_confirm_is_committed(self) -> None:
-        """1 has written a batch, 2 is down and becomes a learner. Then 1 alone is a majority.
+    def test_a_batch_commits_when_the_quorum_shrinks(self) -> None:
+        """1 has written a batch; 2 is down and is demoted to a learner, which makes 1 a quorum on its own.
 
-        The change is in the log after the batch. If the batch waited for the change, neither could be committed.
+        The change follows the batch in the log, so if the batch waited for the change, neither could commit.
         """
         group = Group(2)
         leader = group.elect(1)
@@ -47,9 +47,9 @@ class BatchTest(SynchronousTestCase):
 
 
 class ConfigurationTest(SynchronousTestCase):
-    """Configurations: their majorities and their encoding."""
+    """Configurations: quorums and encoding."""
 
-    def test_a_majority(self) -> None:
+    def test_a_quorum_is_a_strict_majority(self) -> None:
         for size in range(1, 10):
             configuration = voters(*range(1, size + 1))
             for some in range(size + 1):
@@ -57,19 +57,19 @@ class ConfigurationTest(SynchronousTestCase):
                 reached = [7] * some + [0] * (size - some)
                 self.assertEqual(quorum_value(reached), 7 if some > size / 2 else 0)
 
-    def test_the_value_of_a_majority(self) -> None:
+    def test_quorum_value_is_the_highest_that_a_majority_reached(self) -> None:
         self.assertEqual(quorum_value([40, 10, 30, 20]), 20)
         self.assertEqual(quorum_value([10, 30, 20]), 20)
         self.assertEqual(quorum_value([]), 0)
 
-    def test_learners_and_strangers_do_not_count(self) -> None:
+    def test_learners_and_non_members_do_not_count(self) -> None:
         configuration = Configuration(members(1, 2, 3), members(4, 5))
         self.assertFalse(configuration.is_quorum(members(1, 4, 5, 6)))
         self.assertFalse(configuration.is_quorum([member(1), member(2, disk=1), member(3, disk=1)]))
         self.assertFalse(Configuration(frozenset()).is_quorum(members(1)))
 
     def test_one_voter_at_a_time(self) -> None:
-        """4.1: any old and any new majority have a common member only if at most one voter was added or removed."""
+        """4.1: old and new majorities are certain to overlap only if at most one voter is added or removed."""
         old = voters(1, 2, 3)
         for new, differs_by_one in (
             (voters(1, 2, 3), True),
@@ -90,26 +90,26 @@ class ConfigurationTest(SynchronousTestCase):
             for damaged in (data[:-1], data + b"x", b"", b"\x09" + data[1:]):
                 self.assertRaises(ValueError, Configuration.decode, damaged)
 
-    def test_a_member_twice_is_no_configuration(self) -> None:
+    def test_duplicate_members_are_rejected(self) -> None:
         one = Configuration(members(1, 2)).encode()
         twice = one[:1] + b"\x00\x01\x00\x01" + one[5:23] * 2
         self.assertRaises(ValueError, Configuration.decode, twice)
         self.assertRaises(ValueError, Configuration.decode, one[:1] + b"\x00\x02\x00\x00" + one[5:23] * 2)
 
-    def test_there_is_one_way_to_write_it(self) -> None:
+    def test_unsorted_members_are_rejected(self) -> None:
         one = Configuration(members(1, 2)).encode()
         self.assertRaises(ValueError, Configuration.decode, one[:5] + one[23:] + one[5:23])
 
 
 class ChangesTest(SynchronousTestCase):
-    """Changes by one server at a time (4.1 to 4.3)."""
+    """Single-server membership changes (4.1 to 4.3)."""
 
     def change(self, group: Group, leader: Node, configuration: Configuration) -> None:
         self.assertIsNotNone(leader.core.propose_configuration(configuration))
         group.settle()
 
     def test_a_learner_is_added_catches_up_and_becomes_a_voter(self) -> None:
-        """4.2.1: a new server receives the log before it gets a vote, so that it does not delay commits."""
+        """4.2.1: a new server catches up before it becomes a voter, so that it does not delay commits."""
         group = Group(3, absent=[3])
         leader = group.elect(1)
         leader.core.propose(b"before")
@@ -135,7 +135,7 @@ class ChangesTest(SynchronousTestCase):
             self.assertEqual(leader.payloads[-1], b"%d" % size)
             self.assertEqual(group[size].payloads[-1], b"%d" % size)
 
-    def test_it_holds_from_when_it_is_appended(self) -> None:
+    def test_a_configuration_takes_effect_when_appended(self) -> None:
         """4.1: a server uses the latest configuration in its log, even if it is not committed."""
         group = Group(4, absent=[4])
         leader = group.elect(1)
@@ -147,8 +147,8 @@ class ChangesTest(SynchronousTestCase):
         group.run(2 * HEARTBEAT_TICKS, without(3))
         self.assertEqual(leader.core.commit_index, 2)
 
-    def test_it_is_undone_when_it_is_truncated(self) -> None:
-        """4.1: if the entry is removed from the log, the server uses the configuration before it again."""
+    def test_a_truncated_configuration_is_rolled_back(self) -> None:
+        """4.1: if the entry is truncated, the server falls back to the previous configuration."""
         group = Group(4, absent=[4])
         old = group.elect(1)
         old.core.propose_configuration(voters(1, 2, 3, 4))
@@ -161,7 +161,7 @@ class ChangesTest(SynchronousTestCase):
         self.assertEqual(group.restart(1).core.configuration, voters(1, 2, 3))
 
     def test_one_change_at_a_time(self) -> None:
-        """4.1: a change must be committed before the next one. Otherwise two majorities might have no common member."""
+        """4.1: a change must commit before the next one starts, or two majorities could be disjoint."""
         group = Group(5, absent=[4, 5])
         leader = group.elect(1)
         self.assertIsNotNone(leader.core.propose_configuration(voters(1, 2, 3, 4)))
@@ -169,19 +169,19 @@ class ChangesTest(SynchronousTestCase):
         group.settle()
         self.assertIsNotNone(leader.core.propose_configuration(voters(1, 2, 3, 4, 5)))
 
-    def test_not_by_two_voters_and_never_to_none(self) -> None:
+    def test_a_change_of_two_voters_or_to_none_is_rejected(self) -> None:
         group = Group(1)
         leader = group.elect(1)
         for configuration in (voters(), voters(2), voters(1, 2, 3), Configuration({member(1, disk=1)})):
             self.assertIsNone(leader.core.propose_configuration(configuration))
         self.assertIsNone(Group(3)[1].core.propose_configuration(voters(1, 2)))
 
-    def test_not_before_an_entry_of_the_term_is_committed(self) -> None:
-        """The erratum to 4.1: a new leader does not know which changes of earlier leaders are committed.
+    def test_no_change_before_an_entry_of_the_term_commits(self) -> None:
+        """The erratum to 4.1: a new leader does not know which of its predecessors' changes are committed.
 
-        Otherwise, this could happen in a group of four. 1 adds 5, but its entry reaches no other replica. 2 becomes the
-        leader, removes 4, and commits this with 3. Then 4 and 5 elect 1 again. For 1, these are three of five voters,
-        so it commits entries without 2 and 3.
+        Suppose that in a group of four, 1 adds 5, but its entry reaches no other replica. 2 becomes the leader, removes
+        4, and commits that with 3. Then 4 and 5 re-elect 1, which counts three of its five voters and commits entries
+        without 2 and 3.
         """
         group = Group(3)
         leader = group.elect(1, lambda message: not isinstance(message, Append))
@@ -189,8 +189,8 @@ class ChangesTest(SynchronousTestCase):
         group.run(2 * HEARTBEAT_TICKS)
         self.assertIsNotNone(leader.core.propose_configuration(voters(1, 2)))
 
-    def test_a_removed_leader_leads_until_it_is_committed(self) -> None:
-        """4.2.2: it continues to lead, but does not count itself. It steps down when its removal is committed."""
+    def test_a_removed_leader_stays_until_its_removal_commits(self) -> None:
+        """4.2.2: it keeps replicating without counting itself, and steps down once its removal is committed."""
         group = Group(3, draw=Random(1).randrange)
         leader = group.elect(1)
         leader.core.propose_configuration(voters(2, 3))
@@ -202,11 +202,11 @@ class ChangesTest(SynchronousTestCase):
         self.assertIn(group.leader.core.member, members(2, 3))
         self.assertEqual(group.leader.core.commit_index, 3)
 
-    def test_a_removed_leader_is_needed_until_it_is_committed(self) -> None:
-        """4.2.2: it can still start elections until it knows that its removal is committed.
+    def test_a_removed_leader_may_campaign_until_its_removal_commits(self) -> None:
+        """4.2.2: it may campaign until it knows that its removal is committed.
 
-        Otherwise, a group of two could lose its leader for ever. 1 removes itself and crashes before 2 has the entry. 2
-        needs the vote of 1, but the log of 1 is longer. So only 1 can win.
+        Otherwise a group of two could be leaderless forever. 1 removes itself and crashes before 2 has the entry. 2
+        needs the vote of 1, whose log is longer, so only 1 can win.
         """
         group = Group(2)
         leader = group.elect(1)
@@ -218,8 +218,8 @@ class ChangesTest(SynchronousTestCase):
         self.assertEqual([node.core.member for node in group.leaders], [member(2)])
         self.assertEqual(group[2].core.configuration, voters(2))
 
-    def test_a_removed_member_disturbs_nobody(self) -> None:
-        """4.2.3: it does not learn of its removal, and asks for votes. The others ignore it if they have a leader."""
+    def test_a_removed_member_does_not_disrupt_the_group(self) -> None:
+        """4.2.3: unaware of its removal, it requests votes. The others ignore it while they have a leader."""
         group = Group(4)
         leader = group.elect(1)
         self.change(group, leader, voters(1, 2, 3))
@@ -228,10 +228,10 @@ class ChangesTest(SynchronousTestCase):
         self.assertNotIn(member(4), leader.core.progress)
 
     def test_a_vote_does_not_depend_on_the_voters_configuration(self) -> None:
-        """4.1: the candidate and the voter may know different configurations.
+        """4.1: the candidate and the voter may have different configurations.
 
-        Otherwise, this group could not elect a leader: 1 makes the learner 2 a voter, and crashes before 2 has the
-        entry. Now 1 needs the vote of 2, but 2 does not know that it has one.
+        Suppose 1 promotes the learner 2 and crashes before 2 has the entry. 1 now needs the vote of 2, which does not
+        know that it is a voter.
         """
         group = Group(2, learners=[2])
         leader = group.elect(1)
@@ -242,10 +242,10 @@ class ChangesTest(SynchronousTestCase):
         group.run(4 * ELECTION)
         self.assertEqual((group.leader.core.member, group.leader.core.commit_index), (member(1), 3))
 
-    def test_an_append_does_not_depend_on_it_either(self) -> None:
+    def test_an_append_is_accepted_from_an_unknown_leader(self) -> None:
         """4.1: a server follows a leader that is not in its configuration."""
         group = Group(2, absent=[1])
-        group.deliver(said(Append, 1, 2, term=1, previous_index=0, previous_term=0, entries=(), commit_index=0))
+        group.deliver(make_message(Append, 1, 2, term=1, previous_index=0, previous_term=0, entries=(), commit_index=0))
         self.assertEqual(group[2].core.leader, member(1))
 
     def test_a_learner_neither_campaigns_nor_counts(self) -> None:
@@ -258,7 +258,7 @@ class ChangesTest(SynchronousTestCase):
         group.run(ELECTION, without(3))
         self.assertIsNone(group[3].core.leader)
 
-    def test_configurations_come_back_from_the_disk(self) -> None:
+    def test_configurations_survive_a_restart(self) -> None:
         group = Group(3, absent=[3])
         leader = group.elect(1)
         self.change(group, leader, Configuration(members(1, 2), members(3)))
@@ -270,25 +270,24 @@ class ChangesTest(SynchronousTestCase):
 
 
 class DisksTest(SynchronousTestCase):
-    """A replica with a new disk is another member, because it has lost its vote and its entries."""
+    """A replica with a new disk is a new member, because it has lost its vote and its entries."""
 
-    def amnesiac(self, group: Group, number: int) -> tuple[Member, Node]:
+    def replace_disk(self, group: Group, number: int) -> tuple[Member, Node]:
         """Replace the disk of a replica with an empty one."""
         del group.nodes[member(number)]
         who = member(number, disk=1)
         return who, group.add(who)
 
-    def test_it_does_not_vote(self) -> None:
-        """Otherwise a committed entry could be lost: 2 has acknowledged it to 1 and lost it, and then elects 3, which
-        never had it."""
+    def test_an_empty_disk_does_not_vote(self) -> None:
+        """Otherwise a committed entry could be lost: 2 acknowledges it, loses it, and elects 3, which never had it."""
         group = Group(3)
         group.elect(1)
-        _, node = self.amnesiac(group, 2)
+        _, node = self.replace_disk(group, 2)
         for message in (
-            said(Vote, 3, 2, term=2, last_index=0, last_term=0),
-            said(PreVote, 3, 2, term=1, campaign_term=2, last_index=0, last_term=0),
-            said(TimeoutNow, 3, 2, term=1),
-            said(Append, 1, 2, term=1, previous_index=0, previous_term=0, entries=(), commit_index=0),
+            make_message(Vote, 3, 2, term=2, last_index=0, last_term=0),
+            make_message(PreVote, 3, 2, term=1, campaign_term=2, last_index=0, last_term=0),
+            make_message(TimeoutNow, 3, 2, term=1),
+            make_message(Append, 1, 2, term=1, previous_index=0, previous_term=0, entries=(), commit_index=0),
         ):
             self.assertEqual(message.to, member(2))
             node.step(message)
@@ -297,8 +296,8 @@ class DisksTest(SynchronousTestCase):
         group.run(5 * ELECTION, without(1, 3))
         self.assertEqual((node.core.role, node.core.term), (Role.FOLLOWER, 0))
 
-    def test_it_does_not_count(self) -> None:
-        """Its votes, acknowledgements and answers to heartbeats would be ignored if it sent any."""
+    def test_an_empty_disk_does_not_count_towards_a_quorum(self) -> None:
+        """Any votes, acknowledgements and heartbeat replies that it sent would be ignored."""
         who = member(2, disk=1)
         group = Group(3)
         group[1].core.campaign()
@@ -307,7 +306,7 @@ class DisksTest(SynchronousTestCase):
         group.settle(lambda message: isinstance(message, (PreVote, PreVoteReply)))
         group[1].step(VoteReply(sender=who, to=member(1), term=1, granted=True))
         self.assertIs(group[1].core.role, Role.CANDIDATE)
-        group[1].step(said(VoteReply, 3, 1, term=1, granted=True))
+        group[1].step(make_message(VoteReply, 3, 1, term=1, granted=True))
         group.settle(lambda message: not isinstance(message, Append))
         group[1].step(AppendReply(sender=who, to=member(1), term=1, match_index=1))
         self.assertEqual(group[1].core.commit_index, 0)
@@ -324,7 +323,7 @@ class DisksTest(SynchronousTestCase):
         leader = group.elect(1)
         leader.core.propose(b"value")
         group.settle()
-        who, node = self.amnesiac(group, 2)
+        who, node = self.replace_disk(group, 2)
         group.run(ELECTION)
         self.assertEqual(node.core.log.last_index, 0)
         for configuration in (
@@ -340,14 +339,14 @@ class DisksTest(SynchronousTestCase):
         group.run(ELECTION_TICKS)
         self.assertEqual(group.leader.core.member, who)
 
-    def test_the_commit_that_amnesia_would_lose(self) -> None:
-        """1 and 2 have committed an entry. 2 loses its disk, and 1 is down. Then 3 must not become the leader."""
+    def test_an_empty_disk_cannot_lose_a_committed_entry(self) -> None:
+        """1 and 2 have committed an entry. If 2 loses its disk while 1 is down, 3 must not become the leader."""
         group = Group(3)
         leader = group.elect(1)
         leader.core.propose(b"committed")
         group.settle(without(3))
         group.network.clear()
-        self.amnesiac(group, 2)
+        self.replace_disk(group, 2)
 
         def to_the_new_disk(message: Message) -> bool:
             return without(1)(message)

@@ -1,4 +1,4 @@
-"""Which state must be on disk before a message depends on it: Figure 2, section 5.5, and slow disks."""
+"""State that must be durable before a message depends on it: Figure 2, section 5.5, and slow disks."""
 
 from collections.abc import Iterable
 
@@ -20,7 +20,7 @@ from madkv.raft.messages import (
     Vote,
     VoteReply,
 )
-from tests.raft.group import Group, entry, member, said, without
+from tests.raft.group import Group, entry, make_message, member, without
 
 
 def append(
@@ -28,46 +28,46 @@ def append(
 ) -> Message:
     entries = tuple(entry(index, each) for index, each in enumerate(terms, previous[0] + 1))
     fields = {"previous_index": previous[0], "previous_term": previous[1], "entries": entries, "commit_index": commit}
-    return said(Append, sender, 1, term=term, **fields)
+    return make_message(Append, sender, 1, term=term, **fields)
 
 
 def vote(sender: int, term: int) -> Message:
-    return said(Vote, sender, 1, term=term, last_index=9, last_term=9)
+    return make_message(Vote, sender, 1, term=term, last_index=9, last_term=9)
 
 
-class SetBackTest(SynchronousTestCase):
-    """A replica whose disk was replaced by an older copy."""
+class RolledBackDiskTest(SynchronousTestCase):
+    """A replica whose disk was rolled back to an older copy."""
 
     def heartbeat(self, commit: int, term: int = 1) -> Message:
-        return said(Heartbeat, 2, 1, term=term, commit_index=commit, round=0)
+        return make_message(Heartbeat, 2, 1, term=term, commit_index=commit, round=0)
 
-    def test_its_leader_tells_it_what_it_has_forgotten(self) -> None:
-        """A heartbeat has the index up to which this replica has acknowledged entries. Only this shows the loss."""
+    def test_a_heartbeat_reveals_lost_entries(self) -> None:
+        """A heartbeat's commit index never exceeds what this replica has acknowledged, which reveals the loss."""
         group = Group(3)
         follower = group.load(1, [1, 1]).core
         group.deliver(append(1, (2, 1)))
-        for known, forgotten in ((2, 0), (6, 6), (2, 6)):
+        for known, lost in ((2, 0), (6, 6), (2, 6)):
             group.deliver(self.heartbeat(known))
-            self.assertEqual((follower.lost_index, follower.commit_index), (forgotten, 2))
+            self.assertEqual((follower.lost_index, follower.commit_index), (lost, 2))
 
-    def test_entries_that_were_replaced_since_are_not_committed(self) -> None:
-        """The leader of term 2 replaced entry 3, which 1 acknowledged. Then 1 starts with a copy from before that."""
+    def test_stale_entries_on_an_old_copy_are_not_committed(self) -> None:
+        """The leader of term 2 replaced entry 3, and 1 acknowledged that. Then 1 restarts from an earlier copy."""
         group = Group(3)
         follower = group.load(1, [1, 1, 1], term=2).core
         group.deliver(self.heartbeat(3, term=2))
         self.assertEqual(follower.commit_index, 0)
         (request,) = group.sent(AppendRefusal)
-        self.assertEqual(request.previous_index, 4, "a refusal above what the leader takes to be agreed: it probes")
+        self.assertEqual(request.previous_index, 4, "a rejection above the match index triggers a probe")
         group.deliver(append(2, (3, 2), commit=3))
         self.assertEqual((follower.lost_index, follower.commit_index), (3, 0))
 
-    def test_a_sound_disk_is_compared_once(self) -> None:
-        """After a restart in an idle group, the leader has nothing to send. So the follower must ask it."""
+    def test_an_intact_disk_is_verified_once(self) -> None:
+        """After a restart in an idle group the leader has nothing to send, so the follower must request a probe."""
         group = Group(3)
         leader = group.elect(1)
         leader.core.propose(b"a")
         group.settle()
-        for _ in range(2):  # also with a second restart before anything new was applied
+        for _ in range(2):  # including a second restart before anything new is applied
             follower = group.restart(2).core
             self.assertEqual(follower.commit_index, 0)
             group.run(2 * HEARTBEAT_TICKS)
@@ -80,16 +80,16 @@ class SetBackTest(SynchronousTestCase):
             group.settle()
 
     def test_a_leader_on_an_old_copy_stops(self) -> None:
-        """1 and 2 committed entries up to 4. 1 starts with a copy that ends at 2, and wins term 2 with 3."""
+        """1 and 2 committed entries up to 4. 1 restarts from a copy that ends at 2, and wins term 2 with 3's vote."""
         group = Group(3)
         group.load(1, [1, 1])
         leader = group.elect(1).core
         self.assertEqual((leader.term, leader.log.last_index), (2, 3))
         with self.assertRaisesRegex(OldCopy, "^replica 2 has entry 4, and the log of this leader ends at 3: "):
-            group.deliver(said(AppendReply, 2, 1, term=2, match_index=4))
+            group.deliver(make_message(AppendReply, 2, 1, term=2, match_index=4))
 
-    def test_a_committed_entry_is_never_skipped_for_another_one(self) -> None:
-        """The same, but the leader's log has grown past that of 2, which has committed entries 3 and 4 of term 1."""
+    def test_a_conflict_with_a_committed_entry_is_fatal(self) -> None:
+        """As above, but the leader's log has outgrown that of 2, which has committed entries 3 and 4 of term 1."""
         group = Group(3)
         follower = group.load(1, [1, 1, 1, 1]).core
         group.deliver(append(1, (4, 1), commit=4))
@@ -97,8 +97,8 @@ class SetBackTest(SynchronousTestCase):
         with self.assertRaisesRegex(OldCopy, "^entry 3 is committed here, and .* has another one: "):
             group.deliver(append(2, (2, 1), [2, 2, 2]))
 
-    def test_it_neither_votes_nor_campaigns_before_others_have_filled_it_up(self) -> None:
-        """1 and 2 have committed entry 3. 1 starts with a copy without it, and 2 is down. 3 must not win without it."""
+    def test_a_rolled_back_replica_neither_votes_nor_campaigns(self) -> None:
+        """1 and 2 committed entry 3. 1 restarts from a copy without it while 2 is down. 3 must not be elected."""
         group = Group(3)
         follower = group.load(1, [1, 1]).core
         group.deliver(self.heartbeat(3))
@@ -106,24 +106,24 @@ class SetBackTest(SynchronousTestCase):
         group.collect()
         self.assertEqual(group.sent(PreVote), [])
         ask = {"last_index": 2, "last_term": 1}
-        group.deliver(said(PreVote, 3, 1, term=1, campaign_term=2, **ask))
-        group.deliver(said(Vote, 3, 1, term=2, transfer=False, **ask))
+        group.deliver(make_message(PreVote, 3, 1, term=1, campaign_term=2, **ask))
+        group.deliver(make_message(Vote, 3, 1, term=2, transfer=False, **ask))
         group.write()
         self.assertEqual([reply.granted for reply in group.sent(PreVoteReply) + group.sent(VoteReply)], [False, False])
         group.network.clear()
         group.deliver(append(3, (2, 1), [1, 3]))
         self.assertEqual(follower.lost_index, 0)
         group.write()
-        group.deliver(said(Vote, 3, 1, term=4, last_index=4, last_term=3, transfer=True))
+        group.deliver(make_message(Vote, 3, 1, term=4, last_index=4, last_term=3, transfer=True))
         group.write()
         self.assertEqual([reply.granted for reply in group.sent(VoteReply)], [True])
 
 
 class VotesTest(SynchronousTestCase):
-    """The term and the vote."""
+    """Persistence of the term and the vote."""
 
-    def test_a_vote_is_on_disk_before_it_is_given(self) -> None:
-        """Figure 2: the vote is saved before the answer. Otherwise, a replica could vote again after a crash."""
+    def test_a_vote_is_persisted_before_it_is_sent(self) -> None:
+        """Figure 2: the vote is persisted before the reply. Otherwise a replica could vote again after a crash."""
         group = Group(3)
         group.deliver(vote(2, 1))
         self.assertEqual(group.network, [])
@@ -132,7 +132,7 @@ class VotesTest(SynchronousTestCase):
         self.assertTrue(group.sent(VoteReply)[0].granted)
 
     def test_a_vote_is_remembered(self) -> None:
-        """5.2: a replica has one vote in each term, even if it restarts."""
+        """5.2: a replica has one vote per term, even across restarts."""
         group = Group(3)
         group.deliver(vote(2, 1))
         group.write()
@@ -144,8 +144,8 @@ class VotesTest(SynchronousTestCase):
             self.assertEqual([reply.granted for reply in group.sent(VoteReply)], [granted])
             group.network.clear()
 
-    def test_a_vote_in_a_term_that_is_on_disk_already(self) -> None:
-        """A vote alone also needs a write."""
+    def test_a_vote_in_a_persisted_term_needs_its_own_write(self) -> None:
+        """A vote needs a write even if the term is unchanged."""
         group = Group(3)
         group.load(1, [], term=4)
         group.deliver(vote(2, 4))
@@ -155,27 +155,27 @@ class VotesTest(SynchronousTestCase):
         self.assertEqual(group[1].disk.hard_state, HardState(4, member(2)))
 
     def test_a_term_is_remembered(self) -> None:
-        """5.1: terms never decrease, even after a restart. So a leader of an older term is not followed again."""
+        """5.1: terms never decrease, even across restarts, so a stale leader is never followed again."""
         group = Group(3)
-        group.deliver(said(Heartbeat, 2, 1, term=5, commit_index=0, round=0))
+        group.deliver(make_message(Heartbeat, 2, 1, term=5, commit_index=0, round=0))
         group.write()
         self.assertEqual(group.restart(1).core.term, 5)
         group.network.clear()
         group.deliver(append(4, (0, 0), [4], sender=3))
         self.assertEqual((group[1].core.leader, group[1].core.log.last_index), (None, 0))
 
-    def test_nothing_is_said_in_a_term_that_is_not_on_disk(self) -> None:
-        """Otherwise, after a crash, the replica could send contradicting messages in the same term."""
+    def test_no_message_is_sent_in_an_unpersisted_term(self) -> None:
+        """Otherwise, after a crash, the replica could send contradictory messages in the same term."""
         for message in (
-            said(Heartbeat, 2, 1, term=5, commit_index=0, round=3),
+            make_message(Heartbeat, 2, 1, term=5, commit_index=0, round=3),
             append(5, (0, 0), [5]),
             append(5, (7, 5)),
-            said(PreVoteReply, 2, 1, term=5, campaign_term=5, granted=False),
+            make_message(PreVoteReply, 2, 1, term=5, campaign_term=5, granted=False),
         ):
             group = Group(3)
             group.deliver(message)
-            group.deliver(said(PreVote, 3, 1, term=5, campaign_term=6, last_index=0, last_term=0))
-            group.deliver(said(Heartbeat, 3, 1, term=1, commit_index=0, round=1))
+            group.deliver(make_message(PreVote, 3, 1, term=5, campaign_term=6, last_index=0, last_term=0))
+            group.deliver(make_message(Heartbeat, 3, 1, term=1, commit_index=0, round=1))
             group[1].core.campaign()
             group.collect()
             self.assertEqual(group.network, [])
@@ -183,22 +183,22 @@ class VotesTest(SynchronousTestCase):
             self.assertTrue(group.network)
 
     def test_a_candidates_own_vote_counts_when_it_is_on_disk(self) -> None:
-        """This also applies to a group of one. Otherwise, it could lead the same term twice, with different logs."""
+        """Even in a group of one, which could otherwise lead the same term twice with different logs."""
         for size in (1, 2, 3):
             group = Group(size)
             group[1].core.campaign()
             group.collect()
             for message in group.sent(PreVote):
-                group[1].step(said(PreVoteReply, message.to.replica, 1, term=0, campaign_term=1, granted=True))
+                group[1].step(make_message(PreVoteReply, message.to.replica, 1, term=0, campaign_term=1, granted=True))
             group.collect()
             self.assertEqual((group[1].core.role, group.sent(Vote)), (Role.CANDIDATE, []))
             self.assertEqual(group.restart(1).core.hard_state, HardState())
 
     def test_a_vote_waits_for_its_own_write_and_not_for_an_earlier_one(self) -> None:
-        """The current write does not include a vote that is given meanwhile. The vote is sent after the next write."""
+        """A write in progress does not cover a vote that is cast meanwhile, so the reply waits for the next one."""
         group = Group(3)
         group.deliver(append(1, (0, 0), [1]))
-        group.deliver(said(Vote, 3, 1, term=2, last_index=9, last_term=9, transfer=True))
+        group.deliver(make_message(Vote, 3, 1, term=2, last_index=9, last_term=9, transfer=True))
         group.write()
         self.assertEqual(group.sent(VoteReply), [])
         self.assertEqual(group[1].disk.hard_state, HardState(1))
@@ -208,10 +208,10 @@ class VotesTest(SynchronousTestCase):
 
 
 class EntriesTest(SynchronousTestCase):
-    """The entries of the log."""
+    """Persistence of log entries."""
 
-    def test_a_follower_acknowledges_what_is_on_disk(self) -> None:
-        """Figure 2 and 5.3: a follower still has an acknowledged entry after a crash."""
+    def test_a_follower_acknowledges_only_durable_entries(self) -> None:
+        """Figure 2 and 5.3: an acknowledged entry survives a follower's crash."""
         group = Group(3)
         group.deliver(append(1, (0, 0), [1, 1]))
         self.assertEqual(group.network, [])
@@ -220,7 +220,7 @@ class EntriesTest(SynchronousTestCase):
         self.assertEqual(group.restart(1).core.log.last_index, 2)
 
     def test_a_repeated_append_is_not_acknowledged_early(self) -> None:
-        """When the second copy arrives, the entries are in the log, but not yet on the disk."""
+        """When the duplicate arrives, the entries are in the log but not yet durable."""
         group = Group(3)
         for _ in range(2):
             group.deliver(append(1, (0, 0), [1, 1]))
@@ -228,15 +228,15 @@ class EntriesTest(SynchronousTestCase):
         group.write()
         self.assertEqual({reply.match_index for reply in group.sent(AppendReply)}, {2})
 
-    def test_an_acknowledgement_covers_what_was_committed_before_it_was_written(self) -> None:
-        """Appends of committed entries are answered with the commit index, but only when these are on this disk."""
+    def test_committed_entries_are_acknowledged_only_once_durable(self) -> None:
+        """An Append of committed entries is answered with the commit index, but only once they are durable here."""
         group = Group(3)
         group.deliver(append(1, (0, 0), [1, 1], commit=2))
         group.deliver(append(1, (0, 0), [1]))
         self.assertEqual((group[1].core.commit_index, group.sent(AppendReply)), (2, []))
 
     def test_a_leader_counts_itself_after_its_own_write(self) -> None:
-        """Dissertation 10.2.1. This also applies to a group of one."""
+        """Dissertation 10.2.1. This holds even in a group of one."""
         for size in (1, 2, 3):
             group = Group(size)
             leader = group.elect(1, without(3))
@@ -267,9 +267,8 @@ class EntriesTest(SynchronousTestCase):
         sizes.append(len(leader.writing.entries))
         self.assertEqual(sizes, [1, 1, 1, 2])
 
-    def test_a_completion_names_index_and_term(self) -> None:
-        """Entries 2 and 3 of term 1 are being written when those of term 2 replace them. This write does not count for
-        the new ones."""
+    def test_a_completed_write_is_matched_by_index_and_term(self) -> None:
+        """Entries 2 and 3 of term 1 are replaced while being written. That write must not count for the new ones."""
         group = Group(3)
         group.deliver(append(1, (0, 0), [1]))
         group.write()
@@ -287,11 +286,11 @@ class EntriesTest(SynchronousTestCase):
         self.assertEqual(node.core.log.stable_index, 3)
         self.assertEqual([reply.match_index for reply in group.sent(AppendReply) if reply.term == 2], [3])
 
-    def test_a_completion_after_the_log_went_there_and_back(self) -> None:
-        """Entries of term 1 are being written. Term 2 replaces them, and term 3 restores them. They are written again.
+    def test_a_completed_write_does_not_cover_restored_entries(self) -> None:
+        """Entries of term 1 are being written; term 2 replaces them, and term 3 restores them. They are rewritten.
 
-        The disk handles writes in order. Otherwise, the first write could count for these entries, although the second
-        write removes them.
+        Writes complete in order. The first write must not count for the restored entries, since the second one removes
+        them.
         """
         group = Group(3)
         group.deliver(append(1, (0, 0), [1, 1, 1]))
@@ -303,8 +302,8 @@ class EntriesTest(SynchronousTestCase):
         group.settle(lambda message: False)
         self.assertEqual((node.core.log.stable_index, [each.term for each in node.disk.log]), (3, [1, 1, 1]))
 
-    def test_what_was_not_written_is_forgotten(self) -> None:
-        """5.5: a crash loses entries that are not on disk. No other replica depends on them."""
+    def test_a_crash_loses_unpersisted_entries(self) -> None:
+        """5.5: a crash loses unpersisted entries, on which no other replica depends."""
         group = Group(3)
         leader = group.elect(1)
         leader.core.propose(b"lost")
@@ -316,16 +315,16 @@ class EntriesTest(SynchronousTestCase):
         for node in group.nodes.values():
             self.assertEqual(node.payloads, [])
 
-    def test_a_write_holds_all_of_a_ready(self) -> None:
-        """Hard state and entries of the same step share a write. So the disk never has an entry without its term."""
+    def test_hard_state_and_entries_share_one_write(self) -> None:
+        """Hard state and entries of one step share a write, so the disk never holds an entry without its term."""
         group = Group(3)
         group.deliver(append(4, (0, 0), [4]))
         persist = group[1].writing
         assert persist is not None
         self.assertEqual((persist.hard_state, len(persist.entries)), (HardState(4), 1))
 
-    def test_a_group_that_loses_power_keeps_what_was_committed(self) -> None:
-        """5.5: all replicas crash at once, in the middle of a write."""
+    def test_committed_entries_survive_a_power_loss(self) -> None:
+        """5.5: all replicas crash simultaneously, in the middle of a write."""
         for size in (1, 3, 5):
             group = Group(size)
             leader = group.elect(1)
@@ -341,14 +340,14 @@ class EntriesTest(SynchronousTestCase):
             for node in group.nodes.values():
                 self.assertEqual(node.payloads[0], b"kept")
 
-    def test_what_promises_nothing_does_not_wait(self) -> None:
-        """Answers to heartbeats and PreVotes of a saved term are sent at once, even if the disk is busy."""
+    def test_non_binding_replies_do_not_wait_for_the_disk(self) -> None:
+        """Heartbeat and PreVote replies in a persisted term are sent immediately, even while the disk is busy."""
         group = Group(3)
         group.deliver(append(1, (0, 0), [1]))
         group.write()
         group.deliver(append(1, (1, 1), [1]))
         group.network.clear()
-        group.deliver(said(Heartbeat, 2, 1, term=1, commit_index=0, round=3))
-        group.deliver(said(PreVote, 3, 1, term=1, campaign_term=2, last_index=9, last_term=9))
+        group.deliver(make_message(Heartbeat, 2, 1, term=1, commit_index=0, round=3))
+        group.deliver(make_message(PreVote, 3, 1, term=1, campaign_term=2, last_index=9, last_term=9))
         self.assertTrue(group[1].writing)
         self.assertEqual((len(group.sent(HeartbeatReply)), len(group.sent(PreVoteReply))), (1, 1))

@@ -1,4 +1,4 @@
-"""What a group does while nobody uses it: fewer heartbeats, and ticks in which nothing is due."""
+"""An idle group: fewer heartbeats, and ticks without deadlines."""
 
 import random
 
@@ -10,23 +10,23 @@ from madkv.raft.messages import Heartbeat
 from tests.raft.group import ELECTION, Group, without
 
 
-class QuietTest(SynchronousTestCase):
-    """A group of three, which replica 1 leads."""
+class IdleTest(SynchronousTestCase):
+    """A group of three, with replica 1 as the leader."""
 
     def setUp(self) -> None:
         self.group = Group(3)
         self.leader = self.group.elect(1)
 
-    def heartbeats(self, ticks: int, cut_off: int = 0) -> int:
-        """Let time pass. Return how many heartbeats replica 2 got."""
+    def heartbeats(self, ticks: int, isolated: int = 0) -> int:
+        """Run for some ticks. Return the number of heartbeats sent to replica 2."""
         count = 0
         for _ in range(ticks):
             self.group.tick()
             count += len(self.group.sent(Heartbeat, to=2))
-            self.group.settle(without(cut_off))
+            self.group.settle(without(isolated))
         return count
 
-    def test_heartbeats_are_fewer_when_all_know_that_all_is_committed(self) -> None:
+    def test_heartbeats_slow_down_once_all_know_the_commit_index(self) -> None:
         self.group.run(IDLE_HEARTBEAT_TICKS)
         self.assertEqual(self.heartbeats(3 * IDLE_HEARTBEAT_TICKS), 3)
         self.leader.core.propose(b"value")
@@ -35,15 +35,15 @@ class QuietTest(SynchronousTestCase):
         self.assertEqual([self.group[number].payloads for number in (1, 2, 3)], [[b"value"]] * 3)
         self.assertEqual(self.heartbeats(3 * IDLE_HEARTBEAT_TICKS), 3)
 
-    def test_a_follower_that_is_gone_does_not_change_that(self) -> None:
+    def test_a_failed_follower_does_not_prevent_idling(self) -> None:
         self.leader.core.propose(b"value")
         self.group.run(ELECTION, without(3))
-        self.assertEqual(self.heartbeats(3 * IDLE_HEARTBEAT_TICKS, cut_off=3), 3)
+        self.assertEqual(self.heartbeats(3 * IDLE_HEARTBEAT_TICKS, isolated=3), 3)
         self.group.run(IDLE_HEARTBEAT_TICKS)
-        self.assertEqual(self.group[3].payloads, [b"value"], "it gets what it lacks when it answers again")
+        self.assertEqual(self.group[3].payloads, [b"value"], "it catches up once it responds again")
 
-    def test_nothing_that_waits_has_to_wait_for_longer(self) -> None:
-        """A read asks only the quickest peer. If that one is gone, the next heartbeat asks all."""
+    def test_a_pending_read_restores_the_normal_heartbeat_interval(self) -> None:
+        """A read contacts only the fastest peer. If that peer is down, the next heartbeat goes to all."""
         self.group.run(IDLE_HEARTBEAT_TICKS)
         for begun in range(IDLE_HEARTBEAT_TICKS):
             self.group.run(begun)
@@ -54,13 +54,13 @@ class QuietTest(SynchronousTestCase):
             self.assertEqual(self.leader.reads[-1].request, begun)
             self.group.run(ELECTION)
 
-    def test_a_leader_is_missed_as_soon_as_before(self) -> None:
+    def test_an_idle_leaders_failure_is_detected_as_fast(self) -> None:
         self.group.run(IDLE_HEARTBEAT_TICKS)
         self.group.run(ELECTION_TICKS + 1, without(1))
         self.assertNotEqual([self.group[number].core.role for number in (2, 3)], [Role.FOLLOWER] * 2)
 
-    def test_nothing_happens_before_the_tick_that_is_due(self) -> None:
-        """A driver lets the ticks before it pass together, and would be late for anything that happens there."""
+    def test_nothing_happens_before_the_next_deadline(self) -> None:
+        """The driver coalesces the ticks before a deadline, so anything due in them would be late."""
         chance = random.Random(1)
         for size in (1, 2, 3, 5):
             group = Group(size, chance.randrange)

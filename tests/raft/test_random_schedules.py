@@ -1,7 +1,7 @@
-"""Random schedules of all possible faults. The invariants are checked after every step, and progress after the faults.
+"""Randomised fault schedules. Invariants are checked after every step, and liveness once the faults stop.
 
-A seed determines the whole schedule. To run others, or to repeat one, use
-`python -m tests.raft.test_random_schedules FIRST [LAST]`.
+A seed determines the whole schedule. To run other seeds, or to reproduce one, use `python -m
+tests.raft.test_random_schedules FIRST [LAST]`.
 """
 
 import sys
@@ -22,12 +22,12 @@ from tests.raft.group import ELECTION, Group, Node
 
 SEEDS = 50
 STEPS = 1200
-REACH = 20
-"""The next message to arrive is one of this many oldest ones."""
+REORDER_WINDOW = 20
+"""The reordering window: the next message delivered is one of this many oldest ones."""
 
 
 class Schedule:
-    """One group, and its random faults."""
+    """One group and its random faults."""
 
     def __init__(self, seed: int) -> None:
         self.random = random = Random(seed)
@@ -41,7 +41,7 @@ class Schedule:
         self.repeats = random.choice([0, 0.05, 0.2])
         self.is_ordered = random.random() < 0.3
         self.slow = {who: random.choice([1, 1, 0.3, 0.05]) for who in self.group.nodes}
-        self.cut: set[tuple[Member, Member]] = set()
+        self.blocked: set[tuple[Member, Member]] = set()
         weights = {
             self.tick: random.choice([6, 20, 40]),
             self.write: 12,
@@ -62,7 +62,7 @@ class Schedule:
         """Run the random steps, and then check that the group recovers."""
         for act in self.random.choices(self.acts, self.weights, k=STEPS):
             act()
-        self.check_calm()
+        self.check_recovery()
 
     def node(self) -> Node:
         """Return a random node. Half of the time it is a leader."""
@@ -73,22 +73,22 @@ class Schedule:
     def after(self, node: Node) -> None:
         """Check a node, and move its messages into the network."""
         node.check()
-        assert not node.core.lost_index, "a sound disk is taken for one that was set back"
+        assert not node.core.lost_index, "an intact disk was mistaken for a rolled-back one"
         self.group.network += node.drain()
         self.group.history.check([node.core])
 
     def tick(self) -> None:
-        """Advance the time of most nodes. The clocks of the others are slow."""
+        """Tick most nodes, which simulates clock drift."""
         for node in self.group.nodes.values():
             if self.random.random() < 0.9:
                 node.tick()
                 self.group.network += node.drain()
 
     def write(self) -> None:
-        """Let some disks finish their current work."""
+        """Complete the current job on some disks."""
         for node in self.group.nodes.values():
             if node.is_busy and self.random.random() < self.slow[node.core.member]:
-                self.counted["installed"] += node.is_switching
+                self.counted["installed"] += node.is_installing
                 node.write()
                 self.group.network += node.drain()
                 self.group.history.check([node.core])
@@ -109,27 +109,27 @@ class Schedule:
 
     def restart(self) -> None:
         """Crash and restart a node, or in one of ten cases all nodes."""
-        everybody = [who.replica for who in self.group.nodes]
-        for number in everybody if self.random.random() < 0.1 else [self.random.choice(everybody)]:
+        everyone = [who.replica for who in self.group.nodes]
+        for number in everyone if self.random.random() < 0.1 else [self.random.choice(everyone)]:
             self.group.restart(number)
             self.counted["restarts"] += 1
 
     def partition(self) -> None:
-        """Cut the network between some nodes and the others, half of the time in both directions."""
-        everybody = list(self.group.nodes)
-        left = self.random.sample(everybody, self.random.randrange(len(everybody)))
-        if self.random.random() < 0.5:  # leaders together with a minority
-            left = [node.core.member for node in self.group.leaders] + left[: len(everybody) // 2 - 1]
-        cut = {(one, other) for one in left for other in everybody if other not in left}
+        """Partition the network, symmetrically half of the time."""
+        everyone = list(self.group.nodes)
+        left = self.random.sample(everyone, self.random.randrange(len(everyone)))
+        if self.random.random() < 0.5:  # put the leaders in a minority
+            left = [node.core.member for node in self.group.leaders] + left[: len(everyone) // 2 - 1]
+        blocked = {(one, other) for one in left for other in everyone if other not in left}
         if self.random.random() < 0.5:
-            cut |= {(other, one) for one, other in cut}
+            blocked |= {(other, one) for one, other in blocked}
         elif self.random.random() < 0.5:
-            cut = {(other, one) for one, other in cut}
-        self.cut = cut
+            blocked = {(other, one) for one, other in blocked}
+        self.blocked = blocked
         self.counted["partitions"] += 1
 
     def heal(self) -> None:
-        self.cut = set()
+        self.blocked = set()
 
     def change_members(self) -> None:
         """Add or remove a voter or a learner."""
@@ -159,15 +159,15 @@ class Schedule:
         self.counted["compactions"] += node.disk.snapshot_index > before
 
     def reaches(self, message: Message) -> bool:
-        return (message.sender, message.to) not in self.cut and self.random.random() >= self.loss
+        return (message.sender, message.to) not in self.blocked and self.random.random() >= self.loss
 
     def deliver(self) -> None:
-        """Deliver, lose or repeat a few messages."""
+        """Deliver, drop or duplicate a few messages."""
         network = self.group.network
         for _ in range(self.random.choice([1, 4, 10])):
             if not network:
                 return
-            at = 0 if self.is_ordered else self.random.randrange(min(len(network), REACH))
+            at = 0 if self.is_ordered else self.random.randrange(min(len(network), REORDER_WINDOW))
             message = network.pop(at)
             if self.random.random() < self.repeats:
                 network.append(message)
@@ -177,8 +177,8 @@ class Schedule:
                 self.group.deliver(message)
                 self.counted["truncations"] += log.term_of(last) != term
 
-    def check_calm(self) -> None:
-        """Check that after all faults a leader is elected, serves, and brings all members up to date."""
+    def check_recovery(self) -> None:
+        """Check that once the faults stop, a leader is elected, serves requests, and catches up all members."""
         group = self.group
         group.settle()
         for _ in range(12 * ELECTION):
@@ -222,7 +222,7 @@ def run(seed: int) -> Counter[str]:
 
 
 class RandomSchedulesTest(SynchronousTestCase):
-    """Random schedules with small bounds, so that they are reached."""
+    """Random schedules, with limits low enough to be reached."""
 
     def test_safety_and_liveness(self) -> None:
         small(self.patch)
@@ -235,7 +235,7 @@ class RandomSchedulesTest(SynchronousTestCase):
 
 
 def small(patch: Callable[[object, str, object], object]) -> None:
-    """Set bounds that are reached with a few entries."""
+    """Lower the limits so that a few entries reach them."""
     patch(
         group_module,
         "BOUNDS",

@@ -1,4 +1,4 @@
-"""Reads without log entries: section 6.4 of the dissertation, and section 8 of the paper."""
+"""ReadIndex: section 6.4 of the dissertation, and section 8 of the paper."""
 
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -6,11 +6,11 @@ from madkv.raft.bounds import ELECTION_TICKS, HEARTBEAT_TICKS, IDLE_HEARTBEAT_TI
 from madkv.raft.configuration import Configuration
 from madkv.raft.core import ReleasedRead, Role
 from madkv.raft.messages import Append, AppendReply, Heartbeat, HeartbeatReply
-from tests.raft.group import ELECTION, Group, Node, member, members, said, without
+from tests.raft.group import ELECTION, Group, Node, make_message, member, members, without
 
 
 class ReadIndexTest(SynchronousTestCase):
-    """Reads in a group of three, which replica 1 leads."""
+    """Reads in a group of three, with replica 1 as the leader."""
 
     def setUp(self) -> None:
         self.group = Group(3)
@@ -20,18 +20,18 @@ class ReadIndexTest(SynchronousTestCase):
         return [read.request for read in node.reads]
 
     def answer(self, number: int, round: int, term: int = 1) -> None:
-        self.group.deliver(said(HeartbeatReply, number, 1, term=term, round=round))
+        self.group.deliver(make_message(HeartbeatReply, number, 1, term=term, round=round))
 
     def test_a_read_is_released_at_the_commit_index(self) -> None:
-        """6.4: the read's index is the commit index at its arrival. It is answered when this index is applied."""
+        """6.4: the read index is the commit index on arrival. The read is served once that index is applied."""
         self.leader.core.propose(b"value")
         self.group.settle()
         self.group.read(1, "read")
         self.group.settle()
         self.assertEqual(self.leader.reads, [ReleasedRead("read", 2)])
 
-    def test_a_majority_must_answer_first(self) -> None:
-        """6.4: the answers of a majority show that there was no newer leader when the read arrived."""
+    def test_a_read_needs_a_quorum(self) -> None:
+        """6.4: replies from a majority prove that there was no newer leader when the read arrived."""
         for size in range(1, 10):
             group = Group(size)
             leader = group.elect(1)
@@ -40,11 +40,11 @@ class ReadIndexTest(SynchronousTestCase):
             (round,) = {message.round for message in group.sent(Heartbeat)} or {1}
             for number in range(2, size + 1):
                 self.assertEqual(bool(leader.reads), number - 1 > size // 2, (size, number))
-                group.deliver(said(HeartbeatReply, number, 1, term=1, round=round))
+                group.deliver(make_message(HeartbeatReply, number, 1, term=1, round=round))
             self.assertEqual(self.released(leader), ["read"])
 
-    def test_a_leader_that_was_replaced_releases_nothing(self) -> None:
-        """6.4: a leader that is cut off does not know newer writes, so its reads would be stale."""
+    def test_a_deposed_leader_releases_no_read(self) -> None:
+        """6.4: an isolated leader is unaware of newer writes, so its reads would be stale."""
         self.group.settle()
         self.group.tick(ELECTION_TICKS, only=[2, 3])
         self.group.network.clear()
@@ -56,9 +56,8 @@ class ReadIndexTest(SynchronousTestCase):
         self.group.run(2 * ELECTION, without(1))
         self.assertEqual((self.leader.reads, self.leader.refused), ([], ["read"]))
 
-    def test_not_before_an_entry_of_the_term_is_committed(self) -> None:
-        """6.4: a new leader has all committed entries, but does not know which ones these are until its no-op is
-        committed."""
+    def test_no_read_before_an_entry_of_the_term_commits(self) -> None:
+        """6.4: a new leader has all committed entries, but does not know the commit index until its no-op commits."""
         group = Group(3)
         for number in (1, 2, 3):
             group.load(number, [1, 1])
@@ -69,8 +68,8 @@ class ReadIndexTest(SynchronousTestCase):
         group.run(2 * HEARTBEAT_TICKS)
         self.assertEqual(leader.reads, [ReleasedRead("read", 3)])
 
-    def test_a_read_joins_no_round_that_was_sent(self) -> None:
-        """An answer that was sent before a read arrived does not count for it. So each round has its own id."""
+    def test_a_read_never_joins_a_round_in_flight(self) -> None:
+        """A reply that was sent before a read arrived must not count for it, so each round has its own id."""
         self.group.read(1, "first")
         self.group.collect()
         (first,) = {message.round for message in self.group.sent(Heartbeat)}
@@ -84,8 +83,8 @@ class ReadIndexTest(SynchronousTestCase):
         self.answer(2, second)
         self.assertEqual(self.released(self.leader), ["first", "second"])
 
-    def test_reads_that_come_during_a_round_share_the_next_one(self) -> None:
-        """There is only one round at a time. Its answers do not count for reads that arrived after its start."""
+    def test_reads_during_a_round_share_the_next_one(self) -> None:
+        """Only one round runs at a time, and its replies do not count for reads that arrived after it started."""
         for request in ("first", "second", "third"):
             self.group.read(1, request)
             self.group.collect()
@@ -97,14 +96,14 @@ class ReadIndexTest(SynchronousTestCase):
         self.answer(3, number + 1)
         self.assertEqual(self.released(self.leader), ["first", "second", "third"])
 
-    def test_a_round_whose_messages_were_lost_is_asked_again(self) -> None:
+    def test_a_round_with_lost_messages_is_retried(self) -> None:
         self.group.read(1, "first")
         self.group.collect()
         self.group.network.clear()
         self.group.run(HEARTBEAT_TICKS)
         self.assertEqual(self.released(self.leader), ["first"])
 
-    def test_reads_that_come_together_share_a_round(self) -> None:
+    def test_concurrent_reads_share_a_round(self) -> None:
         """6.4: one round can serve any number of reads."""
         for request in range(100):
             self.group.read(1, request)
@@ -113,25 +112,25 @@ class ReadIndexTest(SynchronousTestCase):
         self.group.settle()
         self.assertEqual(self.released(self.leader), list(range(100)))
 
-    def test_no_more_are_asked_than_are_needed(self) -> None:
-        """In a group of five, these are the two peers that answered the last heartbeat first."""
+    def test_a_round_contacts_only_the_fastest_quorum(self) -> None:
+        """In a group of five, these are the first two peers to have answered the last heartbeat."""
         group = Group(5)
         leader = group.elect(1)
-        for quick in ([4, 2], [5, 3], [2, 5]):
+        for fast in ([4, 2], [5, 3], [2, 5]):
             group.tick(IDLE_HEARTBEAT_TICKS, only=[1])
             round = leader.core.leading.reads.round if leader.core.leading else 0
             group.network.clear()
-            for number in [*quick, *{2, 3, 4, 5} - set(quick)]:
-                group.deliver(said(HeartbeatReply, number, 1, term=1, round=round))
+            for number in [*fast, *{2, 3, 4, 5} - set(fast)]:
+                group.deliver(make_message(HeartbeatReply, number, 1, term=1, round=round))
             group.network.clear()
-            group.read(1, f"read {quick}")
+            group.read(1, f"read {fast}")
             group.collect()
-            self.assertEqual([message.to for message in group.sent(Heartbeat)], [member(number) for number in quick])
+            self.assertEqual([message.to for message in group.sent(Heartbeat)], [member(number) for number in fast])
             group.settle()
-            self.assertEqual(self.released(leader)[-1], f"read {quick}")
+            self.assertEqual(self.released(leader)[-1], f"read {fast}")
 
-    def test_reads_wait_for_the_next_heartbeat_when_one_that_is_asked_is_gone(self) -> None:
-        """The heartbeat goes to all peers. Later reads ask the peer that has answered it."""
+    def test_a_failed_peer_delays_reads_until_the_next_heartbeat(self) -> None:
+        """The heartbeat goes to all peers, and later reads use the peer that answered it."""
         group, leader = self.group, self.leader
         group.tick(HEARTBEAT_TICKS, only=[1])
         group.settle()
@@ -146,8 +145,8 @@ class ReadIndexTest(SynchronousTestCase):
         group.settle(gone)
         self.assertEqual(self.released(leader), ["first", "second"])
 
-    def test_ids_are_not_used_again(self) -> None:
-        """Answers to an earlier round or an earlier leadership must not count for a new round."""
+    def test_round_ids_are_not_reused(self) -> None:
+        """Replies to an earlier round or an earlier leadership must not count for a new round."""
         self.group.read(1, "old")
         self.group.settle()
         old = self.leader.core.leading.reads.round
@@ -166,19 +165,19 @@ class ReadIndexTest(SynchronousTestCase):
 
     def test_reads_are_refused_when_the_leader_steps_down(self) -> None:
         """Pending reads fail when the term changes, because their rounds prove nothing in another term."""
-        self.group.read(1, "under way")
+        self.group.read(1, "in flight")
         self.group.collect()
         round = self.leader.core.leading.reads.round
         self.leader.core.read("waiting")
-        self.group.deliver(said(HeartbeatReply, 3, 1, term=2, round=0))
-        self.assertEqual((self.leader.reads, self.leader.refused), ([], ["waiting", "under way"]))
+        self.group.deliver(make_message(HeartbeatReply, 3, 1, term=2, round=0))
+        self.assertEqual((self.leader.reads, self.leader.refused), ([], ["waiting", "in flight"]))
         self.answer(2, round)
         self.group.network.clear()
         self.group.elect(1)
         self.assertEqual(self.leader.reads, [])
 
     def test_a_round_that_was_lost_is_sent_again(self) -> None:
-        """The next heartbeats have its id."""
+        """The next heartbeats cover it."""
         self.group.read(1, "read")
         self.group.settle(lambda message: not isinstance(message, (Heartbeat, HeartbeatReply)))
         self.assertEqual(self.leader.reads, [])
@@ -190,7 +189,7 @@ class ReadIndexTest(SynchronousTestCase):
         self.group.collect()
         self.assertEqual(self.group[2].refused, ["read"])
 
-    def test_learners_prove_nothing(self) -> None:
+    def test_learners_do_not_confirm_reads(self) -> None:
         group = Group(5, learners=[4, 5])
         leader = group.elect(1)
         group.read(1, "read")
@@ -198,7 +197,7 @@ class ReadIndexTest(SynchronousTestCase):
         self.assertEqual(leader.reads, [])
 
     def test_a_read_does_not_wait_for_a_disk(self) -> None:
-        """The answers only depend on the term, which is on the followers' disks already, and not on current writes."""
+        """The replies depend only on the term, which is already durable, and not on writes in progress."""
         self.leader.core.leading.broadcast_batch()
         self.leader.core.propose(b"value")
         self.group.collect()
@@ -214,8 +213,8 @@ class ReadIndexTest(SynchronousTestCase):
         self.assertTrue(all(node.writing for node in self.group.nodes.values()))
         self.assertEqual(self.released(self.leader), ["read"])
 
-    def test_the_only_voter_need_not_ask(self) -> None:
-        """No other replica can be elected, because learners do not count. But its no-op must be committed first."""
+    def test_a_sole_voter_needs_no_round(self) -> None:
+        """Learners do not count, so no other replica can be elected. The no-op must still commit first."""
         group = Group(3, learners=[2, 3])
         group.load(1, [1, 1])
         core = group[1].core
@@ -228,11 +227,11 @@ class ReadIndexTest(SynchronousTestCase):
         group.settle(without(2, 3))
         self.assertEqual((core.commit_index, core.leading.reads.local_read_index), (3, 3))
         self.assertEqual(core.propose_configuration(Configuration(members(1, 2), members(3))), 4)
-        self.assertIsNone(core.leading.reads.local_read_index, "from now on the other one may be needed")
+        self.assertIsNone(core.leading.reads.local_read_index, "there is now a second voter")
         self.assertIsNone(self.leader.core.leading.reads.local_read_index)
 
-    def test_a_round_is_over_when_the_members_are_fewer(self) -> None:
-        """After the removal of the silent peer, the leader alone is a majority. There will be no further answer."""
+    def test_a_round_completes_when_the_quorum_shrinks(self) -> None:
+        """Once the silent peer is removed, the leader alone is a quorum, and no further reply will arrive."""
         group = Group(2)
         leader = group.elect(1)
         group.read(1, "read")

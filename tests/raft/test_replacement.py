@@ -1,4 +1,4 @@
-"""The steps from a group's current members to the wanted ones, for all cases with three replicas and two disks each."""
+"""Planning membership changes, checked exhaustively for three replicas with two disks each."""
 
 from collections.abc import Iterable, Iterator
 from itertools import chain, combinations, product
@@ -11,7 +11,7 @@ from madkv.raft.replacement import next_step
 REPLICAS = 3
 OLD = [Member(replica, b"old") for replica in range(REPLICAS)]
 NEW = [Member(replica, b"new") for replica in range(REPLICAS)]
-EVERYBODY = (*OLD, *NEW)
+ALL_MEMBERS = (*OLD, *NEW)
 
 
 def subsets(members: Iterable[Member]) -> Iterator[frozenset[Member]]:
@@ -21,21 +21,23 @@ def subsets(members: Iterable[Member]) -> Iterator[frozenset[Member]]:
 
 def configurations() -> Iterator[Configuration]:
     """Yield all configurations of six members with at least one voter."""
-    for roles in product("-VL", repeat=len(EVERYBODY)):
-        of = {role: frozenset(each for each, its in zip(EVERYBODY, roles, strict=True) if its == role) for role in "VL"}
+    for roles in product("-VL", repeat=len(ALL_MEMBERS)):
+        of = {
+            role: frozenset(each for each, its in zip(ALL_MEMBERS, roles, strict=True) if its == role) for role in "VL"
+        }
         if of["V"]:
             yield Configuration(of["V"], of["L"])
 
 
-def wishes() -> Iterator[Configuration]:
-    """Yield all wanted configurations: each replica number is on one disk, or is missing."""
+def desired_configurations() -> Iterator[Configuration]:
+    """Yield all desired configurations: each replica number is on one of its disks, or absent."""
     for disks in product((None, *range(2)), repeat=REPLICAS):
         yield Configuration(frozenset((OLD, NEW)[at][replica] for replica, at in enumerate(disks) if at is not None))
 
 
-def test_every_step_is_a_safe_one() -> None:
+def test_every_step_is_safe() -> None:
     steps = 0
-    for configuration, wanted in product(configurations(), wishes()):
+    for configuration, wanted in product(configurations(), desired_configurations()):
         for caught_up in subsets(wanted.voters - configuration.voters):
             step = next_step(configuration, wanted, caught_up.__contains__)
             if step is None:
@@ -44,19 +46,19 @@ def test_every_step_is_a_safe_one() -> None:
             case = configuration, wanted, caught_up
             assert step != configuration, case
             assert step.differs_by_one_voter(configuration) and step.voters, case
-            # A new voter is wanted, was a learner, and has all committed entries.
+            # A new voter is wanted, was a learner, and has caught up.
             assert step.voters - configuration.voters <= caught_up & wanted.voters & configuration.learners, case
             assert step.learners - configuration.members <= wanted.voters, case
-            # A removed member is not wanted, and another disk of the same replica is.
+            # A removed member is unwanted, and another disk of the same replica is wanted.
             gone = configuration.members - step.members
             assert not gone & wanted.voters, case
             assert {each.replica for each in gone} <= {each.replica for each in wanted.voters}, case
     assert steps > 10_000
 
 
-def test_steps_lead_to_what_is_wanted() -> None:
-    """Start from all possible configurations, in which each replica number has a vote on at most one disk."""
-    for configuration, wanted in product(configurations(), wishes()):
+def test_steps_converge_on_the_desired_configuration() -> None:
+    """Start from every configuration in which each replica number is a voter on at most one disk."""
+    for configuration, wanted in product(configurations(), desired_configurations()):
         numbers = [voter.replica for voter in configuration.voters]
         if len(numbers) != len(set(numbers)):
             continue
@@ -69,13 +71,13 @@ def test_steps_lead_to_what_is_wanted() -> None:
         if reached != wanted.voters:
             numbers = [voter.replica for voter in now.voters]
             missing = [each for each in wanted.voters if each.replica not in numbers]
-            # A single voter cannot be replaced, and one more vote would make their number even.
+            # A sole voter cannot be replaced, and adding one voter would make their number even.
             assert len(numbers) == 1 and len(missing) <= 1, (configuration, wanted)
         kept = frozenset(each for each in configuration.voters if each.replica not in named)
-        assert kept <= now.voters, "who is not named stays"
+        assert kept <= now.voters, "unmentioned replicas stay"
 
 
-def test_nobody_gets_a_vote_before_it_has_caught_up() -> None:
+def test_a_learner_is_not_promoted_before_it_has_caught_up() -> None:
     now, wanted = Configuration(frozenset(OLD)), Configuration(frozenset((OLD[0], OLD[1], NEW[2])))
     seen = [now]
     while (step := next_step(now, wanted, lambda member: False)) is not None:
@@ -85,13 +87,13 @@ def test_nobody_gets_a_vote_before_it_has_caught_up() -> None:
 
 
 @pytest.mark.parametrize("wanted", [NEW[:1], []])
-def test_a_group_of_one_stays(wanted: list[Member]) -> None:
-    """There is no other replica from which its new disk could get the data."""
+def test_a_sole_voter_is_never_replaced(wanted: list[Member]) -> None:
+    """There is no other replica from which its new disk could copy the data."""
     group = Configuration(frozenset(OLD[:1]))
     assert next_step(group, Configuration(frozenset(wanted)), lambda member: True) is None
 
 
-def test_a_disk_that_was_lost_while_it_caught_up_makes_room() -> None:
+def test_a_learner_whose_disk_is_lost_is_replaced() -> None:
     newer = Member(2, b"newer")
     now = Configuration(frozenset(OLD[:2]), frozenset((NEW[2],)))
     wanted = Configuration(frozenset((*OLD[:2], newer)))
@@ -100,8 +102,8 @@ def test_a_disk_that_was_lost_while_it_caught_up_makes_room() -> None:
     assert next_step(step, wanted, lambda member: False) == Configuration(frozenset(OLD[:2]), frozenset((newer,)))
 
 
-def test_from_one_vote_to_three() -> None:
-    """Both new replicas have to be ready first. Then one change follows the other."""
+def test_growing_from_one_voter_to_three() -> None:
+    """Both new replicas must catch up first. They are then promoted one by one."""
     one, two, three = OLD
     now, wanted = Configuration(frozenset((one,))), Configuration(frozenset(OLD))
     ready: set[Member] = {two}
@@ -122,14 +124,14 @@ def steps_to(now: Configuration, wanted: Configuration, *left: int) -> list[Conf
     return steps
 
 
-def test_from_three_votes_to_one() -> None:
-    """A dead machine leaves. The others can decide only as long as both have votes, so it goes first."""
+def test_shrinking_from_three_voters_to_one() -> None:
+    """The dead machine is removed first, since the others form a quorum only while both are voters."""
     one, two, _ = OLD
     wanted = Configuration(frozenset((one,)), frozenset((two,)))
     assert steps_to(Configuration(frozenset(OLD)), wanted, 2) == [Configuration(frozenset((one, two))), wanted]
 
 
-def test_a_standby_takes_the_place_of_a_machine_that_leaves() -> None:
+def test_a_standby_replaces_a_departing_machine() -> None:
     one, two, three = OLD
     now, wanted = Configuration(frozenset(OLD[:2] + NEW[2:]), frozenset((three,))), Configuration(frozenset(OLD))
     assert steps_to(now, wanted)[-1] == wanted
@@ -138,7 +140,7 @@ def test_a_standby_takes_the_place_of_a_machine_that_leaves() -> None:
     assert [len(step.voters) for step in steps_to(now, wanted, 2)] == [2, 3]
 
 
-def test_only_numbers_of_machines_that_have_left_are_removed() -> None:
+def test_only_departed_machines_are_removed() -> None:
     now, wanted = Configuration(frozenset(OLD)), Configuration(frozenset(OLD[:2]))
     assert steps_to(now, wanted) == []
     assert steps_to(now, wanted, 2) == [wanted]
@@ -146,7 +148,7 @@ def test_only_numbers_of_machines_that_have_left_are_removed() -> None:
     assert steps_to(standbys, alone, 1, 2)[-1] == alone
 
 
-def test_a_standby_gets_the_log_and_no_vote() -> None:
+def test_a_standby_stays_a_learner() -> None:
     now, wanted = Configuration(frozenset(OLD[:1])), Configuration(frozenset(OLD[:1]), frozenset(OLD[1:]))
     while (step := next_step(now, wanted, lambda member: True)) is not None:
         now = step

@@ -1,4 +1,4 @@
-"""Log replication: section 5.3 of the paper, and the flow control for each peer."""
+"""Log replication: section 5.3 of the paper, and per-peer flow control."""
 
 from collections.abc import Iterable
 
@@ -9,16 +9,16 @@ from madkv.raft.configuration import Configuration
 from madkv.raft.messages import Append, AppendRefusal, AppendReply, Entry, Heartbeat, HeartbeatReply, Message
 from madkv.raft.progress import Flow
 from tests.raft import group as group_module
-from tests.raft.group import ELECTION, Group, Node, entry, member, members, said, without
+from tests.raft.group import ELECTION, Group, Node, entry, make_message, member, members, without
 
 
 def append(
     term: int, previous: tuple[int, int], terms: Iterable[int] = (), commit: int = 0, sender: int = 2
 ) -> Message:
-    """Return an Append to member 1 with entries of these terms. `previous` is index and term of the entry before."""
+    """Return an Append to member 1 with entries of these terms. `previous` is the preceding (index, term)."""
     entries = tuple(entry(index, each) for index, each in enumerate(terms, previous[0] + 1))
     fields = {"previous_index": previous[0], "previous_term": previous[1], "entries": entries, "commit_index": commit}
-    return said(Append, sender, 1, term=term, **fields)
+    return make_message(Append, sender, 1, term=term, **fields)
 
 
 def terms(node: Node) -> list[int | None]:
@@ -33,8 +33,8 @@ class FollowerTest(SynchronousTestCase):
         group = Group(3)
         return group, group.load(1, log)
 
-    def test_what_does_not_fit_is_refused(self) -> None:
-        """5.3: it refuses new entries unless its log has the previous index with the previous term."""
+    def test_a_failed_consistency_check_is_rejected(self) -> None:
+        """5.3: a follower rejects an Append unless its log has the previous index with the previous term."""
         for previous, fits in (((0, 0), True), ((2, 1), True), ((2, 2), False), ((3, 2), False), ((1, 1), True)):
             group, node = self.follower(1, 1)
             group.deliver(append(3, previous, [3]))
@@ -43,41 +43,41 @@ class FollowerTest(SynchronousTestCase):
             self.assertEqual(len(node.disk.log), previous[0] + 1 if fits else 2)
 
     def test_a_conflict_removes_the_entry_and_all_after_it(self) -> None:
-        """5.3: if an entry has the same index as a new one but another term, it is removed with all later ones."""
+        """5.3: an entry with the same index as a new one but a different term is removed with all that follow."""
         group, node = self.follower(1, 1, 2, 2, 2)
         group.deliver(append(3, (2, 1), [3]))
         self.assertEqual(terms(node), [1, 1, 3])
         group.write()
         self.assertEqual([each.term for each in node.disk.log], [1, 1, 3])
 
-    def test_without_a_conflict_nothing_is_removed(self) -> None:
-        """5.3: an Append may arrive late. Entries of later ones, which may be acknowledged already, must stay."""
+    def test_nothing_is_truncated_without_a_conflict(self) -> None:
+        """5.3: an Append may be delayed. Entries from later Appends, possibly acknowledged already, must stay."""
         group, node = self.follower()
         group.deliver(append(1, (0, 0), [1, 1, 1]))
         for late in (append(1, (0, 0), [1]), append(1, (0, 0), [1, 1]), append(1, (1, 1)), append(1, (1, 1), [1])):
             group.deliver(late)
             self.assertEqual(terms(node), [1, 1, 1])
 
-    def test_an_append_may_begin_before_what_is_there(self) -> None:
+    def test_an_append_may_overlap_existing_entries(self) -> None:
         group, node = self.follower(1, 1, 2)
         group.deliver(append(3, (1, 1), [1, 2, 3]))
         self.assertEqual(terms(node), [1, 1, 2, 3])
 
-    def test_entries_that_no_leader_sends_are_dropped(self) -> None:
-        """These have a gap, a decreasing term, or one after the message's. The follower ignores the whole message."""
+    def test_a_malformed_append_is_dropped(self) -> None:
+        """These have a gap, a decreasing term, or a term above the message's. The whole message is ignored."""
         gap = (entry(1, 1), entry(3, 1))
         back = (entry(1, 3), entry(2, 2))
         ahead = (entry(1, 3), entry(2, 9))
         for entries in (gap, back, ahead, (entry(2, 1),)):
             group = Group(3)
             fields = {"previous_index": 0, "previous_term": 0, "commit_index": 0}
-            group.deliver(said(Append, 2, 1, term=5, entries=entries, **fields))
+            group.deliver(make_message(Append, 2, 1, term=5, entries=entries, **fields))
             self.assertEqual(group[1].core.log.last_index, 0)
             group.settle(lambda message: False)
             self.assertEqual(group.sent(AppendReply), [])
 
-    def test_the_same_append_twice(self) -> None:
-        """5.3: Appends are idempotent, so a leader can repeat those that were not answered."""
+    def test_appends_are_idempotent(self) -> None:
+        """5.3: Appends are idempotent, so a leader can retry unanswered ones."""
         group, node = self.follower()
         for _ in range(2):
             group.deliver(append(1, (0, 0), [1, 1], commit=2))
@@ -85,15 +85,15 @@ class FollowerTest(SynchronousTestCase):
         self.assertEqual((terms(node), node.core.commit_index, len(node.applied)), ([1, 1], 2, 2))
         self.assertEqual([reply.match_index for reply in group.sent(AppendReply)], [2, 2])
 
-    def test_it_acknowledges_what_the_message_confirmed(self) -> None:
-        """It does not acknowledge the end of its log, because later entries may be another leader's."""
+    def test_only_verified_entries_are_acknowledged(self) -> None:
+        """It does not acknowledge its whole log, because later entries may be from another leader."""
         group, _ = self.follower(1, 1, 1, 1)
         group.deliver(append(2, (1, 1), [1]))
         group.write()
         self.assertEqual([reply.match_index for reply in group.sent(AppendReply)], [2])
 
-    def test_what_is_committed_needs_no_comparison(self) -> None:
-        """A late Append of committed entries is answered with the commit index, up to which the logs agree."""
+    def test_committed_entries_skip_the_consistency_check(self) -> None:
+        """A delayed Append of committed entries is answered with the commit index, up to which the logs match."""
         group, node = self.follower(1, 1, 1)
         group.deliver(append(2, (3, 1), [], commit=3))
         group.settle(lambda message: False)
@@ -104,8 +104,7 @@ class FollowerTest(SynchronousTestCase):
         self.assertEqual(terms(node), [1, 1, 1, 2])
 
     def test_a_refusal_skips_whole_terms(self) -> None:
-        """End of 5.3: the follower suggests where the leader can continue, so that it need not go back by single
-        entries."""
+        """End of 5.3: the follower's hint saves the leader from backing off one entry at a time."""
         group, _ = self.follower(1, 1, 2, 2, 2, 2, 2)
         group.deliver(append(4, (7, 1)))
         group.write()
@@ -113,7 +112,7 @@ class FollowerTest(SynchronousTestCase):
         self.assertEqual((refusal.hint_index, refusal.hint_term), (2, 1))
 
     def test_a_refusal_does_not_wait_for_the_disk(self) -> None:
-        """A refusal promises nothing. So the leader can look for the right index while a slow disk is busy."""
+        """A rejection promises nothing, so the leader can keep probing while a slow disk is busy."""
         group, node = self.follower()
         group.deliver(append(1, (0, 0), [1]))
         group.write()
@@ -122,8 +121,8 @@ class FollowerTest(SynchronousTestCase):
         group.deliver(append(1, (9, 1)))
         self.assertEqual([refusal.hint_index for refusal in group.sent(AppendRefusal)], [2])
 
-    def test_acknowledgements_that_wait_are_one(self) -> None:
-        """A hundred Appends during one disk write get a single answer, with the highest index."""
+    def test_held_acknowledgements_are_coalesced(self) -> None:
+        """A hundred Appends during one disk write produce a single reply, with the highest index."""
         group, node = self.follower()
         group.deliver(append(1, (0, 0), [1]))
         group.write()
@@ -138,7 +137,7 @@ class FollowerTest(SynchronousTestCase):
 
 
 class FigureSevenTest(SynchronousTestCase):
-    """Figure 7: a leader makes every follower's log equal to its own."""
+    """Figure 7: a leader brings every follower's log into line with its own."""
 
     LEADER = (1, 1, 1, 4, 4, 5, 5, 6, 6, 6)
     FOLLOWERS = (
@@ -153,7 +152,7 @@ class FigureSevenTest(SynchronousTestCase):
     )
 
     def test_a_leader_makes_the_logs_equal(self) -> None:
-        """5.3: it finds the last entry at which the logs agree, and replaces everything after it."""
+        """5.3: it finds the last index at which the logs match, and overwrites everything after it."""
         for log in self.FOLLOWERS:
             group = Group(3)
             group.load(1, self.LEADER)
@@ -167,8 +166,8 @@ class FigureSevenTest(SynchronousTestCase):
             self.assertEqual(group[3].disk.log, leader.disk.log)
             self.assertEqual(group[3].core.commit_index, leader.core.commit_index)
 
-    def test_it_takes_a_message_a_term_and_not_one_an_entry(self) -> None:
-        """End of 5.3: there is one refusal for each conflicting term."""
+    def test_back_off_takes_one_message_per_term(self) -> None:
+        """End of 5.3: there is one rejection per conflicting term."""
         group = Group(3)
         group.load(3, [1, *[2] * 200, *[3] * 200])
         for number in (1, 2):
@@ -187,7 +186,7 @@ class FigureSevenTest(SynchronousTestCase):
 
 
 class LeaderTest(SynchronousTestCase):
-    """The leader's side, on a network that loses, repeats and reorders messages."""
+    """The leader's side, on a network that drops, duplicates and reorders messages."""
 
     def test_a_leader_appends_and_never_overwrites(self) -> None:
         """5.3, Leader Append-Only: a new leader keeps all its entries, even if they were not committed."""
@@ -196,8 +195,8 @@ class LeaderTest(SynchronousTestCase):
         leader = group.elect(1)
         self.assertEqual(terms(leader), [1, 2, 2, 3])
 
-    def test_entries_are_sent_before_the_own_disk_has_them(self) -> None:
-        """Dissertation 10.2.1: the leader writes to its disk at the same time as the followers."""
+    def test_entries_are_sent_before_the_leader_has_persisted_them(self) -> None:
+        """Dissertation 10.2.1: the leader writes to its disk in parallel with the followers."""
         group = Group(3)
         leader = group.elect(1)
         leader.core.propose(b"value")
@@ -205,8 +204,8 @@ class LeaderTest(SynchronousTestCase):
         self.assertTrue(leader.writing)
         self.assertTrue(group.sent(Append))
 
-    def test_one_batch_is_on_its_way(self) -> None:
-        """Entries that arrive during a batch share the next one: one message, and one write on each disk (10.2.2)."""
+    def test_one_batch_is_in_flight_at_a_time(self) -> None:
+        """Entries proposed during a batch share the next one: one message and one write per member (10.2.2)."""
         group = Group(3)
         leader = group.elect(1)
         sent = []
@@ -224,9 +223,8 @@ class LeaderTest(SynchronousTestCase):
         self.assertEqual(sent, [(1, 1), (2, 4)])
         self.assertEqual(leader.core.commit_index, 6)
 
-    def test_who_is_behind_does_not_wait_for_the_batch(self) -> None:
-        """2 does not answer, so the batch waits. 3 comes back, gets all missing entries at once, and completes the
-        majority."""
+    def test_a_lagging_peer_catches_up_during_a_batch(self) -> None:
+        """2 is silent, so the batch is stuck. 3 returns, receives all missing entries, and completes the quorum."""
         group = Group(3)
         leader = group.elect(1)
         leader.core.propose(b"committed without 3")
@@ -240,8 +238,8 @@ class LeaderTest(SynchronousTestCase):
         self.assertEqual(leader.core.commit_index, 4)
         self.assertEqual(group[3].core.log.last_index, 4)
 
-    def test_what_is_in_flight_is_bounded(self) -> None:
-        """A slow peer does not affect the others. Only a limited number of bytes is in flight to it."""
+    def test_bytes_in_flight_are_bounded(self) -> None:
+        """A slow peer does not affect the others, and the bytes in flight to it are limited."""
         self.patch(group_module, "BOUNDS", Bounds(append_bytes=1000, in_flight_bytes=5000))
         group = Group(3)
         leader = group.elect(1)
@@ -255,7 +253,7 @@ class LeaderTest(SynchronousTestCase):
         self.assertEqual((progress.match_index, progress.in_flight_bytes), (101, 0))
 
     def test_a_lost_append_is_sent_again(self) -> None:
-        """5.3: a leader retries without limit, even if there are no new proposals."""
+        """5.3: a leader retries indefinitely, even without new proposals."""
         for lost in (Append, AppendReply):
             group = Group(3)
             leader = group.elect(1)
@@ -297,8 +295,8 @@ class LeaderTest(SynchronousTestCase):
         self.assertEqual(group[3].payloads, leader.payloads)
         self.assertEqual(len(leader.payloads), 10)
 
-    def test_replies_that_are_late_or_repeated_change_nothing(self) -> None:
-        """Match indexes never decrease. An old reply must not make the leader repeat entries, or take back a commit."""
+    def test_stale_or_duplicate_replies_are_ignored(self) -> None:
+        """Match indexes never decrease. A stale reply must not cause a retransmission or undo a commit."""
         group = Group(3)
         leader = group.elect(1)
         for number in range(5):
@@ -308,13 +306,13 @@ class LeaderTest(SynchronousTestCase):
         before = (progress.match_index, progress.next_index, progress.flow, leader.core.commit_index)
         self.assertEqual(before, (6, 7, Flow.REPLICATE, 6))
         for index in (0, 3, 6):
-            group.deliver(said(AppendReply, 2, 1, term=1, match_index=index))
-            group.deliver(said(AppendRefusal, 2, 1, term=1, previous_index=index, hint_index=0, hint_term=0))
+            group.deliver(make_message(AppendReply, 2, 1, term=1, match_index=index))
+            group.deliver(make_message(AppendRefusal, 2, 1, term=1, previous_index=index, hint_index=0, hint_term=0))
         self.assertEqual((progress.match_index, progress.next_index, progress.flow, leader.core.commit_index), before)
         self.assertEqual(group.network, [])
 
-    def test_a_peer_that_is_gone_gets_no_entries(self) -> None:
-        """A probe may have a megabyte of entries. So it is not repeated with every heartbeat to a peer that is down."""
+    def test_an_unresponsive_peer_receives_only_heartbeats(self) -> None:
+        """A probe may hold a megabyte of entries, so it is not resent with every heartbeat to a peer that is down."""
         group = Group(3)
         leader = group.elect(1, without(3))
         leader.core.propose(bytes(1000))
@@ -343,8 +341,8 @@ class LeaderTest(SynchronousTestCase):
             group.deliver(message)
         self.assertEqual(len(group.sent(HeartbeatReply)), 1)
 
-    def test_logs_that_agree_somewhere_agree_before(self) -> None:
-        """5.3, Log Matching: if two logs have the same term at an index, they are equal up to this index."""
+    def test_log_matching_holds(self) -> None:
+        """5.3, Log Matching: two logs with the same term at an index are identical up to that index."""
         group = Group(3)
         for number, log in ((1, [1, 1, 2, 2]), (2, [1, 1, 2]), (3, [1, 1, 1, 1])):
             group.load(number, log)
@@ -361,7 +359,7 @@ class LeaderTest(SynchronousTestCase):
         self.assertIsNone(group[2].core.propose(b""))
         self.assertEqual(group[1].core.propose(b""), 2)
 
-    def test_asking_again_gives_nothing(self) -> None:
+    def test_a_second_ready_is_empty(self) -> None:
         group = Group(3)
         leader = group.elect(1)
         leader.core.propose(b"value")
@@ -369,8 +367,8 @@ class LeaderTest(SynchronousTestCase):
         for node in group.nodes.values():
             self.assertFalse(node.core.ready())
 
-    def test_peers_are_served_in_the_same_order_everywhere(self) -> None:
-        """The order must not depend on hashes, which differ in each process. Otherwise a seed would not repeat runs."""
+    def test_peers_are_served_in_a_deterministic_order(self) -> None:
+        """The order must not depend on hashes, which vary by process, or seeds would not be reproducible."""
         group = Group(9)
         leader = group.elect(1)
         leader.core.leading.broadcast_batch()
@@ -378,8 +376,8 @@ class LeaderTest(SynchronousTestCase):
         group.collect()
         self.assertEqual([message.to.replica for message in group.sent(Append)], list(range(2, 10)))
 
-    def test_one_ready_does_not_serve_all_who_are_behind(self) -> None:
-        """Reading the entries for all peers at once could take longer than an election time-out. So they take turns."""
+    def test_lagging_peers_are_served_round_robin_across_readys(self) -> None:
+        """Reading entries for all peers at once could outlast an election timeout, so they are served round-robin."""
         self.patch(group_module, "BOUNDS", Bounds(append_entries=2, ready_entries=5))
         group = Group(5)
         leader = group.elect(1)
@@ -397,8 +395,8 @@ class LeaderTest(SynchronousTestCase):
         for progress in leader.core.progress.values():
             self.assertEqual(progress.next_index, 32)
 
-    def test_nobody_is_left_to_send_to(self) -> None:
-        """Otherwise, the driver would ask for another Ready again and again."""
+    def test_removing_the_last_peer_clears_has_more_to_send(self) -> None:
+        """Otherwise the driver would poll for another Ready in a busy loop."""
         self.patch(group_module, "BOUNDS", Bounds(append_entries=1, ready_entries=2))
         group = Group(2, learners=[2])
         leader = group.elect(1)
@@ -409,7 +407,7 @@ class LeaderTest(SynchronousTestCase):
         leader.core.propose_configuration(Configuration(members(1)))
         self.assertFalse(leader.core.leading.has_more_to_send)
 
-    def test_a_bound_on_bytes_of_one_ready(self) -> None:
+    def test_bytes_per_ready_are_bounded(self) -> None:
         self.patch(group_module, "BOUNDS", Bounds(append_bytes=1000, ready_bytes=1500))
         group = Group(5)
         leader = group.elect(1)
@@ -425,8 +423,8 @@ class LeaderTest(SynchronousTestCase):
         for progress in leader.core.progress.values():
             self.assertEqual(progress.next_index, 32)
 
-    def test_a_long_log_goes_in_bounded_pieces(self) -> None:
-        """A follower that is far behind gets everything, in messages of limited size."""
+    def test_a_long_log_is_sent_in_bounded_appends(self) -> None:
+        """A follower that is far behind receives everything, in messages of bounded size."""
         self.patch(group_module, "BOUNDS", Bounds(append_bytes=300))
         group = Group(3)
         leader = group.elect(1, without(3))

@@ -1,4 +1,4 @@
-"""A test that fails shows what its group has done."""
+"""A failed test reports its group's recent events."""
 
 from types import SimpleNamespace
 

@@ -1,4 +1,4 @@
-"""What has happened in a group of cores, for the output of a test that fails."""
+"""Records a group's events for the report of a failed test."""
 
 from collections import deque
 from typing import Any
@@ -11,17 +11,17 @@ LINES_MAX = 150
 
 
 class Transcript:
-    """The last events of a group. They become text only if a test fails."""
+    """A group's most recent events, formatted only if the test fails."""
 
     def __init__(self) -> None:
         self._events: deque[tuple[Any, ...]] = deque(maxlen=LINES_MAX)
 
     def add(self, core: RaftCore, what: str | Message) -> None:
-        """Note a message that was sent or has arrived, or something else that happened to a core."""
+        """Record a sent or received message, or any other event on a core."""
         self._events.append((core.ticks, core.member, core.role, core.term, core.commit_index, what))
 
     def __str__(self) -> str:
-        """Return a line for each event, with the state of the core after it."""
+        """Return one line per event, with the core's state after it."""
         lines = []
         for ticks, member, role, term, committed, what in self._events:
             if isinstance(what, Message):
@@ -34,7 +34,7 @@ class Transcript:
 
 
 latest = Transcript()
-"""That of the group which was made last."""
+"""The transcript of the most recently created group."""
 
 
 def begin() -> Transcript:

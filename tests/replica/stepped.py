@@ -1,4 +1,4 @@
-"""Replicas of one group whose disks and messages move when the test says so."""
+"""A test harness for a group of real replicas, whose disks and messages advance only when the test steps them."""
 
 from collections import deque
 from collections.abc import Callable
@@ -21,41 +21,41 @@ from tools.sim.fake_storage import FakeDisk, FakeStorage
 
 TICK_SECONDS = 0.125
 ELECTION_TICKS_MAX = 20
-"""Enough for an election among all."""
+"""Long enough for any election."""
 TICKS_MAX = 200
-SOON_TURNS_MAX = 1000
+SETTLE_STEPS_MAX = 1000
 
 
 class SteppedDisk:
-    """One piece of work waits until it is done, or is done at once with `is_quick`."""
+    """Holds one job until `advance` runs it. `Group.settle` does so automatically if `is_fast` is set."""
 
     is_immediate = False
 
     def __init__(self) -> None:
-        self.is_quick = True
-        self.does_short_work_at_once = False
+        self.is_fast = True
+        self.runs_short_jobs_inline = False
         self.short: list[bool] = []
-        """Of each piece of work, whether it was called short."""
+        """The `is_short` flag of each job."""
         self.waiting: deque[tuple[Work, Done]] = deque()
 
     def run(self, work: Work, done: Done, *, is_short: bool = False) -> None:
-        assert not self.waiting, "one piece of work at a time"
+        assert not self.waiting, "one job at a time"
         self.short.append(is_short)
-        if is_short and self.does_short_work_at_once:
+        if is_short and self.runs_short_jobs_inline:
             done(outcome_of(work))
         else:
             self.waiting.append((work, done))
 
-    def go_on(self) -> None:
+    def advance(self) -> None:
         work, done = self.waiting.popleft()
         done(outcome_of(work))
 
     def close(self) -> None:
-        """Nothing outlives the test."""
+        """Do nothing: there is no thread to stop."""
 
 
 class FailingStorage(FakeStorage):
-    """A store whose disk is full as soon as the test says so."""
+    """A store whose writes fail once `is_full` is set."""
 
     is_full = False
 
@@ -66,7 +66,7 @@ class FailingStorage(FakeStorage):
 
 
 class Machine:
-    """A replica, its disk, and what it was told to send."""
+    """A replica with its disk and its recorded failures."""
 
     def __init__(self, group: "Group", number: int) -> None:
         self.group = group
@@ -86,7 +86,7 @@ class Machine:
         self.replica.start()
 
     def _draw(self, below: int) -> int:
-        """The lower number has the shorter time-out."""
+        """Give lower replica numbers shorter timeouts."""
         return 4 * self.member.replica % below
 
     def crash(self) -> None:
@@ -94,13 +94,13 @@ class Machine:
         self.disk.waiting.clear()
 
     def propose(self, operation: Any) -> list[Any]:
-        """What is answered will be in the list."""
+        """Propose an operation. Return a list that will receive the result."""
         answers: list[Any] = []
         self.replica.propose(operation, lambda result: answers.append(only(result)))
         return answers
 
     def read(self, key: bytes) -> list[Any]:
-        """The value, or the error, will be in the list."""
+        """Start a read. Return a list that will receive the value or the error."""
         values: list[Any] = []
         self.replica.read(
             key, lambda pairs: values.append(pairs.get(key) if isinstance(pairs, OverlaidPairs) else pairs)
@@ -109,40 +109,40 @@ class Machine:
 
     @property
     def stored(self) -> dict[bytes, bytes]:
-        """The pairs on the disk."""
+        """The flushed pairs."""
         return dict(self.disk_image.tables[0])
 
 
 class Group:
-    """Machines that are connected, but for those that are cut off."""
+    """Fully connected machines, except for those in `isolated`."""
 
     def __init__(self, count: int, tuning: Tuning) -> None:
         self.tuning = tuning
         self.clock: Any = Clock()
         self.network: deque[Message] = deque()
-        self.said: list[Message] = []
-        self.cut: set[int] = set()
+        self.delivered: list[Message] = []
+        self.isolated: set[int] = set()
         self.machines = [Machine(self, number) for number in range(count)]
         self.configuration = Configuration(frozenset(machine.member for machine in self.machines))
         for machine in self.machines:
             machine.start()
 
     def settle(self) -> None:
-        """Let everything happen that needs no time but that of quick disks."""
-        for _ in range(SOON_TURNS_MAX):
+        """Run everything that needs no time to pass, including the jobs of fast disks."""
+        for _ in range(SETTLE_STEPS_MAX):
             self.clock.advance(0)
-            busy = [machine for machine in self.machines if machine.disk.is_quick and machine.disk.waiting]
+            busy = [machine for machine in self.machines if machine.disk.is_fast and machine.disk.waiting]
             for machine in busy:
-                machine.disk.go_on()
+                machine.disk.advance()
             if self.network:
                 self.deliver(self.network.popleft())
             elif not busy and not any(call.getTime() <= self.clock.seconds() for call in self.clock.getDelayedCalls()):
                 return
-        raise AssertionError("it does not come to rest")
+        raise AssertionError("the group does not settle")
 
     def deliver(self, message: Message) -> None:
-        self.said.append(message)
-        if not {message.to.replica, message.sender.replica} & self.cut:
+        self.delivered.append(message)
+        if not {message.to.replica, message.sender.replica} & self.isolated:
             self.machines[message.to.replica].replica.receive(message)
 
     def tick(self, count: int = 1) -> None:
@@ -151,7 +151,7 @@ class Group:
             self.settle()
 
     def elect(self, number: int) -> Machine:
-        """Wait until this one leads a term that is newer than all others."""
+        """Wait until this replica is the leader of the highest term."""
         core = self.machines[number].replica.core
 
         def leads() -> bool:
@@ -160,15 +160,15 @@ class Group:
         self.until(leads)
         return self.machines[number]
 
-    def until(self, is_so: Callable[[], bool], disk: SteppedDisk | None = None) -> None:
-        """Let time pass until something is so; between ticks the disk does one piece of work."""
+    def until(self, condition: Callable[[], bool], disk: SteppedDisk | None = None) -> None:
+        """Tick until the condition holds. `disk` completes one job per tick."""
         for _ in range(TICKS_MAX):
-            if is_so():
+            if condition():
                 return
             if disk is not None and disk.waiting:
-                disk.go_on()
+                disk.advance()
             self.tick()
-        raise AssertionError("it does not come about")
+        raise AssertionError("the condition never became true")
 
 
 def put(key: bytes, value: bytes, session: int = 0, sequence: int = 0, floor: int = 0) -> Writes:
@@ -178,12 +178,12 @@ def put(key: bytes, value: bytes, session: int = 0, sequence: int = 0, floor: in
 class ReplicaTestCase(SynchronousTestCase):
     def make(self, count: int, **tuning: Any) -> Group:
         group = Group(count, Tuning(tick_seconds=TICK_SECONDS, **tuning))
-        self.addCleanup(self._end, group)
+        self.addCleanup(self._shut_down, group)
         group.settle()
         return group
 
-    def _end(self, group: Group) -> None:
+    def _shut_down(self, group: Group) -> None:
         for machine in group.machines:
             machine.replica.halt()
-        group.clock.advance(0)  # A turn that was due does nothing any more.
-        self.assertEqual(group.clock.getDelayedCalls(), [], "a replica that has ended wants nothing more")
+        group.clock.advance(0)  # A cycle that was already scheduled is now a no-op.
+        self.assertEqual(group.clock.getDelayedCalls(), [], "a stopped replica leaves no timers")

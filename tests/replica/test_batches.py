@@ -1,4 +1,4 @@
-"""Writes that wait together share an entry of the log, from format level 2 on."""
+"""Batching: from format level 2 on, queued writes share a log entry."""
 
 from typing import Any
 
@@ -25,7 +25,7 @@ def puts(session: int, first: int, *keys: bytes, value: bytes = b"v") -> Writes:
 
 
 class BatchesTest(ReplicaTestCase):
-    """Three replicas; `leader` is told `answers` in their order."""
+    """Three replicas. `answers` collects the leader's responses in order."""
 
     def begin(self, level: int = LATEST) -> tuple[Group, Machine, int]:
         group = self.make(3)
@@ -37,11 +37,11 @@ class BatchesTest(ReplicaTestCase):
         self.answers: list[Any] = []
         return group, leader, opened[0]
 
-    def ask(self, leader: Machine, writes: Writes) -> None:
+    def submit(self, leader: Machine, writes: Writes) -> None:
         leader.replica.propose(writes, self.answers.append)
 
     def batches(self, machine: Machine) -> list[list[list[Write]]]:
-        """The writes of each message in each entry."""
+        """Return the writes of each message in each entry."""
         entries = [entry for entry in machine.disk_image.log if entry.kind is EntryKind.OPERATION]
         operations = [decode(entry.payload)[1] for entry in entries]
         return [[each.writes for each in one] for one in operations if isinstance(one, WriteBatch)]
@@ -50,10 +50,10 @@ class BatchesTest(ReplicaTestCase):
         group, leader, session = self.begin()
         first = puts(session, 1, b"a")
         others = [puts(session, 2, b"a", b"b"), single(SWAP, b"b", b"w"), puts(session, 4, b"c"), single(DELETE, b"x")]
-        self.ask(leader, first)
-        group.clock.advance(0)  # its entry is on the way
+        self.submit(leader, first)
+        group.clock.advance(0)  # its entry is now in flight
         for writes in others:
-            self.ask(leader, writes)
+            self.submit(leader, writes)
         group.tick(4)
         self.assertEqual(self.answers, [[False], [True, False], [b"v"], [False], [False]])
         expected = [[first.writes], [each.writes for each in others]]
@@ -62,17 +62,17 @@ class BatchesTest(ReplicaTestCase):
             self.assertEqual(machine.pairs.get(b"b"), b"w")
 
     def test_each_write_has_an_entry_at_level_1(self) -> None:
-        """And still each message gets one answer."""
+        """Each message still gets a single response."""
         group, leader, session = self.begin(level=1)
-        self.ask(leader, puts(session, 1, b"a", b"a", b"b"))
-        self.ask(leader, single(SWAP, b"b", b"w"))
+        self.submit(leader, puts(session, 1, b"a", b"a", b"b"))
+        self.submit(leader, single(SWAP, b"b", b"w"))
         group.tick()
         self.assertEqual(self.answers, [[False, True, False], [b"v"]])
         self.assertEqual([len(messages) for messages in self.batches(leader)], [1] * 4)
         self.assertEqual([len(messages[0]) for messages in self.batches(leader)], [1] * 4)
 
     def test_each_write_takes_effect_once(self) -> None:
-        """Whether a retry comes in the same entry, in a later one, or beside new writes."""
+        """Whether the retry is in the same entry, in a later one, or mixed with new writes."""
         group, leader, session = self.begin()
         swaps = Writes(session, 1, [(SWAP, 1, b"k", b"1"), (SWAP, 2, b"k", b"2")])
         for writes in (
@@ -80,10 +80,10 @@ class BatchesTest(ReplicaTestCase):
             swaps,
             Writes(session, 2, [(SWAP, 2, b"k", b"2"), (SWAP, 3, b"k", b"3"), (PUT, 1, b"k", b"")]),
         ):
-            self.ask(leader, writes)
+            self.submit(leader, writes)
         group.tick()
-        self.ask(leader, Writes(session, 3, [(SWAP, 3, b"k", b"3")]))
-        self.ask(leader, Writes(session + 1, 1, [(SWAP, 1, b"k", b"4"), (SWAP, 2, b"k", b"5")]))
+        self.submit(leader, Writes(session, 3, [(SWAP, 3, b"k", b"3")]))
+        self.submit(leader, Writes(session + 1, 1, [(SWAP, 1, b"k", b"4"), (SWAP, 2, b"k", b"5")]))
         group.tick()
         self.assertEqual(self.answers[:2], [[None, b"1"]] * 2)
         self.assertEqual(self.answers[2][:2], [b"1", b"2"])
@@ -92,36 +92,36 @@ class BatchesTest(ReplicaTestCase):
         self.assertEqual([type(each) for each in self.answers[4]], [UnknownSession] * 2)
         self.assertEqual(leader.pairs.get(b"k"), b"3")
 
-    def test_transactions_are_checked_when_they_are_applied(self) -> None:
-        """When these were proposed, the key was absent for both."""
+    def test_transactions_are_validated_when_applied(self) -> None:
+        """The key was absent when both were proposed."""
         group, leader, _ = self.begin()
         checks = Checks()
         checks.value_check(b"k", None)
         for value in (b"1", b"2"):
-            self.ask(leader, single(TRANSACT, b"k", encode_transaction(checks, [Change(b"k", value)])))
+            self.submit(leader, single(TRANSACT, b"k", encode_transaction(checks, [Change(b"k", value)])))
         group.tick()
         verdicts = [decode_verdict(outcomes[0]) for outcomes in self.answers]
         self.assertEqual(verdicts, [Verdict(), Verdict(conflict=b"k")])
         self.assertEqual(leader.pairs.get(b"k"), b"1")
 
-    def test_other_operations_keep_their_place(self) -> None:
-        """A session is named by its entry, and what came before it is applied before it."""
+    def test_other_operations_keep_their_order(self) -> None:
+        """A session's id is the index of its entry, and earlier writes are applied before it."""
         group, leader, session = self.begin()
-        self.ask(leader, puts(session, 1, b"a"))
+        self.submit(leader, puts(session, 1, b"a"))
         opened = leader.propose(OpenSession(b"d" * 16))
-        self.ask(leader, puts(session, 2, b"b"))
+        self.submit(leader, puts(session, 2, b"b"))
         group.tick()
         self.assertEqual(self.answers, [[False], [False]])
         entry = leader.replica.core.log.entries(opened[0], opened[0], 1)[0]
         self.assertEqual(decode(entry.payload)[1], OpenSession(b"d" * 16))
         self.assertEqual(self.batches(leader), [[puts(session, 1, b"a").writes], [puts(session, 2, b"b").writes]])
 
-    def test_the_end_of_a_part_goes_with_the_next_writes(self) -> None:
-        """Otherwise these would wait until the disks have committed it."""
+    def test_a_resolution_shares_a_batch_with_the_next_writes(self) -> None:
+        """Otherwise those writes would wait for the resolution to commit."""
         _, leader, session = self.begin()
         entries = leader.replica.core.log.last_index
         leader.replica.propose(Settle(((RESOLVE_COMMIT, TransactionId(7, 1, 1)),)), self.answers.append)
-        self.ask(leader, puts(session, 1, b"a"))
+        self.submit(leader, puts(session, 1, b"a"))
         leader.replica._clock.advance(0)
         self.assertEqual(leader.replica.core.log.last_index, entries + 2)
 
@@ -129,25 +129,25 @@ class BatchesTest(ReplicaTestCase):
         group, leader, session = self.begin()
         many = [puts(session, 1 + 100 * number, *[b"k"] * 100) for number in range(2)]
         large = [put(b"large", b"v" * (MIB // 2)) for _ in range(3)]
-        self.ask(leader, put(b"first", b""))
+        self.submit(leader, put(b"first", b""))
         group.clock.advance(0)
         for writes in (*many, many[0], *large):
-            self.ask(leader, writes)
+            self.submit(leader, writes)
         group.tick()
         self.assertEqual(len(self.answers), 7)
         self.assertLessEqual(max(sum(map(len, messages)) for messages in self.batches(leader)), ENTRY_WRITES_MAX)
         self.assertEqual([len(messages) for messages in self.batches(leader)], [1, 2, 2, 1, 1])
 
     def test_an_entry_reads_few_long_values(self) -> None:
-        """Each may have 1 MiB, and a replica does nothing else meanwhile. One message may have a thousand."""
+        """Each value may be 1 MiB, a message may have a thousand writes, and applying an entry blocks the replica."""
         group, leader, session = self.begin()
         leader.storage.has_long_values = True
         swaps = [(SWAP, 1 + number, b"%d" % (number % 300), b"%d" % number) for number in range(1000)]
-        self.ask(leader, put(b"first", b""))
+        self.submit(leader, put(b"first", b""))
         group.clock.advance(0)
-        self.ask(leader, Writes(session, 1, swaps))
+        self.submit(leader, Writes(session, 1, swaps))
         for number in range(100):
-            self.ask(leader, single(SWAP, b"%d" % number, b""))
+            self.submit(leader, single(SWAP, b"%d" % number, b""))
         group.tick()
         old_values = [None] * 300 + [b"%d" % number for number in range(700)]
         self.assertEqual(self.answers[1], old_values)
@@ -156,7 +156,7 @@ class BatchesTest(ReplicaTestCase):
         self.assertEqual((sum(counts), max(counts)), (1101, ENTRY_READS_MAX))
         self.assertEqual(leader.replica._proposals.waiting_bytes, 0)
 
-    def test_what_a_write_may_read_decides_how_many_share_an_entry(self) -> None:
+    def test_a_writes_cost_determines_the_batch_size(self) -> None:
         for kind, value, has_long_values, expected in (
             (PUT, b"", False, ENTRY_WRITES_MAX),
             (SWAP, b"", False, ENTRY_WRITES_MAX),
@@ -168,50 +168,50 @@ class BatchesTest(ReplicaTestCase):
             group, leader, _ = self.begin()
             leader.storage.has_long_values = has_long_values
             for _ in range(300):
-                self.ask(leader, single(kind, b"k", value))
+                self.submit(leader, single(kind, b"k", value))
             group.tick()
             self.assertEqual((len(self.answers), len(self.batches(leader)[0])), (300, expected))
 
-    def test_a_divided_message_is_answered_once(self) -> None:
-        """Also if the leadership is lost between its entries. A retry gets the answers of the first attempt."""
+    def test_a_split_message_gets_one_response(self) -> None:
+        """Even if leadership is lost between its entries. A retry returns the outcomes of the first attempt."""
         group, leader, session = self.begin()
         swaps = Writes(session, 1, [(SWAP, 1 + number, b"k", b"%d" % number) for number in range(200)])
-        group.cut = {0}
-        self.ask(leader, swaps)
+        group.isolated = {0}
+        self.submit(leader, swaps)
         group.tick()
         group.elect(1)
-        group.cut = set()
+        group.isolated = set()
         group.tick(30)
         self.assertEqual([type(each) for each in self.answers], [Interrupted])
         for _ in range(2):
-            self.ask(group.machines[1], swaps)
+            self.submit(group.machines[1], swaps)
             group.tick(4)
         self.assertEqual(self.answers[1:], [[None, *[b"%d" % number for number in range(199)]]] * 2)
 
-    def test_what_gathers_was_never_in_the_log(self) -> None:
-        """So its callers may make it anew elsewhere; nothing is known of what was sent before."""
+    def test_queued_writes_fail_with_not_leader(self) -> None:
+        """Their callers may safely retry elsewhere, whereas the outcome of appended writes is unknown."""
         group, leader, session = self.begin()
-        group.cut = {0}
-        self.ask(leader, puts(session, 1, b"sent"))
+        group.isolated = {0}
+        self.submit(leader, puts(session, 1, b"sent"))
         group.clock.advance(0)
-        self.ask(leader, puts(session, 2, b"gathered"))
+        self.submit(leader, puts(session, 2, b"gathered"))
         new = group.elect(1)
         group.tick(30)
         self.assertEqual([type(each) for each in self.answers], [Interrupted, NotLeader])
-        group.cut = set()
+        group.isolated = set()
         group.tick(4)
         self.assertTrue(new.replica.transfer_leadership(leader.member))
         group.elect(0)
         group.tick(4)
-        self.assertIsNone(new.pairs.get(b"gathered"), "it does not come back with a later leadership")
-        self.assertEqual(len(self.answers), 2, "nor is its caller told again")
+        self.assertIsNone(new.pairs.get(b"gathered"), "it is not proposed in a later leadership")
+        self.assertEqual(len(self.answers), 2, "its caller is not notified again")
 
-    def test_a_write_takes_two_turns_of_the_leader(self) -> None:
-        """One to send it, and one to commit and answer it. Its disk is done between them, which changes nothing."""
+    def test_a_write_takes_two_cycles_on_the_leader(self) -> None:
+        """One to send it, and one to commit and respond. The leader's own disk commit in between needs none."""
         group, leader, session = self.begin()
-        turns: list[bool] = []
+        cycles: list[bool] = []
         handle_ready = leader.replica._handle_ready
-        self.patch(leader.replica, "_handle_ready", lambda: turns.append(True) or handle_ready())
-        self.ask(leader, puts(session, 1, b"a"))
+        self.patch(leader.replica, "_handle_ready", lambda: cycles.append(True) or handle_ready())
+        self.submit(leader, puts(session, 1, b"a"))
         group.settle()
-        self.assertEqual((self.answers, len(turns)), ([[False]], 2))
+        self.assertEqual((self.answers, len(cycles)), ([[False]], 2))

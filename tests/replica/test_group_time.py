@@ -1,4 +1,4 @@
-"""The time of a group with leases: it goes on without calls and over elections, but not while the leader is stopped."""
+"""Group time with leases: it advances without requests and across elections, but not while the leader is paused."""
 
 from typing import Any
 
@@ -10,58 +10,58 @@ from madkv.wire.transactions import Change, Checks, decode_number, encode_number
 from madkv.wire.writes import GRANT, RENEW, TRANSACT, single
 from tests.replica.stepped import TICK_SECONDS, Group, Machine, ReplicaTestCase
 
-LIFE_SECONDS = 5
+TTL_SECONDS = 5
 
 
 class GroupTimeTest(ReplicaTestCase):
-    """A group with the key `k`, which is bound to a lease of 5 s."""
+    """A group whose key `k` is attached to a lease with a TTL of 5 s."""
 
     def begin(self, count: int) -> tuple[Group, Machine]:
         group = self.make(count)
         leader = group.elect(0)
-        self.ask(group, leader, RaiseLevel(LATEST))
-        self.lease = decode_number(self.ask(group, leader, single(GRANT, b"k", encode_number(1000 * LIFE_SECONDS))))
+        self.execute(group, leader, RaiseLevel(LATEST))
+        self.lease = decode_number(self.execute(group, leader, single(GRANT, b"k", encode_number(1000 * TTL_SECONDS))))
         value = encode_transaction(Checks(), [Change(b"k", b"v", self.lease)])
-        self.ask(group, leader, single(TRANSACT, b"k", value))
+        self.execute(group, leader, single(TRANSACT, b"k", value))
         self.granted = group.clock.seconds()
         return group, leader
 
-    def ask(self, group: Group, leader: Machine, operation: Any) -> Any:
+    def execute(self, group: Group, leader: Machine, operation: Any) -> Any:
         answers = leader.propose(operation)
         group.settle()
         return answers[0]
 
     def renew(self, group: Group, leader: Machine) -> Any:
-        return self.ask(group, leader, single(RENEW, b"k", encode_number(self.lease)))
+        return self.execute(group, leader, single(RENEW, b"k", encode_number(self.lease)))
 
     def seconds_lived(self, group: Group, leader: Machine) -> float:
-        """Wait until the key is gone; since when it has been there."""
+        """Wait until the key has expired. Return the seconds since its lease was granted."""
         group.until(lambda: leader.pairs.get(b"k") is None)
         lived: float = group.clock.seconds() - self.granted
         return lived
 
-    def test_a_lease_ends_without_any_call(self) -> None:
+    def test_a_lease_expires_without_any_request(self) -> None:
         group, leader = self.begin(3)
         entries = leader.replica.core.log.last_index
         lived = self.seconds_lived(group, leader)
-        self.assertTrue(LIFE_SECONDS < lived < LIFE_SECONDS + 3 * TICK_SECONDS, lived)
-        self.assertLessEqual(leader.replica.core.log.last_index - entries, LIFE_SECONDS + 1, "one entry each second")
+        self.assertTrue(TTL_SECONDS < lived < TTL_SECONDS + 3 * TICK_SECONDS, lived)
+        self.assertLessEqual(leader.replica.core.log.last_index - entries, TTL_SECONDS + 1, "one entry each second")
         group.tick(HEARTBEAT_TICKS)
         self.assertEqual([machine.pairs.get(b"k") for machine in group.machines], [None] * 3)
         entries = leader.replica.core.log.last_index
         group.tick(30)
         self.assertEqual(leader.replica.core.log.last_index, entries, "without leases there is nothing to log")
 
-    def test_15_000_keys_end_in_a_second(self) -> None:
-        """`k` was bound first, and goes last."""
+    def test_15_000_keys_expire_within_a_second(self) -> None:
+        """`k` was attached first, and is deleted last."""
         group, leader = self.begin(1)
         value = encode_transaction(Checks(), [Change(b"%d" % number, b"", self.lease) for number in range(15_000)])
-        self.ask(group, leader, single(TRANSACT, b"k", value))
-        ticks = (self.seconds_lived(group, leader) - LIFE_SECONDS) / TICK_SECONDS
+        self.execute(group, leader, single(TRANSACT, b"k", value))
+        ticks = (self.seconds_lived(group, leader) - TTL_SECONDS) / TICK_SECONDS
         self.assertLess(ticks * interfaces.TICK_SECONDS, 1, "with the ticks of a server")
 
-    def test_a_new_leader_goes_on_from_the_last_entry(self) -> None:
-        """An election neither shortens a lease nor begins its life again."""
+    def test_a_new_leader_resumes_from_the_last_timestamp(self) -> None:
+        """An election neither shortens a lease nor restarts its TTL."""
         group, leader = self.begin(3)
         group.tick(35)
         leader.crash()
@@ -69,10 +69,10 @@ class GroupTimeTest(ReplicaTestCase):
         leader = group.elect(1)
         leaderless = group.clock.seconds() - began
         lived = self.seconds_lived(group, leader)
-        self.assertTrue(LIFE_SECONDS < lived < LIFE_SECONDS + 1.5 + leaderless, (lived, leaderless))
+        self.assertTrue(TTL_SECONDS < lived < TTL_SECONDS + 1.5 + leaderless, (lived, leaderless))
 
-    def test_a_leader_that_was_stopped_takes_renewals_first(self) -> None:
-        """They wait in its sockets. Whether its timers or its sockets come first, no lease has ended before."""
+    def test_a_paused_leader_handles_renewals_first(self) -> None:
+        """Renewals are queued in its sockets. No lease expires first, whether timers or sockets are served first."""
         for ticks_first in (False, True):
             group, leader = self.begin(1)
             group.tick(35)
@@ -82,28 +82,28 @@ class GroupTimeTest(ReplicaTestCase):
                 group.clock.rightNow += 60
             self.assertIs(self.renew(group, leader), True)
             self.granted = group.clock.seconds()
-            self.assertGreater(self.seconds_lived(group, leader), LIFE_SECONDS)
+            self.assertGreater(self.seconds_lived(group, leader), TTL_SECONDS)
 
-    def test_a_leader_that_is_stopped_again_and_again_ends_leases(self) -> None:
-        """As on a machine with too much to do. Each time, only what is longer than usual does not count."""
+    def test_a_repeatedly_paused_leader_still_expires_leases(self) -> None:
+        """As on an overloaded machine. Only the excess of each pause is discounted."""
         group, leader = self.begin(1)
         while leader.pairs.get(b"k") is not None and group.clock.seconds() < self.granted + 100:
             group.clock.advance(0.6)
             group.settle()
-        self.assertLess(group.clock.seconds() - self.granted, 2 * LIFE_SECONDS + 3)
+        self.assertLess(group.clock.seconds() - self.granted, 2 * TTL_SECONDS + 3)
 
-    def test_a_leader_that_is_cut_off_ends_nothing(self) -> None:
-        """Its clock goes on, but the others may have renewed the lease. And it logs the time only once."""
+    def test_an_isolated_leader_expires_nothing(self) -> None:
+        """Its clock keeps running, but the others may have renewed the lease. It appends only one Tick."""
         group, deposed = self.begin(3)
         entries = deposed.replica.core.log.last_index
-        group.cut.add(0)
+        group.isolated.add(0)
         leader = group.elect(1)
         for _ in range(10):
             self.assertIs(self.renew(group, leader), True)
             group.tick(10)
         self.assertEqual(deposed.pairs.get(b"k"), b"v")
         self.assertLessEqual(deposed.replica.core.log.last_index, entries + 1)
-        group.cut.clear()
+        group.isolated.clear()
         group.tick(20)
         self.assertGreater(deposed.replica.state_machine.last_applied, entries + 1)
         self.assertEqual(deposed.pairs.get(b"k"), b"v")

@@ -1,4 +1,4 @@
-"""Format levels: how a group gets a higher one, and what operators see of it."""
+"""Format levels: how a group's level is raised, and how operators see it."""
 
 from collections.abc import Callable
 from typing import Any
@@ -24,18 +24,18 @@ from tests.replica.stepped import TICK_SECONDS, Group
 
 
 class Members:
-    """A real leader, a follower and a learner, and the levels that they say they know. A fourth machine may join."""
+    """A real leader, a follower and a learner, with the levels that they report. A fourth machine may join."""
 
     def __init__(self, *known: int | str) -> None:
         self.known = dict(enumerate(known, 1))
-        """By number: the level, or why there is no answer."""
+        """By replica number: the supported level, or the reason why there is no response."""
         self.asked: Callable[[], object] = lambda: None
         self.group = Group(4, Tuning(tick_seconds=TICK_SECONDS))
         self.leader = self.group.elect(0).replica
         for voters, learners in ((3, 0), (2, 0), (2, 1)):
             self.change(voters, learners)
         self.clock = Clock()
-        self.gate = GroupLevel(self.leader, "s0", self.ask, self.clock)
+        self.group_level = GroupLevel(self.leader, "s0", self.ask, self.clock)
 
     def change(self, voters: int, learners: int) -> None:
         members = [machine.member for machine in self.group.machines]
@@ -53,24 +53,24 @@ class Members:
         self.group.elect(1)
 
     def result(self, coroutine: Any) -> Any:
-        """What it came to, or the error."""
+        """Run a coroutine. Return its result or its error."""
         found: list[Any] = []
         Deferred.fromCoroutine(coroutine).addErrback(lambda failure: failure.value).addCallback(found.append)
         self.group.until(lambda: bool(found))
         return found[0]
 
     def is_initialised(self, then: Callable[[], object]) -> bool:
-        is_initialised = self.gate.is_initialised(then)
+        is_initialised = self.group_level.is_initialised(then)
         self.group.settle()
         return is_initialised
 
 
-def test_the_level_is_raised_when_all_members_know_it() -> None:
+def test_the_level_is_raised_when_all_members_support_it() -> None:
     members = Members(2, 2)
     before = members.leader.last_applied
-    assert members.result(members.gate.raise_to(2)) == 2
-    assert members.result(members.gate.raise_to(2)) == 2
-    assert members.leader.last_applied == before + 1, "twice is once"
+    assert members.result(members.group_level.raise_to(2)) == 2
+    assert members.result(members.group_level.raise_to(2)) == 2
+    assert members.leader.last_applied == before + 1, "raising the level is idempotent"
 
 
 @pytest.mark.parametrize(
@@ -81,57 +81,59 @@ def test_the_level_is_raised_when_all_members_know_it() -> None:
         (("gone", 1), "s0.1 does not answer: gone; s0.2 runs an older version of MadKV: upgrade it"),
     ],
 )
-def test_a_member_that_may_not_know_the_level_stands_in_the_way(known: tuple[int | str, ...], why: str) -> None:
-    """A learner too: it would be stuck on its new disk."""
+def test_an_old_or_unreachable_member_blocks_the_level(known: tuple[int | str, ...], why: str) -> None:
+    """Learners count too: they would be stuck on their new disks."""
     members = Members(*known)
-    error = members.result(members.gate.raise_to(2))
+    error = members.result(members.group_level.raise_to(2))
     assert (type(error), str(error)) == (Rejected, why)
-    error = members.result(members.gate.require(2, "changing an address"))
+    error = members.result(members.group_level.require(2, "changing an address"))
     assert str(error) == (
         f"changing an address needs format level 2, and group s0 has level 1: {why}. "
         "Then run `madkv finish-upgrade --managers …`"
     )
 
 
-def test_a_level_that_nobody_knows() -> None:
+def test_an_unknown_level_is_rejected() -> None:
     members = Members(9, 9)
-    assert isinstance(members.result(members.gate.raise_to(LATEST + 1)), Rejected)
+    assert isinstance(members.result(members.group_level.raise_to(LATEST + 1)), Rejected)
 
 
-def test_a_member_that_came_meanwhile_is_asked_too() -> None:
+def test_a_member_added_meanwhile_is_queried_too() -> None:
     members = Members(2, 2, 1)
     members.asked = lambda: members.change(2, 2)
-    assert "s0.3 runs an older version" in str(members.result(members.gate.raise_to(2)))
-    assert members.gate.level == 1
+    assert "s0.3 runs an older version" in str(members.result(members.group_level.raise_to(2)))
+    assert members.group_level.level == 1
 
 
 def test_only_the_leader_raises_it() -> None:
     members = Members(2, 2)
     members.hand_over()
-    assert isinstance(members.result(members.gate.raise_to(2)), NotLeader)
-    assert isinstance(members.result(members.gate.require(2, "this")), NotLeader), "it may have been raised already"
+    assert isinstance(members.result(members.group_level.raise_to(2)), NotLeader)
+    assert isinstance(members.result(members.group_level.require(2, "this")), NotLeader), (
+        "it may have been raised already"
+    )
     members.group.machines[1].propose(RaiseLevel(2))
-    members.group.until(lambda: members.gate.level == 2)
-    assert members.result(members.gate.require(2, "this")) is None
+    members.group.until(lambda: members.group_level.level == 2)
+    assert members.result(members.group_level.require(2, "this")) is None
 
 
-def test_what_is_missing_when_all_know_the_level() -> None:
+def test_require_advises_finish_upgrade_when_all_members_are_ready() -> None:
     members = Members(2, 2)
-    assert str(members.result(members.gate.require(2, "this"))) == (
+    assert str(members.result(members.group_level.require(2, "this"))) == (
         "this needs format level 2, and group s0 has level 1: first run `madkv finish-upgrade --managers …`"
     )
 
 
-def test_many_callers_that_need_a_level_ask_the_members_once() -> None:
-    """Clients may know the calls of a new level long before the operator raises it."""
+def test_concurrent_callers_share_one_query() -> None:
+    """Clients may use a new level's requests long before the operator raises it."""
     members = Members(2, 2)
     asked: list[Deferred[int]] = []
-    gate = GroupLevel(members.leader, "s0", lambda number: asked.append(Deferred()) or asked[-1], members.clock)
+    group_level = GroupLevel(members.leader, "s0", lambda number: asked.append(Deferred()) or asked[-1], members.clock)
     errors: list[str] = []
 
     def call(count: int = 1) -> None:
         for _ in range(count):
-            required = Deferred.fromCoroutine(gate.require(2, "this"))
+            required = Deferred.fromCoroutine(group_level.require(2, "this"))
             required.addErrback(lambda failure: errors.append(str(failure.value)))
         members.group.settle()
 
@@ -148,18 +150,18 @@ def test_many_callers_that_need_a_level_ask_the_members_once() -> None:
     assert len(asked) == 4, "the operator may have upgraded it"
 
 
-def test_a_new_group_begins_with_the_latest_level() -> None:
+def test_a_new_group_starts_at_the_latest_level() -> None:
     members, then = Members(LATEST, LATEST), []
-    assert not members.is_initialised(lambda: then.append(members.gate.level))
+    assert not members.is_initialised(lambda: then.append(members.group_level.level))
     assert then == [LATEST]
     assert members.is_initialised(then.clear)
 
 
-def test_a_new_group_with_an_old_member_begins_a_little_later() -> None:
-    """With level 1: it can be used at once, and the operator raises the level when all are upgraded."""
+def test_a_new_group_with_an_old_member_starts_after_a_timeout() -> None:
+    """It starts at level 1, so it is usable; the operator raises the level once all members are upgraded."""
     members, then = Members(2, 1), []
-    assert not members.is_initialised(lambda: then.append(members.gate.level))
-    assert not members.is_initialised(then.clear), "it waits for the first look"
+    assert not members.is_initialised(lambda: then.append(members.group_level.level))
+    assert not members.is_initialised(then.clear), "the first query is still running"
     members.clock.pump([0.1] * int(10 * INITIALISE_SECONDS_MAX + 10))
     assert then == [1]
     assert members.is_initialised(then.clear)
@@ -171,18 +173,18 @@ def test_a_new_group_whose_leader_changes() -> None:
     assert not members.is_initialised(lambda: then.append(1))
     members.hand_over()
     members.clock.advance(1)
-    assert then == [1] and not members.is_initialised(lambda: None), "the next leader looks by itself"
+    assert then == [1] and not members.is_initialised(lambda: None), "the next leader decides"
 
 
 def test_a_new_group_whose_leader_is_transferring_its_leadership() -> None:
-    """It refuses proposals although it leads. `then` asks again each time, as the servers' does."""
+    """It rejects proposals despite being the leader. `then` calls again each time, as it does in a server."""
     members, begun = Members(LATEST, LATEST), []
     assert members.leader.transfer_leadership()
     members.group.clock.advance(0)
-    members.group.network.clear()  # the successor is not told
+    members.group.network.clear()  # TimeoutNow is lost
 
     def then() -> None:
-        begun.append(members.gate.is_initialised(then))
+        begun.append(members.group_level.is_initialised(then))
 
     then()
     members.group.settle()
@@ -190,44 +192,44 @@ def test_a_new_group_whose_leader_is_transferring_its_leadership() -> None:
     members.group.until(lambda: members.leader.core.leading.successor is None)
     members.clock.advance(1)
     members.group.settle()
-    assert begun == [False, True] and members.gate.level == LATEST
+    assert begun == [False, True] and members.group_level.level == LATEST
 
 
 def test_a_new_group_whose_first_step_fails_unexpectedly(logged_failures: list[Any]) -> None:
-    """The leader tries again after the managers' next answer. If `then` were called, that would be at once."""
+    """The leader retries after the managers' next response. Calling `then` would retry immediately."""
     members, then = Members(LATEST, LATEST), []
     members.asked = lambda: [].pop()
-    assert not members.is_initialised(lambda: then.append(members.gate.level))
+    assert not members.is_initialised(lambda: then.append(members.group_level.level))
     assert then == [] and len(logged_failures) == 1
     logged_failures.clear()
     members.asked = lambda: None
-    assert not members.is_initialised(lambda: then.append(members.gate.level))
+    assert not members.is_initialised(lambda: then.append(members.group_level.level))
     assert then == [LATEST]
 
 
-def test_what_operators_see() -> None:
-    def told(**nodes: tuple[int, int] | None) -> list[str]:
+def test_status_lines_show_the_levels() -> None:
+    def lines(**nodes: tuple[int, int] | None) -> list[str]:
         statuses: dict[Any, Any] = {}
         for name, found in nodes.items():
             known = {} if found == (1, 1) else {"level": (found or (0, 0))[0], "known_level": (found or (0, 0))[1]}
             statuses[parse_node(name.replace("_", "."))] = None if found is None else known
         return health.level_lines(statuses)
 
-    assert told(m=(2, 2), s0_0=(2, 2), s0_1=None) == ["format level 2"]
-    assert told(m=(1, 2), s0_0=(1, 2), s0_1=(1, 1), s0_2=None) == [
+    assert lines(m=(2, 2), s0_0=(2, 2), s0_1=None) == ["format level 2"]
+    assert lines(m=(1, 2), s0_0=(1, 2), s0_1=(1, 1), s0_2=None) == [
         "format level 1",
         "level 2 is known to m, s0.0, not yet to s0.1, s0.2",
     ]
-    assert told(m=(1, 2), s0=(2, 2)) == [
+    assert lines(m=(1, 2), s0=(2, 2)) == [
         "format level 1 in m, 2 in s0",
         "level 2 is known to all nodes: `madkv finish-upgrade` raises it",
     ]
-    assert told(m=(1, 1)) == ["format level 1"]
-    assert told(m=None) == []
+    assert lines(m=(1, 1)) == ["format level 1"]
+    assert lines(m=None) == []
 
 
-def test_a_node_that_went_back_too_late_is_named() -> None:
-    """The others refuse it, and it follows nobody."""
+def test_a_node_downgraded_too_late_is_reported() -> None:
+    """The other members reject it, so it has no leader."""
     new: Any = {"role": "leader", "term": 1, "level": 2, "known_level": 2}
     statuses: Any = {parse_node("s0.0"): new, parse_node("s0.1"): {"role": "follower", "term": 1, "leader": 0}}
     why = "runs a version of MadKV that does not know format level 2: upgrade it"
@@ -237,7 +239,7 @@ def test_a_node_that_went_back_too_late_is_named() -> None:
 
 
 class TestFinishUpgrade:
-    """The command, with nodes that only say how they are."""
+    """The command, against nodes that only report their status."""
 
     MAP = PartitionMap(1, "c", [b"", b"k"], [0, 1], [[("h", 1)], [("h", 2)]])
 
@@ -258,25 +260,25 @@ class TestFinishUpgrade:
         self.raised.append(group)
 
     def test_managers_come_last(self, capsys: pytest.CaptureFixture[str]) -> None:
-        """What they then may tell servers, all servers know."""
+        """So all servers support whatever the managers may then send them."""
         assert admin.finish_upgrade("h:3") == 0
         assert self.raised == [0, 1, MANAGERS]
         assert capsys.readouterr().out.startswith(f"all groups have format level {LATEST};")
 
-    def test_nothing_is_raised_while_a_node_stands_in_the_way(self, capsys: pytest.CaptureFixture[str]) -> None:
+    def test_nothing_is_raised_while_a_node_is_old_or_down(self, capsys: pytest.CaptureFixture[str]) -> None:
         self.statuses |= {parse_node("s0"): {}, parse_node("s1"): None}
         assert admin.finish_upgrade("h:3") == 1
         assert self.raised == []
         why = "nothing was changed: upgrade s0 first; start s1: every node has to answer"
         assert capsys.readouterr().err == f"madkv finish-upgrade: {why}\n"
 
-    def test_half_way(self, capsys: pytest.CaptureFixture[str]) -> None:
+    def test_a_partial_upgrade_is_reported(self, capsys: pytest.CaptureFixture[str]) -> None:
         self.fails = 1
         assert admin.finish_upgrade("h:3") == 1
         assert self.raised == [0]
         assert "group s1 keeps its format level: no leader. Run this again" in capsys.readouterr().err
 
-    def test_there_is_nothing_to_do(self) -> None:
+    def test_an_upgraded_cluster_is_left_unchanged(self) -> None:
         self.statuses = {node: {"level": LATEST, "known_level": LATEST} for node in self.statuses}
         assert admin.finish_upgrade("h:3") == 0
         assert self.raised == []

@@ -1,4 +1,4 @@
-"""What a Replica promises to its callers, on real storage, with a disk whose work is done when the test says so."""
+"""Replica's guarantees to its callers, tested with real storage logic and a disk that the test steps."""
 
 from typing import Any
 
@@ -19,35 +19,35 @@ from tests.replica.stepped import ELECTION_TICKS_MAX, Group, ReplicaTestCase, pu
 
 
 class ProposeTest(ReplicaTestCase):
-    """Each proposal is answered once, and what it is told is true."""
+    """Each proposal gets exactly one response, and that response is truthful."""
 
-    def test_the_outcome_comes_when_it_is_on_the_disk_and_applied(self) -> None:
+    def test_a_result_is_returned_once_durable_and_applied(self) -> None:
         group = self.make(1)
         machine = group.machines[0]
-        machine.disk.is_quick = False
+        machine.disk.is_fast = False
         answers = machine.propose(put(b"k", b"v"))
         group.settle()
         self.assertEqual((answers, machine.pairs.get(b"k")), ([], None))
-        machine.disk.go_on()
+        machine.disk.advance()
         group.settle()
         self.assertEqual((answers, machine.pairs.get(b"k")), ([False], b"v"))
 
-    def test_what_comes_while_the_disk_is_busy_shares_the_next_commit(self) -> None:
+    def test_proposals_during_a_commit_share_the_next_one(self) -> None:
         group = self.make(1)
         machine = group.machines[0]
-        machine.disk.is_quick = False
+        machine.disk.is_fast = False
         first = machine.propose(put(b"k", b"0"))
         group.settle()
         others = [machine.propose(put(b"k", b"%d" % number)) for number in range(1, 9)]
         group.settle()
-        machine.disk.go_on()
+        machine.disk.advance()
         group.settle()
         self.assertEqual((first, others), ([False], [[]] * 8))
-        machine.disk.go_on()
+        machine.disk.advance()
         group.settle()
         self.assertEqual((others, len(machine.disk.waiting)), ([[True]] * 8, 0))
 
-    def test_a_follower_says_who_leads(self) -> None:
+    def test_a_follower_names_the_leader(self) -> None:
         group = self.make(3)
         follower = group.machines[1]
         for words in ("no leader is known", "leader: 0"):
@@ -58,35 +58,35 @@ class ProposeTest(ReplicaTestCase):
                 self.assertIn(words, str(answer))
             group.elect(0)
 
-    def test_a_retry_is_told_apart_when_it_is_applied(self) -> None:
-        """Both are in the log, and neither was applied when the other was proposed."""
+    def test_a_retry_is_deduplicated_when_applied(self) -> None:
+        """Both attempts are in the log, and neither was applied when the other was proposed."""
         group = self.make(1)
         machine = group.machines[0]
         opened = machine.propose(OpenSession(b"c" * 16))
         group.settle()
         (session,) = opened
-        machine.disk.is_quick = False
+        machine.disk.is_fast = False
         calls = [machine.propose(put(b"k", b"v", session, 1, 1)) for _ in range(2)]
-        machine.disk.is_quick = True
+        machine.disk.is_fast = True
         group.settle()
-        self.assertEqual(calls, [[False], [False]], "the second answer is the first one's, not: it was there")
+        self.assertEqual(calls, [[False], [False]], "the retry returns the first attempt's outcome")
 
-    def test_what_was_sent_again_during_a_slow_commit_costs_no_other(self) -> None:
-        """Clients send a call again after 1.5 s. On a slow disk, that entry would delay each of their next calls."""
+    def test_retries_during_a_slow_commit_are_not_appended(self) -> None:
+        """Clients retry after 1.5 s. On a slow disk, an entry for the retries would delay all their later requests."""
         group = self.make(1)
         machine = group.machines[0]
         (session,) = self.answered(group, machine.propose(OpenSession(b"c" * 16)))
-        machine.disk.is_quick = False
+        machine.disk.is_fast = False
         first = machine.propose(put(b"k", b"v", session, 1, 1))
         group.tick(20)
         retries = [machine.propose(put(b"k", b"v", session, 1, 1)) for _ in range(3)]
         other = machine.propose(put(b"m", b"v", session, 2, 1))
         last_index = machine.replica.core.log.last_index
-        machine.disk.go_on()
+        machine.disk.advance()
         group.settle()
         self.assertEqual((first, retries, other), ([False], [[False]] * 3, []))
         self.assertEqual(machine.replica.core.log.last_index, last_index + 1, "only the new write is in the log")
-        machine.disk.go_on()
+        machine.disk.advance()
         group.settle()
         self.assertEqual(other, [False])
         self.assertEqual(machine.replica.counted["proposal_bytes_waiting"], 0)
@@ -95,35 +95,35 @@ class ProposeTest(ReplicaTestCase):
         group.settle()
         return answers
 
-    def test_a_batch_waits_for_nobody_who_is_gone(self) -> None:
-        """It goes to the quickest alone; when one of them is gone, to all, and long before the next tick."""
+    def test_a_batch_does_not_wait_for_a_failed_peer(self) -> None:
+        """If a peer of the fastest quorum is down, the batch is broadcast well before the next tick."""
         group = self.make(3)
         leader = group.elect(0)
         for gone in (1, 2, 1):
             other = 3 - gone
-            # All get what is on its way at a tick: the other one answers too late to be one of the quickest.
+            # A tick broadcasts the batch in flight. The other peer responds too late to be in the fastest quorum.
             leader.propose(put(b"k", b"v"))
             group.clock.advance(0)
-            group.cut = {other}
+            group.isolated = {other}
             group.tick()
-            group.cut = set()
+            group.isolated = set()
             group.tick(2)
-            group.cut = {gone}
+            group.isolated = {gone}
             answers = leader.propose(put(b"k", b"v"))
             group.settle()
             self.assertEqual(answers, [], f"only {gone} was asked")
             group.clock.advance(BROADCAST_AFTER_SECONDS)
             group.settle()
             self.assertEqual(answers, [True])
-            group.cut = set()
+            group.isolated = set()
             group.tick(2)
 
-    def test_a_batch_does_not_wait_for_a_slow_disk_of_the_leader(self) -> None:
-        """The quickest are a majority only with it. It was well when the first one began, and that one shows it."""
+    def test_a_batch_does_not_wait_for_the_leaders_slow_disk(self) -> None:
+        """The fastest quorum includes the leader. Only the first batch, which reveals the slow disk, is delayed."""
         group = self.make(3)
         leader = group.elect(0)
         group.tick(2)
-        leader.disk.is_quick = False
+        leader.disk.is_fast = False
         first = leader.propose(put(b"first", b"v"))
         group.settle()
         group.clock.advance(BROADCAST_AFTER_SECONDS)
@@ -134,49 +134,49 @@ class ProposeTest(ReplicaTestCase):
             group.settle()
             self.assertEqual(answers, [False], "without waiting")
 
-    def test_a_batch_does_not_wait_for_tables_of_the_leader(self) -> None:
-        """A commit that brings them up to date takes long; what is written with it has been sent by then."""
+    def test_a_batch_does_not_wait_for_the_leaders_flush(self) -> None:
+        """A flush takes long, so the batch that is written with it is broadcast immediately."""
         group = self.make(3, flush_writes=1)
         leader = group.elect(0)
         group.tick(2)
-        leader.disk.is_quick = False
+        leader.disk.is_fast = False
         leader.propose(put(b"applied", b"v"))
         group.settle()
         leader.propose(put(b"while that is written", b"v"))
-        leader.disk.go_on()
+        leader.disk.advance()
         group.settle()
         answers = leader.propose(put(b"beside tables", b"v"))
-        leader.disk.go_on()
+        leader.disk.advance()
         group.settle()
-        self.assertTrue(leader.pairs._frozen.values, "its disk is not done with them")
+        self.assertTrue(leader.pairs._frozen.values, "the flush is still running")
         self.assertEqual(answers, [False])
 
-    def test_a_lost_leadership_is_no_refusal(self) -> None:
-        """The entry is in the log, and the next leader may commit it: nobody may say that it was not executed."""
+    def test_losing_leadership_makes_the_outcome_unknown(self) -> None:
+        """The entry is in the log and the next leader may commit it, so it must not be reported as not executed."""
         group = self.make(3)
         old = group.elect(0)
-        group.cut = {1}
-        old.disk.is_quick = False
-        old.replica.core.leading.broadcast_batch()  # So that 2 gets it at once, whoever is the quickest.
+        group.isolated = {1}
+        old.disk.is_fast = False
+        old.replica.core.leading.broadcast_batch()  # so that 2 receives it, whichever peer is fastest
         answers = old.propose(put(b"k", b"v"))
         group.settle()
         self.assertEqual(answers, [])
-        group.cut = {0}
-        new = group.elect(2)  # Which holds the entry, and 1 does not.
-        group.tick(SLOW_TICKS_MAX + ELECTION_TICKS_MAX)  # It cannot know at once that the others do not write, too.
+        group.isolated = {0}
+        new = group.elect(2)  # 2 has the entry, and 1 does not
+        group.tick(SLOW_TICKS_MAX + ELECTION_TICKS_MAX)  # It first allows for the peers being busy writing.
         self.assertIsNot(old.replica.core.role, Role.LEADER)
         (answer,) = answers
         self.assertIsInstance(answer, Interrupted)
         self.assertNotIsInstance(answer, NotLeader)
         values = new.read(b"k")
         group.settle()
-        self.assertEqual(values, [b"v"], "it was executed indeed")
+        self.assertEqual(values, [b"v"], "the write did take effect")
 
-    def test_another_leaders_entry_at_the_same_index_is_no_answer(self) -> None:
+    def test_another_leaders_entry_does_not_complete_a_proposal(self) -> None:
         group = self.make(3)
         old = group.elect(0)
         group.tick(2)
-        group.cut = {0}
+        group.isolated = {0}
         answers = old.propose(put(b"k", b"lost"))
         group.settle()
         index = old.replica.core.log.last_index
@@ -185,70 +185,70 @@ class ProposeTest(ReplicaTestCase):
         group.settle()
         self.assertEqual(theirs, [[False], [True], [True]])
         self.assertEqual(old.replica.core.log.term_of(index), 1)
-        group.cut = set()
+        group.isolated = set()
         group.tick(2)
         self.assertEqual((old.replica.core.log.term_of(index), old.pairs.get(b"k")), (2, b"won2"))
         (answer,) = answers
         self.assertIsInstance(answer, Interrupted)
 
-    def test_a_group_gets_a_new_level_and_what_belongs_to_it_together(self) -> None:
-        """Here the leader fails when another replica has the first of its messages."""
+    def test_a_level_and_its_following_entry_replicate_together(self) -> None:
+        """The leader fails as soon as another replica has received its first message."""
         group = self.make(3)
-        leader, heir = group.elect(0), group.machines[1]
+        leader, successor = group.elect(0), group.machines[1]
         group.settle()
-        gate = GroupLevel(leader.replica, "s0", lambda number: succeed(LATEST), group.clock)
-        gate.following = lambda level: single(RAISE_TOKEN, b"k", encode_number(99))
-        Deferred.fromCoroutine(gate.raise_to(LATEST))
-        while heir.replica.core.log.last_index == leader.replica.last_applied:
+        group_level = GroupLevel(leader.replica, "s0", lambda number: succeed(LATEST), group.clock)
+        group_level.following = lambda level: single(RAISE_TOKEN, b"k", encode_number(99))
+        Deferred.fromCoroutine(group_level.raise_to(LATEST))
+        while successor.replica.core.log.last_index == leader.replica.last_applied:
             group.clock.advance(0)
             group.deliver(group.network.popleft())
         leader.crash()
-        group.cut = {0}
+        group.isolated = {0}
         group.elect(1)
         group.settle()
-        machine: Any = heir.replica.state_machine
+        machine: Any = successor.replica.state_machine
         self.assertEqual((machine.level, machine.leases.token), (LATEST, 99))
 
-    def test_too_much_uncommitted_is_busy(self) -> None:
+    def test_too_many_uncommitted_bytes_return_busy(self) -> None:
         group = self.make(3, uncommitted_bytes_max=500)
         leader = group.elect(0)
-        group.cut = {0}
+        group.isolated = {0}
         pending = [leader.propose(put(b"k", b"v" * 100)) for _ in range(10)]
         refused = [answers for answers in pending if answers]
         self.assertTrue(0 < len(refused) < 10)
         for (answer,) in refused:
             self.assertIsInstance(answer, Busy)
-        group.cut = set()
+        group.isolated = set()
         group.tick(2)
         self.assertEqual(sum(answers in ([False], [True]) for answers in pending), 10 - len(refused))
         after = leader.propose(put(b"k", b"w"))
         group.settle()
         self.assertEqual(after, [True])
 
-    def test_a_disk_that_lags_behind_the_majority_is_busy_too(self) -> None:
-        """Others commit what this one's disk does not hold; the memory that waits for it is bounded."""
+    def test_a_lagging_leader_disk_returns_busy(self) -> None:
+        """The followers commit entries that this disk has not written, and their memory must be bounded."""
         group = self.make(3, uncommitted_bytes_max=500)
         leader = group.elect(0)
-        leader.disk.is_quick = False
+        leader.disk.is_fast = False
         answers: list[Any] = []
         for _ in range(20):
             answers += leader.propose(put(b"k", b"v" * 100)) or [None]
             group.settle()
         self.assertTrue(any(isinstance(answer, Busy) for answer in answers))
-        leader.disk.is_quick = True
+        leader.disk.is_fast = True
         group.settle()
         after = leader.propose(put(b"k", b"w"))
         group.settle()
         self.assertEqual(after, [True])
 
-    def test_ownership_is_looked_at_when_it_is_applied(self) -> None:
-        """Proposed while the key was owned, applied when it no longer is."""
+    def test_ownership_is_checked_when_applied(self) -> None:
+        """The key is owned when the write is proposed, but no longer when it is applied."""
         group = self.make(1)
         machine = group.machines[0]
-        machine.disk.is_quick = False
+        machine.disk.is_fast = False
         machine.propose(Own(Ownership(1, (KeyRange(b"", b"k"),))))
         answers = machine.propose(put(b"m", b"v"))
-        machine.disk.is_quick = True
+        machine.disk.is_fast = True
         group.settle()
         (answer,) = answers
         self.assertIsInstance(answer, WrongPartition)
@@ -259,16 +259,16 @@ class ProposeTest(ReplicaTestCase):
 
 
 class FarBehindTest(ReplicaTestCase):
-    def test_it_applies_more_in_a_turn(self) -> None:
-        """Else entries could come faster than they are applied, and wait in memory without a bound."""
+    def test_a_backlog_is_applied_in_several_slices_per_cycle(self) -> None:
+        """Otherwise entries could arrive faster than they are applied, and the backlog would grow without bound."""
         group = self.make(3, applied_per_slice=2, unapplied_entries=10)
         leader, follower = group.elect(0), group.machines[1].replica
-        turn = follower._handle_ready
+        handle_ready = follower._handle_ready
         applied: list[int] = []
 
         def count() -> None:
             before = follower.state_machine.last_applied
-            turn()
+            handle_ready()
             applied.append(follower.state_machine.last_applied - before)
 
         self.patch(follower, "_handle_ready", count)
@@ -277,12 +277,12 @@ class FarBehindTest(ReplicaTestCase):
         group.settle()
         group.tick(3)
         self.assertEqual(follower.state_machine.last_applied, leader.replica.core.commit_index)
-        self.assertEqual(set(applied) - {0, 1}, {2, 16}, "as few as ever once it is near")
+        self.assertEqual(set(applied) - {0, 1}, {2, 16}, "one slice per cycle once it has caught up")
 
 
 class SlowToApplyTest(ReplicaTestCase):
     def test_other_work_continues_between_entries(self) -> None:
-        """Old values may come from a slow disk. Heartbeats and votes must not wait for many entries."""
+        """Old values may be read from a slow disk. Heartbeats and votes must not wait for many entries."""
         group = self.make(3)
         leader = group.elect(0)
         order: list[str] = []
@@ -301,10 +301,10 @@ class SlowToApplyTest(ReplicaTestCase):
 
 
 class ReadTest(ReplicaTestCase):
-    """A read sees all that was answered before it was asked."""
+    """A read reflects every write that was acknowledged before it started."""
 
-    def test_it_waits_until_its_index_is_applied(self) -> None:
-        """Two entries are committed and one is applied at a time: a read of that commit index waits for both."""
+    def test_a_read_waits_until_its_index_is_applied(self) -> None:
+        """Several entries are committed but applied one at a time. A read at that commit index waits for all."""
         group = self.make(3, applied_per_slice=1)
         leader = group.elect(0)
         for number in range(5):
@@ -321,8 +321,8 @@ class ReadTest(ReplicaTestCase):
         group.tick()
         self.assertEqual(values, [b"4"])
 
-    def test_reads_that_follow_on_answers_leave_room_for_others(self) -> None:
-        """An answer makes room for the next call of a connection that has sent thousands: no turn takes them all."""
+    def test_chained_reads_do_not_starve_other_work(self) -> None:
+        """Each response admits another of a connection's thousands of requests. One cycle must not serve them all."""
         group = self.make(3, reads_slice_seconds=0.0)
         leader = group.elect(0)
         order: list[str] = []
@@ -338,8 +338,8 @@ class ReadTest(ReplicaTestCase):
         group.settle()
         self.assertEqual(order, ["read", "another"] * (len(order) // 2))
 
-    def test_readers_take_turns(self) -> None:
-        """Whoever asks a thousand times at once holds up another one for the time of one answer."""
+    def test_readers_are_served_round_robin(self) -> None:
+        """A reader with a thousand requests delays another reader by only one of them."""
         group = self.make(3, reads_slice_seconds=0.0)
         leader = group.elect(0)
         order: list[str] = []
@@ -348,7 +348,7 @@ class ReadTest(ReplicaTestCase):
         group.settle()
         self.assertEqual("".join(order), "abcabaa")
 
-    def test_the_only_voter_answers_at_once_what_is_applied(self) -> None:
+    def test_a_sole_voter_serves_applied_state_immediately(self) -> None:
         group = self.make(1, applied_per_slice=1)
         machine = group.machines[0]
         self.assertEqual(machine.read(b"k"), [None])
@@ -365,37 +365,37 @@ class ReadTest(ReplicaTestCase):
         group.tick()
         self.assertEqual((values, machine.read(b"k")), ([b"2"], [b"2"]))
 
-    def test_it_is_refused_when_the_leadership_is_lost(self) -> None:
+    def test_a_read_is_rejected_when_leadership_is_lost(self) -> None:
         group = self.make(3)
         leader = group.elect(0)
-        group.cut = {0}
+        group.isolated = {0}
         values = leader.read(b"k")
         group.tick(ELECTION_TICKS_MAX)
         (answer,) = values
         self.assertIsInstance(answer, NotLeader)
 
-    def test_it_sees_what_is_being_committed(self) -> None:
-        """The overlay is with the disk, and the store does not show it yet."""
+    def test_a_read_sees_writes_that_are_being_flushed(self) -> None:
+        """The overlay is frozen for a flush, and the store does not reflect it yet."""
         group = self.make(1, flush_writes=1)
         machine = group.machines[0]
-        machine.disk.is_quick = False
+        machine.disk.is_fast = False
         machine.propose(put(b"k", b"v"))
         group.settle()
-        machine.disk.go_on()
+        machine.disk.advance()
         group.tick()
-        self.assertEqual((machine.pairs.waiting_bytes, machine.stored), (0, {}), "the overlay is under way")
+        self.assertEqual((machine.pairs.waiting_bytes, machine.stored), (0, {}), "the flush is in progress")
         values = machine.read(b"k")
         group.settle()
         self.assertEqual((values, list(machine.pairs.pairs(b"", b"z"))), ([b"v"], [(b"k", b"v")]))
 
 
 class StopTest(ReplicaTestCase):
-    """An end answers everybody; a failure answers nobody."""
+    """A shutdown notifies every caller; a fatal error notifies none."""
 
-    def test_whoever_waits_is_told_that_it_is_not_known(self) -> None:
+    def test_stop_interrupts_all_pending_requests(self) -> None:
         group = self.make(3)
         leader = group.elect(0)
-        group.cut = {0}
+        group.isolated = {0}
         asked = [leader.propose(put(b"k", b"v")), leader.read(b"k")]
         group.settle()
         asked.append(leader.read(b"k"))
@@ -407,8 +407,8 @@ class StopTest(ReplicaTestCase):
         leader.replica.stop()
         self.assertEqual([len(answers) for answers in asked], [1] * 5)
 
-    def test_a_replica_that_has_ended_sends_nothing(self) -> None:
-        """Its owner may end it when it hears of the leader whose heartbeat it would answer."""
+    def test_a_stopped_replica_sends_nothing(self) -> None:
+        """Its owner may stop it on learning of the leader whose heartbeat it is about to answer."""
         group = self.make(3)
         leader, follower, _ = group.machines
         follower.replica._leadership_changed = follower.replica.halt
@@ -416,42 +416,42 @@ class StopTest(ReplicaTestCase):
         group.clock.advance(0)
         self.assertEqual([*group.network], [])
 
-    def test_nobody_is_told_twice(self) -> None:
-        """A caller may have the replica stop when it gets its answer: others of the same turn are told once."""
+    def test_no_caller_is_notified_twice(self) -> None:
+        """A callback may stop the replica. The other callers of that cycle are still notified exactly once."""
         group = self.make(1)
         machine = group.machines[0]
         machine.propose(put(b"k", b"v"))
         group.settle()
-        told: list[tuple[str, Any]] = []
-        machine.disk.is_quick = False
+        notified: list[tuple[str, Any]] = []
+        machine.disk.is_fast = False
 
         def first(outcome: Any) -> None:
-            told.append(("first", outcome))
+            notified.append(("first", outcome))
             machine.replica.stop()
 
         machine.replica.propose(put(b"a", b"1"), first)
-        machine.replica.propose(put(b"b", b"1"), lambda outcome: told.append(("second", outcome)))
+        machine.replica.propose(put(b"b", b"1"), lambda outcome: notified.append(("second", outcome)))
         group.settle()
         applied = machine.replica.state_machine.last_applied
-        machine.disk.go_on()
-        machine.replica.read(b"a", lambda pairs: told.append(("read", pairs)))
+        machine.disk.advance()
+        machine.replica.read(b"a", lambda pairs: notified.append(("read", pairs)))
         group.tick()
-        self.assertEqual(sorted(name for name, _ in told), ["first", "read", "second"])
-        for name, outcome in told:
+        self.assertEqual(sorted(name for name, _ in notified), ["first", "read", "second"])
+        for name, outcome in notified:
             if name != "first":
                 self.assertIsInstance(outcome, Interrupted)
-        self.assertEqual(machine.replica.state_machine.last_applied, applied + 1, "nothing is applied after the end")
+        self.assertEqual(machine.replica.state_machine.last_applied, applied + 1, "nothing is applied after the stop")
 
-    def test_a_callers_failure_is_its_own(self) -> None:
-        """Whoever asked may be wrong; those who ask next are served."""
+    def test_a_failing_callback_does_not_stop_the_replica(self) -> None:
+        """A buggy callback does not affect later requests."""
 
-        def wrong(answer: Any) -> None:
-            raise ValueError("a bug of the caller's")
+        def buggy(answer: Any) -> None:
+            raise ValueError("a bug in the callback")
 
         group = self.make(1)
         machine = group.machines[0]
-        machine.replica.propose(put(b"k", b"v"), wrong)
-        machine.replica.read(b"k", wrong)
+        machine.replica.propose(put(b"k", b"v"), buggy)
+        machine.replica.read(b"k", buggy)
         group.settle()
         self.assertEqual(len(self.flushLoggedErrors(ValueError)), 2)
         answers = machine.propose(put(b"k", b"w"))
@@ -460,23 +460,25 @@ class StopTest(ReplicaTestCase):
         group.settle()
         self.assertEqual((answers, values, machine.failures), ([True], [b"w"], []))
 
-    def test_a_commit_that_fails_is_the_end(self) -> None:
-        """Memory is ahead of the disk then: an answer or a message would be a lie."""
+    def test_a_failed_commit_is_fatal(self) -> None:
+        """Memory is then ahead of the disk, so any response or message could be wrong."""
         group = self.make(3)
         leader = group.elect(0)
         leader.storage.is_full = True
         answers = leader.propose(put(b"k", b"v"))
         group.settle()
         self.assertEqual(([str(each) for each in leader.failures], answers), (["no space left"], []))
-        said = len(group.said)
+        sent_before = len(group.delivered)
         peer = group.machines[1].member
         leader.replica.receive(Heartbeat(sender=peer, to=leader.member, term=9, commit_index=0, round=1))
-        group.cut = {1, 2}
+        group.isolated = {1, 2}
         group.tick(ELECTION_TICKS_MAX)
-        self.assertEqual([each for each in group.said[said:] if each.sender == leader.member], [], "it says nothing")
+        self.assertEqual(
+            [each for each in group.delivered[sent_before:] if each.sender == leader.member], [], "it sends nothing"
+        )
         self.assertEqual((len(leader.failures), answers), (1, []))
 
-    def test_a_failure_while_applying_is_the_end(self) -> None:
+    def test_a_failure_while_applying_is_fatal(self) -> None:
         group = self.make(1)
         machine = group.machines[0]
 
@@ -492,7 +494,7 @@ class StopTest(ReplicaTestCase):
 
 
 class AppendsAreSharedTest(ReplicaTestCase):
-    def test_one_append_carries_what_came_in_one_turn(self) -> None:
+    def test_one_append_carries_a_cycles_proposals(self) -> None:
         group = self.make(3)
         leader = group.elect(0)
         group.tick(2)

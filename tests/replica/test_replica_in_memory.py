@@ -1,4 +1,4 @@
-"""The replica of a server without a disk: a group of one that leads from the start, and takes no memory that grows."""
+"""The replica of an in-memory server: a group of one that is the leader from the start and uses bounded memory."""
 
 from typing import Any
 
@@ -48,15 +48,15 @@ class ReplicaInMemoryTest(SynchronousTestCase):
         (value,) = found
         return value
 
-    def test_it_serves_from_the_start_and_at_once(self) -> None:
+    def test_requests_complete_synchronously_from_the_start(self) -> None:
         self.assertIs(self.replica.core.role, Role.LEADER)
         self.assertEqual(self.put(b"k", b"1"), False)
         self.assertEqual(self.read(b"k"), b"1")
         self.assertEqual(self.propose(single(SWAP, b"k", b"2")), b"1")
         self.assertEqual(self.read(b"k"), b"2")
 
-    def test_calls_made_by_answers_do_not_pile_up(self) -> None:
-        """As those of a connection that was held back until it gets an answer. Python's stack is not that deep."""
+    def test_requests_issued_by_callbacks_do_not_recurse(self) -> None:
+        """As with a throttled connection that resumes on each response. Recursion would overflow the stack."""
         count = 5000
         swapped: list[Any] = []
         found: list[Any] = []
@@ -77,20 +77,20 @@ class ReplicaInMemoryTest(SynchronousTestCase):
         self.assertEqual(found, [b"%d" % count] * count)
         self.assertEqual(self.failures, [])
 
-    def test_it_leads_for_ever(self) -> None:
+    def test_it_remains_the_leader(self) -> None:
         for _ in range(1000):
             self.clock.advance(0.06)
         self.assertEqual((self.replica.core.role, self.replica.core.term), (Role.LEADER, 1))
         self.assertEqual(self.put(b"k"), False)
 
-    def test_it_needs_a_clock_only_for_work_and_leases(self) -> None:
+    def test_a_timer_runs_only_for_work_and_leases(self) -> None:
         self.clock.advance(0.06)
         self.assertEqual(self.clock.getDelayedCalls(), [])
         self.propose(single(PUT, b"k", b"v"))
         self.assertEqual(self.clock.getDelayedCalls(), [], "the work is done")
         self.propose(single(GRANT, b"l", encode_number(5000)))
         self.clock.pump([0.06] * 70)
-        self.assertNotEqual(self.clock.getDelayedCalls(), [], "a lease has to end")
+        self.assertNotEqual(self.clock.getDelayedCalls(), [], "a lease must expire")
         self.clock.pump([0.06] * 70)
         self.assertEqual(self.clock.getDelayedCalls(), [])
 
@@ -111,12 +111,12 @@ class ReplicaInMemoryTest(SynchronousTestCase):
             (len(replica._to_apply), len(replica._reads.released), len(core.leading.reads.rounds)), (0, 0, 0)
         )
 
-    def test_a_value_larger_than_the_tail_is_let_go_of(self) -> None:
+    def test_a_value_larger_than_the_tail_is_evicted(self) -> None:
         self.put(b"k", b"v" * 1000 * KIB)
         self.put(b"k", b"v")
         self.assertLess(self.replica.core.log._tail_bytes, TAIL_BYTES_KEPT)
 
-    def test_sessions_live_by_its_clock(self) -> None:
+    def test_sessions_expire_by_its_clock(self) -> None:
         session = self.propose(OpenSession(bytes(16)))
         self.assertEqual(self.put(b"k", session=session, sequence=1, floor=1), False)
         self.clock.rightNow += SessionLimits().life_ms / 2000
@@ -124,7 +124,7 @@ class ReplicaInMemoryTest(SynchronousTestCase):
         self.clock.rightNow += SessionLimits().life_ms / 500
         self.assertEqual(self.put(b"k", session=session, sequence=3, floor=3).code, b"UNKNOWN_SESSION")
 
-    def test_a_stopped_one_says_so(self) -> None:
+    def test_a_stopped_replica_interrupts_requests(self) -> None:
         self.replica.stop()
         self.assertIsInstance(self.put(b"k"), Interrupted)
         refused: list[Any] = []
@@ -132,7 +132,7 @@ class ReplicaInMemoryTest(SynchronousTestCase):
         self.assertIsInstance(refused[0], Interrupted)
         self.assertEqual(len(self.store), 0)
 
-    def test_one_that_fails_answers_nobody(self) -> None:
+    def test_a_failed_replica_notifies_no_caller(self) -> None:
         def broken(*_: object) -> None:
             raise OSError("broken")
 
@@ -146,7 +146,7 @@ class ReplicaInMemoryTest(SynchronousTestCase):
         self.clock.advance(10)
         self.assertEqual((answers, len(self.failures)), ([], 1))
 
-    def test_nobody_asks_its_store_for_what_only_peers_want(self) -> None:
+    def test_peer_only_storage_operations_fail(self) -> None:
         storage = self.replica._storage
         for ask in (lambda: storage.entries(1, 1, 1), storage.open_snapshot):
             with pytest.raises(AssertionError, match="no peers"):

@@ -1,4 +1,4 @@
-"""When a replica wakes its process: only when something is due."""
+"""Tick coalescing: a replica wakes its process only at deadlines."""
 
 from typing import Any
 
@@ -11,7 +11,7 @@ from tests.replica.stepped import ELECTION_TICKS_MAX, TICK_SECONDS, Group, Repli
 
 
 class TicksTest(SynchronousTestCase):
-    """A timer for ticks of a second. The next due one is as many ticks away as `to_next` says."""
+    """A timer with one-second ticks. The next deadline is `to_next` ticks away."""
 
     def setUp(self) -> None:
         self.clock, self.to_next = Clock(), 5
@@ -21,18 +21,18 @@ class TicksTest(SynchronousTestCase):
         self.ticks = Ticks(clock, 1.0, lambda: self.to_next, self.passed.append, self.due.append)
         self.ticks.plan()
 
-    def test_ticks_pass_together(self) -> None:
+    def test_ticks_are_coalesced(self) -> None:
         self.clock.pump([1.0] * 5)
         self.assertEqual((self.passed, self.due), ([], [5]))
 
-    def test_ticks_that_are_over_count_before_anything_else(self) -> None:
+    def test_catch_up_delivers_elapsed_ticks(self) -> None:
         self.clock.pump([0.5] * 5)
         self.ticks.catch_up()
         self.assertEqual((self.passed, self.due), ([2], []))
         self.clock.pump([0.5] * 5)
         self.assertEqual((self.passed, self.due), ([2], [3]))
 
-    def test_the_timer_follows_what_is_due(self) -> None:
+    def test_the_timer_follows_the_next_deadline(self) -> None:
         self.clock.advance(2.5)
         self.ticks.catch_up()
         for to_next, seconds in ((1, 0.5), (4, 3.5)):
@@ -44,19 +44,19 @@ class TicksTest(SynchronousTestCase):
         self.ticks.plan()
         self.assertEqual(self.clock.getDelayedCalls(), [])
 
-    def test_a_process_that_was_stopped_does_not_count_for_how_long(self) -> None:
-        """Whether its timers or its sockets come first."""
+    def test_a_pause_delivers_no_extra_ticks(self) -> None:
+        """Whether timers or sockets are served first."""
         self.clock.rightNow += 60
         self.ticks.catch_up()
         self.clock.advance(0)
         self.assertEqual((self.passed, self.due), ([4], [1]))
 
 
-class QuietGroupTest(ReplicaTestCase):
-    """Three replicas, of which 0 leads."""
+class IdleGroupTest(ReplicaTestCase):
+    """Three replicas, with replica 0 as the leader."""
 
     def begin(self) -> tuple[Group, list[int]]:
-        """Return a quiet group, and a list that gets the number of each replica whose timer fires."""
+        """Return an idle group, and a list that records the number of each replica whose timer fires."""
         group = self.make(3)
         leader = group.elect(0)
         leader.propose(put(b"k", b"v"))
@@ -77,8 +77,8 @@ class QuietGroupTest(ReplicaTestCase):
         group.tick(10 * IDLE_HEARTBEAT_TICKS)
         self.assertEqual(woken, [0] * 10)
 
-    def test_processes_that_were_all_stopped_keep_their_leader(self) -> None:
-        """All timers are late then. A follower first waits for heartbeats before it takes the leader for dead."""
+    def test_a_paused_group_keeps_its_leader(self) -> None:
+        """All timers are overdue. A follower must wait for heartbeats before it presumes the leader dead."""
         group, _ = self.begin()
         leader = group.machines[0].replica
         for _ in range(5):
@@ -87,13 +87,13 @@ class QuietGroupTest(ReplicaTestCase):
             group.tick(ELECTION_TICKS_MAX)
         self.assertEqual((leader.leads, leader.core.term), (True, 1))
 
-    def test_a_transfer_has_all_its_time(self) -> None:
-        """The ticks that are over when it begins do not count for it."""
+    def test_a_transfer_gets_its_full_timeout(self) -> None:
+        """Ticks that elapsed before the transfer started do not count against it."""
         group, woken = self.begin()
         group.until(lambda: bool(woken))
         group.clock.advance((IDLE_HEARTBEAT_TICKS - 0.5) * TICK_SECONDS)
         leader = group.machines[0].replica
-        group.cut = {1, 2}
+        group.isolated = {1, 2}
         self.assertTrue(leader.transfer_leadership())
         group.settle()
         self.assertEqual(leader.core.leading._transfer_elapsed, 0)

@@ -138,7 +138,7 @@ class GroupCountingTest(ReplicaTestCase):
         """Isolate the third member until the log entries that it needs are compacted."""
         leader = group.elect(0)
         group.settle()
-        group.cut = {2}
+        group.isolated = {2}
         for number in range(40):
             leader.propose(put(b"k%02d" % number, b"x" * 100))
             group.tick()
@@ -161,11 +161,11 @@ class GroupCountingTest(ReplicaTestCase):
         group = self.make(3, bounds=Bounds(append_entries=2))
         leader, behind = group.elect(0), group.machines[2].replica.core
         group.settle()
-        group.cut = {2}
+        group.isolated = {2}
         for number in range(40):
             leader.propose(put(b"k%02d" % number, b"v"))
             group.tick()
-        group.cut = set()
+        group.isolated = set()
         lags = []
         step = behind.step
         self.patch(behind, "step", lambda message: (step(message), lags.append(behind.lag_entries))[0])
@@ -176,7 +176,7 @@ class GroupCountingTest(ReplicaTestCase):
     def test_snapshots_are_counted(self) -> None:
         group = self.make(3, flush_writes=4, log_entries_kept=0, restart_ticks=0)
         self.left_behind(group)
-        group.cut = set()
+        group.isolated = set()
         group.tick(ELECTION_TICKS_MAX)
         leader, behind = group.machines[0].replica, group.machines[2].replica
         sent, received = leader.counted, behind.counted
@@ -192,11 +192,11 @@ class GroupCountingTest(ReplicaTestCase):
         group = self.make(3, flush_writes=4, log_entries_kept=0, restart_ticks=0)
         self.left_behind(group)
         behind = group.machines[2]
-        behind.disk.is_quick = False
-        group.cut = set()
+        behind.disk.is_fast = False
+        group.isolated = set()
         leader = group.machines[0].replica
         group.until(lambda: leader.counted["snapshots_under_way"] > 0)
-        group.cut = {2}
+        group.isolated = {2}
         group.until(lambda: leader.counted["snapshots_under_way"] == 0)
         self.assertEqual((leader.counted["snapshots_sent"], leader.counted["snapshots_given_up"]), (0, 1))
         self.assertEqual(leader.events.recent()[-1]["what"], "snapshot given up")

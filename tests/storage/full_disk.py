@@ -1,8 +1,8 @@
-"""Let a writer fill a real disk, a small one, and see that nothing is lost.
+"""Let a writer fill a small real file system, and check that nothing is lost.
 
     python -m tests.storage.full_disk DIRECTORY
 
-DIRECTORY becomes a tmpfs of its own; so this must be run by who may mount, as `unshare -m` makes everybody with -U -r.
+This mounts a tmpfs on DIRECTORY, so it needs mount privileges, for example from `unshare -U -r -m`.
 """
 
 import errno
@@ -18,17 +18,17 @@ from tools.storage.writer import open_store
 
 SIZE, LARGER_SIZE = "500k", "64m"
 TOO_SMALL = ("20k", "28k", "36k")
-"""Too small for a store at all; LMDB says one thing or another about that."""
+"""Too small even to create a store. LMDB reports different errors for these sizes."""
 SEED = 5
 
 
 def mount(path: str, *options: str) -> None:
-    """Mount, or mount again, a tmpfs."""
+    """Mount or remount a tmpfs."""
     subprocess.run(["mount", "-t", "tmpfs", *options, "tmpfs", path], check=True)
 
 
 def fill(path: Path) -> None:
-    """Leave not a byte."""
+    """Use up all remaining space."""
     with open(path, "wb", buffering=0) as file:
         try:
             while True:
@@ -38,7 +38,7 @@ def fill(path: Path) -> None:
 
 
 def opened(path: Path, how: str) -> None:
-    """Open a store, or have that refused by one line."""
+    """Try to open a store, and print the outcome on one line."""
     try:
         open_store(path).close()
         print(f"{how}: opens")
@@ -47,7 +47,7 @@ def opened(path: Path, how: str) -> None:
 
 
 def main(directory: str) -> int:
-    """The command; its exit status."""
+    """Run the check. Return the exit status."""
     mount(directory, "-o", f"size={SIZE}")
     store = Path(directory, "store")
     done = subprocess.run(

@@ -1,4 +1,4 @@
-"""`madkv check` calls sound what is sound, finds each kind of damage, and changes nothing."""
+"""`madkv check` accepts intact stores, finds each kind of damage, and modifies nothing."""
 
 import json
 import os
@@ -54,20 +54,20 @@ SESSIONS = {b"s%d" % number: b"row %d" % number for number in range(4)}
 
 @pytest.fixture(autouse=True)
 def short_files(monkeypatch: pytest.MonkeyPatch) -> None:
-    """So that they are quickly read and written as a whole."""
+    """Keep data files small, so that tests can read and write them whole."""
     monkeypatch.setattr(data_file, "FILE_AHEAD_BYTES", FILE_AHEAD_BYTES)
 
 
 @pytest.fixture
 def path(tmp_path: Path) -> Path:
-    """A sound store of nine entries."""
+    """An intact store with nine entries."""
     store = opened(str(tmp_path / "store"))
     commit(store, Batch(TERM, entries(1, 9, 2), PAIRS, SESSIONS, 8))
     store.close()
     return tmp_path / "store"
 
 
-def look(path: Path, rows: Any = lambda node: None) -> Report:
+def report_of(path: Path, rows: Any = lambda node: None) -> Report:
     report = identify(path)
     if report.identity is not None or report.damage:
         check_data(path, report, rows, lambda table, done, total: None)
@@ -75,11 +75,11 @@ def look(path: Path, rows: Any = lambda node: None) -> Report:
 
 
 def damage(path: Path, rows: Any = lambda node: None) -> list[str]:
-    return [str(each) for each in look(path, rows).damage.values()]
+    return [str(each) for each in report_of(path, rows).damage.values()]
 
 
 def state(path: Path) -> dict[str, tuple[int, int, bytes]]:
-    """All that a check might change."""
+    """Return everything that a check might modify."""
     return {
         name: ((found := os.stat(path / name)).st_mtime_ns, found.st_size, (path / name).read_bytes())
         for name in os.listdir(path)
@@ -87,7 +87,7 @@ def state(path: Path) -> dict[str, tuple[int, int, bytes]]:
 
 
 def change_table(path: Path, table: bytes, changes: dict[bytes, bytes | None]) -> None:
-    """As a bug might have left it: what is put in is taken as it is."""
+    """Write raw records, as a bug might."""
     with lmdb.open(str(path), map_size=1 << 30, max_dbs=8, sync=False, lib_version=0) as env:
         database = env.open_db(table)
         with env.begin(write=True) as txn:
@@ -103,27 +103,32 @@ def sealed(key: bytes, data: bytes) -> dict[bytes, bytes | None]:
 
 
 def everything(path: Path) -> dict[bytes, dict[bytes, bytes]]:
-    """All records by tables, as they are stored."""
+    """Return all raw records, by table."""
     with lmdb.open(str(path), map_size=1 << 30, max_dbs=8, readonly=True, lock=False, lib_version=0) as env:
         tables = {name: env.open_db(name, create=False) for name in TABLES}
         with env.begin() as txn:
             return {name: dict(txn.cursor(db=table)) for name, table in tables.items()}
 
 
-def test_a_sound_store(path: Path) -> None:
+def test_an_intact_store_passes(path: Path) -> None:
     (path / data_file.READERS_FILE).unlink()
     before = state(path)
-    report = look(path)
+    report = report_of(path)
     assert not report.damage and not report.notes
     assert state(path) == before
-    told = facts(path, report)
-    assert (told["node"], told["cluster"], told["disk"]) == ("n", "c", DISK.hex())
-    assert (told["term"], told["vote"], told["log"], told["applied"]) == (5, None, {"first": 1, "last": 9}, 8)
-    assert (told["pairs"], told["sessions"], told["sound"]) == (10, None, True)
-    assert 0 < told["used_bytes"] <= told["file_bytes"] == (path / DATA_FILE).stat().st_size
+    reported = facts(path, report)
+    assert (reported["node"], reported["cluster"], reported["disk"]) == ("n", "c", DISK.hex())
+    assert (reported["term"], reported["vote"], reported["log"], reported["applied"]) == (
+        5,
+        None,
+        {"first": 1, "last": 9},
+        8,
+    )
+    assert (reported["pairs"], reported["sessions"], reported["sound"]) == (10, None, True)
+    assert 0 < reported["used_bytes"] <= reported["file_bytes"] == (path / DATA_FILE).stat().st_size
 
 
-def test_it_changes_nothing_where_nothing_may_be_changed(path: Path) -> None:
+def test_a_read_only_directory_can_be_checked(path: Path) -> None:
     (path / data_file.READERS_FILE).unlink()
     os.chmod(path / DATA_FILE, 0o444)
     os.chmod(path, 0o555)
@@ -136,22 +141,22 @@ def test_it_changes_nothing_where_nothing_may_be_changed(path: Path) -> None:
 
 def test_a_new_store_is_sound(tmp_path: Path) -> None:
     opened(str(tmp_path / "store")).close()
-    report = look(tmp_path / "store")
+    report = report_of(tmp_path / "store")
     assert not report.damage
     assert (report.log_first, report.pairs) == (None, 0)
 
 
-def test_a_store_with_something_of_everything_is_sound(tmp_path: Path) -> None:
-    """Entries that were cut off and not removed, a snapshot half staged, values on pages of their own."""
+def test_a_store_with_every_feature_passes(tmp_path: Path) -> None:
+    """Compacted but undeleted entries, a half-staged snapshot, and values on overflow pages."""
     make(tmp_path / "store")
-    report = look(tmp_path / "store")
+    report = report_of(tmp_path / "store")
     assert not report.damage
     assert report.log_first is not None and report.meta is not None
     assert any("is not active" in note for note in report.notes)
 
 
-def test_it_is_sound_at_every_step(tmp_path: Path) -> None:
-    """A log that was cut, changes of members, an installed snapshot that keeps the log and one that does not."""
+def test_a_store_passes_after_every_step(tmp_path: Path) -> None:
+    """After compaction, membership changes, and snapshots that do and do not retain the log."""
     store = opened(str(tmp_path / "a"))
     other = opened(str(tmp_path / "b"))
     steps = (
@@ -178,30 +183,30 @@ def test_it_is_sound_at_every_step(tmp_path: Path) -> None:
     store.close()
 
 
-def test_every_flipped_byte_of_every_record_in_force_is_found(tmp_path: Path) -> None:
-    """Also of pairs, and of entries that were cut off: start-up reads neither."""
+def test_a_flipped_bit_in_any_live_record_is_found(tmp_path: Path) -> None:
+    """Including pairs and compacted entries, neither of which start-up reads."""
     path = tmp_path / "store"
     make(path)
     store = open_store(path, sync=False)
-    commit(store, Batch(compact_to=store.applied_index))  # the entries leave with a later commit
+    commit(store, Batch(compact_to=store.applied_index))  # a later commit would delete the entries
     store.close()
-    report = look(path)
+    report = report_of(path)
     meta = report.meta
     assert not report.damage and meta is not None
     assert report.log_first is not None and report.log_first < meta.snapshot_index
     stored = everything(path)
-    in_force = [
+    active = [
         *(b"meta", b"log.%d" % meta.log_generation),
         *(b"pairs.%d" % meta.generation, b"sessions.%d" % meta.generation),
     ]
     data = (path / DATA_FILE).read_bytes()
     with open(path / DATA_FILE, "r+b", buffering=0) as file:
-        for table in in_force:
+        for table in active:
             assert stored[table]
             for number, record in enumerate(stored[table].values()):
                 byte, bit = number % len(record), 1 << number % 8
                 places = [match.start() + byte for match in re.finditer(re.escape(record), data)]
-                for place in places:  # one of these copies is in force
+                for place in places:  # one of these copies is live
                     os.pwrite(file.fileno(), bytes([data[place] ^ bit]), place)
                 found = damage(path)
                 assert found and "its checksum is wrong" in found[0], (table, number, found)
@@ -238,12 +243,12 @@ def test_damage_is_counted_by_its_kind(path: Path) -> None:
         ),
     ],
 )
-def test_a_log_that_does_not_fit_together(path: Path, changes: dict[bytes, bytes | None], found: str) -> None:
+def test_an_inconsistent_log_is_reported(path: Path, changes: dict[bytes, bytes | None], found: str) -> None:
     change_table(path, b"log.0", changes)
     assert damage(path) == [found]
 
 
-def test_a_log_that_does_not_fit_its_snapshot(tmp_path: Path) -> None:
+def test_a_log_that_contradicts_its_snapshot_is_reported(tmp_path: Path) -> None:
     path = tmp_path / "store"
     store = opened(str(path))
     commit(store, Batch(TERM, entries(1, 9, 2), applied_index=8))
@@ -272,22 +277,22 @@ def test_a_log_that_does_not_fit_its_snapshot(tmp_path: Path) -> None:
         ({META_KEY: b"x"}, ["meta: a record is damaged: its checksum is wrong (once: key b'meta')"]),
     ],
 )
-def test_a_table_of_meta_that_is_not_whole(path: Path, changes: dict[bytes, bytes | None], found: list[str]) -> None:
+def test_a_damaged_meta_table_is_reported(path: Path, changes: dict[bytes, bytes | None], found: list[str]) -> None:
     change_table(path, b"meta", changes)
     assert damage(path) == found
 
 
-def test_without_meta_all_records_are_looked_at(path: Path) -> None:
+def test_all_tables_are_checked_without_meta(path: Path) -> None:
     change_table(path, b"meta", {META_KEY: None})
     change_table(path, b"sessions.0", {b"s1": b"damaged"})
-    report = look(path)
+    report = report_of(path)
     assert "are unknown" in report.notes[0]
     assert [each.what for each in report.damage.values()][1:] == [
         "sessions.0: a record is damaged: its checksum is wrong"
     ]
 
 
-def test_data_that_was_made_for_another_directory(path: Path) -> None:
+def test_another_directorys_data_is_reported(path: Path) -> None:
     facts = json.loads((path / IDENTITY_FILE).read_text())
     (path / IDENTITY_FILE).write_text(json.dumps(facts | {"node": "s1.0"}))
     assert len(found := damage(path)) == 1 and "data.mdb does not belong to this directory" in found[0]
@@ -297,12 +302,12 @@ def test_data_that_was_made_for_another_directory(path: Path) -> None:
     (path / IDENTITY_FILE).write_text(json.dumps(facts | {"layout": LATEST + 1}))
     assert damage(path) == [f"IDENTITY: layout {LATEST + 1}; this version of MadKV knows layouts up to {LATEST}"]
     (path / IDENTITY_FILE).unlink()
-    report = look(path)
+    report = report_of(path)
     assert list(report.damage) == ["IDENTITY is missing"]
     assert report.identity is not None and report.identity.node == "n"
 
 
-def test_tables_that_are_missing_or_nobodys(path: Path) -> None:
+def test_missing_and_unknown_tables_are_reported(path: Path) -> None:
     with lmdb.open(str(path), map_size=1 << 30, max_dbs=8, sync=False, lib_version=0) as env:
         database = env.open_db(b"sessions.1")
         with env.begin(write=True) as txn:
@@ -315,15 +320,15 @@ def test_tables_that_are_missing_or_nobodys(path: Path) -> None:
 
 
 @pytest.mark.parametrize("record", [b"e9.2", b"value 9", b"row 3"])
-def test_pages_that_have_lost_records(path: Path, record: bytes) -> None:
-    """As in test_damage, and here the pairs are counted too."""
+def test_pages_with_lost_records_are_reported(path: Path, record: bytes) -> None:
+    """As in test_damage, but the check also counts the pairs."""
     lose_last_record(path / DATA_FILE, record)
     assert re.search(r"walked [0-9]+ entries, record says", damage(path)[0])
 
 
-def test_a_data_file_that_is_missing_empty_or_none(path: Path) -> None:
+def test_a_missing_truncated_or_foreign_data_file_is_reported(path: Path) -> None:
     size = (path / DATA_FILE).stat().st_size
-    used = look(path).used_bytes
+    used = report_of(path).used_bytes
     assert used is not None
     os.truncate(path / DATA_FILE, used)
     assert damage(path) == []
@@ -337,9 +342,10 @@ def test_a_data_file_that_is_missing_empty_or_none(path: Path) -> None:
 
 
 @pytest.mark.parametrize("page", [0, 1])
-def test_a_page_that_makes_an_older_commit_look_the_last(path: Path, page: int) -> None:
-    """The number of a commit goes down, or up: LMDB takes another page for the newest, and says nothing. (The lowest
-    bits may make one that follows the other's just as well.)"""
+def test_a_corrupt_transaction_id_is_reported(path: Path, page: int) -> None:
+    """If a transaction id changes, LMDB silently picks the other meta page as the newest. (Flipping the lowest bits may
+    still leave the ids consecutive.)
+    """
     number = struct.Struct("=Q")
     at = page * 4096 + 144
     data = bytearray((path / DATA_FILE).read_bytes())
@@ -350,8 +356,8 @@ def test_a_page_that_makes_an_older_commit_look_the_last(path: Path, page: int) 
         number.pack_into(data, at, number.unpack_from(data, at)[0] ^ 1 << bit)
 
 
-def test_every_page_in_use_is_looked_at(tmp_path: Path) -> None:
-    """Also those that only a commit would look at; a flipped bit in one that is free is no damage."""
+def test_every_page_in_use_is_checked(tmp_path: Path) -> None:
+    """Including pages that only a commit would read. A flipped bit in a free page is not damage."""
     path = tmp_path / "store"
     make(path)
     with lmdb.open(str(path), map_size=1 << 30, max_dbs=8, readonly=True, lock=False, lib_version=0) as env:
@@ -361,7 +367,7 @@ def test_every_page_in_use_is_looked_at(tmp_path: Path) -> None:
             trees = [env.stat(), *(txn.stat(table) for table in tables)]
     in_trees = sum(tree["branch_pages"] + tree["leaf_pages"] for tree in trees)
     data = (path / DATA_FILE).read_bytes()
-    for byte in (0, 10, 12):  # its number, what it is, where the list of its nodes ends
+    for byte in (0, 10, 12):  # page number, flags, end of the node list
         found = 0
         with open(path / DATA_FILE, "r+b", buffering=0) as file:
             for page in range(2, last + 1):
@@ -375,8 +381,8 @@ def test_every_page_in_use_is_looked_at(tmp_path: Path) -> None:
     assert damage(path) == []
 
 
-def test_trees_within_trees(path: Path) -> None:
-    """A forged file may nest more of them than Python may call."""
+def test_deeply_nested_trees_are_reported(path: Path) -> None:
+    """A crafted file can nest trees beyond Python's recursion limit."""
     page_bytes, nested, tree = PAGE_BYTES, 1000, struct.Struct("=IHHQQQQQ")
     with open(path / DATA_FILE, "r+b") as file:
         for meta in (0, 1):
@@ -393,7 +399,7 @@ def test_trees_within_trees(path: Path) -> None:
     assert "recursion" in str(report.damage[PAGES_DAMAGED])
 
 
-def test_what_the_next_start_throws_away_is_told_and_no_damage(path: Path) -> None:
+def test_leftovers_are_noted_but_are_not_damage(path: Path) -> None:
     (path / CREATING_FILE).write_text("")
     (path / "notes.txt").write_text("mine")
     store = opened(str(path))
@@ -403,36 +409,36 @@ def test_what_the_next_start_throws_away_is_told_and_no_damage(path: Path) -> No
     store.stage(SnapshotHead(20, 5, configuration(1)), 0, pieces_of(store.open_snapshot())[0][1])
     store.close()
     (path / CREATING_FILE).write_text("")
-    report = look(path)
+    report = report_of(path)
     assert not report.damage
-    told = "\n".join(report.notes)
+    reported = "\n".join(report.notes)
     for each in ("CREATING is left over", "notes.txt", "pairs.1 holds 10 records", "sessions.1 holds 4 records"):
-        assert each in told
+        assert each in reported
 
 
-def test_a_directory_that_was_never_finished(tmp_path: Path) -> None:
+def test_an_incomplete_directory_is_not_damage(tmp_path: Path) -> None:
     Directory(tmp_path, "c", "n", DISK).close()
-    report = look(tmp_path)
+    report = report_of(tmp_path)
     assert not report.damage
     assert report.notes == [f"its creation was not completed (disk {DISK.hex()}): the next start repeats it"]
 
 
-def test_what_is_no_directory_of_a_node(tmp_path: Path) -> None:
+def test_other_paths_are_rejected(tmp_path: Path) -> None:
     (tmp_path / "empty").mkdir()
     (tmp_path / "file").write_text("")
     (tmp_path / "others").mkdir()
     (tmp_path / "others" / "letter").write_text("")
-    for name, said in (
+    for name, message in (
         ("empty", "is empty: it is not a node's directory"),
         ("others", "holds letter: it is not a node's directory"),
         ("file", "is not a directory"),
         ("missing", "there is no .*missing"),
     ):
-        with pytest.raises(WrongDirectory, match=said):
+        with pytest.raises(WrongDirectory, match=message):
             identify(tmp_path / name)
 
 
-def test_a_directory_is_held_against_writers_and_not_against_readers(path: Path) -> None:
+def test_the_check_excludes_nodes_but_not_other_checks(path: Path) -> None:
     with locked_for_reading(path), locked_for_reading(path), pytest.raises(WrongDirectory, match="in use"):
         opened(str(path))
     store = opened(str(path))
@@ -444,8 +450,8 @@ def test_a_directory_is_held_against_writers_and_not_against_readers(path: Path)
     store.close()
 
 
-def test_files_that_this_user_may_not_read_are_not_called_damaged() -> None:
-    """Nor is it, where all may look into the directory."""
+def test_unreadable_files_are_not_damage() -> None:
+    """The directory itself is world-readable here."""
     with tempfile.TemporaryDirectory(prefix="madkv-test-") as name:
         path = Path(name)
         os.chmod(path, 0o755)
@@ -481,14 +487,14 @@ SESSION = encode_session(b"i" * 16, 1, 5, True)
         ("s0.1", {TIME_KEY: b"1"}, "sessions.0: a row cannot be read"),
     ],
 )
-def test_rows_that_a_node_would_not_take(
+def test_invalid_session_rows_are_reported(
     tmp_path: Path, node: str, row: dict[bytes, bytes | None], found: str | None
 ) -> None:
     good = {TIME_KEY: encode_time(7)}
     if node.startswith("s"):
         good |= {session_key(3): SESSION, record_key(3, 1): encode_record(b"k", b"old")}
     store_of(tmp_path / "store", node, {**good, **row})
-    report = look(tmp_path / "store", rows_of)
+    report = report_of(tmp_path / "store", rows_of)
     if found is None:
         assert not report.damage
         assert report.sessions == 1
@@ -496,18 +502,18 @@ def test_rows_that_a_node_would_not_take(
         assert len(report.damage) == 1 and found in str(*report.damage.values())
 
 
-def test_names_of_nodes_choose_their_rows() -> None:
+def test_the_node_name_selects_the_row_checker() -> None:
     kinds: list[RowChecker | None] = [rows_of(name) for name in ("s0", "s1.2", "m", "m.0", "n")]
     assert [type(each).__name__ for each in kinds] == [*["ServerRows"] * 2, *["ManagerRows"] * 2, "NoneType"]
 
 
-def test_members_and_vote_survive_the_way_through_a_report(path: Path) -> None:
+def test_the_report_includes_the_vote(path: Path) -> None:
     vote = HardState(6, next(iter(configuration(2).voters)))
     change_table(path, b"meta", {HARD_STATE_KEY: seal(HARD_STATE_KEY, encode_hard_state(vote))})
-    assert facts(path, look(path))["vote"] == {"replica": 2, "disk": (b"\2" * 16).hex()}
+    assert facts(path, report_of(path))["vote"] == {"replica": 2, "disk": (b"\2" * 16).hex()}
 
 
-def test_an_applied_index_beyond_the_log(path: Path) -> None:
+def test_an_applied_index_beyond_the_log_is_reported(path: Path) -> None:
     meta = decode_meta(unseal(META_KEY, everything(path)[b"meta"][META_KEY]))
     beyond = encode_meta(type(meta)(applied_index=12, configuration=meta.configuration))
     change_table(path, b"meta", sealed(META_KEY, beyond))

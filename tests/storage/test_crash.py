@@ -1,4 +1,4 @@
-"""Power cuts and kills: what was acknowledged is there afterwards, and no half of what was not."""
+"""Power loss and SIGKILL: acknowledged commits survive, and no commit is applied partly."""
 
 import os
 import tempfile
@@ -26,34 +26,34 @@ TWIN_CRASHES = 100
 
 @pytest.fixture(scope="module")
 def recorder() -> Iterator[Path]:
-    """The recorder, built."""
+    """Build the recorder library."""
     need("compiler")
     with tempfile.TemporaryDirectory(prefix="madkv-recorder-") as name:
         yield build(Path(name))
 
 
-def test_every_crash_leaves_what_was_acknowledged(recorder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_acknowledged_commits_survive_every_crash(recorder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     status = crash.run(IMAGES, seed=1, first=0)
     assert status == 0, capsys.readouterr().out
 
 
 @pytest.mark.parametrize("mistake", ["sync", "metasync"])
-def test_a_store_that_syncs_too_little_is_caught(recorder: Path, tmp_path: Path, mistake: str) -> None:
-    """What LMDB calls sync and metasync being off: nothing is synced, or not the page that says what is in force."""
+def test_a_missing_sync_is_detected(recorder: Path, tmp_path: Path, mistake: str) -> None:
+    """With LMDB's `sync` off nothing is synced; with `metasync` off the meta page is not."""
     assert record(recorder, tmp_path, 1, 60, **{MISTAKE_VARIABLE: mistake}).returncode == 0
     assert any(wrong for _, wrong in check_images(tmp_path, 1, range(40)))
 
 
-def test_an_image_that_ends_its_reader_is_found_wrong_and_the_next_is_looked_at(recorder: Path, tmp_path: Path) -> None:
-    """LMDB ends the process with an assertion on some files that were never synced: number 100 is such a one."""
+def test_an_image_that_kills_its_reader_fails_without_stopping_the_run(recorder: Path, tmp_path: Path) -> None:
+    """LMDB aborts on an assertion for some unsynced files. Image 100 is one of them."""
     assert record(recorder, tmp_path, 2, 200, **{MISTAKE_VARIABLE: "sync"}).returncode == 0
     found = dict(check_images(tmp_path, 2, range(99, 102)))
     assert found[100] == "a process that opens it dies"
     assert all(found.values()) and found[101] != found[100], found
 
 
-def test_the_recording_holds_everything_that_is_in_the_file(recorder: Path, tmp_path: Path) -> None:
-    """Else images would be made of less than what was written: the last one without a crash is the file itself."""
+def test_the_recording_captures_every_write(recorder: Path, tmp_path: Path) -> None:
+    """Replaying the whole recording must reproduce the file, or crash images would miss writes."""
     assert record(recorder, tmp_path, 2, 80).returncode == 0
     disk = Disk()
     for event in events(tmp_path / "recording"):
@@ -64,7 +64,7 @@ def test_the_recording_holds_everything_that_is_in_the_file(recorder: Path, tmp_
     assert disk.lengths == [len(data)]
 
 
-def test_an_image_can_be_made_again(recorder: Path, tmp_path: Path) -> None:
+def test_images_are_reproducible(recorder: Path, tmp_path: Path) -> None:
     assert record(recorder, tmp_path, 1, 60).returncode == 0
     all_of_them = {number: found for number, *found in crash.images(tmp_path / "recording", 1, range(20))}
     for number in (3, 17):
@@ -72,7 +72,7 @@ def test_an_image_can_be_made_again(recorder: Path, tmp_path: Path) -> None:
         assert found == all_of_them[number]
 
 
-def test_a_disk_keeps_what_was_synced_and_any_of_the_rest() -> None:
+def test_the_disk_model_keeps_synced_writes_and_any_subset_of_the_rest() -> None:
     disk = Disk()
     old, new, last = (bytes([value]) * 4096 for value in b"onl")
     for event in (
@@ -93,32 +93,32 @@ def test_a_disk_keeps_what_was_synced_and_any_of_the_rest() -> None:
     assert any(len(set(image[:4096])) > 1 for image, _ in images), "some are torn"
 
 
-def test_no_mapped_writes_go_unseen() -> None:
+def test_mapped_writes_are_rejected() -> None:
     with pytest.raises(AssertionError, match="writes that the recorder does not see"):
         Disk().take(Event(b"m", False, 0, b""))
 
 
-def test_without_a_compiler_the_command_says_so(capfd: pytest.CaptureFixture[str]) -> None:
+def test_a_missing_compiler_is_reported(capfd: pytest.CaptureFixture[str]) -> None:
     with mock.patch("tools.common.preload.compiler", lambda: None), mock.patch("sys.argv", ["crash", "1"]):
         assert crash.main() == 1
     assert capfd.readouterr().err == "madkv: no C compiler (cc, gcc or clang) found: recorder.c cannot be built\n"
 
 
-def test_a_killed_writer_leaves_what_it_acknowledged() -> None:
+def test_acknowledged_commits_survive_sigkill() -> None:
     reached = list(kill.rounds(seed=1, count=KILLS))
     assert len(reached) == KILLS and reached == sorted(reached)
     assert reached[-1] > 0
 
 
-def test_a_writer_that_ends_by_itself_is_no_kill(tmp_path: Path) -> None:
+def test_a_writer_that_exits_on_its_own_fails_the_run(tmp_path: Path) -> None:
     (tmp_path / "store").mkdir()
     (tmp_path / "store" / "thesis.tex").write_text("years of work")
     with pytest.raises(Lost, match=r"ended by itself: madkv: .*/store holds thesis.tex but no IDENTITY"):
         kill.kill_once(tmp_path / "store", 1, [], 5)
 
 
-def test_the_twin_holds_after_a_crash_what_was_written() -> None:
-    """Crashes of the store in memory at random points of the same life, against one that never crashes."""
+def test_the_fake_store_keeps_its_commits_across_a_crash() -> None:
+    """Crash the in-memory fake at random points of a workload, and compare it with one that never crashes."""
     workload, store = Workload(4), FakeStorage(FakeDisk(), FIRST_CONFIGURATION)
     random = Random(4)
     for _ in range(TWIN_CRASHES):
@@ -131,7 +131,7 @@ def test_the_twin_holds_after_a_crash_what_was_written() -> None:
             step = workload.next()
             if not isinstance(step, Piece):
                 if isinstance(step, Batch):
-                    store.write(step)  # done, and not taken over
+                    store.write(step)  # durable, but `written` is never called
                 else:
                     store.install(step)
                 workload.taken(step)
@@ -144,8 +144,9 @@ def test_the_twin_holds_after_a_crash_what_was_written() -> None:
 @pytest.mark.parametrize("writes", ["lost", "kept"])
 @pytest.mark.parametrize("nth", [40, 41])
 def test_after_a_failed_sync_nothing_is_acknowledged(recorder: Path, tmp_path: Path, nth: int, writes: str) -> None:
-    """The n-th sync fails: that of the pages, or that of the page that says what is in force. The process stops; on
-    the disk, and in whatever a crash then leaves, is what was acknowledged."""
+    """The n-th sync fails, either of data pages or of the meta page. The process stops, and both the disk and every
+    crash image hold what was acknowledged.
+    """
     more = {"MADKV_FAIL_SYNC": str(nth)} | ({"MADKV_FAIL_WRITES": "1"} if writes == "kept" else {})
     done = record(recorder, tmp_path, 6, 1000, **more)
     assert done.returncode == 1
@@ -156,14 +157,14 @@ def test_after_a_failed_sync_nothing_is_acknowledged(recorder: Path, tmp_path: P
     acknowledged = int(done.stdout.split()[-1])
     assert acknowledged > 5
     last = max(at for at, event in enumerate(history) if event.type == b"s" or event.durable)
-    assert [event.type for event in history[last:]].count(b"a") <= 1, "nothing of that commit"
+    assert [event.type for event in history[last:]].count(b"a") <= 1, "the failed commit is not acknowledged"
     assert {wrong for _, wrong in check_images(tmp_path, 6, range(20), at_the_end=True)} == {""}
     crash.check_directory(tmp_path / "store", Expected(6), acknowledged)
     crash.check_that_it_goes_on(tmp_path / "store")
 
 
 @pytest.mark.parametrize("nth", [1, 2, 7, 12])
-def test_a_failed_sync_while_a_store_is_made(recorder: Path, tmp_path: Path, nth: int) -> None:
+def test_a_failed_sync_during_creation_is_recoverable(recorder: Path, tmp_path: Path, nth: int) -> None:
     done = record(recorder, tmp_path, 6, 1000, MADKV_FAIL_SYNC=str(nth))
     assert (done.returncode, done.stdout, len(done.stderr.splitlines())) == (1, "", 1), done.stderr
     assert "Input/output error" in done.stderr

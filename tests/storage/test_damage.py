@@ -1,4 +1,4 @@
-"""A disk that is full or has changed what was written: refused or stopped with one clear line, nothing lost."""
+"""A full or corrupting disk: the store stops with a clear one-line error, and loses nothing."""
 
 import re
 import resource
@@ -20,15 +20,15 @@ from tools.storage.crash import Expected, check_directory, check_that_it_goes_on
 from tools.storage.recording import PAGE_BYTES
 
 FLIPS = 60
-PAGE_HEAD = struct.Struct("=QHHH")  # LMDB's: number, padding, flags, where the list of its records ends
+PAGE_HEAD = struct.Struct("=QHHH")  # page number, padding, flags, end of the record list
 LEAF = 2
-LOOKED_AT_BYTES = 1 << 20
+SEARCHED_BYTES = 1 << 20
 FILE_BYTES_MAX = 1_200_000
-"""Above the length at which a store begins, below that to which it grows."""
+"""Larger than a new store, but smaller than what the workload needs."""
 
 
 def in_a_namespace() -> list[str] | None:
-    """How to start a process that may mount what only it sees, None where the machine does not allow that."""
+    """Return a command prefix that enters a private mount namespace, or None if that is not permitted here."""
     for unshare in (["unshare", "-m"], ["unshare", "-U", "-r", "-m"]):
         try:
             if subprocess.run([*unshare, "mount", "-t", "tmpfs", "tmpfs", "/mnt"], capture_output=True).returncode == 0:
@@ -39,7 +39,7 @@ def in_a_namespace() -> list[str] | None:
 
 
 def test_a_full_disk(tmp_path: Path) -> None:
-    """A real one, with a filesystem of its own; also opened and made anew on it."""
+    """Fill a real file system, and also try to open and create stores on it."""
     unshare = in_a_namespace()
     if unshare is None:
         unmet("this machine allows no mount namespaces; see test_a_file_that_may_not_grow")
@@ -57,7 +57,7 @@ def test_a_full_disk(tmp_path: Path) -> None:
 
 
 def test_a_file_that_may_not_grow(tmp_path: Path) -> None:
-    """A limit on the file's size stands in for the disk's, where no filesystem may be mounted."""
+    """A file size limit stands in for a full disk where mounting is not permitted."""
 
     def limit() -> None:
         resource.setrlimit(resource.RLIMIT_FSIZE, (FILE_BYTES_MAX, FILE_BYTES_MAX))
@@ -71,8 +71,8 @@ def test_a_file_that_may_not_grow(tmp_path: Path) -> None:
     check_that_it_goes_on(store)
 
 
-def test_flipped_bits_are_never_taken_for_data() -> None:
-    """Wherever they are, what is read is right, or is refused, or the process ends."""
+def test_flipped_bits_are_never_returned_as_data() -> None:
+    """Wherever the bit is, a read returns correct data, fails, or kills the process."""
     command = [sys.executable, "-m", "tools.storage.flips", str(FLIPS)]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=120, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -81,9 +81,9 @@ def test_flipped_bits_are_never_taken_for_data() -> None:
 
 
 def lose_last_record(data_file: Path, record: bytes) -> None:
-    """In each leaf page that has this record, LMDB finds one record less than there were."""
+    """Make each leaf page that contains this record lose its last one."""
     with open(data_file, "rb") as file:
-        data = bytearray(file.read(LOOKED_AT_BYTES))
+        data = bytearray(file.read(SEARCHED_BYTES))
     for page in range(0, len(data), PAGE_BYTES):
         _, _, flags, lower = PAGE_HEAD.unpack_from(data, page)
         if flags & LEAF and record in data[page : page + PAGE_BYTES]:
@@ -93,8 +93,9 @@ def lose_last_record(data_file: Path, record: bytes) -> None:
 
 
 def test_a_page_that_has_lost_records_is_noticed(tmp_path: Path) -> None:
-    """LMDB's pages have no checksums. A shorter log would be acknowledged entries lost, a shorter snapshot would be
-    handed on; both are counted. A single Get cannot know."""
+    """LMDB's pages have no checksums. A shortened log would lose acknowledged entries, and a shortened snapshot would
+    spread the loss, so both are counted. A single Get cannot detect it.
+    """
     for record in (b"e9.1", b"v9", b"s9"):
         path = tmp_path / record.decode()
         store = opened(str(path))
@@ -124,8 +125,8 @@ def test_a_page_that_has_lost_records_is_noticed(tmp_path: Path) -> None:
         (9, None, "the data goes up to entry 9, the log from 0 to 8"),
     ],
 )
-def test_a_log_that_does_not_fit_together(tmp_path: Path, key: int, record: bytes | None, line: str) -> None:
-    """Each record whole, as bugs might leave it."""
+def test_an_inconsistent_log_is_rejected(tmp_path: Path, key: int, record: bytes | None, line: str) -> None:
+    """Each record is intact, as after a bug rather than a disk fault."""
     store = opened(str(tmp_path / "store"))
     commit(store, Batch(entries=entries(1, 9), applied_index=9))
     with store._env.begin(write=True) as txn:
@@ -138,7 +139,7 @@ def test_a_log_that_does_not_fit_together(tmp_path: Path, key: int, record: byte
         opened(str(tmp_path / "store"))
 
 
-def test_the_table_of_readers_is_as_large_as_is_reserved_for_it(tmp_path: Path) -> None:
+def test_the_reader_table_fits_its_reservation(tmp_path: Path) -> None:
     opened(str(tmp_path / "store")).close()
     (tmp_path / "store" / data_file.READERS_FILE).unlink()
     with pytest.MonkeyPatch.context() as patch:

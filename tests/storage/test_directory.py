@@ -1,4 +1,4 @@
-"""A directory that does not fit is refused with one clear line, and left as it was."""
+"""An unsuitable directory is rejected with a clear one-line error, and left unchanged."""
 
 import json
 import os
@@ -20,7 +20,7 @@ from tools.fixtures.stores import DISK, commit, entries, fresh_path, opened
 
 
 class Crash(BaseException):
-    """The process is gone."""
+    """Simulates the death of the process."""
 
 
 class DirectoryCase(SynchronousTestCase):
@@ -44,20 +44,20 @@ class DirectoryCase(SynchronousTestCase):
 
 
 class IdentityTest(DirectoryCase):
-    def test_it_is_drawn_once(self) -> None:
+    def test_the_disk_id_is_generated_once(self) -> None:
         self.make()
         again = Directory(self.path, "c", "n", b"another disk id!")
         self.assertEqual((again.identity, again.is_new), (Identity("c", "n", DISK), False))
         again.close()
 
-    def test_another_cluster_or_node(self) -> None:
+    def test_another_cluster_or_node_is_rejected(self) -> None:
         self.make()
         for cluster, node in (("d", "n"), ("c", "m")):
             refused = self.assertRaises(WrongDirectory, Directory, self.path, cluster, node, DISK)
             self.assertIn(f"belongs to node n of cluster c, not to node {node} of cluster {cluster}", str(refused))
         self.assertGood()
 
-    def test_an_identity_that_is_none(self) -> None:
+    def test_a_malformed_identity_is_rejected(self) -> None:
         self.make()
         good = json.loads((self.path / IDENTITY_FILE).read_text())
         changes = [{"disk": "x"}, {"disk": 1}, {"disk": "00"}, {"cluster": ["c"]}, {"node": 1}, {"node": "\ud800"}]
@@ -76,7 +76,7 @@ class IdentityTest(DirectoryCase):
         file.write_text(file.read_text().replace("000102", "000103"))
         self.assertRefused(Damaged, "does not belong to this directory: it was created with a different IDENTITY")
 
-    def test_a_directory_that_is_no_directory_or_not_ours(self) -> None:
+    def test_a_file_or_a_foreign_directory_is_rejected(self) -> None:
         self.path.write_text("a file")
         self.assertRefused(WrongDirectory, f"cannot use the directory {self.path}: it is a file")
         self.path.unlink()
@@ -87,15 +87,15 @@ class IdentityTest(DirectoryCase):
 
 
 class ClusterTest(DirectoryCase):
-    """Whose directory it is may be known only after others were told of its disk id."""
+    """A node may learn its cluster only after it has announced its disk id."""
 
-    def test_the_disk_id_stays_through_crashes_before_there_is_anything_else(self) -> None:
+    def test_the_disk_id_survives_a_crash_during_creation(self) -> None:
         for new_disk in (DISK, b"another disk id!"):
             directory = Directory(self.path, None, "n", new_disk)
             self.assertEqual((directory.identity, directory.is_new), (Identity("", "n", DISK), True))
             directory.close()
 
-    def test_half_a_disk_id_was_told_to_nobody(self) -> None:
+    def test_a_partly_written_disk_id_is_replaced(self) -> None:
         self.path.mkdir()
         for half in ("", DISK.hex()[:20], DISK.hex(), "no hexadecimal digits\n"):
             (self.path / CREATING_FILE).write_text(half)
@@ -103,7 +103,7 @@ class ClusterTest(DirectoryCase):
             self.assertEqual(directory.identity.disk, b"another disk id!", half)
             directory.close()
 
-    def test_a_new_one_joins_a_cluster_once(self) -> None:
+    def test_a_new_directory_joins_a_cluster_once(self) -> None:
         directory = Directory(self.path, None, "n", DISK)
         directory.join("c")
         refused = self.assertRaises(WrongDirectory, directory.join, "d")
@@ -118,11 +118,11 @@ class ClusterTest(DirectoryCase):
 
 
 class DamageTest(DirectoryCase):
-    def test_files_that_are_missing_empty_or_cut_short(self) -> None:
+    def test_missing_empty_or_truncated_files_are_rejected(self) -> None:
         self.make()
         data = self.path / DATA_FILE
         whole = data.read_bytes()[: 40 * 4096]
-        for cut, line in (
+        for size, line in (
             (0, "data.mdb is missing or empty: this replica's data is gone"),
             (100, "data.mdb cannot be opened"),
             (4096, "data.mdb cannot be opened"),
@@ -130,9 +130,9 @@ class DamageTest(DirectoryCase):
             (2 * 4096, "data.mdb is truncated: it should have at least"),
             (5 * 4096, "data.mdb is truncated: it should have at least"),
         ):
-            data.write_bytes(whole[:cut])
+            data.write_bytes(whole[:size])
             self.assertRefused(Damaged, line)
-            self.assertEqual(data.stat().st_size, cut, "nothing was changed")
+            self.assertEqual(data.stat().st_size, size, "nothing was changed")
         data.write_bytes(b"not LMDB's" * 10_000)
         self.assertRefused(Damaged, "data.mdb cannot be opened")
         data.unlink()
@@ -146,14 +146,14 @@ class DamageTest(DirectoryCase):
             WrongDirectory, "holds data.mdb but no IDENTITY: it is not a MadKV directory, or files are missing"
         )
 
-    def test_another_replicas_data(self) -> None:
+    def test_another_replicas_data_is_rejected(self) -> None:
         self.make()
         other = Path(fresh_path(self))
         opened(other, disk=b"o" * 16).close()
         (self.path / DATA_FILE).write_bytes((other / DATA_FILE).read_bytes()[: 40 * 4096])
         self.assertRefused(Damaged, "it was created with a different IDENTITY")
 
-    def test_another_programs_data(self) -> None:
+    def test_another_programs_data_is_rejected(self) -> None:
         import lmdb
 
         self.make()
@@ -169,8 +169,8 @@ class DamageTest(DirectoryCase):
 
 
 class CreationTest(DirectoryCase):
-    def test_interrupted_before_any_change_to_the_directory_it_begins_again(self) -> None:
-        """A crash before each step that changes a name or syncs; what it leaves must open, as new or as finished."""
+    def test_interrupted_creation_is_repeated(self) -> None:
+        """Crash before each step that renames, creates or syncs. The result must open as either new or complete."""
         step = finished = 0
         while not finished:
             step += 1
@@ -209,8 +209,8 @@ class CreationTest(DirectoryCase):
             self.assertEqual(names_left, {IDENTITY_FILE, DATA_FILE, "lock.mdb"})
         self.assertGreater(finished, 6)
 
-    def test_a_disk_of_its_own_that_was_just_formatted(self) -> None:
-        """It has a directory for what its file system saves, which is not ours to remove."""
+    def test_a_freshly_formatted_file_system_is_accepted(self) -> None:
+        """Its lost+found directory belongs to the file system, and must not be removed."""
         (self.path / "lost+found").mkdir(parents=True)
         self.make()
         self.assertGood()
@@ -219,7 +219,7 @@ class CreationTest(DirectoryCase):
         opened(self.path).close()
         self.assertTrue((self.path / "lost+found").is_dir())
 
-    def test_what_stands_in_a_directory_that_was_never_finished_goes(self) -> None:
+    def test_an_incomplete_directory_is_cleared(self) -> None:
         self.make()
         (self.path / IDENTITY_FILE).rename(self.path / "IDENTITY.new")
         (self.path / CREATING_FILE).touch()
@@ -227,7 +227,7 @@ class CreationTest(DirectoryCase):
         self.assertEqual(store.last_index, 0)
         store.close()
 
-    def test_the_directory_itself_is_on_disk(self) -> None:
+    def test_new_directories_are_synced(self) -> None:
         synced = []
         real = os.fsync
 
@@ -254,7 +254,7 @@ sys.stdin.read()
 
 
 class TwoProcessesTest(DirectoryCase):
-    def test_one_at_a_time_and_the_next_when_that_one_is_killed(self) -> None:
+    def test_the_lock_is_exclusive_and_released_on_sigkill(self) -> None:
         self.make()
         arguments = [sys.executable, "-c", HOLDER, str(self.path)]
         with subprocess.Popen(arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
@@ -265,12 +265,12 @@ class TwoProcessesTest(DirectoryCase):
                 holder.kill()
         self.assertGood()
 
-    def test_not_twice_in_one_process_either(self) -> None:
+    def test_the_lock_is_exclusive_within_a_process(self) -> None:
         store = opened(self.path)
         self.assertRefused(WrongDirectory, f"is in use by process {os.getpid()} (")
         store.close()
 
-    def test_a_copy_is_another_directory(self) -> None:
+    def test_a_copy_has_its_own_lock(self) -> None:
         self.make()
         copy = Path(fresh_path(self))
         copytree(self.path, copy)

@@ -1,4 +1,4 @@
-"""The LMDB store: what was written is what is read, now and after opening it again."""
+"""The LMDB store: reads return what was written, both immediately and after reopening."""
 
 import os
 from collections.abc import Iterator
@@ -52,7 +52,7 @@ class StoreCase(SynchronousTestCase):
         commit(self.store, Batch(**parts))
 
     def both(self) -> Iterator[DurableStorage]:
-        """Now, and after opening it again."""
+        """Yield the store as it is, and again after reopening it."""
         yield self.store
         yield self.reopen()
 
@@ -67,7 +67,7 @@ class WritingTest(StoreCase):
         for _ in self.both():
             self.assertEqual(self.seen(), (HardState(), 0, 0, 0, 0, [(0, configuration(1, 2, 3))], [], [], []))
 
-    def test_everything_in_a_batch_comes_back(self) -> None:
+    def test_a_batch_round_trips(self) -> None:
         vote = HardState(7, Member(2, b"d" * 16))
         self.commit(
             hard_state=vote,
@@ -86,7 +86,7 @@ class WritingTest(StoreCase):
             self.assertEqual((store.get(b"a"), store.get(b"b"), store.get(b"z")), (b"", b"2", None))
             self.assertEqual(store.sessions(), [(b"s", b"row")])
 
-    def test_removing_and_ranges(self) -> None:
+    def test_deletes_and_range_walks(self) -> None:
         self.commit(entries=entries(1, 1), pairs={b"%d" % n: b"v" for n in range(6)}, applied_index=1)
         self.commit(entries=entries(2, 2), pairs={b"2": None, b"3": b"new"}, applied_index=2)
         for store in self.both():
@@ -95,8 +95,8 @@ class WritingTest(StoreCase):
             self.assertEqual([*store.walk(b"4", b"3")], [])
             self.assertEqual([*store.walk(b"6", b"9")], [])
 
-    def test_the_size_of_the_data(self) -> None:
-        """Long values have pages of their own, and the log does not count."""
+    def test_data_bytes_counts_pairs_and_sessions(self) -> None:
+        """Overflow pages count, and the log does not."""
         self.commit(entries=tuple(Entry(at, 1, EntryKind.OPERATION, bytes(9000)) for at in range(1, 100)))
         self.assertEqual(self.store.data_bytes, 0)
         pairs = {b"%02d" % number: bytes(100 if number < 50 else 9000) for number in range(100)}
@@ -105,8 +105,8 @@ class WritingTest(StoreCase):
             self.assertGreater(store.data_bytes, 505_000)
             self.assertLess(store.data_bytes, 1_000_000)
 
-    def test_whether_there_are_long_values(self) -> None:
-        """The leader puts fewer writes into an entry then. Rows of sessions may be long in any store."""
+    def test_long_values_are_detected(self) -> None:
+        """The leader then puts fewer writes into an entry. Long session rows do not count."""
         for index, value, expected in (1, bytes(1500), False), (2, bytes(2100), True), (3, None, False):
             self.commit(
                 entries=entries(index, index), pairs={b"k": value}, sessions={b"s": bytes(9000)}, applied_index=index
@@ -132,30 +132,30 @@ class WritingTest(StoreCase):
         for store in self.both():
             self.assertEqual(log_of(store), list(entries(1, 1, 3)))
 
-    def test_what_does_not_fit_is_not_written(self) -> None:
+    def test_an_inconsistent_batch_is_not_written(self) -> None:
         self.commit(entries=entries(1, 5), applied_index=3)
         before = self.seen()
-        for wrong in (
+        for invalid in (
             Batch(entries=entries(7, 8)),  # a gap
             Batch(entries=(entry(6), entry(8))),
             Batch(entries=(entry(7), entry(6))),
-            Batch(entries=entries(3, 6, 2)),  # replaces what was applied
-            Batch(entries=entries(6, 7, 0)),  # an older term than the entry before
+            Batch(entries=entries(3, 6, 2)),  # replaces applied entries
+            Batch(entries=entries(6, 7, 0)),  # a lower term than the previous entry
             Batch(entries=(entry(6, 3), entry(7, 2))),
-            Batch(applied_index=6),  # which no log covers
+            Batch(applied_index=6),  # beyond the log
             Batch(applied_index=2),
-            Batch(pairs={b"a": b"b"}),  # as of which index?
-            Batch(compact_to=4),  # which no data covers
+            Batch(pairs={b"a": b"b"}),  # no applied index
+            Batch(compact_to=4),  # beyond the applied index
             Batch(entries=entries(6, 7), applied_index=7, compact_to=7),
         ):
             with self.assertRaises(AssertionError):
-                self.store.write(wrong)
+                self.store.write(invalid)
         for _ in self.both():
             self.assertEqual(self.seen(), before)
 
 
 class CompactionTest(StoreCase):
-    def test_the_log_is_cut(self) -> None:
+    def test_the_log_is_compacted(self) -> None:
         self.commit(entries=(*entries(1, 9), change(10, 2, 1, 2), *entries(11, 20, 3)), applied_index=15)
         self.assertEqual(self.store.compaction_target(99), 15)
         self.commit(compact_to=12)
@@ -187,8 +187,8 @@ class CompactionTest(StoreCase):
             self.assertEqual(log_of(self.reopen()), list(entries(33, index)))
         self.assertEqual(left, [25, 15, 5, 3, 3, 3])
 
-    def test_a_commit_that_is_done_and_not_taken_over_hides_nothing_that_memory_speaks_of(self) -> None:
-        """The writer's commit cuts the log; before the reactor hears of it, a follower asks for an entry of before."""
+    def test_compacted_entries_stay_readable_until_written(self) -> None:
+        """A commit compacts the log, and a follower needs a compacted entry before `written` is called."""
         self.commit(entries=entries(1, 9), applied_index=9)
         batch = Batch(compact_to=5)
         self.store.write(batch)
@@ -199,7 +199,7 @@ class CompactionTest(StoreCase):
 
 class FailureTest(StoreCase):
     def failing(self) -> Batch:
-        """A commit that fails in its middle."""
+        """Run a commit that fails halfway, and return its batch."""
         with mock.patch.object(durable, "encode_entry", side_effect=lmdb.DiskError("No space left on device")):
             batch = Batch(hard_state=HardState(9), entries=entries(1, 1))
             with self.assertRaisesRegex(StoreFailed, "a commit failed: No space left"):
@@ -217,7 +217,7 @@ class FailureTest(StoreCase):
         with self.assertRaisesRegex(StoreFailed, "an earlier commit failed"):
             self.store.stage(SnapshotHead(1, 1, configuration(1)), 0, b"")
 
-    def test_near_the_end_of_the_map_writes_are_refused(self) -> None:
+    def test_writes_are_rejected_when_the_map_is_nearly_full(self) -> None:
         self.store.file.map_bytes = 120_000
         self.patch(data_file, "SIZE_CHECK_BYTES", 1)
         with self.assertRaisesRegex(StoreFull, "near the limit of 120,000"):
@@ -229,7 +229,7 @@ class FailureTest(StoreCase):
             self.assertEqual(self.seen(), kept)
 
     def test_a_commit_that_does_not_fit_into_a_short_map_is_refused(self) -> None:
-        """As happens where there is little address space: what was there stays, and a longer map takes more."""
+        """As happens with little address space. Existing data stays, and a larger map accepts the commit."""
         self.close()
         self.patch(data_file, "MAP_BYTES_MIN", 0)
         self.patch(data_file, "largest_map", lambda: 1 << 20)
@@ -244,18 +244,18 @@ class FailureTest(StoreCase):
         self.commit(entries=(entry(4, payload=bytes(2 << 20)),))
 
     def removing_everything(self) -> int:
-        """A commit whose last pages LMDB takes, gives back and never writes; by how much the file is too short then."""
+        """Commit so that LMDB allocates, frees and never writes its last pages. Return the file's shortfall."""
         keys = [(b"%04d" % number).ljust(400, b"k") for number in range(1000)]
         self.commit(entries=entries(1, 2), pairs=dict.fromkeys(keys, bytes(100)), applied_index=1)
         self.commit(hard_state=HardState(2), pairs=dict.fromkeys(keys), applied_index=2)
         return self.store.file.used_bytes - os.path.getsize(f"{self.path}/{DATA_FILE}")
 
-    def test_a_file_is_never_shorter_than_what_is_checked_at_the_next_start(self) -> None:
+    def test_the_file_is_never_shorter_than_the_next_start_requires(self) -> None:
         self.assertLess(self.removing_everything(), -data_file.FILE_AHEAD_BYTES // 4)
         self.assertEqual(self.reopen().applied_index, 2)
 
-    def test_left_alone_lmdb_leaves_a_file_too_short(self) -> None:
-        """What the test before would see if the file were not kept longer: it can fail."""
+    def test_lmdb_alone_leaves_the_file_too_short(self) -> None:
+        """Shows that the previous test can fail, by not extending the file."""
         self.close()
         self.path = fresh_path(self)
         with mock.patch.object(data_file.DataFile, "_extend"):
@@ -264,7 +264,7 @@ class FailureTest(StoreCase):
             self.close()
         self.assertRaisesRegex(Damaged, "is truncated", opened, self.path)
 
-    def test_records_that_changed_are_not_taken_for_data(self) -> None:
+    def test_corrupt_records_are_not_returned_as_data(self) -> None:
         self.commit(entries=entries(1, 3), pairs={b"key": b"value" * 9}, sessions={b"s": b"sess" * 9}, applied_index=3)
         self.close()
         damages = {b"value" * 9: lambda: self.store.get(b"key"), b"sess" * 9: lambda: self.store.sessions()}
@@ -315,32 +315,32 @@ class SnapshotTest(StoreCase):
             self.assertEqual(store.configurations, [(10, configuration(1, 2)), *changes])
             self.assertEqual(log_of(store), list(later))
 
-    def test_its_head_is_of_the_applied_index(self) -> None:
+    def test_a_snapshot_is_taken_at_the_durable_applied_index(self) -> None:
         self.assertEqual(self.head, SnapshotHead(10, 3, configuration(1, 2)))
         self.assertGreater(len(self.chunks), 5)
         self.assertTrue(all(len(chunk) < 150 for _, chunk in self.chunks))
 
-    def test_a_piece_has_few_records_however_small(self) -> None:
-        """Its leader makes it between other things."""
+    def test_records_per_chunk_are_bounded(self) -> None:
+        """The leader builds chunks between requests, so each must be quick to build."""
         self.patch(snapshot, "CHUNK_BYTES", 1 << 20)
         self.patch(snapshot, "CHUNK_RECORDS", 7)
         self.commit(entries=entries(1, 1), pairs=self.pairs, applied_index=1)
         chunks = pieces_of(self.store.open_snapshot())
         self.assertEqual([len([*records_of(chunk)]) for _, chunk in chunks], [7] * 8 + [4])
 
-    def test_into_an_empty_store(self) -> None:
+    def test_installing_into_an_empty_store(self) -> None:
         install(self.store, self.head, self.chunks)
         self.assertInstalled()
         self.commit(entries=entries(11, 12, 4), pairs={b"key000": None}, applied_index=12)
         del self.pairs[b"key000"]
         self.assertEqual(dict(self.reopen().walk(b"", b"z")), self.pairs)
 
-    def test_over_other_data(self) -> None:
+    def test_installing_replaces_existing_data(self) -> None:
         self.commit(entries=entries(1, 3), pairs={b"other": b"1"}, sessions={b"x": b"y"}, applied_index=2)
         install(self.store, self.head, self.chunks)
         self.assertInstalled()
 
-    def test_entries_after_it_stay_if_the_log_holds_its_last_one(self) -> None:
+    def test_a_matching_log_suffix_is_retained(self) -> None:
         later = (change(11, 3, 1), *entries(12, 15, 4))
         self.commit(entries=(*entries(1, 10, 3), *later), applied_index=2)
         install(self.store, self.head, self.chunks)
@@ -349,15 +349,15 @@ class SnapshotTest(StoreCase):
         self.commit(entries=entries(14, 14, 5))
         self.assertInstalled(*later[:3], entry(14, 5))
 
-    def test_entries_after_it_go_if_the_log_holds_another_there(self) -> None:
+    def test_a_conflicting_log_is_discarded(self) -> None:
         self.commit(entries=entries(1, 15, 2), applied_index=2)
         install(self.store, self.head, self.chunks)
         self.assertInstalled()
         self.commit(entries=entries(11, 11, 4))
         self.assertInstalled(entry(11, 4))
 
-    def test_an_install_that_is_done_and_not_taken_over_hides_nothing(self) -> None:
-        """Entries that are committed are still applied while the writer installs; they are read from the log."""
+    def test_the_old_state_stays_readable_until_installed(self) -> None:
+        """Committed entries are still read from the log and applied while the disk thread installs."""
         self.commit(entries=entries(1, 5), pairs={b"old": b"1"}, applied_index=2)
         for offset, chunk in self.chunks:
             self.store.stage(self.head, offset, chunk)
@@ -370,7 +370,7 @@ class SnapshotTest(StoreCase):
         self.assertInstalled()
 
     def test_a_snapshot_takes_its_configuration_from_the_state_that_it_reads(self) -> None:
-        """A commit brings a configuration and applies it, and is done, but not taken over, when a snapshot begins."""
+        """A commit has applied a configuration, but `written` is still pending when the snapshot is opened."""
         batch = Batch(entries=(change(1, 1, 7), entry(2)), applied_index=1)
         self.store.write(batch)
         reader = self.store.open_snapshot()
@@ -378,7 +378,7 @@ class SnapshotTest(StoreCase):
         self.assertEqual(reader.head, SnapshotHead(1, 1, configuration(7)))
         self.store.written(batch)
 
-    def test_pieces_lost_repeated_and_in_another_order(self) -> None:
+    def test_lost_duplicate_and_reordered_chunks(self) -> None:
         (first, one), (second, two), (third, three), *rest = self.chunks
         self.assertEqual(self.store.stage(self.head, second, two), 0)
         self.assertEqual(self.store.stage(self.head, first, one), second)
@@ -388,14 +388,14 @@ class SnapshotTest(StoreCase):
         install(self.store, self.head, [(third, three), *rest])
         self.assertInstalled()
 
-    def test_another_snapshot_throws_away_what_was_staged(self) -> None:
+    def test_a_new_snapshot_discards_the_staged_one(self) -> None:
         other = SnapshotHead(9, 3, configuration(1))
         record = snapshot._RECORD.pack(snapshot.PAIRS, 3, 1) + b"zzz1"
         self.assertEqual(self.store.stage(other, 0, record), len(record))
         install(self.store, self.head, self.chunks)
         self.assertInstalled()
 
-    def test_start_up_throws_away_what_was_staged(self) -> None:
+    def test_start_up_discards_a_staged_snapshot(self) -> None:
         for offset, chunk in self.chunks[:3]:
             self.store.stage(self.head, offset, chunk)
         self.assertEqual(self.seen(), (HardState(), 0, 0, 0, 0, [(0, configuration(1, 2, 3))], [], [], []))
@@ -414,15 +414,15 @@ class SnapshotTest(StoreCase):
         for store in self.both():
             self.assertEqual(([*store.walk(b"", b"zzzz")], store.sessions()), ([(b"zzz", b"1")], []))
 
-    def test_what_is_no_piece_changes_nothing(self) -> None:
+    def test_an_invalid_chunk_changes_nothing(self) -> None:
         record = snapshot._RECORD.pack(snapshot.PAIRS, 3, 1) + b"zzz1"
-        for wrong in (b"\0", record[:-1], b"\7" + record[1:], record + record, snapshot._RECORD.pack(0, 0, 1) + b"1"):
+        for invalid in (b"\0", record[:-1], b"\7" + record[1:], record + record, snapshot._RECORD.pack(0, 0, 1) + b"1"):
             with self.assertRaises(ProtocolError):
-                self.store.stage(self.head, 0, wrong)
+                self.store.stage(self.head, 0, invalid)
         install(self.store, self.head, self.chunks)
         self.assertInstalled()
 
-    def test_it_stands_still_while_the_store_goes_on(self) -> None:
+    def test_a_snapshot_is_isolated_from_later_commits(self) -> None:
         install(self.store, self.head, self.chunks)
         reader = self.store.open_snapshot()
         for index in range(11, 40):
@@ -434,7 +434,7 @@ class SnapshotTest(StoreCase):
 
 class ThreadTest(StoreCase):
     def test_reading_while_another_thread_writes(self) -> None:
-        """Every reading sees one commit: the same number under all keys, and it never goes back."""
+        """Every read sees exactly one commit: all keys hold the same number, which never decreases."""
         keys = [b"%d" % number for number in range(20)]
         self.commit(entries=entries(1, 1), pairs=dict.fromkeys(keys, b"%09d" % 1), applied_index=1)
         last = 1

@@ -1,4 +1,4 @@
-"""A store in a process with little address space, and errors of the system next to those of a damaged file."""
+"""Stores in processes with little address space, and system errors as distinct from corruption."""
 
 import os
 import re
@@ -35,7 +35,7 @@ print(store.last_index, store.file.map_bytes)
 
 
 def with_addresses(size: int, command: Sequence[str]) -> subprocess.CompletedProcess[str]:
-    """Run a command that may use so many bytes of address space."""
+    """Run a command with its address space limited to `size` bytes."""
     limited = ["/bin/sh", "-c", f'ulimit -v {size // 1024} && exec "$@"', "sh", *command]
     return subprocess.run(limited, cwd=ROOT, capture_output=True, text=True, timeout=COMMAND_SECONDS_MAX, check=False)
 
@@ -49,7 +49,7 @@ def path(tmp_path: Path) -> Path:
 
 
 def claim_pages(path: Path, count: int) -> None:
-    """Make LMDB believe that the last commit uses so many pages of the data file."""
+    """Forge the meta page so that the last commit appears to use this many pages."""
     with open(path / DATA_FILE, "r+b") as file:
         metas = [file.read(PAGE_BYTES) for _ in range(2)]
         newest = max((0, 1), key=lambda page: metas[page][COMMIT_AT : COMMIT_AT + 8][::-1])
@@ -59,7 +59,7 @@ def claim_pages(path: Path, count: int) -> None:
 
 @pytest.mark.full
 def test_a_store_written_under_one_limit_opens_under_another(path: Path) -> None:
-    """512 GiB is what a limit of 536870912 KiB leaves, or a system with 39-bit addresses."""
+    """512 GiB is the address space of a system with 39-bit addresses, or of `ulimit -v 536870912`."""
     last = 3
     for limit in (ADDRESSES_39_BIT, 8 * GIB):
         done = with_addresses(limit, [sys.executable, "-c", WRITE, str(path)])
@@ -75,7 +75,7 @@ def test_a_store_written_under_one_limit_opens_under_another(path: Path) -> None
     store.close()
 
 
-def test_too_little_address_space_is_said(path: Path) -> None:
+def test_too_little_address_space_is_reported(path: Path) -> None:
     done = with_addresses(3 * GIB // 2, [sys.executable, "-c", WRITE, str(path)])
     assert done.stderr.endswith("cannot be opened: this process has too little address space, see ulimit -v\n")
     done = with_addresses(3 * GIB // 2, madkv_command("check", path))
@@ -83,7 +83,7 @@ def test_too_little_address_space_is_said(path: Path) -> None:
 
 
 def test_data_that_does_not_fit_into_the_address_space_is_not_damaged(path: Path) -> None:
-    """The same claim in a file that is too short for it is damage."""
+    """The same page count in a file that is too short for it is damage."""
     claim_pages(path, 8 * GIB // PAGE_BYTES)
     check_command = madkv_command("check", path)
     assert "damaged: " in with_addresses(4 * GIB, check_command).stdout
@@ -96,7 +96,7 @@ def test_data_that_does_not_fit_into_the_address_space_is_not_damaged(path: Path
 
 
 @pytest.mark.parametrize("space", [ADDRESSES_39_BIT, 100 * GIB + 5 * MIB, 2 * GIB, GIB, 0])
-def test_the_longest_map_that_fits(monkeypatch: pytest.MonkeyPatch, space: int) -> None:
+def test_the_largest_map_that_fits_is_chosen(monkeypatch: pytest.MonkeyPatch, space: int) -> None:
     monkeypatch.setattr(environment, "_fits", lambda size: size <= space)
     longest = largest_map()
     assert longest == 0 or longest + KEPT_BYTES <= space
@@ -109,10 +109,8 @@ def test_a_32_bit_system_is_refused(path: Path, monkeypatch: pytest.MonkeyPatch)
         opened(str(path))
 
 
-def test_an_lmdb_that_reads_other_files_does_not_call_these_damaged(
-    path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """As one that was built with the system's LMDB 1.0. Here, no build has the version that is asked for."""
+def test_an_incompatible_lmdb_is_not_damage(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Such as a build against the system's LMDB 1.0. Simulated by requesting a version that no build has."""
     opened(str(path)).close()
     monkeypatch.setattr(environment, "LIBRARY", 77)
     with pytest.raises(Unavailable, match="the installed py-lmdb has only LMDB"):
@@ -138,7 +136,7 @@ def test_too_few_open_files_are_not_damage(path: Path) -> None:
 
 
 def test_too_little_memory_is_not_damage(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A damaged length may ask for more than there is: then there is enough for a record."""
+    """A corrupt length can also cause a MemoryError, but then there is still enough memory for a record."""
     check._raise_if_system_error(MemoryError())
     monkeypatch.setattr(check, "RECORD_MEMORY_BYTES", 1 << 60)
     with pytest.raises(Unavailable, match="too little memory"):
@@ -147,7 +145,7 @@ def test_too_little_memory_is_not_damage(monkeypatch: pytest.MonkeyPatch) -> Non
 
 @pytest.mark.parametrize(("by", "status"), [("SIGKILL", 2), ("SIGTERM", 2), ("SIGBUS", 1)])
 def test_a_check_that_is_killed_from_outside_does_not_blame_the_data(path: Path, by: str, status: int) -> None:
-    """As a system does that runs out of memory."""
+    """For example by the OOM killer."""
     script = "import os, signal, sys; from madkv import cli; from madkv.operate import check\n"
     script += f"check.check_data = lambda *_: os.kill(os.getpid(), signal.{by})\n"
     script += "sys.exit(cli.main(['check', sys.argv[1]]))"

@@ -1,4 +1,4 @@
-"""What differs between file systems and operating systems."""
+"""Differences between file systems and operating systems."""
 
 import errno
 import fcntl
@@ -33,10 +33,10 @@ def refuse(number: int) -> Any:
 
 
 @pytest.mark.parametrize("number", [None, errno.EOPNOTSUPP, errno.EINVAL])
-def test_room_is_reserved_without_posix_fallocate(
+def test_space_is_reserved_without_posix_fallocate(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int | None
 ) -> None:
-    """macOS does not have it, and some file systems refuse it."""
+    """macOS lacks it, and some file systems reject it."""
     if number is None:
         monkeypatch.delattr(os, "posix_fallocate", raising=False)
     else:
@@ -49,7 +49,7 @@ def test_room_is_reserved_without_posix_fallocate(
     assert path.stat().st_blocks * 512 >= 8192
 
 
-def test_macos_is_asked_to_empty_the_cache_of_the_drive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_macos_flushes_the_drive_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     full, asked = 51, []
     monkeypatch.setattr(fcntl, "F_FULLFSYNC", full, raising=False)
     monkeypatch.setattr(fcntl, "fcntl", lambda file, command: asked.append(command))
@@ -60,7 +60,7 @@ def test_macos_is_asked_to_empty_the_cache_of_the_drive(tmp_path: Path, monkeypa
     assert asked == [full, "fsync"]
 
 
-def test_the_type_of_a_file_system(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_file_system_type_is_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     device = os.stat(tmp_path).st_dev
     mounts = tmp_path / "mountinfo"
     mounts.write_text(
@@ -77,7 +77,7 @@ def test_the_type_of_a_file_system(tmp_path: Path, monkeypatch: pytest.MonkeyPat
 
 @pytest.fixture
 def open_elsewhere(tmp_path: Path) -> Iterator[Path]:
-    """A store that is open in a process which does not share the lock on the directory, as one on another machine."""
+    """A store that is open in a process without the directory lock, as one on another machine would be."""
     path = tmp_path / "store"
     opened(str(path)).close()
     command = [sys.executable, "-c", HOLD, str(path)]
@@ -97,14 +97,14 @@ def test_a_store_that_is_open_on_another_machine_is_refused(
 
 
 def test_a_local_store_opens_next_to_tools_that_read_it(open_elsewhere: Path) -> None:
-    """Such as LMDB's own, which copy or count."""
+    """Such as LMDB's own copy and statistics tools."""
     opened(str(open_elsewhere)).close()
 
 
 def test_a_network_file_system_is_warned_about(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """And the node starts."""
+    """The node still starts."""
     Directory(tmp_path / "local", None, "n", DISK).close()
     assert not caplog.records
     monkeypatch.setattr(directory, "file_system", lambda path: "nfs")

@@ -1,4 +1,4 @@
-"""A directory names the format level of what is in it before that is there: so an older version never finds any."""
+"""A directory records a format level before any data of that level is written, so older versions never see any."""
 
 import errno
 import json
@@ -27,7 +27,7 @@ class LayoutTest(SynchronousTestCase):
         self.addCleanup(lambda: self.store.close())
         commit(self.store, Batch(entries=entries(1, 2)))
         self.layouts: list[int] = []
-        """At the beginning of each commit."""
+        """The layout at the start of each commit."""
         begin: Any = DataFile.commit
 
         def watched(file: DataFile, *arguments: int) -> Any:
@@ -44,7 +44,7 @@ class LayoutTest(SynchronousTestCase):
         self.store.close()
         self.store = opened(str(self.path))
 
-    def test_it_is_raised_before_the_entry_is_written(self) -> None:
+    def test_the_layout_is_raised_before_the_entry_is_written(self) -> None:
         commit(self.store, Batch(entries=(RAISING, *entries(4, 5))))
         commit(self.store, Batch(entries=entries(6, 6)))
         self.assertEqual(self.layouts, [2, 2])
@@ -58,14 +58,14 @@ class LayoutTest(SynchronousTestCase):
         self.assertEqual((self.path / IDENTITY_FILE).read_bytes(), before)
         self.assertEqual(self.store._identity(), before, "both files were written together")
 
-    def test_power_lost_in_between(self) -> None:
-        """The layout is raised, the entry is not there: the group may go on without it, and this version with both."""
+    def test_power_loss_between_layout_and_entry(self) -> None:
+        """The layout is raised but the entry is lost. The group may continue without it, and the store still opens."""
         self.store._raise_layout(2)
         self.reopen()
         self.assertEqual((self.layout(), self.store.last_index), (2, 2))
         commit(self.store, Batch(entries=entries(3, 4)))
 
-    def test_a_snapshot_of_a_newer_level(self) -> None:
+    def test_a_snapshot_of_a_newer_level_raises_the_layout(self) -> None:
         sessions = {LEVEL_KEY: encode_level(2)}
         commit(self.store, Batch(entries=(RAISING,), sessions=sessions, applied_index=3))
         reader = self.store.open_snapshot()
@@ -77,7 +77,7 @@ class LayoutTest(SynchronousTestCase):
         self.store = opened(str(self.path))
         self.layouts.clear()
         install(self.store, head, chunks)
-        self.assertEqual(self.layouts, [1, 2], "while it is staged, the old version would still throw it away")
+        self.assertEqual(self.layouts, [1, 2], "an old version would discard a staged snapshot")
         self.reopen()
         self.assertEqual(self.store.sessions(), list(sessions.items()))
 
@@ -87,7 +87,7 @@ class LayoutTest(SynchronousTestCase):
         self.assertEqual(reader.head.level, 1)
         reader.close()
 
-    def test_a_full_disk_ends_it_before_anything_is_written(self) -> None:
+    def test_a_full_disk_fails_before_anything_is_written(self) -> None:
         full = OSError(errno.ENOSPC, "No space left on device")
         with patch.object(directories, "write_durably", side_effect=full):
             error = self.assertRaises(StoreFailed, self.store.write, Batch(entries=(RAISING,)))

@@ -1,4 +1,4 @@
-"""How much of the log there is, in bytes, without asking the disk."""
+"""LogIndex tracks the log's size in bytes without reading the disk."""
 
 from random import Random
 
@@ -8,37 +8,37 @@ from madkv.raft.configuration import Configuration
 from madkv.raft.messages import Entry, EntryKind
 from madkv.storage.index import LogIndex
 
-NOBODY = Configuration(frozenset())
-OFF_MAX = 64 * 1024 + 2000
-"""A mark is set after so many bytes at most, and the entry that reaches it."""
+NO_MEMBERS = Configuration(frozenset())
+ERROR_BYTES_MAX = 64 * 1024 + 2000
+"""The largest distance between two marks: the limit, plus the entry that reaches it."""
 
 
 def index_with(sizes: list[int], term: int = 1) -> LogIndex:
-    index = LogIndex(0, 0, NOBODY)
+    index = LogIndex(0, 0, NO_MEMBERS)
     for at, size in enumerate(sizes, 1):
         index.append(Entry(at, term, EntryKind.OPERATION, bytes(size)))
     return index
 
 
 class SizesTest(SynchronousTestCase):
-    def test_a_log_is_cut_by_count(self) -> None:
+    def test_compaction_by_entry_count(self) -> None:
         index = index_with([10] * 1000)
         self.assertEqual(index.compaction_point(100, 1 << 30), 900)
         self.assertEqual(index.compaction_point(5000, 1 << 30), 0, "all of it fits")
 
-    def test_a_log_is_cut_by_bytes(self) -> None:
+    def test_compaction_by_bytes(self) -> None:
         index = index_with([872] * 1000)
-        compaction_point = index.compaction_point(5000, 100_000)
-        self.assertGreaterEqual(compaction_point, 900)
-        self.assertLess(compaction_point, 900 + 64)
+        point = index.compaction_point(5000, 100_000)
+        self.assertGreaterEqual(point, 900)
+        self.assertLess(point, 900 + 64)
         self.assertEqual(index.compaction_point(5000, 2_000_000), 0)
 
     def test_large_entries_are_marked_one_by_one(self) -> None:
         index = index_with([1_000_000] * 20)
         self.assertEqual(index.compaction_point(5000, 5_500_000), 15)
 
-    def test_what_is_replaced_is_not_counted_twice(self) -> None:
-        """A new leader's entries take the place of others, again and again."""
+    def test_replaced_entries_are_not_counted_twice(self) -> None:
+        """Successive leaders overwrite the same suffix repeatedly."""
         index = index_with([872] * 500)
         for term in range(2, 40):
             for at in range(301, 501):
@@ -46,11 +46,11 @@ class SizesTest(SynchronousTestCase):
         self.assertEqual(index.compaction_point(5000, 520_000), 0)
         self.assertGreater(index.compaction_point(5000, 480_000), 0)
 
-    def test_against_a_log_that_is_counted(self) -> None:
-        """Any mixture of appending, replacing and cutting."""
+    def test_estimates_track_the_exact_size(self) -> None:
+        """A random mix of appends, truncations and compactions."""
         for seed in range(60):
             random = Random(seed)
-            index, log, first, term = LogIndex(0, 0, NOBODY), [], 1, 1
+            index, log, first, term = LogIndex(0, 0, NO_MEMBERS), [], 1, 1
             for _ in range(600):
                 what = random.random()
                 if what < 0.9 or not log:
@@ -69,11 +69,11 @@ class SizesTest(SynchronousTestCase):
                     first += gone
                     index.compact(first - 1)
                 bytes_kept = random.choice((1000, 30_000, 200_000))
-                compaction_point = index.compaction_point(1 << 30, bytes_kept)
-                self.assertGreaterEqual(compaction_point, first - 1)
-                self.assertLessEqual(compaction_point, index.last_index)
-                kept = sum(entry.size_bytes for entry in log[compaction_point - first + 1 :])
-                one_less = sum(entry.size_bytes for entry in log[max(0, compaction_point - first - 63) :])
-                self.assertLess(kept, bytes_kept + OFF_MAX)
-                if compaction_point > first - 1:
-                    self.assertGreater(one_less, bytes_kept - OFF_MAX)
+                point = index.compaction_point(1 << 30, bytes_kept)
+                self.assertGreaterEqual(point, first - 1)
+                self.assertLessEqual(point, index.last_index)
+                kept = sum(entry.size_bytes for entry in log[point - first + 1 :])
+                one_less = sum(entry.size_bytes for entry in log[max(0, point - first - 63) :])
+                self.assertLess(kept, bytes_kept + ERROR_BYTES_MAX)
+                if point > first - 1:
+                    self.assertGreater(one_less, bytes_kept - ERROR_BYTES_MAX)

@@ -1,4 +1,4 @@
-"""The in-memory store and its cuts, against a plain dict and copies of it."""
+"""The in-memory store and its read views, checked against a plain dict and copies of it."""
 
 import attrs
 import pytest
@@ -20,29 +20,29 @@ def between(pairs: dict[bytes, bytes], start: bytes, end: bytes) -> list[Pair]:
     return sorted((key, value) for key, value in pairs.items() if start <= key <= end)
 
 
-def read_all(cut: ReadView, pairs_max: int = SCAN_PAGE_PAIRS) -> list[Pair]:
-    """Every page that is left, and then nothing more."""
+def read_all(view: ReadView, pairs_max: int = SCAN_PAGE_PAIRS) -> list[Pair]:
+    """Read all remaining pages, and check that nothing follows."""
     found: list[Pair] = []
-    while not cut.done:
-        page = cut.page(pairs_max=pairs_max)
-        assert page or cut.done, "an empty page is the last one"
+    while not view.done:
+        page = view.page(pairs_max=pairs_max)
+        assert page or view.done, "an empty page is the last one"
         found += page
-    assert cut.page() == []
+    assert view.page() == []
     return found
 
 
 @attrs.define
 class Expected:
-    """A cut beside what it has still to give."""
+    """A read view and the pairs that it has yet to return."""
 
-    cut: ReadView
+    view: ReadView
     left: list[Pair]
 
 
 class StoreMachine(RuleBasedStateMachine):
-    """Writes and cuts in any order; every cut keeps to the copy made when it was taken."""
+    """Writes and read views in any order. Each view must match the copy that was made when it was opened."""
 
-    cuts = Bundle("cuts")
+    views = Bundle("views")
 
     def __init__(self) -> None:
         super().__init__()
@@ -65,38 +65,38 @@ class StoreMachine(RuleBasedStateMachine):
         assert self.store.get(key) == self.pairs.get(key)
         assert self.store.exists(key) == (key in self.pairs)
 
-    @rule(target=cuts, start=bounds, end=bounds | st.just(b"\xff\xff\xff"))
+    @rule(target=views, start=bounds, end=bounds | st.just(b"\xff\xff\xff"))
     def take(self, start: bytes, end: bytes) -> Expected:
         expected = Expected(self.store.read_view(start, end), between(self.pairs, start, end))
         self.open.append(expected)
         self.taken += 1
         return expected
 
-    @rule(target=cuts, expected=consumes(cuts), bytes_max=st.integers(1, 12), pairs_max=st.integers(1, 5))
+    @rule(target=views, expected=consumes(views), bytes_max=st.integers(1, 12), pairs_max=st.integers(1, 5))
     def page(self, expected: Expected, bytes_max: int, pairs_max: int) -> Expected:
-        page = expected.cut.page(bytes_max, pairs_max)
+        page = expected.view.page(bytes_max, pairs_max)
         assert page == expected.left[: len(page)]
         del expected.left[: len(page)]
         sizes = [len(key) + len(value) for key, value in page]
         assert len(page) <= pairs_max and sum(sizes[:-1]) < bytes_max
-        if expected.cut.done:
+        if expected.view.done:
             assert expected.left == []
         else:
             assert len(page) == pairs_max or sum(sizes) >= bytes_max
         return expected
 
-    @rule(target=cuts, expected=consumes(cuts))
+    @rule(target=views, expected=consumes(views))
     def close(self, expected: Expected) -> object:
-        expected.cut.close()
-        expected.cut.close()
+        expected.view.close()
+        expected.view.close()
         self.open = [each for each in self.open if each is not expected]
         with pytest.raises(ScanExpired):
-            expected.cut.page()
+            expected.view.page()
         return multiple()
 
-    @rule(target=cuts, expected=consumes(cuts))
+    @rule(target=views, expected=consumes(views))
     def finish(self, expected: Expected) -> object:
-        assert read_all(expected.cut, pairs_max=2) == expected.left
+        assert read_all(expected.view, pairs_max=2) == expected.left
         expected.left = []
         return self.close(expected)
 
@@ -107,14 +107,14 @@ class StoreMachine(RuleBasedStateMachine):
         assert list(store._keys) == sorted(self.pairs)
         assert (store._undo_bytes == 0) or self.open
         assert bool(store._undo_log) == bool(store._replaced) == bool(store._undo_bytes)
-        notes = sum(map(len, store._replaced.values()))
-        assert notes == len(store._undo_log)
-        assert notes <= len(store._replaced) * self.taken, "one note of a key for each cut is enough"
+        records = sum(map(len, store._replaced.values()))
+        assert records == len(store._undo_log)
+        assert records <= len(store._replaced) * self.taken, "one undo record per key and view is enough"
 
     def teardown(self) -> None:
         for expected in self.open:
-            assert read_all(expected.cut) == expected.left
-            expected.cut.close()
+            assert read_all(expected.view) == expected.left
+            expected.view.close()
         assert not self.store._views and not self.store._undo_log and not self.store._replaced
         assert self.store._undo_bytes == 0
         whole = self.store.read_view(b"", b"\xff" * 9)
@@ -127,13 +127,13 @@ TestStore = StoreMachine.TestCase
 
 def filled(count: int) -> MemoryStore:
     store = MemoryStore()
-    # As `put` for each would leave it, in a tenth of the time.
+    # Equivalent to a `put` per key, but ten times faster.
     store._live = {b"user%07d" % number: b"v" for number in range(count)}
     store._keys = SortedList(store._live)
     return store
 
 
-def test_the_pages_of_the_documented_bounds() -> None:
+def test_pages_respect_the_documented_limits() -> None:
     store = MemoryStore()
     for number in range(10):
         store.put(b"%d" % number, b"v" * (SCAN_PAGE_BYTES // 2 - 1))
@@ -143,7 +143,7 @@ def test_the_pages_of_the_documented_bounds() -> None:
     assert len(filled(SCAN_PAGE_PAIRS + 1).read_view(b"", b"v").page()) == SCAN_PAGE_PAIRS
 
 
-def test_bounds_are_inclusive_and_crossed_ones_empty() -> None:
+def test_bounds_are_inclusive_and_inverted_bounds_are_empty() -> None:
     store = filled(5)
     assert [key for key, _ in read_all(store.read_view(b"user0000001", b"user0000003"))] == [
         b"user0000001",
@@ -155,7 +155,7 @@ def test_bounds_are_inclusive_and_crossed_ones_empty() -> None:
     assert crossed.done and crossed.page() == []
 
 
-def test_what_outgrows_the_bound_costs_the_oldest_cut() -> None:
+def test_exceeding_the_undo_limit_closes_the_oldest_view() -> None:
     room_for = 5
     store = MemoryStore(undo_bytes_max=room_for * (UNDO_OVERHEAD_BYTES + 11 + 1))
     store._live, store._keys = filled(20)._live, filled(20)._keys
@@ -169,7 +169,7 @@ def test_what_outgrows_the_bound_costs_the_oldest_cut() -> None:
         store.put(b"user%07d" % number, b"x")
     assert oldest.open and second.open
     store.put(b"user0000005", b"x")
-    assert len(store._views) == 1, "the two need the same notes, so giving up one alone would not help"
+    assert len(store._views) == 1, "both need the same records, so closing one would not help"
     for gone in (oldest, second):
         with pytest.raises(ScanExpired):
             gone.page()
@@ -179,19 +179,19 @@ def test_what_outgrows_the_bound_costs_the_oldest_cut() -> None:
     assert store._undo_bytes == 0 and not store._undo_log and not store._replaced
 
 
-def test_a_value_larger_than_the_bound() -> None:
+def test_a_value_above_the_undo_limit_closes_the_view() -> None:
     store = MemoryStore(undo_bytes_max=1000)
     store.put(b"k", b"v" * 2000)
-    cut = store.read_view(b"", b"z")
+    view = store.read_view(b"", b"z")
     store.put(b"k", b"w")
     assert store._undo_bytes == 0
     with pytest.raises(ScanExpired):
-        cut.page()
+        view.page()
     assert store.get(b"k") == b"w"
 
 
-def test_a_hot_key_costs_one_note_for_each_cut() -> None:
-    """Otherwise a client that rewrites one key while a scan is open fills memory and makes every page slow."""
+def test_a_hot_key_costs_one_undo_record_per_view() -> None:
+    """Otherwise a client that overwrites one key during a scan would fill memory and slow down every page."""
     store = filled(3)
     first = store.read_view(b"", b"v")
     for number in range(1000):
@@ -205,12 +205,12 @@ def test_a_hot_key_costs_one_note_for_each_cut() -> None:
     first.close()
     store.put(b"user0000002", b"another")
     assert [key for _, key, _ in store._undo_log] == [b"user0000001", b"user0000002"], (
-        "what the first alone needed is gone"
+        "records that only the first view needed are dropped"
     )
 
 
-def test_no_write_pays_for_all_notes_of_a_cut_that_was_closed() -> None:
-    """There may be hundreds of thousands; the writes that follow drop a few each, until none is left over."""
+def test_a_closed_views_undo_records_are_dropped_incrementally() -> None:
+    """There may be hundreds of thousands, so each later write drops only a few."""
     store = filled(1000)
     old = store.read_view(b"", b"v")
     for number in range(1000):
@@ -223,11 +223,11 @@ def test_no_write_pays_for_all_notes_of_a_cut_that_was_closed() -> None:
     for number in range(1000):
         store.put(b"user%07d" % number, b"newest")
     assert dict(read_all(young)) == {b"user%07d" % number: b"new" for number in range(1000)}
-    assert len(store._undo_log) == 1000, "those that the young one needs, and no others"
+    assert len(store._undo_log) == 1000, "only the records that the newer view needs"
 
 
-def test_a_page_looks_at_a_bounded_number_of_keys() -> None:
-    """Keys that are gone but kept for an older cut cost as much to pass over as keys that are there."""
+def test_a_page_examines_a_bounded_number_of_keys() -> None:
+    """Deleted keys that are kept for an older view cost as much to skip as live keys."""
     store = filled(3 * SCAN_PAGE_KEYS_WALKED)
     old = store.read_view(b"", b"v")
     for number in range(3 * SCAN_PAGE_KEYS_WALKED):
@@ -241,18 +241,18 @@ def test_a_page_looks_at_a_bounded_number_of_keys() -> None:
     assert len(read_all(old)) == 3 * SCAN_PAGE_KEYS_WALKED
 
 
-def test_tiny_notes_are_counted_with_what_they_cost() -> None:
+def test_undo_records_are_counted_with_their_overhead() -> None:
     store = MemoryStore(undo_bytes_max=100_000)
-    cut = store.read_view(b"", b"\xff")
+    view = store.read_view(b"", b"\xff")
     written = 0
-    while cut.open:
+    while view.open:
         store.put(b"%d" % written, b"")
         written += 1
-    assert written < 100_000 / 200, "a note without its overhead would count for five bytes, and cost some hundred"
+    assert written < 100_000 / 200, "without its overhead a record would count as five bytes"
 
 
 class CountingList(SortedList):
-    """Counts the keys that are walked over."""
+    """Counts the keys that are visited."""
 
     steps = 0
 
@@ -262,25 +262,25 @@ class CountingList(SortedList):
             yield key
 
 
-@pytest.mark.parametrize("with_notes", [False, True])
-def test_a_scan_of_100_pairs_touches_no_others(with_notes: bool) -> None:
+@pytest.mark.parametrize("with_undo_log", [False, True])
+def test_a_scan_of_100_pairs_touches_no_others(with_undo_log: bool) -> None:
     store = filled(1_000_000)
     store._keys = CountingList(store._keys)
     older = store.read_view(b"", b"v")
-    if with_notes:
+    if with_undo_log:
         for number in range(0, 1_000_000, 1000):
             store.put(b"user%07d" % number, b"x")
-    cut = store.read_view(b"user0500000", b"user0500099")
-    assert store._keys.steps == 0, "taking a cut copies nothing"
-    assert len(cut.page()) == 100 and cut.done
+    view = store.read_view(b"user0500000", b"user0500099")
+    assert store._keys.steps == 0, "opening a view copies nothing"
+    assert len(view.page()) == 100 and view.done
     assert store._keys.steps <= 101
     assert older.open
 
 
-def test_taking_a_cut_of_everything_leaves_everything_alone() -> None:
+def test_opening_a_view_copies_nothing() -> None:
     store = filled(1_000_000)
     store._keys = CountingList(store._keys)
-    cuts = [store.read_view(b"", b"v") for _ in range(1000)]
+    views = [store.read_view(b"", b"v") for _ in range(1000)]
     assert store._keys.steps == 0 and store._undo_bytes == 0 and not store._replaced
-    assert cuts[-1].page(pairs_max=1) == [(b"user0000000", b"v")]
+    assert views[-1].page(pairs_max=1) == [(b"user0000000", b"v")]
     assert store._keys.steps == 1

@@ -1,4 +1,4 @@
-"""Reads through three layers answer like one mapping, whenever the layers move."""
+"""Reads through the three layers behave like a single mapping, at every stage of a flush."""
 
 from contextlib import closing
 from itertools import pairwise
@@ -40,7 +40,7 @@ class DictStore:
 
 
 def test_a_scan_sees_all_three_layers() -> None:
-    """Also while nothing was applied since the commit began."""
+    """Even if nothing has been applied since the flush started."""
     store = DictStore()
     store.held = {b"a": b"1", b"c": b"1", b"d": b"1"}
     applied = OverlaidPairs(store)
@@ -52,8 +52,8 @@ def test_a_scan_sees_all_three_layers() -> None:
     assert list(applied.pairs(b"a")) == [(b"a", b"3"), (b"b", b"2"), (b"d", b"1")]
 
 
-def test_keys_that_come_and_go_leave_nothing_for_scans() -> None:
-    """A transaction that looks for work in an empty queue reads its range on each replica."""
+def test_short_lived_keys_leave_no_tombstones() -> None:
+    """A transaction that polls an empty queue scans its range on every replica."""
     applied = OverlaidPairs(DictStore())
     for number in range(100):
         applied.put(b"%d" % number, b"work")
@@ -62,8 +62,8 @@ def test_keys_that_come_and_go_leave_nothing_for_scans() -> None:
     assert list(applied.walk()) == []
 
 
-def test_removed_keys_are_passed_only_once() -> None:
-    """Each worker that takes the first pair of a queue would pass those of all others."""
+def test_tombstones_are_traversed_only_once() -> None:
+    """Otherwise each worker that takes the head of a queue would traverse all earlier workers' tombstones."""
     store = DictStore()
     store.held = {b"%03d" % number: b"work" for number in range(100)}
     applied = OverlaidPairs(store)
@@ -78,8 +78,8 @@ def test_removed_keys_are_passed_only_once() -> None:
 
 
 @pytest.mark.parametrize("reverse", [False, True])
-def test_many_ranges_of_removed_keys_are_passed_only_once(reverse: bool) -> None:
-    """One entry may have a thousand writes that read such ranges, in any order, and keys may come back meanwhile."""
+def test_many_tombstone_runs_are_traversed_only_once(reverse: bool) -> None:
+    """One entry may hold a thousand writes that read such ranges in any order, while keys are recreated."""
     store = DictStore()
     store.held = {b"%d/%04d" % (prefix, number): b"" for prefix in range(3) for number in range(1000)}
     applied = OverlaidPairs(store)
@@ -93,7 +93,7 @@ def test_many_ranges_of_removed_keys_are_passed_only_once(reverse: bool) -> None
             assert [key for key, value in found if value is not None] == [b"%d/0500" % prefix]
         applied.put(b"1/%04d" % (2 * number), b"")
         applied.delete(b"1/%04d" % (2 * number))
-    assert store.walked < 3000 + 300 * 10 * TOMBSTONE_RUN, "all keys once, and then the ends of each row"
+    assert store.walked < 3000 + 300 * 10 * TOMBSTONE_RUN, "all keys once, and then the ends of each run"
     store.walked = 0
     for _ in range(100):
         assert list(applied.pairs(b"2/0501", b"20")) == []
@@ -101,8 +101,8 @@ def test_many_ranges_of_removed_keys_are_passed_only_once(reverse: bool) -> None
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_removed_rows_hide_nothing(seed: int) -> None:
-    """Long rows of keys are removed, walked over in both directions, partly filled again, and committed."""
+def test_skipping_tombstones_hides_no_pair(seed: int) -> None:
+    """Long runs of keys are deleted, walked in both directions, partly refilled, and flushed."""
     random = Random(seed)
     store = DictStore()
     keys = [b"%03d" % number for number in range(400)]
@@ -137,7 +137,7 @@ def test_removed_rows_hide_nothing(seed: int) -> None:
 
 
 class Layers(RuleBasedStateMachine):
-    """`model` is what was applied; `frozen` is with a commit, which the store shows from some moment before `thaw`."""
+    """`model` is the applied state. `frozen` is being flushed, and reaches the store at some point before `thaw`."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -145,7 +145,7 @@ class Layers(RuleBasedStateMachine):
         self.applied = OverlaidPairs(self.store)
         self.model: dict[bytes, bytes] = {}
         self.frozen: Table | None = None
-        self.cut: OverlayReadView | None = None
+        self.view: OverlayReadView | None = None
         self.expected: list[tuple[bytes, bytes]] = []
 
     @initialize(held=st.dictionaries(KEYS, VALUES))
@@ -172,18 +172,18 @@ class Layers(RuleBasedStateMachine):
         if not reverse:
             assert list(self.applied.pairs(start, before)) == expected
 
-    @precondition(lambda self: self.cut is None)
+    @precondition(lambda self: self.view is None)
     @rule()
-    def take_a_cut(self) -> None:
-        self.cut, self.expected = self.applied.read_view(), sorted(self.model.items())
+    def open_view(self) -> None:
+        self.view, self.expected = self.applied.read_view(), sorted(self.model.items())
 
-    @precondition(lambda self: self.cut is not None)
+    @precondition(lambda self: self.view is not None)
     @rule()
-    def read_the_cut(self) -> None:
-        """Whatever was applied and committed since it was taken."""
-        cut, self.cut = self.cut, None
-        assert cut is not None and list(cut) == self.expected
-        cut.close()
+    def read_view(self) -> None:
+        """The view is unaffected by later writes and flushes."""
+        view, self.view = self.view, None
+        assert view is not None and list(view) == self.expected
+        view.close()
 
     @precondition(lambda self: self.frozen is None)
     @rule()
@@ -194,7 +194,7 @@ class Layers(RuleBasedStateMachine):
     @precondition(lambda self: self.frozen is not None)
     @rule(done=st.booleans())
     def commit(self, done: bool) -> None:
-        """The store shows what is committed, either before it is let go of or at that moment."""
+        """The flush becomes visible in the store either before `thaw` or at that moment."""
         for key, value in self.frozen.items():
             if value is None:
                 self.store.held.pop(key, None)
@@ -218,7 +218,7 @@ class Layers(RuleBasedStateMachine):
         assert all(one < other for one, other in pairwise(found))
 
     @invariant()
-    def its_size_is_what_it_holds(self) -> None:
+    def waiting_bytes_match_the_overlay(self) -> None:
         held = self.applied._filling.values.items()
         assert self.applied.waiting_bytes == sum(
             PAIR_OVERHEAD_BYTES + len(key) + len(value or b"") for key, value in held

@@ -1,4 +1,4 @@
-"""Records come back as they were, or as damaged."""
+"""Records either round-trip or are reported as damaged."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -51,12 +51,12 @@ class RecordsTest(SynchronousTestCase):
         for at in range(len(key)):
             self.assertRaises(Damaged, unseal, key[:at] + bytes([key[at] ^ 1]) + key[at + 1 :], record)
 
-    def test_a_record_without_room_for_its_checksum(self) -> None:
+    def test_a_record_shorter_than_its_checksum_is_damaged(self) -> None:
         for length in range(4):
             self.assertRaises(Damaged, unseal, b"k", bytes(length))
 
     @given(NUMBERS, NUMBERS)
-    def test_keys_stand_in_the_order_of_their_indexes(self, one: int, other: int) -> None:
+    def test_keys_sort_in_index_order(self, one: int, other: int) -> None:
         self.assertEqual(index_of(index_key(one)), one)
         self.assertEqual(index_key(one) < index_key(other), one < other)
         self.assertRaises(Damaged, index_of, index_key(one)[1:])
@@ -84,8 +84,8 @@ class RecordsTest(SynchronousTestCase):
             self.assertRaises(Damaged, decode_meta, data[:length])
         self.assertRaises(Damaged, decode_meta, data + b"x")
 
-    def test_what_another_version_may_have_written(self) -> None:
-        """Its checksum fits, and yet it is nothing that this version knows."""
+    def test_unknown_record_content_is_damage(self) -> None:
+        """The checksum is valid, but this version does not know the content."""
         key = index_key(3)
         for data in (b"", b"\0" * 8, records._ENTRY.pack(1, 99)):
             self.assertRaises(Damaged, decode_entry, key, seal(key, data))

@@ -1,4 +1,4 @@
-"""Rows of sessions come back as they were; anything else is refused."""
+"""Session rows round-trip, and malformed rows are rejected."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -20,7 +20,7 @@ class SessionRowsTest(SynchronousTestCase):
         self.assertLess(rows.session_key(index), rows.TIME_KEY)
 
     @given(st.binary(max_size=20))
-    def test_what_is_no_key(self, key: bytes) -> None:
+    def test_malformed_keys_are_rejected(self, key: bytes) -> None:
         if (key[:1], len(key)) not in ((b"s", 9), (b"r", 17)):
             self.assertRaises(ValueError, rows.split_key, key)
 

@@ -1,4 +1,4 @@
-"""The LMDB store and its twin in memory give the same answers, whatever is done with them."""
+"""Differential test: the LMDB store and its in-memory fake behave identically under any sequence of operations."""
 
 from shutil import rmtree
 from tempfile import mkdtemp
@@ -25,7 +25,7 @@ TABLES = st.dictionaries(KEYS, st.none() | st.binary(max_size=30), max_size=4)
 
 
 class Twins(RuleBasedStateMachine):
-    """`under_way`: a batch is written, or a snapshot installed, and that is not taken over yet."""
+    """`pending` is a batch or snapshot that is on disk, but whose `written` or `installed` has not been called."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -34,16 +34,16 @@ class Twins(RuleBasedStateMachine):
         durable.REMOVED_ENTRIES_MAX, snapshot.CHUNK_BYTES = 3, 40
         self.real = opened(self.path)
         self.twin = FakeStorage(FakeDisk(), configuration(1, 2, 3))
-        self.under_way: Batch | SnapshotHead | None = None
+        self.pending: Batch | SnapshotHead | None = None
         self.incoming: tuple[SnapshotHead, list[tuple[int, bytes]]] | None = None
-        self.cuts: tuple[SnapshotReader, SnapshotReader] | None = None
+        self.readers: tuple[SnapshotReader, SnapshotReader] | None = None
         self.opened: tuple[Any, Any] | None = None
         self.seen: list[tuple[bytes, bytes]] = []
         self.term = 1
 
     def teardown(self) -> None:
         try:
-            self.let_go_of_cuts()
+            self.drain_readers()
         finally:
             self.real.close()
             durable.REMOVED_ENTRIES_MAX, snapshot.CHUNK_BYTES = self.limits
@@ -59,14 +59,14 @@ class Twins(RuleBasedStateMachine):
         assert answers[0] == answers[1], (method, arguments)
         return answers[0]
 
-    def let_go_of_cuts(self) -> None:
-        cuts, self.cuts = self.cuts, None
-        if cuts is not None:
-            assert pieces_of(cuts[0]) == pieces_of(cuts[1])
+    def drain_readers(self) -> None:
+        readers, self.readers = self.readers, None
+        if readers is not None:
+            assert pieces_of(readers[0]) == pieces_of(readers[1])
 
-    @precondition(lambda self: self.under_way is None)
-    @rule(data=st.data(), pairs=TABLES, sessions=TABLES, taken_over=st.booleans())
-    def write(self, data: st.DataObject, pairs: Any, sessions: Any, taken_over: bool) -> None:
+    @precondition(lambda self: self.pending is None)
+    @rule(data=st.data(), pairs=TABLES, sessions=TABLES, adopted=st.booleans())
+    def write(self, data: st.DataObject, pairs: Any, sessions: Any, adopted: bool) -> None:
         twin = self.twin
         first = data.draw(st.integers(twin.applied_index + 1, twin.last_index + 1), "first")
         count = data.draw(st.integers(0, 6), "count")
@@ -82,40 +82,40 @@ class Twins(RuleBasedStateMachine):
         voted = data.draw(st.none() | st.just(HardState(self.term, Member(1, b"m" * 16))), "voted")
         if applied is None:
             pairs, sessions = {}, {}
-        self.under_way = Batch(voted, entries, pairs, sessions, applied, compact_to)
-        self.both("write", self.under_way)
-        if taken_over:
-            self.take_over()
+        self.pending = Batch(voted, entries, pairs, sessions, applied, compact_to)
+        self.both("write", self.pending)
+        if adopted:
+            self.adopt()
 
-    @precondition(lambda self: self.under_way is not None)
+    @precondition(lambda self: self.pending is not None)
     @rule()
-    def take_over(self) -> None:
-        self.both("written" if isinstance(self.under_way, Batch) else "installed", self.under_way)
-        self.under_way = None
+    def adopt(self) -> None:
+        self.both("written" if isinstance(self.pending, Batch) else "installed", self.pending)
+        self.pending = None
 
     @rule()
     def crash(self) -> None:
-        """Both are opened again; a commit that was done is there, whether it was taken over or not."""
-        self.let_go_of_cuts()
+        """Reopen both stores. A finished commit survives whether or not `written` was called."""
+        self.drain_readers()
         self.opened = None
         self.real.close()
-        self.real, self.twin, self.under_way = opened(self.path), self.twin.crash(), None
+        self.real, self.twin, self.pending = opened(self.path), self.twin.crash(), None
 
-    @precondition(lambda self: self.cuts is None)
+    @precondition(lambda self: self.readers is None)
     @rule()
     def open_snapshot(self) -> None:
-        self.cuts = self.real.open_snapshot(), self.twin.open_snapshot()
-        assert self.cuts[0].head == self.cuts[1].head
+        self.readers = self.real.open_snapshot(), self.twin.open_snapshot()
+        assert self.readers[0].head == self.readers[1].head
 
-    @precondition(lambda self: self.cuts is not None)
+    @precondition(lambda self: self.readers is not None)
     @rule()
     def read_snapshot(self) -> None:
-        self.let_go_of_cuts()
+        self.drain_readers()
 
     @precondition(lambda self: self.opened is None)
     @rule()
     def open_pairs(self) -> None:
-        """What is read at once, and later, is what memory speaks of now."""
+        """Whenever they are read, the pairs match the in-memory metadata as of now."""
         self.opened = self.real.open_pairs(), self.twin.open_pairs()
         self.seen = list(self.twin.walk())
 
@@ -129,7 +129,7 @@ class Twins(RuleBasedStateMachine):
             close()
 
     @rule(ahead=st.integers(-3, 4), pairs=TABLES, sessions=TABLES, same_term=st.booleans())
-    def snapshot_comes(self, ahead: int, pairs: Any, sessions: Any, same_term: bool) -> None:
+    def receive_snapshot(self, ahead: int, pairs: Any, sessions: Any, same_term: bool) -> None:
         index = max(self.twin.applied_index + 1, self.twin.last_index + ahead)
         term = self.twin.term_of(index) if same_term else None
         if term is None:
@@ -140,34 +140,34 @@ class Twins(RuleBasedStateMachine):
         tables = [sorted(row for row in table.items() if row[1] is not None) for table in (pairs, sessions)]
         self.incoming = head, pieces_of(SnapshotReader(head, tables))
 
-    @precondition(lambda self: self.incoming is not None and self.under_way is None)
+    @precondition(lambda self: self.incoming is not None and self.pending is None)
     @rule(data=st.data())
     def stage_any(self, data: st.DataObject) -> None:
-        """Repeated, skipped, or the next."""
+        """Stage a duplicate, out-of-order or next chunk."""
         head, chunks = self.incoming
         self.both("stage", head, *data.draw(st.sampled_from(chunks)))
 
-    @precondition(lambda self: self.incoming is not None and self.under_way is None)
-    @rule(taken_over=st.booleans())
-    def stage_all_and_install(self, taken_over: bool) -> None:
+    @precondition(lambda self: self.incoming is not None and self.pending is None)
+    @rule(adopted=st.booleans())
+    def stage_all_and_install(self, adopted: bool) -> None:
         head, chunks = self.incoming
         if head.last_index <= self.twin.applied_index:
             return
         for offset, chunk in chunks:
             self.both("stage", head, offset, chunk)
         self.both("install", head)
-        self.under_way, self.incoming = head, None
-        if taken_over:
-            self.take_over()
+        self.pending, self.incoming = head, None
+        if adopted:
+            self.adopt()
 
     @rule(start=KEYS | st.just(b""), before=KEYS | st.none(), reverse=st.booleans(), changed=st.sets(KEYS))
     def scan(self, start: bytes, before: bytes | None, reverse: bool, changed: set[bytes]) -> None:
-        if self.under_way is None:
+        if self.pending is None:
             of_both = [[*store.walk(start, before, reverse, (changed, ()))] for store in (self.real, self.twin)]
             assert of_both[0] == of_both[1]
 
     @invariant()
-    def they_know_the_same(self) -> None:
+    def metadata_matches(self) -> None:
         real, twin = self.real, self.twin
         for name in ("hard_state", "snapshot_index", "snapshot_term", "last_index", "applied_index", "configurations"):
             assert getattr(real, name) == getattr(twin, name), name
@@ -176,17 +176,17 @@ class Twins(RuleBasedStateMachine):
         self.both("compaction_target", real.last_index)
 
     @invariant()
-    def they_read_the_same(self) -> None:
-        """Of the log also while a commit is done and not taken over, but for what it replaces."""
+    def reads_match(self) -> None:
+        """The log is readable even while a commit is pending, except for the entries that it replaces."""
         real = self.real
         last = real.last_index
-        if isinstance(self.under_way, Batch) and self.under_way.entries:
-            last = self.under_way.entries[0].index - 1
+        if isinstance(self.pending, Batch) and self.pending.entries:
+            last = self.pending.entries[0].index - 1
         if last > real.snapshot_index:
             found = self.both("entries", real.snapshot_index + 1, last, 10**9)
             assert [each.index for each in found] == list(range(real.snapshot_index + 1, last + 1))
             self.both("entries", last, last, 1)
-        if self.under_way is None:
+        if self.pending is None:
             assert [*real.walk()] == [*self.twin.walk()]
             self.both("sessions")
             for key in (b"a", b"ba"):
