@@ -26,18 +26,18 @@ class KnownMistakesTest(SynchronousTestCase):
         self.assertEqual(set(entries()), {name for names in REQUIRED.values() for name in names})
 
     def test_names_are_unique(self) -> None:
-        self.assertEqual(len(entries()), sum(len(each.mistakes) for each in LISTS))
+        self.assertEqual(len(entries()), sum(len(each.mutations) for each in LISTS))
 
     def test_every_mistake_fits_the_code(self) -> None:
         """Those that do not would pass unnoticed until somebody runs all of them."""
         for each in LISTS:
-            for name, file, changes in each.mistakes:
+            for name, file, changes in each.mutations:
                 self.assertIsNotNone(mutated((ROOT / each.package / file).read_text(), changes), name)
 
     def test_they_use_no_name_that_is_gone(self) -> None:
         """Such a mistake would be caught by whatever runs into the name, and show nothing of the checks."""
         for each in LISTS:
-            for name, file, changes in each.mistakes:
+            for name, file, changes in each.mutations:
                 path = ROOT / each.package / file
                 text = mutated(path.read_text(), changes)
                 assert text is not None

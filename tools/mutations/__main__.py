@@ -1,9 +1,9 @@
-"""Put each known mistake into a copy of the project, and print which check catches it.
+"""Apply each known mutation to a copy of the project, and print which check catches it.
 
-    ./justw sim::mutations [--list] [PART OF A NAME ...]          also: python -m tools.mutations ...
+    ./justw sim::mutations [--list] [SUBSTRING ...]          also: python -m tools.mutations ...
 
-It takes the lists in tools/mutations/lists. Parts of names choose some mistakes; `raft:` is a part, too. The exit
-status is 1 if a mistake is not caught, or no longer fits the code.
+The mutations are in tools/mutations/lists. Substrings such as `raft:` select them by name. The exit status is 1 if a
+mutation survives or no longer applies.
 """
 
 import os
@@ -24,19 +24,19 @@ from tools.mutations.mutation import CheckError, Verdict, cancel_checks, copy_pr
 
 
 def choose(parts: Sequence[str]) -> list[str]:
-    """Return the names of the mistakes that have one of these parts in them. Raises LookupError for an unknown part."""
+    """Return the mutations whose names contain one of these substrings. Raises LookupError if one matches nothing."""
     titles = {name: title for title, names in REQUIRED.items() for name in names}
     chosen: set[str] = set()
     for part in parts:
         found = {name for name, title in titles.items() if part in name or part in title}
         if not found:
-            raise LookupError(f"no mistake has {part!r} in its name; --list prints the names")
+            raise LookupError(f"no mutation has {part!r} in its name; --list prints the names")
         chosen |= found
     return [name for name in titles if name in chosen or not parts]
 
 
-def judged(chosen: Sequence[Entry], progress: Progress) -> Iterator[Verdict]:
-    """Yield the verdict on each, in order; as many at a time as there are cores."""
+def verdicts(chosen: Sequence[Entry], progress: Progress) -> Iterator[Verdict]:
+    """Yield the verdict for each mutation in order, running one per core."""
     cores = os.cpu_count() or 1
     done = 0
     with tempfile.TemporaryDirectory(prefix="madkv-mutations-") as directory:
@@ -46,14 +46,14 @@ def judged(chosen: Sequence[Entry], progress: Progress) -> Iterator[Verdict]:
             copy.mkdir()
             copy_project(copy)
             copies.put(copy)
-        progress.show(f"{len(chosen)} mistakes; first, the tests without a mistake, which tell how long it will take")
-        began = time.monotonic()
+        progress.show(f"{len(chosen)} mutations; running the baseline tests first, to estimate the duration")
+        started = time.monotonic()
         for each in {entry[0].name: entry[0] for entry in chosen}.values():
             if failed := each.run_tests(Path(directory) / "0"):
-                raise CheckError(f"fails without any mistake: {failed}")
-        of_one = (time.monotonic() - began) / len({entry[0].name for entry in chosen})
-        progress.show(f"{len(chosen)} mistakes, about {duration(of_one * len(chosen) / cores)}")
-        began = time.monotonic()
+                raise CheckError(f"fails without any mutation: {failed}")
+        seconds_each = (time.monotonic() - started) / len({entry[0].name for entry in chosen})
+        progress.show(f"{len(chosen)} mutations, about {duration(seconds_each * len(chosen) / cores)}")
+        started = time.monotonic()
 
         def judge(entry: Entry) -> Verdict:
             nonlocal done
@@ -63,8 +63,8 @@ def judged(chosen: Sequence[Entry], progress: Progress) -> Iterator[Verdict]:
             finally:
                 copies.put(copy)
                 done += 1
-                left = duration((time.monotonic() - began) / done * (len(chosen) - done))
-                progress.show(f"{done} of {len(chosen)} mistakes looked at, about {left} left; the last: {entry[1][0]}")
+                left = duration((time.monotonic() - started) / done * (len(chosen) - done))
+                progress.show(f"{done} of {len(chosen)} mutations done, about {left} left; last: {entry[1][0]}")
 
         with ThreadPoolExecutor(cores) as pool:
             try:
@@ -75,11 +75,11 @@ def judged(chosen: Sequence[Entry], progress: Progress) -> Iterator[Verdict]:
 
 
 def main() -> int:
-    """The command; its exit status."""
+    """Run the command and return its exit status."""
     parser = Parser(prog="./justw sim::mutations", description=__doc__.splitlines()[0])
-    parser.add_argument("--all", action="store_true", help=SUPPRESS)  # there were more mistakes
-    parser.add_argument("--list", action="store_true", help="print the names and put nothing in")
-    parser.add_argument("part", nargs="*", help="only mistakes with one of these in their names")
+    parser.add_argument("--all", action="store_true", help=SUPPRESS)  # accepted for compatibility
+    parser.add_argument("--list", action="store_true", help="only print the names")
+    parser.add_argument("part", nargs="*", help="run only mutations whose names contain one of these")
     options = parser.parse_args()
     try:
         chosen = choose(options.part)
@@ -91,11 +91,11 @@ def main() -> int:
     interrupt_on_terminate()
     by_name = entries()
     titles = {name: title for title, names in REQUIRED.items() for name in names}
-    began = time.monotonic()
+    started = time.monotonic()
     progress = Progress()
     missed = 0
     title = None
-    for name, verdict in zip(chosen, judged([by_name[name] for name in chosen], progress), strict=True):
+    for name, verdict in zip(chosen, verdicts([by_name[name] for name in chosen], progress), strict=True):
         progress.clear()
         if titles.get(name) != title:
             title = titles.get(name)
@@ -103,8 +103,8 @@ def main() -> int:
                 print(title)
         print(f"    {name:<62} | {verdict}", flush=True)
         missed += not verdict.caught_by
-    seconds = time.monotonic() - began
-    print(f"{len(chosen)} mistakes in {seconds:.0f} s: {f'{missed} NOT CAUGHT' if missed else 'each is caught'}")
+    seconds = time.monotonic() - started
+    print(f"{len(chosen)} mutations in {seconds:.0f} s: {f'{missed} NOT CAUGHT' if missed else 'each is caught'}")
     return 1 if missed else 0
 
 

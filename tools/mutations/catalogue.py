@@ -10,8 +10,8 @@ from tools.mutations.lists.transactions import MUTATIONS as TRANSACTIONS
 from tools.mutations.mutation import Mutation, MutationSuite, search, tests
 
 CRASHES = ("tests/storage/test_crash.py", "tests/storage/test_damage.py")
-TWINS = "tests/storage/test_twin.py"
-"""Long when it fails: it looks for the shortest way to that."""
+FAKE_PARITY = "tests/storage/test_twin.py"
+"""Slow when it fails, because it shrinks the failing case."""
 START = "tests/machine/test_start.py"
 SCHEDULES = "tests/raft/test_random_schedules.py"
 SCENES = "tests/simulation/test_scenes.py"
@@ -48,8 +48,8 @@ LISTS = (
         STORAGE,
         (
             tests(*CRASHES),
-            tests("tests/storage", *(f"--ignore={file}" for file in (*CRASHES, TWINS))),
-            tests(TWINS),
+            tests("tests/storage", *(f"--ignore={file}" for file in (*CRASHES, FAKE_PARITY))),
+            tests(FAKE_PARITY),
         ),
     ),
     MutationSuite(
@@ -279,11 +279,11 @@ REQUIRED: dict[str, tuple[str, ...]] = {
     "LMDB opened with sync=False": ("storage: LMDB with sync off",),
     "LMDB opened with metasync=False": ("storage: LMDB with metasync off",),
 }
-"""The mistakes that must be caught, as people call them, and the entries of the lists that put them in."""
+"""The classes of bug that must be caught, and the mutations that introduce each."""
 
 Entry = tuple[MutationSuite, Mutation]
 
 
 def entries() -> dict[str, Entry]:
-    """Every mistake of the lists, by the list's name and its own."""
-    return {f"{each.name}: {mistake[0]}": (each, mistake) for each in LISTS for mistake in each.mistakes}
+    """Return all mutations, keyed by "suite: name"."""
+    return {f"{each.name}: {mutation[0]}": (each, mutation) for each in LISTS for mutation in each.mutations}

@@ -1,4 +1,4 @@
-"""Put a known mistake into a copy of the project, and see which check catches it."""
+"""Applies a mutation to a copy of the project, and runs checks until one catches it."""
 
 import os
 import re
@@ -20,15 +20,17 @@ FAILURES_MAX = 2
 SEEDS = 2000
 REASON_CHARACTERS_MAX = 90
 FAILED_TEST = r"^(?:FAILED|ERROR) tests/(?:\w+/)?test_(\w+)\.py::(?:(\w+)::)?(\w+(?:\[\S+\])?)"
-"""In pytest's summary: the file, the test case if there is one, the test. Some test cases have one nameless test."""
+"""Captures the file, the optional test class and the test from pytest's summary. Some classes have only `runTest`."""
 
 Mutation = tuple[str, str, list[tuple[str, str]]]
-"""A name, a file below the list's package, and pairs of a text that stands there once and what is put in its place."""
+"""A name, a file relative to the suite's package, and (old, new) replacements. Each old text must occur exactly
+once.
+"""
 
 
 @attrs.frozen
 class Verdict:
-    """What became of one mistake: which check caught it, or none, or that it could not be put in."""
+    """The result for one mutation: the check that caught it, or why none did."""
 
     caught_by: str
     why_not: str = "NOT CAUGHT"
@@ -38,26 +40,25 @@ class Verdict:
 
 
 Step = Callable[[Path], str]
-"""Looks at a copy of the project; what it finds wrong, or ""."""
+"""Checks a copy of the project, and returns a description of the failure, or ""."""
 
 
 @attrs.frozen
 class MutationSuite:
-    """Mistakes of one part of the code, and the checks that are to catch them.
+    """The mutations for one area of the code, and the checks that must catch them.
 
-    `package` is where their files are. `tests` are run first, one after another until something fails; then `search`,
-    if nothing did.
+    Their files are relative to `package`. `tests` run in order until one fails; `search` runs if none did.
     """
 
     name: str
     package: str
-    mistakes: list[Mutation]
+    mutations: list[Mutation]
     tests: tuple[Step, ...]
     search: Step | None = None
 
-    def judge(self, copy: Path, mistake: Mutation) -> Verdict:
-        """Put a mistake into a copy of the project, see what catches it, and take it out again."""
-        _, file, changes = mistake
+    def judge(self, copy: Path, mutation: Mutation) -> Verdict:
+        """Apply a mutation to a copy of the project, run the checks, and revert it."""
+        _, file, changes = mutation
         path = copy / self.package / file
         original = path.read_text()
         text = mutated(original, changes)
@@ -73,16 +74,16 @@ class MutationSuite:
         return Verdict(caught_by)
 
     def run_tests(self, copy: Path) -> str:
-        """Which tests fail in a copy of the project."""
+        """Return the tests that fail in a copy of the project."""
         return next((found for found in (step(copy) for step in self.tests) if found), "")
 
 
 class CheckError(Exception):
-    """A check did not come to a verdict: what it says of a mistake would mean nothing."""
+    """A check could not reach a verdict, so it says nothing about the mutation."""
 
 
 def mutated(original: str, changes: Iterable[tuple[str, str]]) -> str | None:
-    """A text with a mistake in it; None when the mistake does not fit it."""
+    """Return the mutated text, or None if the mutation does not apply."""
     text = original
     for old, new in changes:
         if text.count(old) != 1:
@@ -92,47 +93,47 @@ def mutated(original: str, changes: Iterable[tuple[str, str]]) -> str | None:
 
 
 def copy_project(to: Path) -> None:
-    """What is needed to run checks there, with what Python has compiled: it sees which file has changed since."""
+    """Copy what the checks need, including bytecode caches: Python recompiles only the mutated file."""
     for name in ("madkv", "tools", "tests"):
         shutil.copytree(ROOT / name, to / name)
     shutil.copy(ROOT / "pyproject.toml", to)
 
 
 def tests(*arguments: str) -> Step:
-    """Run tests: the names of the first that fail."""
+    """Return a step that runs pytest and names the first failing tests."""
 
-    def look(copy: Path) -> str:
+    def step(copy: Path) -> str:
         command = ("pytest", "-q", "-p", "no:cacheprovider", "--tb=no", f"--maxfail={FAILURES_MAX}", *arguments)
-        shown = _run(copy, *command, seconds_max=TESTS_SECONDS_MAX)
-        if shown is None:
+        output = _run(copy, *command, seconds_max=TESTS_SECONDS_MAX)
+        if output is None:
             return ""
-        failed = re.findall(FAILED_TEST, shown, re.M)
+        failed = re.findall(FAILED_TEST, output, re.M)
         if not failed:
-            raise CheckError(shown)
+            raise CheckError(output)
         return ", ".join(
             f"{file}.{case if test == 'runTest' else test.removeprefix('test_')}" for file, case, test in failed
         )
 
-    return look
+    return step
 
 
 def search(module: str, what: str) -> Step:
-    """Run a module on the seeds from 0 on, until one fails: which, and why."""
+    """Return a step that runs a module on seeds from 0 upwards, and reports the first failing seed."""
 
-    def look(copy: Path) -> str:
-        shown = _run(copy, module, "0", str(SEEDS), seconds_max=SEARCH_SECONDS_MAX)
-        if shown is None:
+    def step(copy: Path) -> str:
+        output = _run(copy, module, "0", str(SEEDS), seconds_max=SEARCH_SECONDS_MAX)
+        if output is None:
             return ""
-        found = re.search(r"^seed (\d+) FAILED: (.*)", shown, re.M)
+        found = re.search(r"^seed (\d+) FAILED: (.*)", output, re.M)
         if found is None:
-            raise CheckError(shown)
+            raise CheckError(output)
         return f"{what} {found[1]} ({found[2][:REASON_CHARACTERS_MAX]})"
 
-    return look
+    return step
 
 
 def _run(copy: Path, *command: str, seconds_max: float) -> str | None:
-    """What a Python module prints when it fails; None when it succeeds. Raises CheckBroken when it takes too long."""
+    """Run a Python module. Return its output if it fails, or None. Raises CheckError on a timeout."""
     env = {**os.environ, "PYTHONPATH": str(copy), "PYTHONDONTWRITEBYTECODE": "1"}
     process = subprocess.Popen(
         [sys.executable, "-m", *command],
@@ -144,32 +145,32 @@ def _run(copy: Path, *command: str, seconds_max: float) -> str | None:
         text=True,
         start_new_session=True,
     )
-    _under_way.add(process)
+    _running.add(process)
     try:
-        if _ended.is_set():
-            raise CheckError("ended")
-        shown, _ = process.communicate(timeout=seconds_max)
+        if _cancelled.is_set():
+            raise CheckError("cancelled")
+        output, _ = process.communicate(timeout=seconds_max)
     except subprocess.TimeoutExpired:
-        raise CheckError(f"{' '.join(command)} does not end within {seconds_max} s") from None
+        raise CheckError(f"{' '.join(command)} did not finish within {seconds_max} s") from None
     finally:
-        _end(process)
-        _under_way.remove(process)
-    return shown if process.returncode else None
+        _kill(process)
+        _running.remove(process)
+    return output if process.returncode else None
 
 
-_under_way: set["subprocess.Popen[str]"] = set()
-_ended = threading.Event()
+_running: set["subprocess.Popen[str]"] = set()
+_cancelled = threading.Event()
 
 
 def cancel_checks() -> None:
-    """End the checks that other threads run, and let them begin no more."""
-    _ended.set()
-    for process in _under_way.copy():
-        _end(process)
+    """Kill the checks running in other threads, and prevent new ones from starting."""
+    _cancelled.set()
+    for process in _running.copy():
+        _kill(process)
 
 
-def _end(process: "subprocess.Popen[str]") -> None:
-    """Kill a check with all that it started, which can outlive it."""
+def _kill(process: "subprocess.Popen[str]") -> None:
+    """Kill a check's whole process group, since its children can outlive it."""
     try:
         os.killpg(process.pid, signal.SIGKILL)
     except ProcessLookupError:

@@ -1,12 +1,12 @@
-"""Plant a known mistake in a copy of the project, and tell the story of a simulation that it breaks.
+"""Apply a known mutation to a copy of the project, and print the trace of a simulation that it breaks.
 
     ./justw sim::replay [SEED] mistake=NAME [detail=messages] [page=yes]
     ./justw sim::replay [SEED] scene=NAME [detail=messages] [page=yes]
     ./justw sim::mistakes
 
-A scene is a short simulation that shows a mistake; with `scene=` it is run on the code as it is.
+A scene is a short scripted simulation that exposes a mutation; `scene=` runs it on the unmodified code.
 
-Without either, `sim::replay` is `python -m tools.sim replay`.
+With neither option, `sim::replay` is the same as `python -m tools.sim replay`.
 """
 
 import os
@@ -36,7 +36,7 @@ from tools.trace.text import LEGEND
 from tools.trace.violations import explain_rule_violation
 
 SEEDS_TRIED = 12
-"""Not every seed shows a mistake."""
+"""Not every seed exposes a mutation."""
 
 
 def name_of(script: Script | SandboxScript) -> str:
@@ -50,52 +50,52 @@ SCENES = {name_of(script): script for script in SCRIPTS}
 
 
 def title_of(name: str) -> str:
-    """Return what a scene is about."""
+    """Return a scene's name and description."""
     return " ".join(f"{name.replace('-', ' ').capitalize()}. {SCENES[name].__doc__}".split())
 
 
 def choose(words: str) -> str:
-    """Return the name of the one mistake that has these words in it. Raises LookupError if there is not just one."""
+    """Return the name of the mutation that contains these words. Raises LookupError unless exactly one does."""
     found = [name for name in LESSONS if words in name]
     exact = [name for name in found if words in (name, name.partition(": ")[2])]
     if len(exact or found) != 1:
         names = "".join(f"\n  {name}" for name in found)
-        raise LookupError(f"{words!r} is in {len(found)} names of mistakes; `./justw sim::mistakes` lists them{names}")
+        raise LookupError(f"{words!r} matches {len(found)} names of mutations; `./justw sim::suite` lists them{names}")
     return (exact or found)[0]
 
 
-def list_mistakes() -> None:
-    """Print all mistakes, what they do, and the sections of the paper."""
+def list_mutations() -> None:
+    """Print all mutations with their descriptions and the relevant sections of the Raft paper."""
     for name, lesson in LESSONS.items():
         print(f"{name}\n    {lesson.text}\n    Raft paper: {lesson.section}")
         print(f"    Scene: {name_of(lesson.shown_by)}")
 
 
-def plant(name: str, copy: Path) -> None:
-    """Make a copy of the project with a mistake in it."""
+def copy_mutated(name: str, copy: Path) -> None:
+    """Create a mutated copy of the project."""
     copy_project(copy)
-    mistakes, (_, file, changes) = entries()[name]
-    path = copy / mistakes.package / file
+    suite, (_, file, changes) = entries()[name]
+    path = copy / suite.package / file
     text = mutated(path.read_text(), changes)
     if text is None:
-        raise LookupError(f"{name!r} does not fit the code any more")
+        raise LookupError(f"{name!r} no longer applies to the code")
     path.write_text(text)
 
 
 def attempt(script: Script | SandboxScript, seed: int) -> tuple[Trace, Exception | None]:
-    """Return the story of a play, and what ended it early."""
+    """Run a script. Return its trace, and the exception that stopped it, if any."""
     if script in SANDBOX_SCRIPTS:
         return record_in_sandbox(script, seed)
     return record(Scene(script, seed), seed)
 
 
 def legend_of(script: Script | SandboxScript) -> str:
-    """Return what precedes the story of a play."""
+    """Return the legend to print above a script's trace."""
     return SANDBOX_LEGEND if script in SANDBOX_SCRIPTS else LEGEND
 
 
 def find(script: Script | SandboxScript, seeds: Iterable[int]) -> tuple[int, Trace | None]:
-    """Return the first seed that breaks a promise, or else one that breaks a rule of Raft, with its story."""
+    """Return the first seed that violates a guarantee, or failing that a Raft rule, with its trace."""
     harmless: tuple[int, Trace | None] = 0, None
     for seed in seeds:
         trace, failure = attempt(script, seed)
@@ -107,23 +107,23 @@ def find(script: Script | SandboxScript, seeds: Iterable[int]) -> tuple[int, Tra
     return harmless
 
 
-def tell_planted(name: str, lesson: Lesson, options: Any) -> int:
-    """Tell the story of a mistake that is in this very code; 0 when it shows."""
+def replay_mutated(name: str, lesson: Lesson, options: Any) -> int:
+    """Print the trace for a mutation already applied to this copy of the code. Return 0 if it was exposed."""
     silence_logs()
     seeds = range(1, SEEDS_TRIED + 1) if options.seed is None else [options.seed]
     seed, trace = find(lesson.shown_by, seeds)
     if trace is None:
-        print(f"{name}: seeds {', '.join(map(str, seeds))} do not show it")
+        print(f"{name}: seeds {', '.join(map(str, seeds))} do not expose it")
         return 1
-    print(f"This mistake is in the code that runs here, with seed {seed}:\n{lesson.text}")
+    print(f"This run uses seed {seed}, and the code has this bug:\n{lesson.text}")
     print(f"The rule is in the Raft paper: {lesson.section}.\n")
     file = re.sub(r"[^a-z0-9]+", "-", name.lower()).strip("-")
     tell(trace, f"{lesson.text} (seed {seed})", file, options, legend_of(lesson.shown_by))
     return 0
 
 
-def tell_scene(name: str, options: Any) -> int:
-    """Tell the story of a scene on right code; 0 when nothing is wrong."""
+def replay_scene(name: str, options: Any) -> int:
+    """Print the trace of a scene on the unmodified code. Return 0 if there is no violation."""
     if name not in SCENES:
         raise LookupError(f"{name!r} is not a scene; there are: {', '.join(sorted(SCENES))}")
     silence_logs()
@@ -136,11 +136,13 @@ def tell_scene(name: str, options: Any) -> int:
 
 
 def main(argv: Sequence[str]) -> int:
-    """The command; its exit status."""
+    """Run the command and return its exit status."""
     parser = Parser(prog="./justw sim::replay", description=__doc__.splitlines()[0])
-    parser.add_argument("seed", type=whole, nargs="?", help="as `sim::run` has named it; with a mistake, another one")
-    parser.add_argument("--mistake", help="plant this mistake; `./justw sim::mistakes` lists them")
-    parser.add_argument("--scene", help="run this scene, without a mistake")
+    parser.add_argument(
+        "seed", type=whole, nargs="?", help="a seed reported by `sim::run`; optional for a mutation or scene"
+    )
+    parser.add_argument("--mistake", help="apply this mutation; `./justw sim::suite` lists them")
+    parser.add_argument("--scene", help="run this scene on the unmodified code")
     add_options(parser)
     options = parser.parse_args(argv)
     if options.mistake is options.scene is options.seed is None:
@@ -149,16 +151,16 @@ def main(argv: Sequence[str]) -> int:
         return replay_seed(options.seed, options)
     try:
         if options.mistake is None:
-            return tell_scene(options.scene, options)
+            return replay_scene(options.scene, options)
         name = choose(options.mistake)
         lesson = LESSONS[name]
-        if os.environ.get(PLANTED) == name:
-            return tell_planted(name, lesson, options)
+        if os.environ.get(APPLIED_MUTATION) == name:
+            return replay_mutated(name, lesson, options)
         interrupt_on_terminate()
         with tempfile.TemporaryDirectory(prefix="madkv-mistake-") as directory:
-            plant(name, Path(directory))
-            # -P: what is imported comes from the copy, and not from the working directory, where a page is written.
-            env = {**os.environ, "PYTHONPATH": directory, "PYTHONDONTWRITEBYTECODE": "1", PLANTED: name}
+            copy_mutated(name, Path(directory))
+            # -P: import from the copy rather than the working directory, where the page is written.
+            env = {**os.environ, "PYTHONPATH": directory, "PYTHONDONTWRITEBYTECODE": "1", APPLIED_MUTATION: name}
             return subprocess.run([sys.executable, "-P", "-m", "tools.mutations.replay", *argv], env=env).returncode
     except LookupError as error:
         parser.error(error.args[0])
@@ -167,10 +169,10 @@ def main(argv: Sequence[str]) -> int:
         return 1
 
 
-PLANTED = "MADKV_PLANTED_MISTAKE"
-"""Names the mistake to the process that runs in the copy."""
+APPLIED_MUTATION = "MADKV_PLANTED_MISTAKE"
+"""Environment variable that names the mutation to the process running in the copy."""
 
 if __name__ == "__main__":
     if sys.argv[1:] == ["--list"]:
-        run_tool("madkv sim::mistakes", list_mistakes)
+        run_tool("madkv sim::mistakes", list_mutations)
     run_tool("madkv sim::replay", lambda: main(sys.argv[1:]))

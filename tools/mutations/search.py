@@ -1,6 +1,6 @@
-"""Simulate one seed after another until one fails: `python -m tools.mutations.search FIRST LAST`; 1 when one did.
+"""Run seeds sequentially, and exit with 1 at the first failure: `python -m tools.mutations.search FIRST LAST`.
 
-`./justw sim::run` is for code that is to be right; this is for code that is known to be wrong.
+`./justw sim::run` is for code that should be correct; this is for mutated code.
 """
 
 import signal
@@ -11,17 +11,17 @@ from tools.sim.group_simulation import Outcome
 from tools.sim.seeds import attempt, silence_logs
 
 SEED_SECONDS_MAX = 60
-"""A simulation takes less than a second; a wrong one may never end."""
+"""A simulation takes under a second, but mutated code may loop forever."""
 
 
-def _ring(number: int, frame: FrameType | None) -> None:
-    raise TimeoutError("it does not end")
+def _on_alarm(number: int, frame: FrameType | None) -> None:
+    raise TimeoutError("the simulation does not terminate")
 
 
 def main() -> int:
-    """The command; its exit status."""
+    """Run the command and return its exit status."""
     silence_logs()
-    signal.signal(signal.SIGALRM, _ring)
+    signal.signal(signal.SIGALRM, _on_alarm)
     for seed in range(int(sys.argv[1]), int(sys.argv[2])):
         signal.alarm(SEED_SECONDS_MAX)
         outcome = attempt(seed)

@@ -1,6 +1,6 @@
-"""Write the pages of all simulations in docs/tour.md, with an index: `./justw sim::tour [DIRECTORY]`.
+"""Write a page for every simulation in docs/tour.md, plus an index: `./justw sim::tour [DIRECTORY]`.
 
-Each stop of the tour has two commands. They run here as they stand there, and the index has the text of the tour.
+The two commands of each stop are run verbatim, and the index reuses the tour's text.
 """
 
 import html
@@ -32,7 +32,7 @@ LINKS = {"scene": "See the rule at work", "mistake": "See what happens without t
 
 @attrs.frozen
 class Stop:
-    """A stop of the tour, as docs/tour.md has it."""
+    """One section of docs/tour.md."""
 
     title: str
     runs: list[list[str]]
@@ -43,7 +43,7 @@ class Stop:
 
     @property
     def pages(self) -> dict[str, str]:
-        """Return the names of the pages, with the words for their links."""
+        """The file name and link text of each page."""
         kinds = [next(kind for kind in LINKS if any(word.startswith(f"{kind}=") for word in run)) for run in self.runs]
         return {f"{self.title.partition('.')[0]}-{kind}.html": LINKS[kind] for kind in kinds}
 
@@ -82,7 +82,7 @@ def page_of_run(arguments: Sequence[str]) -> bytes:
 
 
 def index_of(chosen: Sequence[Stop]) -> str:
-    """Return the page that leads to the others. The texts of the tour stay text."""
+    """Return the index page, with the tour's text escaped."""
     template = Path(__file__).with_name("tour.html").read_text()
     return template.replace("{stops}", "\n".join(map(_section, chosen)))
 
@@ -97,7 +97,7 @@ def _section(stop: Stop) -> str:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """The command; its exit status."""
+    """Run the command and return its exit status."""
     parser = Parser(prog="./justw sim::tour", description=__doc__.splitlines()[0])
     parser.add_argument("directory", type=Path, nargs="?", default=Path("tour"), help="default: %(default)s")
     directory = parser.parse_args(argv).directory.resolve()

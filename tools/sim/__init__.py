@@ -1,1 +1,4 @@
-"""Whole groups on a simulated network, disk and clock, all of it from one seed: every failure can be played again."""
+"""Deterministic simulation testing: production code on a simulated clock, network and disk, driven by one seed.
+
+Start with `world.py`, then `group_simulation.py` (one Raft group) and `cluster_simulation.py` (a whole cluster).
+"""

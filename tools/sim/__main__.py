@@ -1,4 +1,4 @@
-"""Run simulations, or repeat one and print what happens: `python -m tools.sim run N`, `... replay SEED`."""
+"""Run simulations, or replay one and print its trace: `python -m tools.sim run N`, `... replay SEED`."""
 
 import gc
 import multiprocessing
@@ -65,34 +65,34 @@ MUST_HAPPEN = (
     ),
     *("outcomes unknown", "cut off while it is streamed to", "Busy", "Interrupted", "NotLeader", "WrongPartition"),
 )
-"""What must happen at least once in a long run. Otherwise the run has tested less than it claims."""
+"""Events that a long run must exercise at least once. Otherwise it has tested less than it claims."""
 RARE = ("answer lost",)
-"""The same for a very long run."""
+"""Further events that a very long run must exercise."""
 
 
-def begin_work() -> None:
-    """Prepare a process of the pool. It ignores Ctrl-C, because the main process kills it."""
+def init_worker() -> None:
+    """Initialise a pool worker. It ignores Ctrl-C, because the main process kills it."""
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     silence_logs()
-    gc.freeze()  # each seed ends with a collection, which need not look at the program itself
+    gc.freeze()  # keeps the program's own objects out of the collection after each seed
 
 
 def attempt_all(seeds: Sequence[int]) -> list[Outcome | tuple[int, str]]:
-    """Run several seeds, one after another."""
+    """Run several seeds sequentially."""
     return [attempt(seed) for seed in seeds]
 
 
 def run(first: int, count: int) -> int:
-    """Run seeds on all cores. Return the exit status: 0 if none has failed."""
-    began = time.monotonic()
+    """Run seeds on all cores. Return the exit status: 0 if all passed."""
+    started = time.monotonic()
     progress = Progress()
     seeds = [range(at, min(at + SEEDS_PER_TASK, first + count)) for at in range(first, first + count, SEEDS_PER_TASK)]
     outcomes: list[Outcome] = []
     failures: list[tuple[int, str]] = []
-    with ProcessPoolExecutor(initializer=begin_work) as pool:
+    with ProcessPoolExecutor(initializer=init_worker) as pool:
         try:
-            for future in as_completed([pool.submit(attempt_all, few) for few in seeds]):
+            for future in as_completed([pool.submit(attempt_all, batch) for batch in seeds]):
                 for each in future.result():
                     if isinstance(each, Outcome):
                         outcomes.append(each)
@@ -101,17 +101,17 @@ def run(first: int, count: int) -> int:
                         if len(failures) <= FAILURES_SHOWN_MAX:
                             progress.clear()
                             print(f"seed {each[0]} FAILED: {each[1]}", flush=True)
-                            print(f"  play it again: ./justw sim::replay {each[0]}", flush=True)
+                            print(f"  replay it: ./justw sim::replay {each[0]}", flush=True)
                 if time.monotonic_ns() >= progress.due_ns:
                     progress.show(f"{len(outcomes) + len(failures)} of {count} seeds, {len(failures)} failed")
         except BaseException:
-            # An interrupt, or a closed stdout. The pool would wait until all its seeds are done.
+            # Interrupted, or stdout was closed. The pool would otherwise wait for all remaining seeds.
             for worker in multiprocessing.active_children():
                 worker.kill()
             progress.clear()
             raise
     progress.clear()
-    report(outcomes, time.monotonic() - began)
+    report(outcomes, time.monotonic() - started)
     must_happen = {*MUST_HAPPEN, *(RARE if count >= 20_000 else ())}
     missing = sorted(must_happen - set(sum((each.counts for each in outcomes), Counter())))
     if count >= 1000 and missing:
@@ -122,28 +122,26 @@ def run(first: int, count: int) -> int:
 
 
 def report(outcomes: Sequence[Outcome], seconds: float) -> None:
-    """Print what the simulations have exercised."""
+    """Print what the simulations exercised."""
     if not outcomes:
         return
     calls, faults = (statistics.median(values) for values in zip(*((o.calls, o.faults) for o in outcomes), strict=True))
     print(f"{len(outcomes)} simulations in {seconds:.0f} s; medians: {calls:g} calls, {faults:g} faults in each")
     total = sum((each.counts for each in outcomes), Counter[str]())
     clusters = sum(outcome.seed % CLUSTER_EVERY == 0 for outcome in outcomes)
-    print(f"{clusters} of them of a whole cluster")
+    print(f"{clusters} of them simulated a whole cluster")
     print("exercised: " + ", ".join(f"{number:,} {kind}" for kind, number in sorted(total.items())))
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run the command. Return its exit status."""
+    """Run the command and return its exit status."""
     parser = Parser(prog="sim", description=__doc__)
     commands = parser.add_subparsers(dest="command", required=True)
     running = commands.add_parser("run", prog="./justw sim::run", help="run this many seeds on all cores")
-    running.add_argument("count", type=whole, help="how many seeds")
-    running.add_argument("--first", type=whole, help="the first seed (default: drawn at random)")
-    replaying = commands.add_parser(
-        "replay", prog="./justw sim::replay", help="run one seed again and print what happens"
-    )
-    replaying.add_argument("seed", type=whole, help="as `sim::run` has named it")
+    running.add_argument("count", type=whole, help="number of seeds")
+    running.add_argument("--first", type=whole, help="the first seed (default: random)")
+    replaying = commands.add_parser("replay", prog="./justw sim::replay", help="replay one seed and print its trace")
+    replaying.add_argument("seed", type=whole, help="a seed reported by `sim::run`")
     add_options(replaying)
     options = parser.parse_args(argv)
     interrupt_on_terminate()

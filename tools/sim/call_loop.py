@@ -1,4 +1,4 @@
-"""Simulated callers, which make one call after another and pause between bursts of calls."""
+"""The base class of simulated callers, which issue sequential calls in bursts."""
 
 from tools.sim.world import World
 
@@ -6,10 +6,10 @@ REST_SECONDS_MAX = 1.5
 
 
 class CallLoop:
-    """Makes calls one after another. Subclasses make the next one in `_begin_call`, and call `_rest` at its end."""
+    """Issues sequential calls. Subclasses start one in `_begin_call`, and call `_rest` when it completes."""
 
     rest_chance = 0.2
-    """The probability of a longer pause. With pauses, there are still calls when the last faults happen."""
+    """Probability of a long pause. Pauses stretch the workload so that it overlaps the last faults."""
 
     def __init__(self, world: World, number: int) -> None:
         self._world = world
@@ -18,21 +18,21 @@ class CallLoop:
         self._is_idle = True
         self.done = 0
         self.wanted = 0
-        """The total number of calls to make."""
+        """Total number of calls to issue."""
 
     @property
     def is_done(self) -> bool:
-        """Return whether all `wanted` calls were made."""
+        """Whether all `wanted` calls have completed."""
         return self.done >= self.wanted
 
     def resume(self) -> None:
-        """Make calls until there are `wanted` ones."""
+        """Issue calls until `wanted` have completed."""
         if self._is_idle and not self.is_done:
             self._is_idle = False
             self._begin_call()
 
     def _begin_call(self) -> None:
-        """Make the next call."""
+        """Start the next call."""
         raise NotImplementedError
 
     def _next_call(self) -> None:
@@ -42,7 +42,7 @@ class CallLoop:
             self._begin_call()
 
     def _rest(self, calls: int = 1) -> None:
-        """Note that some calls have ended, and make the next one after a pause."""
+        """Count completed calls, and start the next one after a pause."""
         self.done += calls
         rng = self._world.rng
         rest = REST_SECONDS_MAX if rng.random() < self.rest_chance else 0.01

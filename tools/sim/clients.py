@@ -1,9 +1,9 @@
-"""Simulated clients. They use production's sessions, over a network that loses calls and answers.
+"""Simulated clients of one group. They use production sessions, over a network that drops requests and responses.
 
-A client makes one read at a time, or sends several writes in one message. It sends refused writes again together.
+A client issues one read at a time, or a batch of writes in one message. Rejected writes are retried as a batch.
 
-One client has no session. It retries a call only if the answer says that the call was not executed. So the simulation
-finds answers that say this wrongly. Otherwise the outcome of its call is unknown.
+One client has no session, and retries only when the response says that the request was not executed. This catches
+responses that claim so falsely. In all other cases the outcome of its call is unknown.
 """
 
 from collections.abc import Callable
@@ -21,20 +21,20 @@ from tools.sim.call_loop import CallLoop
 from tools.sim.group import Group
 from tools.sim.world import World
 
-TRY_SECONDS = 0.4, 1.0
-"""How long clients wait for an answer. A leader that is cut off steps down between these two times."""
+TIMEOUT_SECONDS = 0.4, 1.0
+"""Client timeouts. An isolated leader steps down after the first and before the second."""
 PAUSE_SECONDS = 0.05
 GIVE_UP_CHANCE = 0.01
-"""The probability that a client process ends after a time-out."""
+"""Probability that a client process exits after a timeout."""
 SCANNED = b"k", b"l"
-WRITES_TOGETHER = 1, 1, 1, 2, 3, 6
-"""The number of writes in a message is chosen from these."""
+BATCH_SIZES = 1, 1, 1, 2, 3, 6
+"""Batch sizes to draw from."""
 KINDS: dict[Kind, int] = {"PUT": PUT, "SWAP": SWAP, "DELETE": DELETE}
 
 
 @attrs.define(eq=False)
 class _Write:
-    """A write without an answer."""
+    """An outstanding write."""
 
     kind: Kind
     key: bytes
@@ -47,7 +47,7 @@ class _Write:
 
 
 class Client(CallLoop):
-    """A sequence of client processes with the same number. When one ends, the next one begins."""
+    """A succession of client processes that share a number. When one exits, the next starts."""
 
     rest_chance = 0.1
 
@@ -59,9 +59,9 @@ class Client(CallLoop):
         self._keys = keys
         self._record = record
         self._ids = 0
-        self._try = 0  # the number of the current try, which distinguishes its answer from late ones
+        self._try = 0  # current attempt, to tell its response from stale ones
         self._target = number % len(group.machines)
-        self._try_seconds = TRY_SECONDS[number % 2]
+        self._timeout_seconds = TIMEOUT_SECONDS[number % 2]
         self._has_session = number > 0
         self._start_process()
 
@@ -70,7 +70,7 @@ class Client(CallLoop):
         self._connect()
 
     def _connect(self) -> None:
-        """Tell the session about a new connection, when there is no other one."""
+        """Notify the session of a new connection, which is its only one."""
         self._ids += 1
         self._session.connected(b"", b"%08d%08d" % (self.number, self._ids))
 
@@ -83,7 +83,7 @@ class Client(CallLoop):
         self._value: bytes | None = None
         self._writes: list[_Write] = []
         if self._kind == "PUT":
-            count = rng.choice(WRITES_TOGETHER) if self._has_session else 1
+            count = rng.choice(BATCH_SIZES) if self._has_session else 1
             self._writes = [self._new_write() for _ in range(count)]
         elif self._kind == "SCAN":
             self._key, self._value = SCANNED
@@ -100,16 +100,16 @@ class Client(CallLoop):
         return _Write(kind, rng.choice(self._keys), value, self._session.begin())
 
     def _attempt(self) -> None:
-        """Send the current read, or all writes that have no answer yet, once."""
+        """Send the current read, or all outstanding writes, once."""
         self._try += 1
         session = self._session
         if not self._writes:
-            self._ask_read()
+            self._send_read()
         elif not self._has_session:
             (write,) = self._writes
-            self._ask(single(KINDS[write.kind], write.key, write.value or b""), self._answered)
+            self._propose(single(KINDS[write.kind], write.key, write.value or b""), self._answered)
         elif session.index is None:
-            self._ask(OpenSession(session.client_id), self._opened)
+            self._propose(OpenSession(session.client_id), self._opened)
         else:
             try:
                 for write in self._writes:
@@ -120,21 +120,21 @@ class Client(CallLoop):
             if any(write.call.uncertain for write in self._writes):
                 self._world.counts["retries"] += 1
             writes = Writes(session.index, session.floor, [write.encodable for write in self._writes])
-            self._ask(writes, self._answered)
+            self._propose(writes, self._answered)
         number = self._try
-        self._world.later(self._try_seconds, lambda: self._timed_out(number))
+        self._world.later(self._timeout_seconds, lambda: self._timed_out(number))
 
-    def _ask(self, operation: Operation | Writes, then: Callable[[Any], None]) -> None:
+    def _propose(self, operation: Operation | Writes, then: Callable[[Any], None]) -> None:
         self._post(lambda replica, reply: replica.propose(operation, reply), then)
 
-    def _ask_read(self) -> None:
+    def _send_read(self) -> None:
         def read(replica: Any, reply: Callable[[Any], None]) -> None:
             replica.read(self._key, lambda pairs: reply(self._read_from(pairs)))
 
         self._post(read, self._answered)
 
     def _read_from(self, pairs: Any) -> Any:
-        """Return the result of the current read. This runs at the replica."""
+        """Execute the current read. This runs on the replica."""
         if isinstance(pairs, MadKVError):
             return pairs
         if self._kind == "SCAN":
@@ -143,7 +143,7 @@ class Client(CallLoop):
         return pairs.get(self._key)
 
     def _post(self, work: Callable[[Any, Callable[[Any], None]], None], then: Callable[[Any], None]) -> None:
-        """Send a request. The replica sends the result back, which is ignored if another try has begun meanwhile."""
+        """Send a request. The response is ignored if another attempt has started since."""
         target, number, network = self._target, self._try, self._group.network
         place = -1 - self.number
         is_write = bool(self._writes)
@@ -152,12 +152,12 @@ class Client(CallLoop):
         def arrived() -> None:
             nonlocal has_arrived
             if has_arrived and not self._has_session:
-                return  # A connection delivers nothing twice.
+                return  # A connection never delivers duplicates.
             has_arrived = True
             machine = self._group.machines[target]
             replica = machine.replica
             machine.touch()
-            # Writes of earlier tries are executed, too: the server cannot know that the client has given them up.
+            # Writes from earlier attempts still execute: the server cannot know that they were abandoned.
             if replica is not None and (number == self._try or is_write):
                 work(replica, lambda result: network.send(target, place, lambda: back(result), may_repeat=False))
 
@@ -167,11 +167,11 @@ class Client(CallLoop):
 
         network.send(place, target, arrived, may_repeat=False)
 
-    # --- Answers ----------------------------------------------------------------------------------------------------
+    # --- Responses --------------------------------------------------------------------------------------------------
 
     @property
     def _is_unknown_without_session(self) -> bool:
-        """Return whether the outcome of the current call is unknown if its answer is lost."""
+        """Whether a lost response leaves the outcome of the current call unknown."""
         return bool(self._writes) and not self._has_session
 
     def _timed_out(self, number: int) -> None:
@@ -185,7 +185,7 @@ class Client(CallLoop):
     def _try_elsewhere(self) -> None:
         self._try += 1
         machines = self._group.machines
-        leader = self._group.leader if self._world.rng.random() < 0.5 else None  # as a server's hint, or none
+        leader = self._group.leader if self._world.rng.random() < 0.5 else None  # a leader hint, half of the time
         target = leader.number if leader is not None else self._world.rng.randrange(len(machines))
         if target != self._target:
             self._target = target
@@ -230,7 +230,7 @@ class Client(CallLoop):
             self._rest(len(writes))
 
     def _may_retry(self, write: _Write, error: MadKVError, index: int | None) -> bool:
-        """Note that a write was refused or interrupted. Return whether it may be tried again."""
+        """Record that a write was rejected or interrupted. Return whether it may be retried."""
         self._world.counts["sessions lost" if isinstance(error, UnknownSession) else type(error).__name__] += 1
         if isinstance(error, UnknownSession):
             try:
@@ -244,7 +244,7 @@ class Client(CallLoop):
         return True
 
     def _unknown(self) -> None:
-        """End the client process and begin another one. The outcomes of calls without an answer stay unknown."""
+        """Restart the client process. The outcomes of its outstanding calls remain unknown."""
         self._world.counts["outcomes unknown"] += 1
         writes, self._writes = self._writes, []
         for write in writes:

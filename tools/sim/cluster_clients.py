@@ -1,4 +1,4 @@
-"""Clients of a simulated cluster. They use the production client for Deferreds, with several calls in flight."""
+"""Clients of a simulated cluster. They use the production `TwistedClient`, with several calls in flight."""
 
 from collections.abc import Callable
 from functools import partial
@@ -23,7 +23,7 @@ LAST_KEY = b"zzz"
 
 
 class ClientHost:
-    """The host of a client process. When the process is killed, another one starts."""
+    """The host of a client process. A killed process is restarted."""
 
     def __init__(
         self,
@@ -36,9 +36,9 @@ class ClientHost:
         errors: list[Exception],
         calling: Callable[["ClientHost", bytes], None],
     ) -> None:
-        """`record` receives each finished call, and `calling` each call before it is made.
+        """`calling` is invoked before each call, and `record` after it completes.
 
-        Errors that no client may get are added to `errors`.
+        Errors that a client must never see are appended to `errors`.
         """
         self.world = world
         self.host = f"10.3.0.{number}"
@@ -52,10 +52,10 @@ class ClientHost:
         self._clock = LocalClock(world, lambda: None)
         self._ids = 0
         self.retired: list[Any] = []
-        """Earlier clients. They are kept, since garbage collection of them could have side effects."""
+        """Previous clients, kept alive because garbage-collecting them could have side effects."""
         self.watcher: Watcher | None = None
         self.reader: Reader | None = None
-        """Watches the store, with each of these clients in turn."""
+        """Observers of the store, which carry over to each new client."""
         self.loops: list[HostedCallLoop] = [Caller(self, CALL_LOOPS * number + loop) for loop in range(CALL_LOOPS)]
         self.start_process()
 
@@ -77,7 +77,7 @@ class ClientHost:
         return b"%08d%08d" % (self._number, self._ids)
 
     def kill(self) -> None:
-        """Kill the process, and start another one that makes the same kinds of calls."""
+        """Kill the process, and start a new one with the same workload."""
         self.reactor.kill()
         self.start_process()
         for loop in self.loops:
@@ -85,7 +85,7 @@ class ClientHost:
 
     @property
     def has_map(self) -> bool:
-        """Return whether the client has a partition map."""
+        """Whether the client has a partition map."""
         return self.client._calls.router.map is not None
 
     def knows(self, partitions: list[NodeGroup]) -> bool:
@@ -95,41 +95,41 @@ class ClientHost:
         return hosts == [[node.host for node in group.nodes] for group in partitions]
 
     def partition_of(self, key: bytes) -> int:
-        """Return the partition that owns a key, by the client's map."""
+        """Return the partition that owns a key, according to the client's map."""
         return self.client._calls.router.group_of(key)
 
 
 class HostedCallLoop(CallLoop):
-    """Makes calls of a client one after another. A client has several strands."""
+    """A loop of sequential calls on a client. Each client runs several concurrently."""
 
     def __init__(self, host: ClientHost, number: int) -> None:
         super().__init__(host.world, number)
         self._host = host
-        self._call = 0  # the number of the current call, so that answers to a killed client are ignored
+        self._call = 0  # current call, so that responses to a killed client are ignored
         self.waits_for: str | None = None
         """A description of the current call; None between calls."""
 
     def killed(self) -> None:
-        """Note that the client was killed. The outcome of its current call is unknown."""
+        """Handle the death of the client, which leaves the outcome of the current call unknown."""
         if self.waits_for is not None:
             self._lost()
 
     def _lost(self) -> None:
-        """End the current call, whose outcome is unknown."""
+        """Finish the current call with an unknown outcome."""
         raise NotImplementedError
 
     def _wait_for(self, what: str, key: bytes, make: Callable[[], Deferred[Any]]) -> None:
-        """Make a call about a key. `_answered` gets its result, or `_failed` its error."""
+        """Start a call on a key. Its result goes to `_answered`, its error to `_failed`."""
         self._call += 1
         self.waits_for = what
         call = self._call
         self._host.calling(self._host, key)
 
-        def ended(handle: Callable[[Any], None], result: Any) -> None:
+        def completed(handle: Callable[[Any], None], result: Any) -> None:
             if call == self._call:
                 handle(result)
 
-        make().addCallbacks(partial(ended, self._answered), partial(ended, self._failed))
+        make().addCallbacks(partial(completed, self._answered), partial(completed, self._failed))
 
     def _answered(self, result: Any) -> None:
         raise NotImplementedError
@@ -144,7 +144,7 @@ class HostedCallLoop(CallLoop):
 
 
 class Caller(HostedCallLoop):
-    """Makes ordinary calls, and records them."""
+    """Issues and records plain reads and writes."""
 
     def _begin_call(self) -> None:
         host, rng = self._host, self._host.world.rng
@@ -161,9 +161,9 @@ class Caller(HostedCallLoop):
             elif rng.random() < 0.5:
                 self._key = b""
         self._called_ns = host.world.now_ns
-        self._wait_for(f"{self._kind} {self._key!r}", self._key, self._made)
+        self._wait_for(f"{self._kind} {self._key!r}", self._key, self._issue)
 
-    def _made(self) -> Deferred[Any]:
+    def _issue(self) -> Deferred[Any]:
         client, key, value = self._host.client, self._key, self._value
         if self._kind == "GET":
             return client.get(key)
@@ -176,7 +176,7 @@ class Caller(HostedCallLoop):
 
     def _answered(self, result: Any) -> None:
         if self._kind == "SCAN":
-            # Ignore keys that other clients use to coordinate.
+            # Ignore keys that other clients use for coordination.
             result = tuple([pair for pair in result if pair[0] in self._host.keys])
         self._finish(result, self._world.now_ns)
 

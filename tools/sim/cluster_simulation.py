@@ -1,4 +1,4 @@
-"""A simulation of a whole cluster: managers, partitions and clients during a storm of faults."""
+"""Simulates a whole cluster (managers, partitions and clients) under random fault injection."""
 
 import gc
 from collections.abc import Callable
@@ -25,28 +25,27 @@ from tools.sim.watchers import KeyHistory, Reader, Watcher
 from tools.sim.world import World
 
 SHAPES = ((1, 1), (1, 3), (2, 1), (2, 1), (2, 3), (2, 3), (3, 1), (3, 3), (4, 1), (1, 5))
-"""The number of partitions, and of replicas in each."""
+"""Pairs of partition count and replication factor."""
 MANAGER_COUNTS = (1, 3, 3, 3, 5)
 CLIENTS = 3
 CALLS_MIN = 200
 CALLS_AFTER = 3
 FAULTS_MIN = 20
-ROUGH_BEGINNING_CHANCE = 0.25
-STRUCK_BEFORE_IT_OWNS_CHANCE = 0.2
+DISRUPTED_BOOTSTRAP_CHANCE = 0.25
+CRASH_BEFORE_OWNERSHIP_CHANCE = 0.2
 FAULT_PHASE_SECONDS = 25.0
 HEALED_SECONDS_MAX = 90.0
 STEPS_BETWEEN_STATE_CHECKS = 2000
 STRIKE_SECONDS_MAX = 0.012
-"""The longest time from the start of a call to a fault of the leader that executes it."""
+"""Maximum delay between the start of a call and a fault injected into the leader that serves it."""
 QUIET_SECONDS = 8.0
-"""How long it may take after the repair of a group until calls to it are as fast as usual. This includes elections and
-the clients' waits between retries."""
+"""Time allowed for a healed group to return to normal latency, including elections and client backoff."""
 PROBE_SECONDS_MAX = 7.0
 KEYS = (b"1", b"8", b"B", b"P", b"b", b"k", b"q", b"y", b"usertable_user1", b"usertable_user45", b"usertable_user8")
 
 
 class GroupFaults(Faults):
-    """The faults of one group in a cluster, and their repair."""
+    """Injects and heals the faults of one group in a cluster."""
 
     group: NodeGroup
 
@@ -81,14 +80,14 @@ class GroupFaults(Faults):
         )
 
     def _stop_one(self) -> None:
-        """Ask a process to shut down."""
+        """Shut a process down gracefully."""
         if up := self._up():
             machine = self.world.rng.choice(up)
             self._record_fault("asked to end", str(machine))
             machine.stop()  # type: ignore[attr-defined]
 
     def cut_off(self, machine: Machine) -> None:
-        """Cut a machine off from its peers, and often also from all other hosts."""
+        """Isolate a machine from its peers, and half of the time from all other hosts too."""
         super().cut_off(machine)
         if self.world.rng.random() < 0.5:
             assert isinstance(machine, Node)
@@ -105,7 +104,7 @@ class GroupFaults(Faults):
         self._internet.delay_max = self.world.rng.choice((0.003, 0.05))
 
     def _move_one(self) -> None:
-        """Change the address of a machine. The first manager keeps its own, so that all clients can reach it."""
+        """Change a machine's address. The first manager never moves, so that all clients can reach it."""
         node = self.world.rng.choice(self.group.nodes)
         if self.group.first is None or (self.group.is_managers and node.number == 0):
             return
@@ -117,22 +116,22 @@ class GroupFaults(Faults):
         node.start()
 
     def wipe_a_disk(self) -> None:
-        """Lose a disk, but only one at a time: a group that loses a majority of its disks loses data."""
-        self.look()
+        """Wipe a disk, but only one at a time: a group that loses a majority of its disks loses data."""
+        self.poll_replacement()
         super().wipe_a_disk()
 
     def _replace_member(self) -> None:
         """Do nothing: the managers replace the old member."""
 
-    def look(self) -> None:
-        """Check whether the node that has lost its disk has a vote again."""
+    def poll_replacement(self) -> None:
+        """Check whether the node that lost its disk is a voter again."""
         node = self.wiped
         if node is not None and self._simulation.is_settled(self.group):
             self.world.note("disk replaced", lambda: str(node))
             self.wiped = None
 
     def heal(self) -> None:
-        """Repair all faults, and start all machines. Some nodes still need the operator before they can run."""
+        """Heal all faults and start all machines. Some nodes still need the operator before they can run."""
         self.world.note("healed", lambda: self.group.name)
         self._heal_network()
         if self.upgrades.has_tried:
@@ -146,7 +145,7 @@ class GroupFaults(Faults):
                 node.start()
 
     def strike_leader(self) -> None:
-        """Cause a fault of the leader while it executes a call."""
+        """Inject a fault into the leader while it serves a call."""
         if self._simulation.is_calm or self.group.leader is None:
             return
         self.world.counts["struck in a call"] += 1
@@ -166,7 +165,7 @@ class GroupFaults(Faults):
 
 
 class ClusterSimulation:
-    """A world with a cluster, its clients and their faults."""
+    """One simulated run of a cluster, its clients and their faults."""
 
     clock_error = 0.1
     group_type = NodeGroup
@@ -223,10 +222,10 @@ class ClusterSimulation:
         self._waits_for_call = False
 
     def _shape(self) -> tuple[int, int, int]:
-        """Return the number of partitions, of replicas in each, and of managers."""
+        """Return the partition count, the replication factor and the manager count."""
         return *self.world.rng.choice(SHAPES), self.world.rng.choice(MANAGER_COUNTS)
 
-    # --- The course of it -----------------------------------------------------------------------------------------
+    # --- Phases ----------------------------------------------------------------------------------------------------
 
     def run(self, seed: int) -> Outcome:
         """Run the simulation. Raises AssertionError if a check fails."""
@@ -234,7 +233,7 @@ class ClusterSimulation:
         globalLogPublisher.addObserver(observer)
         try:
             self._run()
-            self._bury()
+            self._release_processes()
         finally:
             globalLogPublisher.removeObserver(observer)
         return Outcome(seed, len(self.history), self._fault_count, self.world.counts)
@@ -249,22 +248,28 @@ class ClusterSimulation:
         world.later(1.0, lambda: self.watcher.begin(self.clients[0].client))
         world.later(1.0, lambda: self.reader.begin(self.clients[1].client))
         world.later(world.rng.choice((0.5, 3.0, 6.0)), self._next_fault)
-        if world.rng.random() < ROUGH_BEGINNING_CHANCE:
+        if world.rng.random() < DISRUPTED_BOOTSTRAP_CHANCE:
             faults = world.rng.choice((self.faults[0], self.faults[0], self.faults[-1]))
             world.later(world.rng.uniform(0.3, 3), faults.wipe_a_disk)
-            self._begin_roughly(world.rng.uniform(2, 6))
-        if world.rng.random() < STRUCK_BEFORE_IT_OWNS_CHANCE:
-            self._strike_before_it_owns(world.rng.choice(self.faults[1:]))
-        self._until(self._is_fault_phase_over, 100 * FAULT_PHASE_SECONDS, lambda: "the storm does not end")
+            self._disrupt_bootstrap(world.rng.uniform(2, 6))
+        if world.rng.random() < CRASH_BEFORE_OWNERSHIP_CHANCE:
+            self._crash_before_ownership(world.rng.choice(self.faults[1:]))
+        self._until(self._is_fault_phase_over, 100 * FAULT_PHASE_SECONDS, lambda: "the fault phase does not finish")
         self._heal()
         for loop in self.loops:
             loop.wanted = max(loop.wanted, loop.done + CALLS_AFTER)
             loop.resume()
-        self._until(lambda: all(loop.is_done for loop in self.loops), HEALED_SECONDS_MAX, self._who_waits)
+        self._until(lambda: all(loop.is_done for loop in self.loops), HEALED_SECONDS_MAX, self._describe_stall)
         self._end_calls()
-        self._until(self._are_all_settled, HEALED_SECONDS_MAX, lambda: "after healing a blank disk does not come back")
-        self._until(self._is_even, HEALED_SECONDS_MAX, lambda: "after healing replicas do not come to the same state")
-        self._until(self._is_copied, HEALED_SECONDS_MAX, lambda: "after healing a watcher's copy is not the store")
+        self._until(
+            self._are_all_settled,
+            HEALED_SECONDS_MAX,
+            lambda: "after healing, a replica on an empty disk does not rejoin",
+        )
+        self._until(self._has_converged, HEALED_SECONDS_MAX, lambda: "after healing, the replicas do not converge")
+        self._until(
+            self._copies_match, HEALED_SECONDS_MAX, lambda: "after healing, a watcher's copy differs from the store"
+        )
         self.world.counts["changes watched"] += self.watcher.changes
         self.world.counts["looks at live copies"] += self.reader.looks
         for group in self.groups:
@@ -273,15 +278,15 @@ class ClusterSimulation:
         assert finding.verdict is Verdict.OK, f"the history is {finding.verdict.value}: {finding.why}"
 
     def _end_calls(self) -> None:
-        """Make further checks after all clients have made their calls."""
+        """Run additional checks once all clients have finished."""
 
     def _until(self, is_over: Callable[[], bool], seconds_max: float, otherwise: Callable[[], str]) -> None:
         world, groups = self.world, self.groups
-        ends = world.now + seconds_max
+        deadline = world.now + seconds_max
         while not is_over():
-            assert world.now < ends, otherwise()
+            assert world.now < deadline, otherwise()
             try:
-                assert world.step(), "nothing happens any more"
+                assert world.step(), "no events are scheduled"
             except ProcessExited:
                 pass
             if self.errors:
@@ -293,8 +298,8 @@ class ClusterSimulation:
                 for group in groups:
                     group.check_states()
 
-    def _bury(self) -> None:
-        """Free all processes. If a failed Deferred was never handled, it logs the failure when it is freed."""
+    def _release_processes(self) -> None:
+        """Release all processes, so that Deferreds with unhandled failures are collected and log them."""
         for group in self.groups:
             group.retired.clear()
         for client in self.clients:
@@ -315,13 +320,13 @@ class ClusterSimulation:
         return [node for group in self.groups for node in group.nodes]
 
     def moved(self, node: Node) -> None:
-        """Note the new address of a node. Processes that start from now on know the managers' current addresses."""
+        """Record a node's new address. Processes started from now on use the managers' current addresses."""
         self.hosts.append(node.host)
         if node.group.is_managers:
             self._addresses[node.number] = node.host, MAN_PORT
             for other in self.managers.nodes:
                 if other is not node and other.is_up and other.replica is None:
-                    # Without a cluster on its disk, it only looks for the others where they were at its start.
+                    # Until it has bootstrapped, a manager only tries the addresses it was started with.
                     other.crash()
                     other.start()
         self._operator.moved(node)
@@ -332,7 +337,7 @@ class ClusterSimulation:
 
     @property
     def is_calm(self) -> bool:
-        """Return whether there must be no new faults now."""
+        """Whether fault injection is suspended."""
         return self._is_healed or self._is_quiet
 
     @property
@@ -344,12 +349,12 @@ class ClusterSimulation:
             return False
         return self.world.now >= FAULT_PHASE_SECONDS or all(loop.is_done for loop in self.loops)
 
-    def _who_waits(self) -> str:
+    def _describe_stall(self) -> str:
         waiting = [f"{loop.number}: {loop.waits_for}" for loop in self.loops if not loop.is_done]
         return f"after healing clients make no progress; waiting: {', '.join(waiting)}"
 
     def is_settled(self, group: NodeGroup) -> bool:
-        """Return whether all current disks of a group have votes, and the managers know these disks."""
+        """Return whether all current disks of a group are voters and are registered with the managers."""
         leader, lead = group.leader, self.managers.leader
         if leader is None or leader.replica is None or lead is None or lead.replica is None:
             return False
@@ -367,11 +372,11 @@ class ClusterSimulation:
 
     def _are_all_settled(self) -> bool:
         for faults in self.faults:
-            faults.look()
+            faults.poll_replacement()
         is_whole = all(faults.wiped is None for faults in self.faults) and self._operator.is_idle
         return is_whole and all(map(self.is_settled, self.groups))
 
-    def _is_even(self) -> bool:
+    def _has_converged(self) -> bool:
         for group in self.groups:
             present = [node.replica for node in group.nodes if not node.is_absent]
             applied = {replica.state_machine.last_applied if replica else None for replica in present}
@@ -379,8 +384,8 @@ class ClusterSimulation:
                 return False
         return True
 
-    def _is_copied(self) -> bool:
-        """Return whether the watcher's copy and the live copy are equal to the store."""
+    def _copies_match(self) -> bool:
+        """Return whether the watcher's copy and the live copy both match the store."""
         everything: dict[bytes, bytes] = {}
         for group in self.partitions:
             if group.nodes[0].pairs is None:
@@ -407,32 +412,38 @@ class ClusterSimulation:
         rng = self.world.rng
         if not self._is_quiet:
             fault = rng.choices(
-                (self._strike_a_group, self._strike_in_a_call, self._kill_a_client, self._cut_hosts, self._one_dies),
+                (
+                    self._strike_a_group,
+                    self._strike_in_a_call,
+                    self._kill_a_client,
+                    self._cut_hosts,
+                    self._take_group_down,
+                ),
                 (20, 10, 1, 2, 1),
             )[0]
             fault()
         self.world.later(rng.choice((0.05, 0.2, 0.6, 1.5)), self._next_fault)
 
-    def _begin_roughly(self, ends: float) -> None:
-        """Cut random connections while a group starts for the first time.
+    def _disrupt_bootstrap(self, deadline: float) -> None:
+        """Partition random pairs of hosts while a group bootstraps.
 
-        So its nodes find each other step by step. A node may also hear of a disk that has been lost meanwhile.
+        Its nodes then discover each other gradually, and may learn of a disk that has since been lost.
         """
         rng, group = self.world.rng, self.managers if self.world.rng.random() < 0.8 else self.partitions[0]
         self.internet.cut.clear()
-        if self.world.now < ends:
+        if self.world.now < deadline:
             pairs = combinations([node.host for node in group.nodes], 2)
             self.internet.cut |= {frozenset(pair) for pair in pairs if rng.random() < 0.5}
-            self.world.later(rng.uniform(0.05, 0.5), self._begin_roughly, ends)
+            self.world.later(rng.uniform(0.05, 0.5), self._disrupt_bootstrap, deadline)
 
-    def _strike_before_it_owns(self, faults: GroupFaults) -> None:
-        """Restart a group that knows its members but not yet its keys, while no manager can tell it."""
+    def _crash_before_ownership(self, faults: GroupFaults) -> None:
+        """Restart a group that knows its members but not yet its key ranges, while the managers are down."""
         group = faults.group
         if self._is_healed or group.owned:
             return
         has_map = any(client.has_map for client in self.clients)
         if self._is_quiet or not has_map or any(node.replica is None for node in group.nodes):
-            self.world.later(0.01, self._strike_before_it_owns, faults)
+            self.world.later(0.01, self._crash_before_ownership, faults)
             return
         self._record_fault("struck before it owns", group.name)
         self.faults[0].crash_all()
@@ -447,7 +458,7 @@ class ClusterSimulation:
         self.world.rng.choice(self.faults).strike()
 
     def _strike_in_a_call(self) -> None:
-        """Cause a fault of the leader that executes the next call."""
+        """Inject a fault into the leader that serves the next call."""
         self._waits_for_call = True
 
     def _calling(self, client: ClientHost, key: bytes) -> None:
@@ -462,16 +473,16 @@ class ClusterSimulation:
         client.kill()
 
     def _cut_hosts(self) -> None:
-        """Cut the connections between a third of all pairs of hosts."""
+        """Partition a third of all pairs of hosts."""
         pairs = list(combinations(self.hosts, 2))
         cut = self.world.rng.sample(pairs, len(pairs) // 3)
         self._record_fault("hosts cut", f"{len(cut)} pairs")
         self.internet.cut |= {frozenset(pair) for pair in cut}
 
-    def _one_dies(self) -> None:
-        """Crash one partition, or all managers, or both, and repair everything else.
+    def _take_group_down(self) -> None:
+        """Crash one partition, all managers, or both, and heal everything else.
 
-        Later, `_probe` checks that calls to the other partitions succeed.
+        `_probe` later checks that calls to the other partitions succeed.
         """
         if not self._operator.is_idle:
             return
@@ -487,7 +498,7 @@ class ClusterSimulation:
                 else:
                     faults.heal()
             if self.faults[0] in dead and self.world.rng.random() < 0.5:
-                # Servers that were members before can start without managers.
+                # Existing members can restart without the managers.
                 for faults in self.faults[1:]:
                     if faults not in dead:
                         self.world.note("restarted without managers", lambda name=faults.group.name: name)  # type: ignore[misc]
@@ -512,12 +523,12 @@ class ClusterSimulation:
             asked: Deferred[None] = client.client.get(key).addCallback(answered)
             asked.addErrback(self._note_failure)
 
-        # Leave out groups that own no keys yet, because they were never complete, and groups that replace a disk.
-        well = {each.group.partition for each in alive if each.wiped is None and each.group.owned}
+        # Skip groups that own no keys because they never bootstrapped, and groups that are replacing a disk.
+        healthy = {each.group.partition for each in alive if each.wiped is None and each.group.owned}
         for client in self.clients:
             for key in client.keys:
-                # Only managers can tell a client where a server has moved.
-                if client.has_map and client.partition_of(key) in well and client.knows(self.partitions):
+                # Only the managers can give a client a server's new address.
+                if client.has_map and client.partition_of(key) in healthy and client.knows(self.partitions):
                     ask(client, key)
         self.world.counts["probes"] += len(missing)
         self.world.later(PROBE_SECONDS_MAX, self._end_quiet, missing)
@@ -527,7 +538,7 @@ class ClusterSimulation:
         self.errors.append(why.value)
 
     def _end_quiet(self, missing: set[str]) -> None:
-        assert not missing, f"calls to live partitions are held up by a dead one: {sorted(missing)}"
+        assert not missing, f"calls to live partitions are blocked by a dead one: {sorted(missing)}"
         self._is_quiet = False
 
     def _heal(self) -> None:
@@ -535,7 +546,7 @@ class ClusterSimulation:
         for faults in self.faults:
             faults.heal()
         has_tried = any(faults.upgrades.has_tried for faults in self.faults)
-        # A machine of an older version that has lost its disk is stuck in a group of a newer level.
+        # An older version that has lost its disk cannot rejoin a group at a newer level.
         levels = [node.replica.state_machine.level for node in self._nodes() if node.replica is not None]
         if has_tried or max(levels, default=1) > 1 or not self._operator.is_idle or self.world.rng.random() < 0.5:
             for faults in self.faults:

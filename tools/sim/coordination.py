@@ -1,13 +1,13 @@
-"""Transactions, leases and locks in a simulated cluster, with checks of their promises.
+"""A workload of transactions, leases and locks on a simulated cluster, with checks of their guarantees.
 
-All clients transfer money between accounts, count their transfers, share a counter, take a lock, and bind keys to
-leases. They use the methods of the production client. They must never see that
+Using the production client, every client transfers money between accounts, counts its transfers, increments a shared
+counter, takes a lock, and attaches keys to leases. It must never happen that
 
-* money appears or disappears, or a transfer counts twice or not at all;
-* the counter gives a number twice, or a lower one than before;
-* two clients hold the lock at the same time, or three a semaphore for two, or a later holder has a lower token;
-* a holder is not told once that it has lost the lock;
-* a key disappears while the lease that it is bound to is held, or before it expires.
+* money appears or disappears, or a transfer is counted twice or not at all;
+* the counter returns a number twice, or goes backwards;
+* two clients hold the lock at once, three hold a semaphore of two, or a later holder has a lower fencing token;
+* a holder that loses the lock is not notified exactly once;
+* a key disappears while its lease is held, or before its TTL expires.
 """
 
 from collections.abc import Awaitable, Callable
@@ -25,40 +25,40 @@ if TYPE_CHECKING:
     from madkv.client.api import DeferredTransaction, TwistedClient
 
 PREFIX = b"k~"
-"""All keys with this prefix are in the same partition, because no partition begins between them."""
+"""All keys with this prefix share a partition, because no range boundary falls between them."""
 ACCOUNTS = b"1~", b"B~", PREFIX + b"0", PREFIX + b"1", b"y~"
-"""In a cluster of several partitions, they usually belong to different ones."""
+"""In a cluster with several partitions, these usually fall into different ones."""
 COUNTERS, LEASED, LOCK, SHARED = PREFIX + b"c", PREFIX + b"l", PREFIX + b"x", PREFIX + b"s"
 SEMAPHORE, PLACES = PREFIX + b"m", 2
 ELSEWHERE = b"1~l"
-"""Keys of leases that usually belong to another partition than LEASED."""
+"""Prefix of leased keys that are usually in a different partition from LEASED."""
 LEASE_SECONDS = 1, 2, 4
 OPEN_SECONDS_MAX = 45
-"""How long a transaction may be open after all clients have ended: 30 s at most, and two elections."""
+"""Time allowed to resolve transactions after the clients finish: at most 30 s, plus two elections."""
 LEFT_SECONDS_MAX = max(LEASE_SECONDS) + 2 + 4
-"""How long a key may exist after its owner has ended: the life of its lease, 2 s, and the time without a leader."""
+"""Time a key may outlive its owner: the lease's TTL, 2 s, and the time without a leader."""
 
 
 def balance_in(value: bytes | None) -> int:
-    """Return the balance of an account. The rest of the value makes it different from all others."""
+    """Return an account's balance. The rest of the value only makes it unique."""
     return int(value.split()[0]) if value else 0
 
 
 class Ledger:
-    """Checks what all clients together know about the lock and the shared counter."""
+    """Checks the clients' combined view of the lock, the semaphore and the shared counter."""
 
     def __init__(self) -> None:
         self._counts_begun = 0
         self._counted: set[int] = set()
         self.highest = 0
-        """The highest number that the counter has given."""
+        """Highest value that the counter has returned."""
         self._holders: list[Lock] = []
         self._places: list[Lock] = []
         self._token = 0
         self._token_of: Lock | None = None
 
     async def count(self, client: "TwistedClient") -> None:
-        """Let a client add 1 to the counter, and check the number that it gets."""
+        """Increment the counter through a client, and check the result."""
         self._counts_begun += 1
         highest = self.highest
         number = await client.add(SHARED)
@@ -68,12 +68,12 @@ class Ledger:
         self.highest = max(self.highest, number)
 
     def taken(self, lock: Lock) -> None:
-        """Note that a client was told that it has the lock."""
+        """Record that a client acquired the lock."""
         self._holders.append(lock)
         self.used(lock)
 
     def used(self, lock: Lock) -> None:
-        """Check that a client with the lock is the only one, and has the highest token."""
+        """Check that the lock has no other holder, and that this one has the highest fencing token."""
         if lock.is_held:
             held = [other for other in self._holders if other is not lock and other.is_held]
             assert not held, f"tokens {lock.token} and {held[0].token} hold the lock at the same time"
@@ -82,20 +82,20 @@ class Ledger:
             self._token, self._token_of = lock.token, lock
 
     def placed(self, place: Lock) -> None:
-        """Note that a client was told that it has a place in the semaphore."""
+        """Record that a client acquired a semaphore permit."""
         self._places.append(place)
         held = [each.name for each in self._places if each.is_held]
         assert len(held) <= PLACES, f"the semaphore has the places {held} at the same time"
 
     def left(self, lock: Lock) -> None:
-        """Note that a client has released the lock or its place, or was killed."""
+        """Record that a client released its lock or permit, or was killed."""
         for held in (self._holders, self._places):
             if lock in held:
                 held.remove(lock)
 
 
 class Worker(HostedCallLoop):
-    """One strand of a client that coordinates with others."""
+    """A call loop that runs the coordination workload."""
 
     def __init__(self, host: ClientHost, number: int, ledger: Ledger) -> None:
         super().__init__(host, number)
@@ -110,7 +110,7 @@ class Worker(HostedCallLoop):
         self._rest()
 
     def _begin_counter(self) -> None:
-        """Count transfers from 0 in another key, because the client does not know whether the last one was made."""
+        """Count transfers from 0 under a new key, because the outcome of the last one is unknown."""
         self._names += 1
         self._transfers = 0
 
@@ -129,7 +129,7 @@ class Worker(HostedCallLoop):
             self._world.counts["coordination: outcomes unknown"] += 1
             self._begin_counter()
         elif why.check(LockTaken, LockLost, LeaseLost, Rejected) or "finish-upgrade" in str(why.value):
-            # With Rejected or this text, a group has an older format level.
+            # Rejected, or this text, means that a group is on an older format level.
             self._world.counts[f"coordination: {type(why.value).__name__}"] += 1
         else:
             assert isinstance(why.value, Exception)
@@ -143,7 +143,7 @@ class Worker(HostedCallLoop):
         super()._rest(calls)
 
     def _sleep(self, seconds_max: float) -> Deferred[None]:
-        """Wait on the clock of this client's machine. If the client is killed meanwhile, this never returns."""
+        """Sleep on the client host's clock. The Deferred never fires if the client is killed first."""
         slept: Deferred[None] = Deferred()
         self._host.reactor.callLater(self._world.rng.uniform(0, seconds_max), slept.callback, None)
         return slept
@@ -178,7 +178,7 @@ class Worker(HostedCallLoop):
         self._world.counts["coordination: conflicts"] += tries - 1
 
     async def _audit(self, client: "TwistedClient") -> None:
-        """Add up all accounts: in a transaction that reads them one by one, by a scan, or by `get_many`."""
+        """Sum all accounts, using a transaction that reads them one by one, a scan, or `get_many`."""
 
         async def add(transaction: "DeferredTransaction") -> int:
             return sum([balance_in(await transaction.get(key)) for key in ACCOUNTS])
@@ -191,7 +191,7 @@ class Worker(HostedCallLoop):
             total = sum([balance_in(value) for key, value in pairs if key in ACCOUNTS])
         else:
             total = sum(map(balance_in, (await client.get_many(ACCOUNTS)).values()))
-        assert total == 0, f"a {way} has found {total} too much in all accounts"
+        assert total == 0, f"a {way} found that the accounts sum to {total}, not 0"
         self._world.counts["coordination: audits"] += 1
 
     async def _count(self, client: "TwistedClient") -> None:
@@ -212,7 +212,7 @@ class Worker(HostedCallLoop):
                 self._ledger.used(lock)
             if not lock.is_held:
                 await self._sleep(0.1)
-                assert losses == [None], f"the holder of a lost lock was told {len(losses)} times"
+                assert losses == [None], f"the holder of a lost lock was notified {len(losses)} times"
                 self._world.counts["coordination: losses told"] += 1
 
     async def _share(self, client: "TwistedClient") -> None:
@@ -233,7 +233,7 @@ class Worker(HostedCallLoop):
             value = b"0"
 
             async def bind(transaction: "DeferredTransaction") -> None:
-                """The first transaction binds the keys, and later ones keep that."""
+                """Attach the keys to the lease in the first transaction, and keep them attached in later ones."""
                 for each in (key, other):
                     transaction.put(each, value, lease if value == b"1" else None, keep_lease=value != b"1")
 
@@ -246,7 +246,7 @@ class Worker(HostedCallLoop):
                 values = await client.get_many((key, other))
                 lease.check()
                 expected = {key: value, other: value if number else None}
-                assert values == expected, f"before a lease has ended, its keys are {values}, not {expected}"
+                assert values == expected, f"before a lease has expired, its keys are {values}, not {expected}"
                 self._world.counts["coordination: leases seen"] += 1
 
     async def _expire(self, client: "TwistedClient") -> None:
@@ -262,17 +262,17 @@ class Worker(HostedCallLoop):
 
 
 class CoordinationSimulation(ClusterSimulation):
-    """A cluster whose clients also coordinate with each other."""
+    """A cluster simulation that adds the coordination workload."""
 
     clock_error = 0.0004
-    """Leases rely on clocks that run at the same rate, within `madkv.client.coordination.locks.CLOCK_ERROR`."""
+    """Leases assume that clock rates agree within `madkv.client.coordination.locks.CLOCK_ERROR`."""
 
     def __init__(self, seed: int) -> None:
         super().__init__(seed)
         ledger = Ledger()
         for number, host in enumerate(self.clients):
             worker = Worker(host, 1000 + number, ledger)
-            host.loops.append(worker)  # So it is told when its client is killed.
+            host.loops.append(worker)  # notifies the worker when its client is killed
             self.loops.append(worker)
 
     def _heal(self) -> None:
@@ -281,9 +281,9 @@ class CoordinationSimulation(ClusterSimulation):
             faults.upgrades.finish()
 
     def _end_calls(self) -> None:
-        """Check that no keys of leases and locks are left, and that no transaction is open.
+        """Check that no lease or lock keys remain, and that every transaction is resolved.
 
-        A key that a transaction has locked disappears when that has ended.
+        A key locked by a transaction is deleted only after that transaction is resolved.
         """
         for _ in range(2):
             self._until(lambda: not self._left(), LEFT_SECONDS_MAX, lambda: f"after all calls, {self._left()} are left")
@@ -292,7 +292,7 @@ class CoordinationSimulation(ClusterSimulation):
             )
 
     def _open(self) -> list[str]:
-        """Return the partitions in which a transaction has not ended."""
+        """Return the partitions that have an unresolved transaction."""
         found = []
         for group in self.partitions:
             replica = None if group.leader is None else group.leader.replica
@@ -302,7 +302,7 @@ class CoordinationSimulation(ClusterSimulation):
         return found
 
     def _left(self) -> list[bytes]:
-        """Return the keys that a lease or lock has left behind. Those that a transaction has locked do not count."""
+        """Return the keys left behind by leases and locks, except those locked by a transaction."""
         left = []
         for first in (LEASED, LOCK, SEMAPHORE, ELSEWHERE):
             leader = self.partitions[self.clients[0].partition_of(first)].leader

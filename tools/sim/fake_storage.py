@@ -1,7 +1,7 @@
-"""A replacement for the LMDB store in memory, for simulated disks. It behaves the same, but has no files.
+"""An in-memory fake of the LMDB store, for simulated disks.
 
-A `FakeDisk` has the data that survives a crash. `FakeStorage(disk, ...)` opens it, any number of times. The data of
-`write` and `install` is on the disk at once. A partial snapshot is lost, as on a real disk when the store is opened.
+A `FakeDisk` holds the data that survives a crash, and `FakeStorage(disk, ...)` opens it any number of times. `write`
+and `install` are durable immediately. A partially received snapshot is discarded on opening, as in the real store.
 """
 
 from collections.abc import Callable, Iterator
@@ -19,23 +19,23 @@ from madkv.storage.snapshot import PAIRS, SESSIONS, SnapshotHead, SnapshotReader
 from madkv.storage.state import StoredState
 
 Tables = tuple[SortedDict, SortedDict]
-"""The tables of pairs and of sessions."""
+"""The pairs table and the sessions table."""
 
 
 class FakeDisk:
-    """The data on a disk. It is empty until a store is opened on it."""
+    """The contents of a disk. Empty until a store is opened on it."""
 
     def __init__(self) -> None:
         self.hard_state = HardState()
         self.meta: Meta | None = None
-        self.log: list[Entry] = []  # from meta.snapshot_index + 1 on
+        self.log: list[Entry] = []  # starts at meta.snapshot_index + 1
         self.tables: Tables = SortedDict(), SortedDict()
         self.layout = 1
-        """The highest format level of the data that was written here."""
+        """Highest format level ever written to this disk."""
 
 
 class FakeStorage(StoredState):
-    """Replaces DurableStorage, whose comments also apply here. All methods finish immediately."""
+    """A fake of DurableStorage with the same contract. All methods complete immediately."""
 
     has_long_values = False
 
@@ -48,13 +48,13 @@ class FakeStorage(StoredState):
             self.append(entry)
         self._staged: Tables = SortedDict(), SortedDict()
         self._log, self._tables = disk.log, disk.tables
-        """The data as the replica knows it. After a commit, it is the old data until `written` or `installed`."""
+        """The replica's view of the data. After a commit it stays unchanged until `written` or `installed`."""
 
     def close(self) -> None:
         """Do nothing: there are no files."""
 
     def crash(self) -> "FakeStorage":
-        """Return the store as it is opened after a crash at this moment."""
+        """Return the store as it would reopen after a crash now."""
         return FakeStorage(self._disk, self._meta.configuration)
 
     def entries(self, first: int, last: int, bytes_max: int) -> list[Entry]:
@@ -72,7 +72,7 @@ class FakeStorage(StoredState):
         return found
 
     def get(self, key: bytes) -> bytes | None:
-        """Return the value of a key; None if it does not exist."""
+        """Return the value of a key, or None if it does not exist."""
         value: bytes | None = self._tables[PAIRS].get(key)
         return value
 
@@ -85,7 +85,7 @@ class FakeStorage(StoredState):
     ) -> Walk:
         """Yield the pairs with start <= key < before, with None as the value of `changed` keys.
 
-        This is valid until the next commit.
+        The iterator is valid until the next commit.
         """
         table = self._tables[PAIRS]
         newer, older = changed
@@ -98,15 +98,15 @@ class FakeStorage(StoredState):
         return sum(len(key) + len(value) for table in self._tables for key, value in table.items())
 
     def open_pairs(self) -> tuple[Iterator[tuple[bytes, bytes]], Callable[[], None]]:
-        """Return a copy of all current pairs, and a function that does nothing."""
+        """Return a copy of all current pairs, and a no-op close function."""
         return iter(list(self._tables[PAIRS].items())), lambda: None
 
     def sessions(self) -> list[tuple[bytes, bytes]]:
-        """Return the whole table of sessions, which a replica reads at its start."""
+        """Return the whole sessions table, which a replica loads at start-up."""
         return list(self._tables[SESSIONS].items())
 
     def release_reader(self) -> None:
-        """Do nothing: there are no transactions to end."""
+        """Do nothing: there is no read transaction to release."""
 
     def write(self, batch: Batch) -> None:
         """Write a batch to the disk."""
@@ -121,7 +121,7 @@ class FakeStorage(StoredState):
         disk.meta = meta
 
     def written(self, batch: Batch) -> None:
-        """Use the data of a batch that was written."""
+        """Make a written batch visible."""
         super().written(batch)
         self._log = self._disk.log
 
@@ -135,15 +135,15 @@ class FakeStorage(StoredState):
         head = SnapshotHead(meta.applied_index, term, meta.applied_configuration, level=level)
         return SnapshotReader(head, [list(table.items()) for table in disk.tables], chunk_bytes)
 
-    def stage(self, head: SnapshotHead, offset: int, piece: bytes) -> int:
-        """Store a piece of a snapshot. Return how many bytes of this snapshot are stored."""
+    def stage(self, head: SnapshotHead, offset: int, chunk: bytes) -> int:
+        """Stage a snapshot chunk. Return the number of bytes staged for this snapshot."""
         if head != self._staged_head:
             if offset != 0:
                 return 0
             self._staged = SortedDict(), SortedDict()
             self._staged_head, self._staged_bytes = head, 0
         if offset == self._staged_bytes:
-            records = list(records_of(piece))
+            records = list(records_of(chunk))
             last = [next(reversed(table), b"") for table in self._staged]
             for table, key, _ in records:
                 if key <= last[table]:
@@ -151,11 +151,11 @@ class FakeStorage(StoredState):
                 last[table] = key
             for table, key, value in records:
                 self._staged[table][key] = value
-            self._staged_bytes += len(piece)
+            self._staged_bytes += len(chunk)
         return self._staged_bytes
 
     def install(self, head: SnapshotHead) -> list[tuple[bytes, bytes]]:
-        """Replace the state with the complete snapshot. Return its table of sessions. Call `installed` after this."""
+        """Replace the state with the staged snapshot, and return its sessions table. Call `installed` afterwards."""
         assert head == self._staged_head and head.last_index > self.applied_index
         self._disk.layout = max(self._disk.layout, head.level)
         self._disk.meta = self._meta_with(head)
@@ -164,7 +164,7 @@ class FakeStorage(StoredState):
         return list(self._staged[SESSIONS].items())
 
     def installed(self, head: SnapshotHead) -> None:
-        """Use the data that `install` wrote."""
+        """Make the installed snapshot visible."""
         super().installed(head)
         self._log, self._tables = self._disk.log, self._disk.tables
 

@@ -1,4 +1,4 @@
-"""The replicas of a simulated group, and the checks of their invariants after every step."""
+"""The replicas of a simulated group, and the invariant checks that run after every step."""
 
 from collections.abc import Iterator, Sequence
 from functools import partial
@@ -26,7 +26,7 @@ MESSAGE_BYTES = 64
 
 
 class Machine:
-    """A machine with a disk. A replica may run on it."""
+    """A simulated host with a disk, a clock and at most one running replica."""
 
     def __init__(self, group: "Group", number: int) -> None:
         self.group = group
@@ -36,7 +36,7 @@ class Machine:
         self.disk = SimulatedDisk(group.world, self.touch)
         self.clock = LocalClock(group.world, self.touch)
         self.known_level = LATEST
-        """The highest format level that this machine's version of MadKV knows."""
+        """Highest format level that this machine's MadKV version supports."""
         self.replica: Replica | None = None
         self.pairs: OverlaidPairs | None = None
         self._storage: FakeStorage | None = None
@@ -46,27 +46,27 @@ class Machine:
         self._role = Role.FOLLOWER
 
     def touch(self) -> None:
-        """Note that the replica may change. It is checked after this step."""
+        """Mark the replica as possibly changed, so that it is checked after this step."""
         self.group.touched.add(self.number)
 
     @property
     def is_up(self) -> bool:
-        """Return whether a replica runs."""
+        """Whether a replica is running."""
         return self.replica is not None
 
     @property
     def staged_bytes(self) -> int:
-        """Return the size of the received part of a snapshot on the disk."""
+        """Bytes of a partially received snapshot on disk."""
         return 0 if self._storage is None else self._storage._staged_bytes
 
     def start(self) -> None:
-        """Start the replica with the data on the disk."""
+        """Start the replica from its on-disk state."""
         assert self.replica is None
         self.check_version()
         group, world = self.group, self.group.world
         storage = FakeStorage(self.disk_image, group.first_configuration)
         self.pairs = OverlaidPairs(storage)
-        clock: Any = self.clock  # It has the part of IReactorTime that a replica uses.
+        clock: Any = self.clock  # implements the subset of IReactorTime that a replica uses
         replica = Replica(
             self.member, storage, self.pairs, self.disk, clock, self._send, world.rng.randrange,
             self._failed, group.tuning, group.state_machine(self.pairs, self.known_level),
@@ -75,7 +75,7 @@ class Machine:
         replica.start()
 
     def check_version(self) -> None:
-        """Check the directory before a start. If an older version refuses it, the operator starts the new version."""
+        """Check the directory before start-up. If an older version rejects it, the operator starts the latest one."""
         if self.disk_image.layout > self.known_level:
             self.group.world.note("refused by an older version", lambda: str(self))
             self.known_level = LATEST
@@ -83,11 +83,11 @@ class Machine:
             check_disk(self.disk_image, self.known_level)
 
     def hears(self, message: Message) -> bool:
-        """Return whether the version that runs here can read a message."""
+        """Return whether this machine's version can decode a message."""
         return is_readable(message, self.known_level)
 
     def _begin(self, replica: Replica, storage: FakeStorage) -> None:
-        """Observe a replica that is about to start."""
+        """Instrument a replica that is about to start."""
         replica.log = _Strict()  # type: ignore[assignment]
         self._watch(replica, storage)
         self.replica, self._storage = replica, storage
@@ -95,20 +95,20 @@ class Machine:
         self._committed = replica.core.commit_index
 
     def crash(self) -> None:
-        """Lose everything that is not on the disk."""
+        """Crash, losing all volatile state."""
         assert self.replica is not None
         replica, self.replica, self.pairs = self.replica, None, None
         replica.halt()
         self.disk.crash()
 
     def wipe(self, generation: int) -> None:
-        """Replace the disk with an empty one, which makes the machine another member."""
+        """Replace the disk with an empty one, which gives the machine a new member identity."""
         assert self.replica is None
         self.disk_image = FakeDisk()
         self.member = Member(self.number, bytes([self.number, generation]) * 8)
 
     def check(self) -> None:
-        """Check the invariants of the replica, also against its state after the last step."""
+        """Check the replica's invariants, including those that relate it to its previous state."""
         if self.replica is None:
             return
         core, log = self.replica.core, self.replica.core.log
@@ -120,13 +120,13 @@ class Machine:
         if core.leading is not None:
             known += (*core.progress, *map(id, core.progress.values()), *map(id, core.leading.voting))
         assert self._seen is not None
-        if known == self._known:  # at most what a leader knows of its peers has changed
+        if known == self._known:  # only a leader's follower progress can have changed
             if core.leading is not None:
                 check_progress(core, self._seen)
             return
         self._known = known
         check_state(core)
-        assert not core.lost_index, "a sound disk is taken for one that was set back"
+        assert not core.lost_index, "an intact disk is treated as rolled back"
         self._seen = check_step(self._seen, core)
         if core.commit_index > self._committed:
             first = max(self._committed + 1, core.log.first_index)
@@ -165,7 +165,7 @@ class Machine:
         raise error
 
     def _watch(self, replica: Replica, storage: FakeStorage) -> None:
-        """Observe each entry that the replica applies, check its outcome, and count rare events."""
+        """Instrument the replica to check the outcome of each applied entry, and to count rare events."""
         world = self.group.world
         installed, truncate, happened = storage.installed, replica.core.log.truncate, replica.events.add
 
@@ -194,7 +194,7 @@ class Machine:
             time_before_ms = machine.time_ms
             owned = machine.ownership if isinstance(machine, StateMachine) else None
             outcome = apply(index, time_ms, operation)
-            assert machine.time_ms >= time_before_ms, "the group's time never goes back"
+            assert machine.time_ms >= time_before_ms, "group time never decreases"
             for _, _, key, of_write in each_write(operation, outcome):
                 if owned is not None and owned.range_of(key) is None:
                     assert isinstance(of_write, WrongPartition), f"a key that is not owned was written at {index}"
@@ -218,15 +218,15 @@ def each_write(operation: Operation, result: Result) -> Iterator[tuple[int, int,
 
 
 class _Strict:
-    """A logger that raises errors again, so that a simulation fails instead of only logging them."""
+    """A logger that re-raises errors, so that they fail the simulation."""
 
     def failure(self, text: str) -> None:
-        """Raise the exception that is being handled."""
+        """Re-raise the exception being handled."""
         raise
 
 
 class Group:
-    """All machines of a group, and what they have committed and applied."""
+    """The machines of a group, and the history of what they committed and applied."""
 
     def __init__(
         self, world: World, network: Network, count: int, tuning: Tuning, rows_expired_max: int = 1000
@@ -239,14 +239,14 @@ class Group:
         self.first_configuration = Configuration(frozenset(machine.member for machine in self.machines))
         self.history = GroupHistory()
         self.touched: set[int] = set()
-        """The numbers of machines whose replicas may have changed since the last check."""
+        """Numbers of the machines whose replicas may have changed since the last check."""
         self._outcomes: dict[int, tuple[int, Operation, str]] = {}
 
     def _machine(self, number: int) -> Machine:
         return Machine(self, number)
 
     def state_machine(self, pairs: OverlaidPairs, known_level: int) -> StateMachine:
-        """Return the state machine for a replica that starts. In simulations, levels above 1 have other limits."""
+        """Create the state machine for a starting replica. In simulations, levels above 1 use different limits."""
         first = attrs.evolve(SESSION_LIMITS[1], rows_expired_max=self._rows_expired_max)
         second = attrs.evolve(first, rows_expired_max=7, unused_ms=first.unused_ms // 4, life_ms=first.life_ms // 30)
         limits = {1: first} | dict.fromkeys(range(2, known_level + 1), second)
@@ -254,12 +254,12 @@ class Group:
 
     @property
     def leader(self) -> Machine | None:
-        """Return the leader with the highest term; None if there is no leader."""
+        """The leader with the highest term, or None."""
         leading = [each for each in self.machines if each.replica and each.replica.core.role is Role.LEADER]
         return max(leading, key=lambda each: each.replica.core.term if each.replica else 0, default=None)
 
     def deliver(self, message: Message) -> None:
-        """Pass a message to the replica on its machine, if one runs."""
+        """Deliver a message to its replica, if that is running."""
         machine = self.machines[message.to.replica]
         if machine.replica is not None and machine.hears(message):
             machine.touch()
@@ -272,7 +272,7 @@ class Group:
         assert known == found, f"entry {index} is {found} on {by}, and {known} elsewhere"
 
     def check(self) -> None:
-        """Check the invariants of each replica that may have changed, and those of the group."""
+        """Check the invariants of each touched replica, and those of the group."""
         if not self.touched:
             return
         touched = [self.machines[number] for number in sorted(self.touched)]
@@ -282,7 +282,7 @@ class Group:
         self.history.check(machine.replica.core for machine in touched if machine.replica)
 
     def check_states(self) -> None:
-        """Check that replicas which have applied the log up to the same index have the same state."""
+        """Check that replicas with the same applied index have the same state."""
         states: dict[int, tuple[Any, ...]] = {}
         for machine in self.machines:
             if machine.replica is not None:

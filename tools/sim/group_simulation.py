@@ -1,4 +1,4 @@
-"""A simulation of one group and its clients during a storm of faults, with the checks during and after it."""
+"""Simulates one Raft group and its clients under random fault injection, then checks that it recovers."""
 
 from collections import Counter
 from collections.abc import Callable
@@ -26,20 +26,20 @@ CLIENTS = 5
 CALLS_MIN = 340
 FAULTS_MIN = 12
 CALLS_AFTER = 4
-"""Calls that each client must complete after all faults have ended."""
+"""Calls that each client must complete after all faults are healed."""
 CALLS_MISSED = 6
-"""Calls of each client while one replica is cut off and falls behind."""
+"""Calls per client while one replica is isolated and falls behind."""
 SILENCE_SECONDS = 7.0
-"""How long a replica is cut off. This is longer than the leader waits for the receiver of a snapshot."""
+"""How long a replica stays isolated. This exceeds the leader's snapshot transfer timeout."""
 HEALED_SECONDS_MAX = 60.0
 SLOW_CHANCE = 0.2
-"""The probability that all disks become slow at the end."""
+"""Probability of a final phase in which all disks are slow."""
 ENTRIES_SLOW = 5
-"""How many entries must be committed then."""
+"""Entries that must commit during that phase."""
 SLOW_COMMITS_MAX = 30
-"""How many commits may take place, one after another, until that."""
+"""Time allowed for those entries, in sequential disk commits."""
 FAULT_PHASE_SECONDS = 60.0
-"""The longest duration of the storm. Clients that make little progress in it make their remaining calls afterwards."""
+"""Maximum length of the fault phase. Clients that made little progress finish their calls afterwards."""
 STEPS_BETWEEN_STATE_CHECKS = 200
 
 
@@ -54,7 +54,7 @@ class Outcome:
 
 
 class GroupSimulation:
-    """A world with a group, its clients and their faults."""
+    """One simulated run of a group, its clients and their faults."""
 
     def __init__(self, seed: int) -> None:
         self.world = World(seed)
@@ -79,7 +79,7 @@ class GroupSimulation:
             client.wanted = CALLS_MIN // CLIENTS + 1
             self.world.later(self.world.rng.uniform(0, 2), client.resume)
         self.world.later(1.5, self._next_fault)
-        self._until(self._is_fault_phase_over, 100 * FAULT_PHASE_SECONDS, "the storm does not end")
+        self._until(self._is_fault_phase_over, 100 * FAULT_PHASE_SECONDS, "the fault phase does not finish")
         self._is_healed = True
         self.faults.heal()
         if self.faults.upgrades.has_tried or self.world.rng.random() < 0.5:
@@ -95,51 +95,51 @@ class GroupSimulation:
         self._until(
             lambda: self.faults.wiped is None,
             HEALED_SECONDS_MAX,
-            "after healing a replica on a blank disk does not come back",
+            "after healing, a replica on an empty disk does not rejoin",
         )
-        self._until(self._is_even, HEALED_SECONDS_MAX, "after healing the replicas do not come to the same state")
+        self._until(self._has_converged, HEALED_SECONDS_MAX, "after healing, the replicas do not converge")
         if len(self.group.machines) > 2:
             self._leave_one_behind()
         if self.world.rng.random() < SLOW_CHANCE:
-            self._go_on_with_slow_disks()
+            self._run_with_slow_disks()
         self.group.check_states()
-        self._judge()
+        self._check_history()
         return Outcome(seed, len(self.history), self.faults.count, self.world.counts)
 
     def _leave_one_behind(self) -> None:
-        """Check that a replica catches up that was cut off twice.
+        """Check that a replica catches up after being isolated twice.
 
-        It misses some calls, and is connected until it begins to catch up, possibly by a snapshot. In the middle of
-        that, it is cut off for longer than the leader waits for the receiver of a snapshot. After that, no client makes
-        calls, so only the leader's own retries can bring the replica up to date.
+        It misses some calls, and is reconnected until it starts to catch up, possibly from a snapshot. Midway it is
+        isolated for longer than the snapshot transfer timeout. Clients are idle after that, so only the leader's own
+        retries can bring it up to date.
         """
         rng = self.world.rng
-        lonely = rng.choice([machine for machine in self.group.machines if machine is not self.group.leader])
-        self.world.note("left behind", lambda: str(lonely))
-        self.faults.cut_off(lonely)
+        isolated = rng.choice([machine for machine in self.group.machines if machine is not self.group.leader])
+        self.world.note("left behind", lambda: str(isolated))
+        self.faults.cut_off(isolated)
         for client in self.clients:
             client.wanted = client.done + CALLS_MISSED
             client.resume()
-        is_done = "with one replica away clients make no progress"
+        is_done = "with one replica isolated, clients make no progress"
         self._until(lambda: all(client.is_done for client in self.clients), HEALED_SECONDS_MAX, is_done)
         self.network.cut.clear()
-        ends, enough = self.world.now + 1.0, rng.choice((1, 200, 600))
-        self._until(lambda: lonely.staged_bytes >= enough or self.world.now >= ends, 2.0, "time stands still")
-        self.world.counts["cut off while it is streamed to"] += lonely.staged_bytes > 0
-        self.faults.cut_off(lonely)
+        deadline, enough = self.world.now + 1.0, rng.choice((1, 200, 600))
+        self._until(lambda: isolated.staged_bytes >= enough or self.world.now >= deadline, 2.0, "time stands still")
+        self.world.counts["cut off while it is streamed to"] += isolated.staged_bytes > 0
+        self.faults.cut_off(isolated)
         self._wait(SILENCE_SECONDS)
         self.network.cut.clear()
-        self._until(self._is_even, HEALED_SECONDS_MAX, "a replica that was left behind does not catch up")
+        self._until(self._has_converged, HEALED_SECONDS_MAX, "a replica that was left behind does not catch up")
 
-    def _go_on_with_slow_disks(self) -> None:
-        """Check that the group commits writes when all disks need seconds for each commit, also after a crash.
+    def _run_with_slow_disks(self) -> None:
+        """Check that the group commits writes when every disk commit takes seconds, even after a leader crash.
 
-        An election takes three commits: of the candidate's vote, of the others' votes, and of the first entry. Clients
-        may have to wait until the disks are quick again, since some tunings need many commits for a few calls.
+        An election takes three disk commits: the candidate's vote, the other votes, and the first entry. Clients may
+        have to wait until the disks are fast again, since some tunings need many commits for a few calls.
         """
         rng = self.world.rng
         seconds = rng.choice((1.3, 2.0, 5.0))
-        self.world.note("all disks slow", lambda: f"{seconds} s and more for each commit")
+        self.world.note("all disks slow", lambda: f"at least {seconds} s per commit")
         for machine in self.group.machines:
             machine.disk.delay_min, machine.disk.delay_max = seconds, 1.2 * seconds
         leader = self.group.leader
@@ -164,53 +164,53 @@ class GroupSimulation:
         )
 
     def _wait(self, seconds: float) -> None:
-        ends = self.world.now + seconds
-        self._until(lambda: self.world.now >= ends, 2 * seconds + 1, "time stands still")
+        deadline = self.world.now + seconds
+        self._until(lambda: self.world.now >= deadline, 2 * seconds + 1, "time stands still")
 
     def _is_fault_phase_over(self) -> bool:
         if self.faults.count < FAULTS_MIN:
             return False
         return self.world.now >= FAULT_PHASE_SECONDS or all(client.is_done for client in self.clients)
 
-    def _is_even(self) -> bool:
+    def _has_converged(self) -> bool:
         applied = {machine.replica.state_machine.last_applied for machine in self.group.machines if machine.replica}
         return len(applied) == 1
 
     def _until(self, is_over: Callable[[], bool], seconds_max: float, otherwise: str) -> None:
-        ends = self.world.now + seconds_max
+        deadline = self.world.now + seconds_max
         while not is_over():
-            assert self.world.now < ends, otherwise
-            assert self.world.step(), "nothing happens any more"
+            assert self.world.now < deadline, otherwise
+            assert self.world.step(), "no events are scheduled"
             self.group.check()
             self._steps += 1
             if not self._steps % STEPS_BETWEEN_STATE_CHECKS:
                 self.group.check_states()
 
-    def _judge(self) -> None:
+    def _check_history(self) -> None:
         finding = check(self.history)
         assert finding.verdict is Verdict.OK, f"the history is {finding.verdict.value}: {finding.why}"
 
     def _next_fault(self) -> None:
-        """Cause or repair a fault, and schedule the next one."""
+        """Inject or heal a fault, and schedule the next one."""
         if not self._is_healed:
             self.faults.strike()
             self.world.later(self.world.rng.choice((0.05, 0.3, 1.0, 3.0)), self._next_fault)
 
 
 class Faults:
-    """The faults of one group, and their repair."""
+    """Injects and heals the faults of one group."""
 
     def __init__(self, world: World, network: Network, group: Group) -> None:
         self.world = world
         self.network = network
         self.group = group
         self.count = 0
-        """The number of faults so far."""
+        """Number of faults injected so far."""
         self.wiped: Machine | None = None
-        """The machine that has lost its disk, until its new member has a vote."""
+        """The machine that lost its disk, until its replacement member becomes a voter."""
         self.upgrades = Upgrades(group)
         self._mixes = world.rng.choice((0, 0, 12))
-        """The weight of changes of versions and of the format level, compared with the other faults."""
+        """Weight of version and format level changes, relative to the other faults."""
         if self._mixes:
             for machine in group.machines:
                 machine.known_level = world.rng.choice((*OLD_LEVELS, LATEST, LATEST))
@@ -218,7 +218,7 @@ class Faults:
         self._generations = 0
 
     def strike(self) -> None:
-        """Cause or repair a fault."""
+        """Inject or heal a random fault."""
         faults = self._choices()
         fault = self.world.rng.choices([each for each, _ in faults], [weight for _, weight in faults])[0]
         fault()
@@ -268,7 +268,7 @@ class Faults:
             self._crash(leader)
 
     def crash_all(self) -> None:
-        """Crash all machines of the group at once."""
+        """Crash all machines of the group simultaneously."""
         if up := self._up():
             self._record_fault("all crash", "at once")
             for machine in up:
@@ -284,15 +284,15 @@ class Faults:
         self.cut_off(self.world.rng.choice(self.group.machines))
 
     def _cut_leader_off(self) -> None:
-        """Cut the leader off from its peers but not from its clients, whose calls it can no longer commit."""
+        """Isolate the leader from its peers but not from its clients, whose writes it can no longer commit."""
         if leader := self.group.leader:
             self.cut_off(leader)
 
     def cut_off(self, machine: Machine) -> None:
-        lonely = machine.number
+        isolated = machine.number
         self._record_fault("cut off", str(machine))
         for other in range(len(self.group.machines)):
-            self.network.cut |= {(lonely, other), (other, lonely)}
+            self.network.cut |= {(isolated, other), (other, isolated)}
 
     def _split(self) -> None:
         numbers = [machine.number for machine in self.group.machines]
@@ -331,23 +331,23 @@ class Faults:
         self._record_fault("slow disk", f"{machine}: up to {machine.disk.delay_max} s")
 
     def _hang_disk(self) -> None:
-        """Make a disk do no work for some seconds. If there is a leader, choose its disk."""
+        """Stall a disk for a few seconds, preferring the leader's."""
         machine = self.group.leader or self.world.rng.choice(self.group.machines)
         seconds = self.world.rng.choice((1.0, 4.0, 10.0))
         self._record_fault("disk hangs", f"{machine}: for {seconds} s")
         machine.disk.hang(seconds)
 
     def _long_silence(self) -> None:
-        """Cut a replica off for longer than the leader waits for the receiver of a snapshot."""
+        """Isolate a replica for longer than the snapshot transfer timeout."""
         machine = self.world.rng.choice(self.group.machines)
         self._record_fault("long silence", str(machine))
-        lonely = machine.number
-        cut = {pair for other in range(len(self.group.machines)) for pair in ((lonely, other), (other, lonely))}
+        isolated = machine.number
+        cut = {pair for other in range(len(self.group.machines)) for pair in ((isolated, other), (other, isolated))}
         self.network.cut |= cut
         self.world.later(SILENCE_SECONDS, lambda: self.network.cut.difference_update(cut))
 
     def _slow_machine(self) -> None:
-        """Delay the scheduled calls of a machine. Then its disk may finish work before calls that were due earlier."""
+        """Delay a machine's timers, so that disk completions can overtake timers that were due earlier."""
         machine = self.world.rng.choice(self.group.machines)
         machine.clock.lag_max = self.world.rng.choice((0.0, 0.005, 0.05))
         self._record_fault("slow machine", f"{machine}: late by up to {machine.clock.lag_max} s")
@@ -360,13 +360,13 @@ class Faults:
                 self._record_fault("handed over", f"{leader} to {to}")
 
     def _hours_pass(self) -> None:
-        """Advance the clock of a machine by hours. If it is the leader's, all sessions expire."""
+        """Advance a machine's clock by hours. On the leader, this expires all sessions."""
         machine = self.group.leader or self.world.rng.choice(self.group.machines)
         self._record_fault("hours pass", str(machine))
         machine.clock.jump(2 * SESSION_LIMITS[1].life_ms / 1000)
 
     def _change_ownership(self) -> None:
-        """Take the keys from `k1` on away from the group for a while."""
+        """Temporarily revoke the group's ownership of the keys from `k1` upwards."""
         leader = self.group.leader
         if leader is None or leader.replica is None:
             return
@@ -378,7 +378,7 @@ class Faults:
         self.world.later(0.5, lambda: self._own_again(whole))
 
     def _own_again(self, whole: Ownership) -> None:
-        """Propose the whole ownership until it is applied. The entry with the partial one may be committed late."""
+        """Propose full ownership until it is applied. The entry with partial ownership may commit late."""
         leader = self.group.leader
         if leader is not None and leader.replica is not None:
             machine = leader.replica.state_machine
@@ -388,12 +388,12 @@ class Faults:
             leader.replica.propose(Own(whole), lambda outcome: None)
         self.world.later(0.5, lambda: self._own_again(whole))
 
-    # --- A replica whose disk is lost ---------------------------------------------------------------------------------
+    # --- Disk replacement ---------------------------------------------------------------------------------------------
 
     def wipe_a_disk(self) -> None:
-        """Lose a disk, but only one at a time: a group that loses a majority of its disks loses data.
+        """Wipe a disk, but only one at a time: a group that loses a majority of its disks loses data.
 
-        A new disk gets no vote that would make their number even.
+        Groups of even size are skipped: a new disk is not promoted if that would make the number of voters even.
         """
         if self.wiped is not None or len(self.group.machines) not in (3, 5, 7, 9):
             return
@@ -408,7 +408,7 @@ class Faults:
         self._replace_member()
 
     def _replace_member(self) -> None:
-        """Replace the old member with the new one, as servers do when their managers have accepted the new disk."""
+        """Replace the old member with the new one, as servers do once the managers have accepted the new disk."""
         assert self.wiped is not None
         leader = self.group.leader
         if leader is not None and leader.replica is not None:
@@ -429,7 +429,7 @@ class Faults:
         self.world.later(0.2, self._replace_member)
 
     def heal(self) -> None:
-        """Repair all faults, and start all machines."""
+        """Heal all faults and start all machines."""
         self.world.note("healed", lambda: "")
         self.network.cut.clear()
         self.network.conditions = Conditions()
@@ -444,7 +444,7 @@ class Faults:
 
 
 def draw_tuning(rng: Random) -> Tuning:
-    """Return random settings. Most of them make regular work happen often."""
+    """Return a random tuning. Most values make periodic work frequent."""
     return Tuning(
         flush_bytes=rng.choice((1, 2000, 1 << 20)),
         flush_writes=rng.choice((1, 5, 20, 100)),
@@ -458,7 +458,7 @@ def draw_tuning(rng: Random) -> Tuning:
         uncommitted_bytes_max=rng.choice((300, 1 << 20, 1 << 20)),
         chunk_bytes=rng.choice((1, 300, 1 << 20)),
         bounds=_draw_bounds(rng),
-        restart_ticks=rng.choice((0, 0, 10_000)),  # If the log were always kept, snapshots would be rare.
+        restart_ticks=rng.choice((0, 0, 10_000)),  # Snapshots would be rare if the log were always retained.
     )
 
 

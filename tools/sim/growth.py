@@ -1,7 +1,7 @@
-"""A simulated cluster that machines join and leave while clients go on, and the replicas that are needed for it fail.
+"""Simulates machines joining and leaving a cluster under load, while the replicas involved fail.
 
-Each machine has one disk id for all of its nodes, which fail together or one by one. Only the nodes' addresses differ
-from those of a real machine: the operator tells the managers where each of them is.
+All nodes of a machine share one disk id, and fail together or individually. Unlike on a real machine, each node has its
+own address, which the operator reports to the managers.
 """
 
 from collections.abc import Callable
@@ -26,18 +26,18 @@ from tools.sim.reactor import Reactor
 from tools.sim.world import LocalClock
 
 GROWING_SHAPES = ((1, 1, 1), (1, 1, 1), (2, 1, 1), (1, 3, 3))
-"""The number of partitions, of replicas in each, and of managers at first."""
-NEWCOMERS = (1, 2, 2, 2, 3, 4)
+"""Initial partition count, replication factor and manager count."""
+JOIN_COUNTS = (1, 2, 2, 2, 3, 4)
 STRIKE_CHANCE = 0.4
-"""The probability that a machine fails right after a step of joining or leaving."""
+"""Probability that a machine fails right after a membership change step."""
 DEPARTURES = (0, 1, 1, 2)
 LEAVE_CHANCE = 0.7
-"""The probability that a machine leaves because it is not needed. Others lose their disk, and join again."""
+"""Probability that a departing machine is decommissioned. Otherwise it loses its disk and rejoins."""
 STRIKE_SECONDS_MAX = 0.012
 
 
 class GrowingGroup(NodeGroup):
-    """A group that new machines join. It reports each step of that."""
+    """A group that reports each step of a membership change."""
 
     stepped: Callable[[], None] = staticmethod(lambda: None)
     joined: Callable[[int, Join], None] = staticmethod(lambda number, join: None)
@@ -46,7 +46,7 @@ class GrowingGroup(NodeGroup):
     _learned: dict[Member, int]
 
     def applied(self, index: int, time_ms: int, operation: Operation, outcome: Result, by: Member) -> None:
-        """Do the same as NodeGroup, and report machines that have joined."""
+        """Extend NodeGroup to report machines that joined or were removed."""
         is_first = index > self._furthest
         super().applied(index, time_ms, operation, outcome, by)
         if is_first and isinstance(operation, (Join, Appoint, Remove, Dismiss)) and outcome is None:
@@ -61,7 +61,7 @@ class GrowingGroup(NodeGroup):
             self.stepped()
 
     def check(self) -> None:
-        """Do the same as NodeGroup, and check how the leader changes the members."""
+        """Extend NodeGroup to check the leader's membership changes."""
         leader = self.leader
         if leader is not None and leader.replica is not None and leader.number in self.touched:
             core = leader.replica.core
@@ -73,12 +73,12 @@ class GrowingGroup(NodeGroup):
         before, self._members = self._members, core.configuration
         known = core.configurations
         for (_, one), (index, other) in pairwise(known):
-            assert one.differs_by_one_voter(other), f"two votes of {self.name} changed in one entry"
+            assert one.differs_by_one_voter(other), f"two voters of {self.name} changed in one entry"
             for member in other.voters & one.learners:
                 progress = core.progress.get(member)
                 added = next((at for at, each in known if member in each.learners), index)
                 is_own = index == core.last_configuration_index and core.log.term_of(index) == core.term
-                if progress is not None and is_own:  # A later leader does not know yet who has what.
+                if progress is not None and is_own:  # A later leader does not know the followers' progress yet.
                     assert progress.match_index >= added - 1, f"{member} of {self.name} votes before it has caught up"
         if before is not None and len(before.voters) != len(core.configuration.voters):
             self.world.counts[f"growth: {len(before.voters)} to {len(core.configuration.voters)} votes"] += 1
@@ -86,7 +86,7 @@ class GrowingGroup(NodeGroup):
 
 
 class GrowingFaults(GroupFaults):
-    """The faults of one group, whose disks are only lost with their whole machine."""
+    """Faults of a group whose disks are only lost together with their machine."""
 
     _simulation: "GrowthSimulation"
 
@@ -100,25 +100,25 @@ class GrowingFaults(GroupFaults):
         self._simulation.lose_a_machine()
 
     def _move_one(self) -> None:
-        if self._simulation.stays_as_it_is and not any(map(self._simulation.has_left, self.group.nodes)):
+        if self._simulation.is_membership_stable and not any(map(self._simulation.has_left, self.group.nodes)):
             super()._move_one()
 
 
 class GrowthSimulation(ClusterSimulation):
-    """A world in which machines join a cluster during the storm."""
+    """A cluster simulation in which machines join and leave during the fault phase."""
 
     group_type = GrowingGroup
     faults_type = GrowingFaults
 
     def __init__(self, seed: int) -> None:
         super().__init__(seed)
-        self._newcomers = 0
-        self._wanted = self.world.rng.choice(NEWCOMERS)
-        self._joining: dict[bytes, str] = {}  # the hosts of machines that have yet to join, by their disks
-        self._lost = ""  # the host of a machine that has lost its disk
-        self._leaving: bytes | None = None  # the disk of a machine that the operator is removing
-        self._removed: set[bytes] = set()  # the disks of machines that have left
-        self._departures = self.world.rng.choice(DEPARTURES)  # how many more machines leave or lose their disk
+        self._joins_started = 0
+        self._wanted = self.world.rng.choice(JOIN_COUNTS)
+        self._joining: dict[bytes, str] = {}  # hosts of joining machines, by disk id
+        self._lost = ""  # host of the machine that lost its disk
+        self._leaving: bytes | None = None  # disk id of the machine being removed
+        self._removed: set[bytes] = set()  # disk ids of removed machines
+        self._departures = self.world.rng.choice(DEPARTURES)  # remaining removals and disk losses
         for group in self.groups:
             assert isinstance(group, GrowingGroup)
             group.stepped, group.joined, group.removed = self._stepped, self._joined, self._note_removal
@@ -131,16 +131,16 @@ class GrowthSimulation(ClusterSimulation):
     def _run(self) -> None:
         for _ in range(self._wanted):
             self.world.later(self.world.rng.choice((2.0, 2.0, 5.0, 9.0)), self._begin_to_join)
-        self.world.later(self.world.rng.uniform(6, 15), self._go_without_some)
+        self.world.later(self.world.rng.uniform(6, 15), self._schedule_departures)
         super()._run()
 
     # --- Joining --------------------------------------------------------------------------------------------------
 
     def _begin_to_join(self, host: str = "") -> None:
-        """Let a machine with an empty disk join."""
-        self._newcomers += 1
-        disk = b"machine %08d" % self._newcomers
-        self._joining[disk] = host = host or f"10.5.0.{100 + self._newcomers}"
+        """Start joining a machine with an empty disk."""
+        self._joins_started += 1
+        disk = b"machine %08d" % self._joins_started
+        self._joining[disk] = host = host or f"10.5.0.{100 + self._joins_started}"
         reactor = Reactor(self.internet, host, LocalClock(self.world, lambda: None), lambda: None)
         silent = Factory.forProtocol(Protocol)
         silent.noisy = False
@@ -150,7 +150,7 @@ class GrowthSimulation(ClusterSimulation):
         Deferred.fromCoroutine(self._join(disk, host, reactor)).addErrback(self._note_failure)
 
     async def _join(self, disk: bytes, host: str, reactor: Reactor) -> None:
-        """Ask until the managers let the machine join, as the operator does with `madkv start --join`."""
+        """Retry until the managers admit the machine, like `madkv start --join`."""
         at, operator = 0, self._operator
         while True:
             where = self._manager_at(at)
@@ -183,7 +183,7 @@ class GrowthSimulation(ClusterSimulation):
         return next(disk for disk in disks if disk not in self._removed)
 
     async def _remove(self, disk: bytes) -> None:
-        """Ask until the managers have removed a machine, as the operator does with `madkv remove`."""
+        """Retry until the managers have removed a machine, like `madkv remove`."""
         at, operator = 0, self._operator
         while True:
             try:
@@ -192,7 +192,7 @@ class GrowthSimulation(ClusterSimulation):
             except (_AnswerLost, Interrupted, Refused, ConnectError, ConnectionClosed, ProtocolError) as error:
                 at = self._following(at, error)
             await task.deferLater(operator._reactor, PAUSE_SECONDS)
-        assert disk in self._removed, "managers say that a machine is removed, and it is not"
+        assert disk in self._removed, "the managers acknowledged a removal that was not applied"
         self._leaving = None
         self.world.note("growth: removed", disk.decode)
 
@@ -201,7 +201,7 @@ class GrowthSimulation(ClusterSimulation):
         return present[at % len(present)], MAN_PORT
 
     def _following(self, at: int, why: Exception) -> int:
-        """Return which manager to ask next, after the one at this place among those that are there."""
+        """Return the position of the next manager to try, among those present."""
         numbers = [node.number for node in self.managers.nodes if not node.is_absent]
         leader = why.leader if isinstance(why, NotLeader) else None
         return numbers.index(leader) if leader in numbers else at + 1
@@ -211,7 +211,7 @@ class GrowthSimulation(ClusterSimulation):
             self._removed |= {node.member.disk for node in self._of(number)}
 
     def _leaves(self, left: Node) -> None:
-        """End all processes of a machine that has learnt that it was removed."""
+        """Stop all processes of a machine that has learnt of its removal."""
         if left.member.disk in self._removed:
             for node in self._of(left.number):
                 node.is_absent = True
@@ -219,7 +219,7 @@ class GrowthSimulation(ClusterSimulation):
             self.world.note("growth: left by itself", lambda: str(left.number))
 
     def _joined(self, number: int, join: Join) -> None:
-        """Make the nodes of a machine that has a number now. They start when it knows that."""
+        """Create the nodes of a machine that was assigned a number. They start once it learns the number."""
         for group in self.groups:
             if number == len(group.machines):
                 node = Node(group, number)
@@ -233,7 +233,7 @@ class GrowthSimulation(ClusterSimulation):
             if node.member.disk != join.disk:
                 assert node.is_absent or node.member.disk in self._removed, f"two machines have number {number}"
                 if node.is_up:
-                    node.crash()  # It was removed, and has not learnt it yet.
+                    node.crash()  # It has not learnt of its removal yet.
                 node.is_absent = True
                 node.wipe(0)
                 node.member = Member(number, join.disk)
@@ -246,9 +246,9 @@ class GrowthSimulation(ClusterSimulation):
     # --- Faults ---------------------------------------------------------------------------------------------------
 
     def _stepped(self) -> None:
-        """Let a machine fail right after a step, at times."""
+        """Occasionally fail a machine right after a membership change step."""
         if not self.is_calm and self.world.rng.random() < STRIKE_CHANCE:
-            strike = self.world.rng.choice((self._newest_dies, *(faults._crash_leader for faults in self.faults)))
+            strike = self.world.rng.choice((self._crash_newest, *(faults._crash_leader for faults in self.faults)))
             self.world.later(self.world.rng.uniform(0, STRIKE_SECONDS_MAX), self._strike_after_step, strike)
 
     def _strike_after_step(self, strike: Callable[[], None]) -> None:
@@ -256,7 +256,7 @@ class GrowthSimulation(ClusterSimulation):
             self.world.counts["growth: struck after a step"] += 1
             strike()
 
-    def _newest_dies(self) -> None:
+    def _crash_newest(self) -> None:
         number = len(self.managers.nodes) - 1
         self._record_fault("growth: newest machine dies", str(number))
         for node in self._of(number):
@@ -264,26 +264,26 @@ class GrowthSimulation(ClusterSimulation):
                 node.crash()
 
     def has_left(self, node: Node) -> bool:
-        """Return whether the machine of a node is away, or does not know yet that it was removed."""
+        """Return whether a node's machine is absent, or removed without knowing it yet."""
         return node.is_absent or node.member.disk in self._removed
 
     @property
-    def stays_as_it_is(self) -> bool:
-        """Return whether no machine joins or leaves now."""
+    def is_membership_stable(self) -> bool:
+        """Whether no machine is joining or leaving."""
         return not self._lost and self._leaving is None and not self._joining
 
-    def _go_without_some(self) -> None:
+    def _schedule_departures(self) -> None:
         if self._departures and self.lose_a_machine():
             self._departures -= 1
         if self._departures:
-            self.world.later(0.3, self._go_without_some)
+            self.world.later(0.3, self._schedule_departures)
 
     def lose_a_machine(self) -> bool:
-        """Do without a machine: it has lost its disk and joins again on an empty one, or it is not needed.
+        """Drop a machine: it either loses its disk and rejoins with an empty one, or is decommissioned.
 
-        Return False if that has to wait.
+        Return False if the cluster is not ready for that yet.
         """
-        if not self.stays_as_it_is or not self._operator.is_idle:
+        if not self.is_membership_stable or not self._operator.is_idle:
             return False
         if not all(map(self.is_settled, self.groups)):
             return False
@@ -296,7 +296,7 @@ class GrowthSimulation(ClusterSimulation):
         if not numbers:
             return True
         number = self.world.rng.choice(numbers)
-        if number and self.world.rng.random() < LEAVE_CHANCE:  # clients that start know the address of the first one
+        if number and self.world.rng.random() < LEAVE_CHANCE:  # new clients bootstrap from machine 0
             self._record_fault("growth: machine leaves", str(number))
             self._leaving = self.managers.nodes[number].member.disk
             Deferred.fromCoroutine(self._remove(self._leaving)).addErrback(self._note_failure)
@@ -318,10 +318,10 @@ class GrowthSimulation(ClusterSimulation):
         node = group.nodes[number]
         return not node.is_absent and (len(voters) > 1 or node.member not in voters)
 
-    # --- The end --------------------------------------------------------------------------------------------------
+    # --- Recovery--------------------------------------------------------------------------------------------------
 
     def is_settled(self, group: NodeGroup) -> bool:
-        """Return whether all machines are members of a group, as many as possible have votes, and managers know it."""
+        """Return whether all machines are members of a group, with the most voters possible, and the managers agree."""
         leader, lead = group.leader, self.managers.leader
         if leader is None or leader.replica is None or lead is None or lead.replica is None:
             return False
@@ -340,4 +340,4 @@ class GrowthSimulation(ClusterSimulation):
         )
 
     def _are_all_settled(self) -> bool:
-        return not self._departures and self.stays_as_it_is and super()._are_all_settled()
+        return not self._departures and self.is_membership_stable and super()._are_all_settled()

@@ -1,7 +1,7 @@
-"""Raft's invariants: of one replica at one time, of two consecutive states of a replica, and of a whole group.
+"""Raft's invariants: on one state of a replica, on two consecutive states, and on a whole group.
 
-Tests and simulations check them after every step; production never does. The functions raise AssertionError with the
-broken rule. The rules are those of Figure 3 of the paper, and those that `RaftCore` documents for its fields.
+Tests and simulations check them after every step; production never does. A violation raises AssertionError. The
+invariants are those in Figure 3 of the Raft paper, and those that `RaftCore` documents for its fields.
 """
 
 from collections.abc import Iterable
@@ -26,21 +26,21 @@ class CoreState:
 
     @classmethod
     def of(cls, core: RaftCore) -> "CoreState":
-        """Return the current state."""
+        """Capture the current state."""
         matched = {member: progress.match_index for member, progress in core.progress.items()}
         return cls(core.hard_state, core.role, core.commit_index, core.applied_index, matched)
 
 
 def check_state(core: RaftCore) -> None:
-    """Check the invariants of one replica at one time."""
+    """Check the invariants on one state of a replica."""
     log, last_index, leads = core.log, core.log.last_index, core.role is Role.LEADER
     assert log.stable_index <= log.taken_index <= last_index, "stable <= taken <= last"
     assert core.applied_index <= core.commit_index <= last_index, "applied <= committed <= last"
-    assert log.last_term <= core.term, "no entry of a term to come"
+    assert log.last_term <= core.term, "no entry from a future term"
     assert log.term_of(last_index) == log.last_term and log.term_of(last_index + 1) is None, "where the log ends"
     assert core.term == core.hard_state.term, "the term is that of the hard state"
-    assert core.is_voter == (core.member in core.configuration.voters), "it knows whether it has a vote"
-    assert core.led_term == (core.term if leads else None), "it knows which term it leads"
+    assert core.is_voter == (core.member in core.configuration.voters), "is_voter matches the configuration"
+    assert core.led_term == (core.term if leads else None), "led_term matches the role"
     assert leads == (core.leader == core.member), "a leader knows itself as the leader"
     if not leads:
         assert not core.progress, "only a leader keeps progress"
@@ -54,49 +54,50 @@ def check_state(core: RaftCore) -> None:
 
 
 def check_progress(core: RaftCore, before: CoreState | None = None) -> None:
-    """Check what a leader knows of each peer. If it led before, check that nothing that matched is taken back.
+    """Check a leader's progress for each peer. If it was already the leader, check that no match index decreased.
 
-    `before` is brought up to date.
+    `before` is updated in place.
     """
     last_index = core.log.last_index
     for member, progress in core.progress.items():
         match_index = progress.match_index
         assert 0 <= match_index < progress.next_index, f"match < next, for {member}"
-        assert match_index <= last_index, f"{member} matches what is not there"
+        assert match_index <= last_index, f"{member} has a match index beyond the log"
         assert progress.in_flight_bytes >= 0
         assert progress.flow is not Flow.PROBE or progress.in_flight_bytes == 0, "a probe is one message"
         if before is not None:
-            assert match_index >= before.match_index[member], "match_index never goes back"
+            assert match_index >= before.match_index[member], "match_index never decreases"
             before.match_index[member] = match_index
 
 
 def check_step(before: CoreState, core: RaftCore) -> CoreState:
-    """Check the invariants of two consecutive states of a replica, without a restart between them.
+    """Check the invariants on two consecutive states of a replica, with no restart in between.
 
     Return the second state.
     """
     after = CoreState.of(core)
-    assert after.hard_state.term >= before.hard_state.term, "the term never goes back"
+    assert after.hard_state.term >= before.hard_state.term, "the term never decreases"
     if after.hard_state.term == before.hard_state.term:
-        assert before.hard_state.voted_for in (None, after.hard_state.voted_for), "one vote a term"
+        assert before.hard_state.voted_for in (None, after.hard_state.voted_for), "one vote per term"
         if before.role is Role.LEADER and after.role is Role.LEADER:
             for member, match_index in after.match_index.items():
-                assert match_index >= before.match_index.get(member, 0), "match_index never goes back"
-    assert after.commit_index >= before.commit_index, "commit_index never goes back"
+                assert match_index >= before.match_index.get(member, 0), "match_index never decreases"
+    assert after.commit_index >= before.commit_index, "commit_index never decreases"
     assert after.applied_index >= before.applied_index, "nothing is applied twice"
     return after
 
 
 class GroupHistory:
-    """Checks the invariants of a group over time. It remembers all committed entries, and the leader of each term."""
+    """Checks a group's invariants over time, by recording all committed entries and each term's leader."""
 
     def __init__(self) -> None:
         self.committed: dict[int, Entry] = {}
         self._leaders: dict[int, Member] = {}
 
     def check(self, cores: Iterable[RaftCore]) -> None:
-        """Check Election Safety: each term has at most one leader. Check Leader Completeness: a new leader has all
-        entries that were committed before."""
+        """Check Election Safety (at most one leader per term) and Leader Completeness (a new leader has all previously
+        committed entries).
+        """
         for core in cores:
             if core.role is Role.LEADER:
                 leader = self._leaders.get(core.term)

@@ -1,7 +1,7 @@
-"""Managers and servers of a simulated cluster: the processes that twistd runs, on simulated machines.
+"""Managers and servers of a simulated cluster: the production services, on simulated machines.
 
-Only the interfaces to the outside are replaced: the reactor, the directory, the disk, and the links for Raft's
-messages. These links lose, repeat and reorder messages, more than real connections do.
+Only the external interfaces are replaced: the reactor, the directory, the disk, and the Raft peer links. These links
+drop, duplicate and reorder messages more often than real connections do.
 """
 
 from collections.abc import Callable, Sequence
@@ -40,9 +40,9 @@ MAN_PORT = 3666
 API_PORT = 3777
 P2P_PORT = 3707
 CHANGES_BYTES = 2000
-"""The bytes of latest changes that a replica keeps, multiplied by the number of pairs in a page."""
+"""Size of a replica's watch history in bytes, per pair in a scan page."""
 POWER_LOST_CHANCE = 0.3
-"""The probability that a crash is a loss of power. Then the other sides of its connections are not told."""
+"""Probability that a crash is a power loss, in which case the peers of its connections are not notified."""
 
 
 class Node(Machine):
@@ -57,21 +57,21 @@ class Node(Machine):
         self._moves = 0
         self.is_new = True
         self.cluster = ""
-        """The id of the cluster that its directory belongs to."""
+        """Id of the cluster that the directory belongs to."""
         self.first: Configuration | None = None
-        """The first configuration of its group, as stored on its disk."""
+        """The group's initial configuration, as stored on this disk."""
         self.reactor: Reactor | None = None
         self.process: Any = None
         self.is_stopping = False
-        """Whether its process was asked to end, but still runs."""
+        """Whether a graceful shutdown is in progress."""
         self.restarts = False
-        """Whether the process starts again after that."""
+        """Whether the process restarts after shutting down."""
         self.joins: bytes | None = None
-        """The first managers of the cluster that its machine has joined, encoded; None for a node of the first hour."""
+        """The encoded initial managers of the cluster that this machine joined; None for an initial member."""
         self.is_absent = False
-        """Whether its machine has yet to join, so that the process does not start."""
+        """Whether the machine has yet to join, in which case the process does not start."""
         self.ended: Callable[[Node, str], None] = lambda node, why: None
-        """Called with the reason when the process has ended by itself."""
+        """Called with the reason when the process exits on its own."""
         self.leaves: Callable[[Node], None] = lambda node: None
         """Called when the process shuts down because its machine was removed."""
 
@@ -81,11 +81,11 @@ class Node(Machine):
 
     @property
     def is_up(self) -> bool:
-        """Return whether its process runs."""
+        """Whether the process is running."""
         return self.reactor is not None
 
     def start(self) -> None:
-        """Start the process with the data on the disk."""
+        """Start the process from its on-disk state."""
         assert self.reactor is None
         if self.is_absent:
             return
@@ -97,18 +97,18 @@ class Node(Machine):
         reactor.run(self.process.startService)
 
     def begun(self, host: node.ReplicaHost) -> None:
-        """Observe a replica that is about to start."""
+        """Instrument a replica that is about to start."""
         self.pairs = host.pairs
         self._begin(host.replica, host.storage)
 
     def crash(self) -> None:
-        """Lose everything that is not on the disk. If the power fails, connected processes are not told."""
+        """Crash, losing all volatile state. After a power loss, connected processes are not notified."""
         if self.group.world.rng.random() < POWER_LOST_CHANCE:
             self.group.internet.dark.add(self.host)
         self.end()
 
     def end(self) -> None:
-        """Remove the process, which has ended."""
+        """Clean up after the process has exited."""
         reactor, self.reactor, self.process = self.reactor, None, None
         self.is_stopping = False
         assert reactor is not None
@@ -119,7 +119,7 @@ class Node(Machine):
         reactor.kill()
 
     def stop(self) -> None:
-        """Ask the process to shut down."""
+        """Shut the process down gracefully."""
         reactor = self.reactor
 
         def stopped(_: Any) -> None:
@@ -134,7 +134,7 @@ class Node(Machine):
             reactor.run(lambda: self.process.stopService().addBoth(stopped))
 
     def failed(self, error: Exception) -> NoReturn:
-        """End the process, which has failed or refuses to run."""
+        """Terminate a process that has failed or refuses to run."""
         if not isinstance(error, Rejected):
             self.group.errors.append(error)
         self.group.world.note("ended by itself", lambda: f"{self}: {error}")
@@ -143,14 +143,14 @@ class Node(Machine):
         raise ProcessExited
 
     def move(self) -> None:
-        """Change the address of the machine."""
+        """Change the machine's address."""
         assert self.reactor is None
         self._moves += 1
         network, _, _ = self.host.rpartition(".")
         self.host = f"{network}.{self.number + 10 * self._moves}"
 
     def wipe(self, generation: int) -> None:
-        """Replace the disk with an empty one, which makes the machine another member."""
+        """Replace the disk with an empty one, which gives the machine a new member identity."""
         assert self.reactor is None
         self.disk_image = FakeDisk()
         self.member = self._member_on(generation)
@@ -170,7 +170,7 @@ class Node(Machine):
 
 
 class SimulatedDirectory:
-    """Replaces `storage.directory.Directory`. Only one process uses a simulated machine, so there is no lock."""
+    """A fake of `storage.directory.Directory`. It needs no lock, because only one process uses a machine."""
 
     path = None
 
@@ -185,7 +185,7 @@ class SimulatedDirectory:
         self.identity = Identity(cluster, self.identity.node, self.identity.disk)
 
     def made(self) -> None:
-        """Note that the directory has a store now."""
+        """Record that the directory now contains a store."""
         self.is_new = self._node.is_new = False
         self._node.cluster = self.identity.cluster
 
@@ -194,7 +194,7 @@ class SimulatedDirectory:
 
 
 class _Links:
-    """Replaces PeerLinks, and uses the group's simulated network."""
+    """A fake of PeerLinks on the group's simulated network."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -208,13 +208,13 @@ class _Links:
         """Do nothing: there are no connections."""
 
     def expect(self, replica: int, address: Address | None = None) -> None:
-        """Do nothing: the simulated network finds every peer."""
+        """Do nothing: the simulated network needs no addresses."""
 
     def forget(self, replica: int) -> None:
         """Do nothing: there are no connections."""
 
     def known_level(self, replica: int) -> Deferred[int]:
-        """Return the highest format level that a peer knows. A peer that runs answers at once."""
+        """Return a peer's highest supported format level. A running peer responds immediately."""
         node = self._node.group.nodes[replica]
         if not node.is_up:
             return fail(MadKVError("no answer"))
@@ -222,7 +222,7 @@ class _Links:
 
 
 class _Disk:
-    """The machine's disk as one process sees it."""
+    """One process's handle on the machine's disk."""
 
     is_immediate = False
 
@@ -231,7 +231,7 @@ class _Disk:
         self._reactor = reactor
 
     def run(self, work: Work, done: Done, *, is_short: bool = False) -> None:
-        """Do the work, as Disk does."""
+        """Run a job, like `Disk.run`."""
         self._node.disk.run(work, lambda result: self._reactor.run(done, result), is_short=is_short)
 
     def close(self) -> None:
@@ -239,7 +239,7 @@ class _Disk:
 
 
 class _Process:
-    """Takes the place of a node's process, and ends the simulated machine instead."""
+    """A fake of the node's process, which stops the simulated node instead of exiting."""
 
     tls = tls_files = None
     connections_max = CONNECTIONS_MAX
@@ -248,29 +248,29 @@ class _Process:
         self._place = place
 
     def fail(self, error: Exception) -> NoReturn:
-        """End the process because of an error."""
+        """Exit because of an error."""
         self._place.failed(error)
 
     def refuse(self, why: str) -> NoReturn:
-        """End the process during its start."""
+        """Exit during start-up."""
         self._place.failed(MadKVError(why))
 
     def leave(self, why: str) -> None:
-        """End the process, because its machine was removed."""
+        """Exit because the machine was removed."""
         self._place.group.world.later(0.0, self._place.leaves, self._place)
 
 
 class _Simulated(node.Node):
-    """Connects the code of a node to its simulated machine."""
+    """Wires a production node to its simulated machine."""
 
     place: Node
 
     def open_directory(self) -> SimulatedDirectory:
-        """Return the directory of the machine."""
+        """Return the machine's directory."""
         return SimulatedDirectory(self.place)
 
     def open_dependencies(self, first: Configuration) -> node.Dependencies:
-        """Return the simulated parts of the machine."""
+        """Return simulated dependencies."""
         place, group = self.place, self.place.group
         if self._directory.is_new:
             group.begins(place, first)
@@ -282,7 +282,7 @@ class _Simulated(node.Node):
         )
 
     def attach(self, host: node.ReplicaHost) -> None:
-        """Observe the replica."""
+        """Instrument the replica."""
         if self.place.known_level < LATEST:
             host.level.is_initialised = lambda then: True  # type: ignore[method-assign]
         self.place.begun(host)
@@ -301,7 +301,9 @@ class SimulatedServer(_Simulated, server.ClusteredServer):
         self._service.scan_page_pairs = scan_page_pairs
 
     def create_fsm(self, pairs: Any) -> Any:
-        """Return a state machine whose changes are noted. It keeps few of them, so watchers often miss some."""
+        """Create a state machine that records its changes. Its watch history is short, so watchers often fall
+        behind.
+        """
         group = self.place.group
 
         def moment() -> Moment | None:
@@ -317,7 +319,7 @@ class SimulatedServer(_Simulated, server.ClusteredServer):
         return machine
 
     def driver(self) -> ReactorDriver:
-        """Return the driver for calls to other partitions. It has no random numbers of its own."""
+        """Return the driver for requests to other partitions, with deterministic client ids and time."""
         place, driver = self.place, super().driver()
         replaced: Any = driver
         replaced.new_client_id = lambda: b"%016d" % place.group.world.rng.randrange(10**16)
@@ -358,17 +360,17 @@ class NodeGroup(Group):
         self._managers = managers
         self._settings = settings
         self.founders = count
-        """How many nodes the group had at first. They know each other by their options."""
+        """Initial number of nodes. These find each other through their options."""
         self._scan_page_pairs = scan_page_pairs
         self.errors: list[Exception] = []
-        """Errors that should not have happened. The simulation fails with the first one."""
+        """Unexpected errors. The first one fails the simulation."""
         self.retired: list[Any] = []
-        """All processes of this simulation. They are kept, since garbage collection of them could have side effects."""
+        """All processes ever started, kept alive because garbage-collecting them could have side effects."""
         self.first: Configuration | None = None
-        """The first configuration of the group, from the store that was made last."""
+        """The group's initial configuration, from the most recently created store."""
         self.key_history = KeyHistory()
         self.noted: tuple[int, StateMachine | None] = 0, None
-        """The last entry whose changes were noted, and the state machine that noted them."""
+        """Index of the last entry whose changes were recorded, and the state machine that recorded them."""
         self._disks: dict[tuple[int, int], list[bytes]] = {}
         self._firsts: dict[int, Configuration] = {}
         self._furthest = 0
@@ -376,7 +378,7 @@ class NodeGroup(Group):
         self.owned: dict[int, tuple[KeyRange, ...]] = {}
         """The ranges that the group has owned, by epoch."""
         self.owns: Callable[[NodeGroup], None] = lambda group: None
-        """Called after a change of `owned`."""
+        """Called when `owned` changes."""
         super().__init__(world, Network(world), count, tuning)
 
     def _machine(self, number: int) -> Machine:
@@ -384,11 +386,11 @@ class NodeGroup(Group):
 
     @property
     def nodes(self) -> list[Node]:
-        """Return the machines, as nodes."""
+        """The machines, typed as nodes."""
         return self.machines
 
     def process(self, node: Node, reactor: Reactor) -> Any:
-        """Return a new process for a machine."""
+        """Create a process for a machine."""
         has_joined = node.joins is not None
         is_alone = self.founders == 1 and not has_joined
         number = None if is_alone else node.number
@@ -402,26 +404,26 @@ class NodeGroup(Group):
         return SimulatedServer(node, setup, self._managers, reactor, self._scan_page_pairs)
 
     def deliver(self, message: Message) -> None:
-        """Pass a message to the replica on its machine, if one runs."""
+        """Deliver a message to its replica, if that is running."""
         node = self.nodes[message.to.replica]
         if node.replica is not None and node.reactor is not None and node.hears(message):
             node.reactor.run(node.replica.receive, message)
 
     def check(self) -> None:
-        """Check the invariants of each replica that may have changed."""
+        """Check the invariants of each touched replica."""
         if self.touched:
             for number in self.touched:
                 replica = self.nodes[number].replica
                 if replica is not None:
                     numbers = [member.replica for member in replica.core.configuration.voters]
-                    assert len(numbers) == len(set(numbers)), f"two disks of one slot of {self.name} have votes"
+                    assert len(numbers) == len(set(numbers)), f"two disks of one slot of {self.name} are voters"
             super().check()
 
     def begins(self, node: Node, first: Configuration) -> None:
-        """Note that a node makes a store with this first configuration. All existing stores must have the same one.
+        """Record that a node creates a store with this initial configuration. All existing stores must agree on it.
 
-        There is one exception. The first manager that decides on a configuration may lose its disk before any other
-        manager has decided. Since it has sent no message of Raft, the others may decide on another one.
+        There is one exception: the first manager to choose a configuration may lose its disk before any other has
+        chosen. Since it has sent no Raft message, the others may choose a different one.
         """
         known = {each.first for each in self.nodes if each.first is not None}
         if not self.is_managers and self.first is not None:
@@ -431,7 +433,7 @@ class NodeGroup(Group):
         self.first = node.first = first
 
     def applied(self, index: int, time_ms: int, operation: Operation, outcome: Result, by: Member) -> None:
-        """Do the same as Group. When the first replica applies an entry, also check the state after it."""
+        """Extend Group to check the resulting state when an entry is applied for the first time."""
         super().applied(index, time_ms, operation, outcome, by)
         if index <= self._furthest:
             return
@@ -447,14 +449,16 @@ class NodeGroup(Group):
             assert isinstance(machine, StateMachine)
             ownership = machine.ownership
             known = self.owned.setdefault(ownership.epoch, ownership.ranges)
-            assert known == ownership.ranges, f"{self.name} owns this and that in epoch {ownership.epoch}"
+            assert known == ownership.ranges, f"{self.name} owns conflicting ranges in epoch {ownership.epoch}"
             self.owns(self)
         else:
             for _, _, key, of_write in each_write(operation, outcome):
                 assert isinstance(machine, StateMachine)
                 ranges = self.owned.get(machine.ownership.epoch, ())
                 is_owned = any(key in each for each in ranges)
-                assert is_owned or isinstance(of_write, WrongPartition), f"{self.name} took {key!r}, not its own"
+                assert is_owned or isinstance(of_write, WrongPartition), (
+                    f"{self.name} accepted {key!r} without owning it"
+                )
 
     def _count(self, operation: Operation, outcome: Result) -> None:
         counts = self.world.counts
@@ -476,5 +480,5 @@ class NodeGroup(Group):
         for at, slot in machine.slots.items():
             disks = self._disks.setdefault(at, [])
             if not disks or disks[-1] != slot.disk:
-                assert slot.disk not in disks, f"a disk of slot {at} counts again after another came in its place"
+                assert slot.disk not in disks, f"a disk of slot {at} is used again after it was replaced"
                 disks.append(slot.disk)

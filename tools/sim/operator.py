@@ -1,7 +1,7 @@
 """The operator of a simulated cluster.
 
-The operator gives up lost disks and tells the managers the new addresses of nodes, as `madkv replace-disk` and
-`madkv move` do.
+The operator retires lost disks and reports nodes' new addresses to the managers, like `madkv replace-disk` and `madkv
+move`.
 """
 
 from twisted.internet import task
@@ -25,33 +25,33 @@ from tools.sim.world import LocalClock
 HOST = "10.4.0.0"
 PAUSE_SECONDS = 0.3
 UNKNOWN_SECONDS = 6.0
-"""How long to wait after the answer to a call was lost, before checking whether the call took effect."""
+"""Wait after a lost response, before checking whether the request took effect."""
 
 
 class Operator:
-    """Handles nodes that have moved, and nodes that ended because the managers know another disk of theirs."""
+    """Handles nodes that have moved, and nodes that exited because the managers expect a different disk."""
 
     def __init__(self, managers: NodeGroup, addresses: list[Address]) -> None:
         self._managers = managers
         self._addresses = addresses
         self._world = managers.world
         self._reactor = Reactor(managers.internet, HOST, LocalClock(self._world, lambda: None), lambda: None)
-        self._under_way: set[Node] = set()
+        self._replacing: set[Node] = set()
         self._moving: dict[Node, str] = {}  # nodes whose new host the managers may not know yet
 
     @property
     def is_idle(self) -> bool:
-        """Return whether the managers know the addresses of all nodes."""
+        """Whether the managers know the addresses of all nodes."""
         return not self._moving
 
     def moved(self, node: Node) -> None:
-        """Tell the managers the new address of a node."""
-        is_under_way = node in self._moving
+        """Report a node's new address to the managers."""
+        is_reporting = node in self._moving
         self._moving[node] = node.host
-        if not is_under_way:
-            Deferred.fromCoroutine(self._tell_where(node)).addErrback(self._failed)
+        if not is_reporting:
+            Deferred.fromCoroutine(self._report_address(node)).addErrback(self._failed)
 
-    async def _tell_where(self, node: Node) -> None:
+    async def _report_address(self, node: Node) -> None:
         port = MAN_PORT if node.group.is_managers else API_PORT
         at = 0
         while True:
@@ -69,24 +69,24 @@ class Operator:
         del self._moving[node]
 
     def ended(self, node: Node, why: str) -> None:
-        """Handle a process that has ended by itself. Anything but a missing `replace-disk` is an error."""
+        """Handle a process that exited on its own. Any reason other than a pending `replace-disk` is an error."""
         if "replace-disk" not in why or "given up" in why:
-            self._managers.errors.append(Rejected(f"{node} has ended: {why}"))
-        elif node not in self._under_way:
-            self._under_way.add(node)
-            Deferred.fromCoroutine(self._see_to(node)).addErrback(self._failed)
+            self._managers.errors.append(Rejected(f"{node} exited: {why}"))
+        elif node not in self._replacing:
+            self._replacing.add(node)
+            Deferred.fromCoroutine(self._replace_disk(node)).addErrback(self._failed)
 
     def _failed(self, why: Failure) -> None:
         assert isinstance(why.value, Exception)
         self._managers.errors.append(why.value)
 
-    async def _see_to(self, node: Node) -> None:
-        """Give up the node's old disk, and start the node when the managers accept another one."""
+    async def _replace_disk(self, node: Node) -> None:
+        """Retire the node's old disk, and start the node once the managers will accept a new one."""
         slot = (node.group.partition, node.number)
         disk = node.member.disk
         at = 0
         while True:
-            machine = self._what_stands()
+            machine = self._stable_state()
             present = None if machine is None else machine.slots.get(slot)
             if machine is not None and (present is None or present.is_vacant or present.disk == disk):
                 break
@@ -108,7 +108,7 @@ class Operator:
                 except (ConnectError, ConnectionClosed, ProtocolError):
                     at = (at + 1) % len(self._addresses)
             await task.deferLater(self._reactor, PAUSE_SECONDS)
-        self._under_way.discard(node)
+        self._replacing.discard(node)
         if not node.is_up:
             node.start()
 
@@ -124,10 +124,10 @@ class Operator:
         finally:
             await connection.abort()
 
-    def _what_stands(self) -> ClusterFSM | None:
-        """Return the managers' state; None if an entry in any of their logs may still change it.
+    def _stable_state(self) -> ClusterFSM | None:
+        """Return the managers' state, or None if an entry in any of their logs may still change it.
 
-        So the operator does not repeat a call that may still take effect.
+        This keeps the operator from repeating a request that may still take effect.
         """
         last = 0
         for node in self._managers.nodes:
@@ -144,4 +144,4 @@ class Operator:
 
 
 class _AnswerLost(Exception):
-    """The answer to a call was lost. The call may have taken effect or not."""
+    """The response was lost, so the request may or may not have taken effect."""

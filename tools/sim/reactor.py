@@ -1,10 +1,9 @@
-"""The reactor of each process in a simulated cluster: its delayed calls, its ports, and TCP over a simulated network.
+"""A simulated Twisted reactor for each process: timers, listening ports, and TCP over a simulated network.
 
-It runs the same endpoints, protocols and Deferreds as twistd. After a process is killed, its reactor makes no more
-calls.
+It runs the same endpoints, protocols and Deferreds as twistd. A killed process's reactor fires no more callbacks.
 
-TCP delivers all data in order, so cuts of the network and lost packets only delay it. A connection breaks if one of its
-processes ends, if one side aborts it, or if the other side no longer knows it.
+TCP delivers all data in order, so network partitions and packet loss only delay it. A connection breaks when one of its
+processes exits, when one side aborts it, or when the other side no longer recognises it.
 """
 
 from collections import deque
@@ -32,11 +31,11 @@ DELAY_SECONDS_MIN = 0.0001
 
 
 class ProcessExited(BaseException):
-    """Raised to leave the code of a simulated process that has just ended."""
+    """Raised to unwind the stack of a simulated process that has just exited."""
 
 
 class Internet:
-    """The network between hosts, with all open ports and connections."""
+    """The network between hosts, with all listening ports and connections."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -44,19 +43,19 @@ class Internet:
         self.cut: set[frozenset[str]] = set()
         """Pairs of hosts that cannot reach each other."""
         self.dark: set[str] = set()
-        """Hosts without power. They do not tell the other side of a connection that a process has ended."""
+        """Powered-off hosts. They send no reset when a process dies."""
         self.loss = 0.0
         self.delay_max = 0.003
         self.connections: dict[Transport, None] = {}
-        """The client ends of open connections, in the order in which these were made."""
+        """The client sides of open connections, in order of creation."""
         self._ports = 0
 
     def delay(self) -> float:
-        """Return a random transfer time in seconds."""
+        """Return a random latency in seconds."""
         return self.world.rng.uniform(DELAY_SECONDS_MIN, self.delay_max)
 
     def passes(self, one: str, other: str) -> bool:
-        """Return whether a packet that is sent now arrives."""
+        """Return whether a packet sent now would arrive."""
         return (
             not self.dark & {one, other}
             and frozenset((one, other)) not in self.cut
@@ -64,14 +63,14 @@ class Internet:
         )
 
     def break_connections(self, host: str) -> None:
-        """Reset all connections of a host, as a firewall or proxy does that has lost its state."""
-        for end in list(self.connections):
-            if host in (end.getHost().host, end.getPeer().host):
-                end.reset()
-                end.other.reset()
+        """Reset all connections of a host, like a firewall or proxy that has lost its state."""
+        for transport in list(self.connections):
+            if host in (transport.getHost().host, transport.getPeer().host):
+                transport.reset()
+                transport.other.reset()
 
     def new_port(self) -> int:
-        """Return a port that no connection has used."""
+        """Return an unused ephemeral port."""
         self._ports += 1
         return 10_000 + self._ports
 
@@ -93,7 +92,7 @@ class _Delayed:
         self._planned.cancel()
 
     def reset(self, seconds_from_now: float) -> None:
-        """Schedule the call again, this many seconds from now."""
+        """Reschedule the call for this many seconds from now."""
         self._planned.cancel()
         self._planned = self._reactor.plan(seconds_from_now, self._work)
 
@@ -103,16 +102,16 @@ class Reactor:
     """The reactor of one process, until `kill`."""
 
     def __init__(self, internet: Internet, host: str, clock: LocalClock, touched: Callable[[], None]) -> None:
-        """`touched` is called before each call that the reactor makes."""
+        """`touched` is called before each callback that the reactor runs."""
         self.internet = internet
         self.host = host
         self._clock = clock
         self._touched = touched
         self.is_alive = True
-        self._ends: dict[Transport, None] = {}
+        self._transports: dict[Transport, None] = {}
         self.nameResolver = self
 
-    # --- Life -----------------------------------------------------------------------------------------------------
+    # --- Lifecycle ------------------------------------------------------------------------------------------------
 
     def run(self, work: Callable[..., Any], *arguments: Any) -> None:
         """Call `work` as this process, unless the process was killed."""
@@ -124,35 +123,35 @@ class Reactor:
                 pass
 
     def kill(self) -> None:
-        """Kill the process. The other sides of its connections notice, unless the host has no power or is cut off."""
+        """Kill the process. Its peers see a reset, unless the host is powered off or partitioned from them."""
         self.is_alive = False
         internet = self.internet
         internet.listening = {at: port for at, port in internet.listening.items() if port[0] is not self}
-        for end in list(self._ends):
-            end.die()
+        for transport in list(self._transports):
+            transport.die()
 
     # --- IReactorTime ---------------------------------------------------------------------------------------------
 
     def seconds(self) -> float:
-        """Return the monotonic time of the machine."""
+        """Return the machine's monotonic time."""
         return self._clock.seconds()
 
     def callLater(self, delay: float, callable: Callable[..., Any], *args: Any, **kw: Any) -> Any:
-        """Schedule a call, as IReactorTime defines it."""
+        """Schedule a call (IReactorTime)."""
         return _Delayed(self, delay, lambda: callable(*args, **kw))
 
     def plan(self, delay: float, work: Callable[[], None]) -> ScheduledCall:
-        """Schedule a call that is made only if the process still runs."""
+        """Schedule a call that runs only if the process is still alive."""
         return self._clock.callLater(delay, self.run, work)
 
     def getDelayedCalls(self) -> list[Any]:
-        """Return nothing. The daemons only check that no call was scheduled before they replace the clock."""
+        """Return an empty list. The daemons only check that nothing is scheduled before they replace the clock."""
         return []
 
     # --- Names ----------------------------------------------------------------------------------------------------
 
     def resolveHostName(self, receiver: Any, hostName: str, portNumber: int = 0, *_: Any, **__: Any) -> Any:
-        """Return the address itself, because simulated hosts have no names."""
+        """Resolve to the address itself, because simulated hosts have no names."""
         receiver.resolutionBegan(None)
         receiver.addressResolved(IPv4Address("TCP", hostName, portNumber))
         receiver.resolutionComplete()
@@ -165,24 +164,24 @@ class Reactor:
     # --- IReactorTCP ----------------------------------------------------------------------------------------------
 
     def listenTCP(self, port: int, factory: Any, backlog: int = 50, interface: str = "") -> Any:
-        """Open a port, as IReactorTCP defines it."""
+        """Listen on a port (IReactorTCP)."""
         return Port(self, port, factory)
 
     def connectTCP(self, host: str, port: int, factory: Any, timeout: float = 30, bindAddress: Any = None) -> Any:
-        """Start to connect, as IReactorTCP defines it."""
+        """Start connecting (IReactorTCP)."""
         return Connector(self, (host, port), factory, timeout)
 
-    def opened(self, end: "Transport") -> None:
+    def opened(self, transport: "Transport") -> None:
         """Register a connection of this process."""
-        self._ends[end] = None
+        self._transports[transport] = None
 
-    def closed(self, end: "Transport") -> None:
-        """Forget a connection."""
-        self._ends.pop(end, None)
+    def closed(self, transport: "Transport") -> None:
+        """Unregister a connection."""
+        self._transports.pop(transport, None)
 
 
 class Port:
-    """An open port, with the methods of IListeningPort that are needed."""
+    """A listening port, with the required subset of IListeningPort."""
 
     def __init__(self, reactor: Reactor, port: int, factory: Any) -> None:
         self._at = reactor.host, port
@@ -199,7 +198,7 @@ class Port:
 
 
 class Connector:
-    """An attempt to connect, with the methods of IConnector."""
+    """A connection attempt, with the methods of IConnector."""
 
     def __init__(self, reactor: Reactor, to: tuple[str, int], factory: Any, timeout: float) -> None:
         self._reactor = reactor
@@ -211,15 +210,15 @@ class Connector:
         factory.startedConnecting(self)
         self._timeout = reactor.callLater(timeout, lambda: self._fail(TimeoutError()))
         self._resend_seconds = RESEND_SECONDS_MIN
-        self._knock()
+        self._send_syn()
 
     def stopConnecting(self) -> None:
-        """Give up the attempt."""
+        """Cancel the attempt."""
         if not self._is_over:
             self._fail(UserError())
 
     def disconnect(self) -> None:
-        """Give up the attempt, or close the connection that it has made."""
+        """Cancel the attempt, or close the established connection."""
         self.stopConnecting()
         if self._made is not None:
             self._made.loseConnection()
@@ -228,17 +227,17 @@ class Connector:
         """Return the address to connect to."""
         return IPv4Address("TCP", *self._to)
 
-    def _knock(self) -> None:
+    def _send_syn(self) -> None:
         internet, reactor = self._reactor.internet, self._reactor
         if not internet.passes(reactor.host, self._to[0]):
             seconds, self._resend_seconds = self._resend_seconds, min(2 * self._resend_seconds, RESEND_SECONDS_MAX)
-            internet.world.later(seconds, self._knock_again)
+            internet.world.later(seconds, self._resend_syn)
             return
         internet.world.later(internet.delay(), self._arrive)
 
-    def _knock_again(self) -> None:
+    def _resend_syn(self) -> None:
         if not self._is_over and self._reactor.is_alive:
-            self._knock()
+            self._send_syn()
 
     def _arrive(self) -> None:
         if self._is_over or not self._reactor.is_alive:
@@ -277,7 +276,7 @@ class Connector:
 
 @implementer(ITransport)
 class Transport:
-    """One end of a connection, like ITCPTransport. Unlike a real one, it never asks its producer to pause."""
+    """One side of a connection, like ITCPTransport. Unlike a real one, it never pauses its producer."""
 
     other: "Transport"
 
@@ -289,127 +288,127 @@ class Transport:
         self._protocol: Any = None
         self._is_open = True
         self._is_paused = False
-        self._is_ending = False
-        self._sent: deque[bytes | None] = deque()  # data that has not reached the other end; None closes the connection
-        self._is_carrying = False
+        self._is_closing = False
+        self._sent: deque[bytes | None] = deque()  # data in flight; None stands for FIN
+        self._is_transmitting = False
         self._resend_seconds = RESEND_SECONDS_MIN
-        self._arrived: deque[bytes | None] = deque()  # data that the protocol has not received yet
+        self._arrived: deque[bytes | None] = deque()  # data not yet delivered to the protocol
         reactor.opened(self)
 
     def connect(self, protocol: Any) -> None:
-        """Connect the protocol."""
+        """Attach the protocol."""
         self._protocol = protocol
         if self._is_open:
             protocol.makeConnection(self)
-            self._hand_over()
+            self._deliver()
         else:
-            # The connection is lost already. Tell the protocol immediately after it has begun.
+            # The connection is already lost. Notify the protocol right after `makeConnection`.
             self._is_open = True
             protocol.makeConnection(self)
             self._lose(ConnectionLost())
 
-    # --- As protocols see it --------------------------------------------------------------------------------------
+    # --- Transport interface --------------------------------------------------------------------------------------
 
     def getPeer(self) -> IPv4Address:
-        """Return the other end's address."""
+        """Return the remote address."""
         return self._there
 
     def getHost(self) -> IPv4Address:
-        """Return this end's address."""
+        """Return the local address."""
         return self._here
 
     def write(self, data: bytes) -> None:
         """Send data."""
-        if self._is_open and not self._is_ending:
+        if self._is_open and not self._is_closing:
             self._sent.append(data)
-            self._carry()
+            self._transmit()
 
     def loseConnection(self, *_: Any) -> None:
-        """Close the connection when all data has been sent."""
-        if self._is_open and not self._is_ending:
-            self._is_ending = True
+        """Close the connection once all data has been sent."""
+        if self._is_open and not self._is_closing:
+            self._is_closing = True
             self._sent.append(None)
-            self._carry()
+            self._transmit()
 
     def abortConnection(self) -> None:
-        """Close the connection now."""
-        if self._is_open and not self._is_ending:
-            self._is_ending = True
+        """Close the connection immediately."""
+        if self._is_open and not self._is_closing:
+            self._is_closing = True
             self._sent.clear()
-            self._tell_other()
+            self._send_reset()
             self._reactor.callLater(0, lambda: self._lose(ConnectionAborted()))
 
     def writeSequence(self, data: Iterable[bytes]) -> None:
-        """Send several pieces of data."""
+        """Send a sequence of buffers."""
         self.write(b"".join(data))
 
     def registerProducer(self, producer: Any, streaming: bool) -> None:
         """Ignore the producer, because it never has to pause."""
 
     def pauseProducing(self) -> None:
-        """Pass no data to the protocol until `resumeProducing`."""
+        """Stop delivering data to the protocol until `resumeProducing`."""
         self._is_paused = True
 
     def resumeProducing(self) -> None:
-        """Continue after `pauseProducing`."""
+        """Resume delivering data."""
         if self._is_paused:
             self._is_paused = False
-            self._reactor.callLater(0, self._hand_over)
+            self._reactor.callLater(0, self._deliver)
 
-    # --- On the way -----------------------------------------------------------------------------------------------
+    # --- Transmission ---------------------------------------------------------------------------------------------
 
-    def _carry(self) -> None:
-        """Start to transfer what was written, unless a transfer is in progress."""
-        if not self._is_carrying and self._sent:
-            self._is_carrying = True
+    def _transmit(self) -> None:
+        """Start transmitting buffered data, unless a transmission is in progress."""
+        if not self._is_transmitting and self._sent:
+            self._is_transmitting = True
             self._internet.world.later(self._internet.delay(), self._arrive)
 
     def _arrive(self) -> None:
-        self._is_carrying = False
+        self._is_transmitting = False
         if not self._sent:
             return
         if not self._internet.passes(self._here.host, self._there.host):
-            self._is_carrying = True
+            self._is_transmitting = True
             self._internet.world.later(self._resend_seconds, self._arrive)
             self._resend_seconds = min(2 * self._resend_seconds, RESEND_SECONDS_MAX)
             return
         self._resend_seconds = RESEND_SECONDS_MIN
-        other, pieces = self.other, list(self._sent)
+        other, segments = self.other, list(self._sent)
         self._sent.clear()
         if not other._is_open:
             self.reset()
             return
-        other._reactor.run(other._take, pieces)
-        if pieces[-1] is None:
+        other._reactor.run(other._take, segments)
+        if segments[-1] is None:
             self._reactor.run(self._lose, ConnectionDone())
 
-    def _take(self, pieces: list[bytes | None]) -> None:
-        self._arrived += pieces
-        self._hand_over()
+    def _take(self, segments: list[bytes | None]) -> None:
+        self._arrived += segments
+        self._deliver()
 
-    def _hand_over(self) -> None:
+    def _deliver(self) -> None:
         while self._arrived and self._protocol is not None and self._is_open and not self._is_paused:
             data = self._arrived.popleft()
             if data is None:
                 self._lose(ConnectionDone())
-            elif not self._is_ending:
+            elif not self._is_closing:
                 self._protocol.dataReceived(data)
 
-    # --- The end --------------------------------------------------------------------------------------------------
+    # --- Teardown -------------------------------------------------------------------------------------------------
 
     def reset(self) -> None:
-        """Break the connection, because the other end does not know it any more."""
+        """Reset the connection, because the peer no longer recognises it."""
         self._internet.world.later(self._internet.delay(), self._reactor.run, self._lose, ConnectionLost())
 
     def die(self) -> None:
-        """Close this end, because its process has ended."""
+        """Close this side, because its process has exited."""
         if self._is_open:
             self._close()
-            self._tell_other()
+            self._send_reset()
 
-    def _tell_other(self) -> None:
+    def _send_reset(self) -> None:
         if self._internet.passes(self._here.host, self._there.host):
-            self.other.reset()  # Sent once. If it is lost, the other end notices when it sends something.
+            self.other.reset()  # Sent once. If it is lost, the peer finds out on its next write.
 
     def _close(self) -> None:
         self._is_open = False

@@ -18,7 +18,8 @@ CLUSTER_EVERY = 3
 def simulation_for(seed: int) -> GroupSimulation | ClusterSimulation:
     """Return the simulation for a seed.
 
-    One in three has a whole cluster. In a third of these, clients also coordinate, and in another third machines join.
+    One seed in three simulates a whole cluster. A third of those add locks and transactions, another third joining
+    machines.
     """
     if seed % CLUSTER_EVERY:
         return GroupSimulation(seed)
@@ -35,9 +36,9 @@ def attempt(seed: int) -> Outcome | tuple[int, str]:
 
 
 def silence_logs() -> None:
-    """Suppress log lines and warnings about generators of simulated processes that were killed.
+    """Suppress log output, and warnings about the generators of killed processes.
 
-    The simulation itself observes the log for failures.
+    The simulation watches the log for failures itself.
     """
     globalLogBeginner.beginLoggingTo([], redirectStandardIO=False, discardBuffer=True)
 

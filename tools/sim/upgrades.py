@@ -14,21 +14,21 @@ from tools.sim.group import Group, Machine
 ANSWER_SECONDS_MAX = 2.0
 UPGRADE_CHANCE = 0.7
 OLD_LEVELS = 1, 2, 3
-"""The highest levels that older versions know."""
+"""The highest format level of each older version."""
 
 
 class Upgrades:
-    """Changes the versions of machines, one by one, and raises the level as `madkv finish-upgrade` does."""
+    """Changes machines' versions one at a time, and raises the format level like `madkv finish-upgrade`."""
 
     def __init__(self, group: Group) -> None:
         self._group = group
         self._world = group.world
         self.has_tried = False
-        """Whether the operator has ever tried to raise the level. Then a machine of an older version may be stuck."""
+        """Whether the operator ever tried to raise the level. If so, a machine on an older version may be stuck."""
         self._is_trying = False
 
     def change_version(self) -> None:
-        """Restart a machine with another version, mostly with the new one."""
+        """Restart a machine on a different version, usually the latest."""
         rng, machines = self._world.rng, self._group.machines
         old = [machine for machine in machines if machine.known_level < LATEST]
         machine = rng.choice(old if old and rng.random() < UPGRADE_CHANCE else machines)
@@ -40,7 +40,7 @@ class Upgrades:
         machine.start()
 
     def finish(self) -> None:
-        """Upgrade all machines, and raise the level until it is raised."""
+        """Upgrade all machines, and retry raising the level until it succeeds."""
         self.upgrade_all()
         for machine in self._group.machines:
             if not machine.is_up:
@@ -54,7 +54,7 @@ class Upgrades:
             self._world.later(0.3, self._finish)
 
     def upgrade_all(self) -> None:
-        """Stop all machines with an older version. They have the new version at their next start."""
+        """Stop every machine that runs an older version. It runs the latest version when it restarts."""
         for machine in self._group.machines:
             if machine.known_level < LATEST:
                 if machine.is_up:
@@ -62,18 +62,18 @@ class Upgrades:
                 machine.known_level = LATEST
 
     def raise_level(self) -> None:
-        """Ask the leader to raise the level to the highest that it knows, as an operator does."""
+        """Ask the leader to raise the format level to the highest it supports, as an operator would."""
         leader = self._group.leader
         if self._is_trying or leader is None or leader.replica is None or leader.known_level == 1:
             return
         latest = leader.known_level
-        members = leader.replica.core.configuration.members  # A machine with a new disk joins later, and is stuck then.
+        members = leader.replica.core.configuration.members  # A machine with a new disk may join later, and get stuck.
         machines = [machine for machine in self._group.machines if machine.member in members]
-        is_raised = leader.replica.state_machine.level >= latest  # Then an old one may have joined after that.
+        is_raised = leader.replica.state_machine.level >= latest  # An old version may have joined since.
         old = [(machine, machine.replica) for machine in machines if machine.known_level < latest and not is_raised]
-        gate = GroupLevel(leader.replica, "s0", lambda number: self._ask(leader, number), leader.clock)  # type: ignore[arg-type]
-        if isinstance(leader.replica.state_machine, StateMachine):  # and not that of managers
-            gate.following = lambda level: single(RAISE_TOKEN, b"k", encode_number(level)) if level > 2 else None
+        group_level = GroupLevel(leader.replica, "s0", lambda number: self._ask(leader, number), leader.clock)  # type: ignore[arg-type]
+        if isinstance(leader.replica.state_machine, StateMachine):  # not the managers' state machine
+            group_level.following = lambda level: single(RAISE_TOKEN, b"k", encode_number(level)) if level > 2 else None
         self.has_tried = self._is_trying = True
 
         def raised(level: int) -> None:
@@ -89,12 +89,12 @@ class Upgrades:
             else:
                 self._world.later(0, why.raiseException)
 
-        Deferred.fromCoroutine(gate.raise_to(latest)).addCallback(raised).addErrback(refused)
-        # If the leader crashes, neither function is called.
+        Deferred.fromCoroutine(group_level.raise_to(latest)).addCallback(raised).addErrback(refused)
+        # Neither callback fires if the leader crashes.
         self._world.later(2 * ANSWER_SECONDS_MAX, lambda: setattr(self, "_is_trying", False))
 
     def _ask(self, leader: Machine, number: int) -> Deferred[int]:
-        """Ask a replica over the network for the highest level that it knows."""
+        """Query a replica over the network for its highest supported level."""
         answered: Deferred[int] = Deferred()
         network, machine = self._group.network, self._group.machines[number]
 

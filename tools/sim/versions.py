@@ -1,8 +1,7 @@
-"""Replicas of older versions among others, and an operator who raises the group's format level.
+"""Compatibility checks for replicas that run an older version.
 
-A replica of an older version runs today's code, and `Machine.known_level` says what that version knows. It refuses
-messages and directories of newer levels. The checks here fail if anything else reaches it that it does not know, since
-the real version would end.
+Such a replica runs the current code, limited to `Machine.known_level`. It rejects messages and directories of newer
+levels. These checks fail if any other unsupported data reaches it, because the real version would crash.
 """
 
 from collections.abc import Iterable
@@ -18,11 +17,11 @@ from tools.sim.fake_storage import FakeDisk
 
 KINDS_KNOWN = {1: {1, 2, 3, *range(16, 23)}, 2: {1, 2, 3, *range(16, 23), 24, 25}}
 KINDS_KNOWN[3] = KINDS_KNOWN[2] | {26}
-"""The operations of each level, by the second byte of an entry."""
+"""The operation codes (second byte of an entry) that each level supports."""
 
 
 def is_readable(message: Message, known_level: int) -> bool:
-    """Return whether a version can read a message. Otherwise it closes the connection."""
+    """Return whether a version can decode a message. If not, it closes the connection."""
     if isinstance(message, SnapshotChunk) and message.level <= known_level < LATEST:
         _check_rows([key for table, key, _ in records_of(message.data) if table == SESSIONS], known_level)
     if isinstance(message, Append):
@@ -33,7 +32,7 @@ def is_readable(message: Message, known_level: int) -> bool:
 
 
 def check_disk(disk_image: FakeDisk, known_level: int) -> None:
-    """Check that a directory whose layout an older version knows has nothing else that it does not know."""
+    """Check that a directory which an older version would open contains only data that it supports."""
     levels = [decode_raise(entry.payload) for entry in disk_image.log if entry.kind is EntryKind.LEVEL]
     assert max(levels, default=1) <= known_level, "an older version finds an entry that raises the level too far"
     payloads = [entry.payload for entry in disk_image.log if entry.kind is EntryKind.OPERATION]

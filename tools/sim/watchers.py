@@ -1,4 +1,4 @@
-"""Watches of a simulated cluster. They compare what the production client reports with what replicas have applied."""
+"""Watch checkers. They compare what the production client reports with what the replicas applied."""
 
 import math
 from collections.abc import Callable, Mapping
@@ -14,34 +14,34 @@ from madkv.storage.overlay import OverlaidPairs
 from tools.sim.world import World
 
 Latest = dict[bytes, int]
-"""The number of the last reported change of each key."""
+"""For each key, the position of its last reported change."""
 
 
 Moment = tuple[str, int]
-"""The name of a partition, and the index of a log entry."""
+"""A partition name and a log index."""
 
 
 class KeyHistory:
-    """The values of each key, in order. All values are different."""
+    """The sequence of values of each key. All values are unique."""
 
     def __init__(self) -> None:
         self.values: dict[bytes, list[bytes | None]] = {}
         self.moments: dict[bytes, list[Moment]] = {}
-        """When each key got its values, except the first one."""
+        """When each value after the first was written."""
 
     def of(self, key: bytes) -> list[bytes | None]:
-        """Return all values that a key has had; None stands for times when it did not exist."""
+        """Return all values that a key has had, with None where it did not exist."""
         return self.values.setdefault(key, [None])
 
     def note(self, key: bytes, value: bytes | None, moment: Moment) -> None:
-        """Add a value."""
+        """Append a value."""
         self.of(key).append(value)
         self.moments.setdefault(key, []).append(moment)
 
     def spans(self, key: bytes, value: bytes | None, after: int) -> list[tuple[float, float]]:
-        """Return when a key had this value, latest first: the entry that set it, and the one that replaced it.
+        """Return the index ranges in which a key had this value, latest first, as (written at, overwritten at).
 
-        Leave out what was replaced up to the entry `after`.
+        Ranges that end at or before index `after` are omitted.
         """
         values, indexes = self.of(key), [0, *[index for _, index in self.moments[key]], math.inf]
         found = []
@@ -54,23 +54,23 @@ class KeyHistory:
 
 
 class RecordingPairs:
-    """The pairs of one replica. The first replica that applies an entry notes its changes."""
+    """Wraps a replica's pairs. The first replica to apply an entry records its changes."""
 
     def __init__(self, pairs: OverlaidPairs, key_history: KeyHistory, moment: Callable[[], Moment | None]) -> None:
-        """`moment` returns None if another replica has applied the entry before."""
+        """`moment` returns None if another replica has already applied the entry."""
         self._pairs = pairs
         self._key_history = key_history
         self._moment = moment
         self.get, self.exists = pairs.get, pairs.exists
 
     def put(self, key: bytes, value: bytes) -> None:
-        """Set the value of a key, and note the change."""
+        """Set a key and record the change."""
         if moment := self._moment():
             self._key_history.note(key, value, moment)
         self._pairs.put(key, value)
 
     def delete(self, key: bytes) -> bool:
-        """Delete a key, and note the change."""
+        """Delete a key and record the change."""
         existed = self._pairs.delete(key)
         if existed and (moment := self._moment()):
             self._key_history.note(key, None, moment)
@@ -81,23 +81,23 @@ class RecordingPairs:
 
 
 class Watcher:
-    """Watches all keys, with one client process after another."""
+    """Watches all keys, across restarts of the client process."""
 
     def __init__(self, key_history: KeyHistory, errors: list[Exception]) -> None:
         self._key_history = key_history
         self._errors = errors
         self._client: TwistedClient | None = None
         self._latest: Latest = {}
-        self._told: set[bytes] = set()  # since the last start
+        self._reported: set[bytes] = set()  # since the watch last restarted
         self.pairs: dict[bytes, bytes] = {}
         """A copy of the store, built from the reported changes."""
         self.starts = 0
         self.changes = 0
 
     def begin(self, client: TwistedClient) -> None:
-        """Watch with this client, unless it watches already. The client before it was killed."""
+        """Start watching with this client, unless already doing so. The previous client was killed."""
         if client is self._client:
-            return  # it was started in place of one that was killed before the first start was due
+            return  # it replaced a client that was killed before the first start was due
         self._client = client
         self._latest = {}
         Deferred.fromCoroutine(self._follow(client)).addErrback(self._failed, client)
@@ -115,34 +115,36 @@ class Watcher:
             self._errors.append(why.value)
 
     def _take(self, change: Change) -> None:
-        """Check a change: after a start, each key's changes must be reported once and in order, with no gaps."""
+        """Check a change: since the last restart, each key's changes must arrive exactly once and in order."""
         key = change.key
         if key is None:
             self.starts += 1
-            self._told.clear()
+            self._reported.clear()
             self.pairs.clear()
             return
         known, latest = self._key_history.of(key), self._latest.get(key, 0)
-        if key in self._told:
+        if key in self._reported:
             at = latest + 1
-            assert known[at : at + 1] == [change.value], f"{key!r} was told {change.value!r} after {known[latest]!r}"
+            assert known[at : at + 1] == [change.value], (
+                f"{key!r} was reported as {change.value!r} after {known[latest]!r}"
+            )
         else:
-            assert change.value is not None, f"{key!r} was told to be deleted, and not to be there"
+            assert change.value is not None, f"{key!r} was reported as deleted before it was reported as present"
             at = known.index(change.value)
             assert at >= latest, f"{key!r} went back from {known[latest]!r} to {change.value!r}"
         self.changes += 1
         self._latest[key] = at
-        self._told.add(key)
+        self._reported.add(key)
         if change.value is None:
             del self.pairs[key]
         else:
             self.pairs[key] = change.value
 
     def _check_moments(self) -> None:
-        """Check that there was a moment in each partition when all reported values were there."""
+        """Check that the reported values of each partition coexisted at some log index."""
         begins: dict[str, int] = {}
         ends: dict[str, int] = {}
-        for key in self._told:
+        for key in self._reported:
             at, moments = self._latest[key], self._key_history.moments[key]
             partition, begin = moments[at - 1]
             begins[partition] = max(begin, begins.get(partition, 0))
@@ -153,7 +155,7 @@ class Watcher:
 
 
 class Reader:
-    """Looks at a live copy of all keys at random moments, with one client process after another."""
+    """Samples a live copy of all keys at random times, across restarts of the client process."""
 
     def __init__(self, world: World, key_history: KeyHistory, errors: list[Exception]) -> None:
         self._world = world
@@ -161,28 +163,28 @@ class Reader:
         self._errors = errors
         self._client: TwistedClient | None = None
         self._copy: AsyncLiveCopy | None = None
-        self._since: dict[str, float] = {}  # by partition: the first entry after which it could have these pairs
+        self._since: dict[str, float] = {}  # per partition: earliest index consistent with the last sample
         self.looks = 0
 
     def begin(self, client: TwistedClient) -> None:
-        """Make a copy with this client, unless it has one already. The client before it was killed."""
+        """Start a live copy with this client, unless it already has one. The previous client was killed."""
         if client is self._client:
             return
         self._client, self._since = client, {}
         copy = self._copy = client.live_copy()
-        Deferred.fromCoroutine(copy.start()).addCallbacks(self._look, self._failed, errbackArgs=(copy,))
+        Deferred.fromCoroutine(copy.start()).addCallbacks(self._sample, self._failed, errbackArgs=(copy,))
 
     @property
     def pairs(self) -> Mapping[bytes, bytes]:
-        """What the copy shows; nothing while it reads the existing pairs."""
+        """The contents of the copy; empty during its initial load."""
         return {} if self._copy is None or self._copy._pairs is None else self._copy.pairs
 
     def _failed(self, why: Failure, copy: AsyncLiveCopy) -> None:
         if copy is self._copy and isinstance(why.value, Exception):
             self._errors.append(why.value)
 
-    def _look(self, copy: AsyncLiveCopy) -> None:
-        """Check that each partition had these pairs at one moment, and not before those of the last look."""
+    def _sample(self, copy: AsyncLiveCopy) -> None:
+        """Check that each partition held these pairs at a single index, no earlier than that of the previous sample."""
         if copy is not self._copy:
             return
         pairs = copy.pairs
@@ -200,4 +202,4 @@ class Reader:
             assert possible[partition], f"{partition} never had the pairs of a live copy; {key!r} is {pairs.get(key)!r}"
         self._since = {partition: min(spans)[0] for partition, spans in possible.items()}
         self.looks += 1
-        self._world.later(self._world.rng.uniform(0, 2), self._look, copy)
+        self._world.later(self._world.rng.uniform(0, 2), self._sample, copy)

@@ -1,7 +1,7 @@
-"""The simulated world: its clock, the network between replicas and clients, and disks.
+"""The simulation's core: a virtual clock, the network between replicas and clients, and disks.
 
-Everything that happens is a call that one clock has scheduled, so the seed determines the order of all events. The
-replicas, their storage overlay, sessions and state machines are those of production.
+Every event is a call scheduled on one clock, so the seed determines the order of all events. The replicas, their
+storage overlay, sessions and state machines are production code.
 """
 
 import heapq
@@ -14,10 +14,10 @@ import attrs
 
 from madkv.replica.disk import Done, Work, outcome_of
 
-AT_ONCE = 0.3
-"""The probability that a short piece of work is done before the disk's `run` returns."""
-AT_ONCE_SECONDS_MAX = 0.1
-"""On a disk that always needs longer, no piece is done at once."""
+INLINE_CHANCE = 0.3
+"""Probability that a short job completes before the disk's `run` returns."""
+INLINE_SECONDS_MAX = 0.1
+"""A disk whose minimum latency exceeds this never completes a job inline."""
 
 
 class ScheduledCall:
@@ -39,42 +39,42 @@ class ScheduledCall:
         assert self._function is not None
         self._function = None
 
-    def happen(self) -> None:
-        """Make the call."""
+    def fire(self) -> None:
+        """Run the call."""
         function, self._function = self._function, None
         assert function is not None
         function(*self._arguments)
 
 
 class World:
-    """The clock, the random numbers, and the counts of what happened."""
+    """The event queue, the random number generator, and the event counters."""
 
     def __init__(self, seed: int, clock_error: float = 0.1) -> None:
-        """`clock_error` is the largest relative error of the machines' clocks: 0.1 is 10 % too fast or too slow."""
+        """`clock_error` is the maximum drift of the machines' clocks: 0.1 means 10 % fast or slow."""
         self.clock_error = clock_error
         self.now = 0.0
-        """Seconds since the simulation began."""
+        """Seconds since the simulation started."""
         self._plans: list[tuple[float, int, ScheduledCall]] = []
         self._planned = 0
         self.rng = random.Random(seed)
         self.counts: Counter[str] = Counter()
-        """How often each kind of event happened."""
+        """Number of events of each kind."""
         self.heard: Callable[[str, str], None] | None = None
         """Receives the kind and the text of each note, if the run is recorded."""
 
     @property
     def now_ns(self) -> int:
-        """Return the time in nanoseconds, for histories."""
+        """The time in nanoseconds, for histories."""
         return int(self.now * 1e9)
 
     def note(self, kind: str, text: Callable[[], str]) -> None:
-        """Count an event, and pass it to the recorder of the run, if there is one."""
+        """Count an event, and pass it to the recorder if there is one."""
         self.counts[kind] += 1
         if self.heard is not None:
             self.heard(kind, text())
 
     def later(self, seconds: float, function: Callable[..., Any], *arguments: Any) -> ScheduledCall:
-        """Schedule a call of a function after this many seconds."""
+        """Schedule a function call after this many seconds."""
         plan = ScheduledCall(self.now + seconds, function, arguments)
         self._planned += 1
         heapq.heappush(self._plans, (plan.time, self._planned, plan))
@@ -82,35 +82,35 @@ class World:
 
     @property
     def next_at(self) -> float | None:
-        """Return the time of the next scheduled call; None if there is none."""
+        """The time of the next scheduled call, or None."""
         while self._plans and not self._plans[0][2].active():
             heapq.heappop(self._plans)
         return self._plans[0][0] if self._plans else None
 
     def step(self) -> bool:
-        """Make the next scheduled call. Return False if there is none."""
+        """Run the next scheduled call. Return False if there is none."""
         while self._plans:
             self.now, _, plan = heapq.heappop(self._plans)
             if plan.active():
-                plan.happen()
+                plan.fire()
                 return True
         return False
 
 
 class LocalClock:
-    """The monotonic clock of one machine. It begins at any time, and runs a little too fast or too slow."""
+    """One machine's monotonic clock, with a random offset and drift."""
 
     def __init__(self, world: World, touched: Callable[[], None]) -> None:
-        """`touched` is called before each call that was scheduled here."""
+        """`touched` is called before each call scheduled on this clock."""
         self._world = world
         self._touched = touched
         self._offset = world.rng.uniform(0, 1e6)
         self._rate = world.rng.uniform(1 - world.clock_error, 1 + world.clock_error)
         self.lag_max = 0.0
-        """How many seconds too late calls may be made, as on a busy machine."""
+        """Maximum timer lateness in seconds, as on an overloaded machine."""
 
     def jump(self, seconds: float) -> None:
-        """Advance the clock without making calls, as if the machine had been suspended."""
+        """Advance the clock without firing timers, as if the machine had been suspended."""
         self._offset += seconds
 
     def seconds(self) -> float:
@@ -118,7 +118,7 @@ class LocalClock:
         return self._offset + self._world.now * self._rate
 
     def callLater(self, delay: float, callable: Callable[..., Any], *args: Any) -> ScheduledCall:
-        """Schedule a call, as IReactorTime defines it."""
+        """Schedule a call (IReactorTime)."""
         lag = self._world.rng.uniform(0, self.lag_max) if self.lag_max else 0.0
         return self._world.later(delay / self._rate + lag, self._call, callable, args)
 
@@ -129,36 +129,36 @@ class LocalClock:
 
 @attrs.define
 class Conditions:
-    """The condition of the network."""
+    """Network conditions: loss, duplication and latency."""
 
     loss: float = 0.0
     repeats: float = 0.0
     delay_max: float = 0.005
     stray: float = 0.0
-    """The share of messages that take a hundred times as long."""
+    """Fraction of messages that take a hundred times as long."""
 
     def __str__(self) -> str:
-        shares = {"lost": self.loss, "repeated": self.repeats, "100 times slower": self.stray}
+        shares = {"lost": self.loss, "duplicated": self.repeats, "100 times slower": self.stray}
         parts = [f"{share:.0%} are {what}" for what, share in shares.items() if share]
         return ", ".join([f"messages take up to {self.delay_max} s", *parts])
 
 
 class Network:
-    """Delivers messages between places. A place is a number: that of a replica, or a negative one for a client."""
+    """Delivers messages between endpoints. An endpoint is a replica's number, or a negative number for a client."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         self.conditions = Conditions()
         self.cut: set[tuple[int, int]] = set()
-        """Pairs of sender and receiver between which all messages are lost."""
+        """The (sender, receiver) pairs for which all messages are dropped."""
 
     def send(
         self, sender: int, to: int, arrive: Callable[[], None], size_bytes: int = 0, *, may_repeat: bool = True
     ) -> None:
-        """Send a message: call `arrive` some time later. If it is lost, do not; if it is repeated, do it twice.
+        """Send a message: call `arrive` after a delay, never if it is dropped, or twice if it is duplicated.
 
-        Messages of clients go over one connection, which never repeats them (`may_repeat` is False). Otherwise one copy
-        of a call could be refused and the other executed, and a refusal would prove nothing.
+        Client messages use a single connection, which never duplicates them (`may_repeat` is False). Otherwise one copy
+        of a request could be rejected and the other executed, and a rejection would prove nothing.
         """
         world, conditions, rng = self._world, self.conditions, self._world.rng
         world.counts["messages"] += 1
@@ -184,9 +184,9 @@ class Network:
 
 
 class SimulatedDisk:
-    """A disk that needs time for each piece of work, except for some short ones.
+    """A disk with latency. Only some short jobs complete inline.
 
-    After a crash in the middle of a piece, either all of it is on the disk, or nothing.
+    Jobs are atomic: after a crash, the job in progress is either fully on disk or not at all.
     """
 
     is_immediate = False
@@ -194,54 +194,56 @@ class SimulatedDisk:
     def __init__(self, world: World, touched: Callable[[], None]) -> None:
         self._world = world
         self._touched = touched
-        self._under_way: tuple[Work, Done, ScheduledCall] | None = None
+        self._job: tuple[Work, Done, ScheduledCall] | None = None
         self._hangs_until = 0.0
         self.delay_min = 0.0002
         self.delay_max = 0.004
 
     def run(self, work: Work, done: Done, *, is_short: bool = False) -> None:
-        """Call `work` now or some time later, and then `done` with its result."""
-        assert self._under_way is None, "one piece of work at a time"
+        """Call `work` now or after a delay, and then `done` with its result."""
+        assert self._job is None, "one job at a time"
         rng = self._world.rng
-        if is_short and self._is_quick and rng.random() < AT_ONCE:
+        if is_short and self._is_fast and rng.random() < INLINE_CHANCE:
             self._world.counts["commits at once"] += 1
             done(outcome_of(work))
             return
         delay = rng.uniform(self.delay_min, self.delay_max)
-        self._under_way = work, done, self._world.later(delay, self._finish)
+        self._job = work, done, self._world.later(delay, self._finish)
 
     @property
-    def _is_quick(self) -> bool:
-        return not self.hangs and self.delay_min < AT_ONCE_SECONDS_MAX
+    def _is_fast(self) -> bool:
+        return not self.hangs and self.delay_min < INLINE_SECONDS_MAX
 
     @property
     def hangs(self) -> bool:
-        """Return whether the disk does no work now."""
+        """Whether the disk is stalled."""
         return self._world.now < self._hangs_until
 
     def hang(self, seconds: float) -> None:
-        """Do no work for this many seconds."""
+        """Stall for this many seconds."""
         self._hangs_until = self._world.now + seconds
 
     def resume(self) -> None:
-        """Stop hanging."""
+        """Recover from a stall."""
         self._hangs_until = self._world.now
-        if self._under_way is not None:
-            work, done, call = self._under_way
+        if self._job is not None:
+            work, done, call = self._job
             call.cancel()
-            self._under_way = work, done, self._world.later(self.delay_max, self._finish)
+            self._job = work, done, self._world.later(self.delay_max, self._finish)
 
     def crash(self) -> None:
-        """Lose power now. The current piece of work is done completely, or not at all."""
-        if self._under_way is not None:
+        """Simulate a power loss. The job in progress either completes or has no effect."""
+        if self._job is not None:
             self.end_work(is_done=self._world.rng.random() < 0.5)
 
     def end_work(self, *, is_done: bool) -> None:
-        """End the current piece of work, if there is one, before its result is known. It is on the disk, or not."""
-        if self._under_way is not None:
-            work, _, call = self._under_way
+        """Finish the job in progress, if any, without reporting its result. `is_done` says whether it reached the
+        disk.
+        """
+        if self._job is not None:
+            work, _, call = self._job
             call.cancel()
-            self._under_way = None
+            self._job = None
             if is_done:
                 work()
             self._world.counts["commits done, not told" if is_done else "commits lost"] += 1
@@ -250,11 +252,11 @@ class SimulatedDisk:
         """Do nothing: there is nothing to close."""
 
     def _finish(self) -> None:
-        assert self._under_way is not None
-        work, done, _ = self._under_way
+        assert self._job is not None
+        work, done, _ = self._job
         if self._world.now < self._hangs_until:
-            self._under_way = work, done, self._world.later(self._hangs_until - self._world.now, self._finish)
+            self._job = work, done, self._world.later(self._hangs_until - self._world.now, self._finish)
             return
-        self._under_way = None
+        self._job = None
         self._touched()
         done(outcome_of(work))

@@ -1,4 +1,4 @@
-"""Mistakes to be put by hand into counters, keys that expire, locks and semaphores."""
+"""Mutations of counters, keys with a TTL, locks and semaphores."""
 
 from tools.mutations.mutation import Mutation
 

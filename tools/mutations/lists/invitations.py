@@ -1,4 +1,4 @@
-"""Mistakes to be put by hand into how machines and programs are let into a store."""
+"""Mutations of how machines and clients enrol in a cluster."""
 
 from tools.mutations.mutation import Mutation
 

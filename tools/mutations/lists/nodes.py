@@ -1,4 +1,4 @@
-"""Mistakes to be put by hand into how nodes share a process and a port, and find each other."""
+"""Mutations of how nodes share a process and a port, and discover each other."""
 
 from tools.mutations.mutation import Mutation
 

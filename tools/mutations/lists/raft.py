@@ -1,4 +1,4 @@
-"""Mistakes that can be inserted into the Raft core. Each replaces some text in one of its files."""
+"""Mutations of the Raft core."""
 
 from tools.mutations.mutation import Mutation
 

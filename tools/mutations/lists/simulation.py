@@ -1,7 +1,7 @@
-"""Mistakes to be put by hand into what lies around the Raft core, each as text to be replaced in one file of madkv/."""
+"""Mutations of the layers around the Raft core, which the simulator exercises."""
 
 MUTATIONS: list[tuple[str, str, list[tuple[str, str]]]] = [
-    # Callers are told when the leadership is lost, and answered at entries of its term: one of the two would do.
+    # Proposals fail on leadership loss, and are also matched by term. Either safeguard alone would suffice.
     (
         "waiter answered by index without term",
         "madkv/replica/applier.py",

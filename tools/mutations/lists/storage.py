@@ -1,4 +1,4 @@
-"""Mistakes to be put into the storage by hand, each as text to be replaced in one of its files."""
+"""Mutations of the storage layer."""
 
 from tools.mutations.mutation import Mutation
 

@@ -1,9 +1,9 @@
-"""Mistakes to be put by hand into the servers' side of transactions across partitions, as text in files of madkv/."""
+"""Mutations of the server side of two-phase commit."""
 
 from tools.mutations.mutation import Mutation
 
 MUTATIONS: list[Mutation] = [
-    # --- Half a transaction -------------------------------------------------------------------------------------------
+    # --- Atomicity ----------------------------------------------------------------------------------------------------
     (
         "a part that ends by a time-out",
         "server/txn/recovery.py",
