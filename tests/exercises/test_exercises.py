@@ -210,13 +210,13 @@ def rejected(tmp_path, name, result):
     named = {each.name for each in exercise.feedback if " ".join(each.text.split()) in output}
     assert named and named <= set(WRONG[name][result].split())
     if result not in WITHOUT_TRACE.get(name, ()):
-        assert "this run fails:" in output and "does not fail by itself" not in output
+        assert "this run fails:" in output and "never fails on an internal error" not in output
     return done.stdout
 
 
 def test_a_lax_answer_is_shown_with_the_run_that_it_breaks(tmp_path):
     output = rejected(tmp_path, "07-figure-8", "True")
-    assert "ALTHOUGH entry 2 is of term 1, and only entries of its own term may be counted" in output
+    assert "ALTHOUGH entry 2 is from term 1, and a leader may count replicas only for its current term" in output
     assert "Cause: may_commit(entry_term=1, current_term=3) returns True." in output
 
 

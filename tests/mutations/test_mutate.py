@@ -1,4 +1,4 @@
-"""The known mistakes: that all are there and fit the code. What catches them is shown by `./justw sim::mutations`."""
+"""The known mutations are complete and apply to the code. `./justw sim::mutations` shows what catches them."""
 
 import re
 import tempfile
@@ -16,26 +16,26 @@ BASES = {
     "core.py": (ROOT / "madkv/raft/state.py",),
     "durable.py": (ROOT / "madkv/storage/state.py", ROOT / "madkv/storage/index.py"),
 }
-"""Where else a file's classes have their attributes from."""
-MADE = r"def (\w+)|self\.(\w+)(?:: [^=\n]+)? = |hasattr\(self, \"(\w+)\"\)"
-"""Attributes that a mistake brings along."""
+"""Files that define the base classes of each file's classes."""
+INTRODUCED = r"def (\w+)|self\.(\w+)(?:: [^=\n]+)? = |hasattr\(self, \"(\w+)\"\)"
+"""Matches attributes that a mutation introduces."""
 
 
-class KnownMistakesTest(SynchronousTestCase):
-    def test_each_stands_for_something(self) -> None:
+class CatalogueTest(SynchronousTestCase):
+    def test_every_mutation_belongs_to_a_required_class(self) -> None:
         self.assertEqual(set(entries()), {name for names in REQUIRED.values() for name in names})
 
     def test_names_are_unique(self) -> None:
         self.assertEqual(len(entries()), sum(len(each.mutations) for each in LISTS))
 
-    def test_every_mistake_fits_the_code(self) -> None:
-        """Those that do not would pass unnoticed until somebody runs all of them."""
+    def test_every_mutation_fits_the_code(self) -> None:
+        """A stale mutation would otherwise go unnoticed until the next full run."""
         for each in LISTS:
             for name, file, changes in each.mutations:
                 self.assertIsNotNone(mutated((ROOT / each.package / file).read_text(), changes), name)
 
-    def test_they_use_no_name_that_is_gone(self) -> None:
-        """Such a mistake would be caught by whatever runs into the name, and show nothing of the checks."""
+    def test_no_mutation_uses_a_removed_attribute(self) -> None:
+        """Such a mutation would fail on the missing name, and prove nothing about the checks."""
         for each in LISTS:
             for name, file, changes in each.mutations:
                 path = ROOT / each.package / file
@@ -43,12 +43,12 @@ class KnownMistakesTest(SynchronousTestCase):
                 assert text is not None
                 sources = [source.read_text() for source in (path, *BASES.get(file, ()))]
                 known = {word for source in sources for word in re.findall(r"\w+", source)}
-                known |= {made for kinds in re.findall(MADE, text) for made in kinds}
+                known |= {made for kinds in re.findall(INTRODUCED, text) for made in kinds}
                 self.assertEqual(set(re.findall(r"\bself\.(\w+)", text)) - known, set(), name)
 
 
 class VerdictTest(SynchronousTestCase):
-    """Checks that say nothing of the mistake are told apart from those that catch it."""
+    """A check that fails to run is distinguished from one that catches the mutation."""
 
     def setUp(self) -> None:
         directory = tempfile.TemporaryDirectory()
@@ -62,20 +62,20 @@ class VerdictTest(SynchronousTestCase):
         (self.copy / "tests" / f"{name}.py").write_text(code)
 
     def judge(self, old: str, new: str, *steps: Step, seeds: Step | None = None) -> Verdict:
-        mistake: Mutation = ("a mistake", "adder.py", [(old, new)])
-        verdict = MutationSuite("adder", ".", [mistake], steps, seeds).judge(self.copy, mistake)
-        self.assertIn("return a + b", (self.copy / "adder.py").read_text(), "it is taken out again")
+        mutation: Mutation = ("a mutation", "adder.py", [(old, new)])
+        verdict = MutationSuite("adder", ".", [mutation], steps, seeds).judge(self.copy, mutation)
+        self.assertIn("return a + b", (self.copy / "adder.py").read_text(), "the mutation is reverted")
         return verdict
 
-    def test_a_test_that_fails_catches_it(self) -> None:
+    def test_a_failing_test_catches_the_mutation(self) -> None:
         verdict = self.judge("a + b", "a - b", tests("tests/test_adder.py"))
         self.assertEqual(verdict.caught_by, "adder.it_adds")
 
-    def test_one_that_no_test_sees_is_not_caught(self) -> None:
+    def test_an_equivalent_mutation_is_not_caught(self) -> None:
         verdict = self.judge("a + b", "b + a", tests("tests/test_adder.py"))
         self.assertEqual((verdict.caught_by, str(verdict)), ("", "NOT CAUGHT"))
 
-    def test_one_that_does_not_fit_is_not_caught(self) -> None:
+    def test_a_stale_mutation_is_not_caught(self) -> None:
         verdict = self.judge("a * b", "a - b", tests("tests/test_adder.py"))
         self.assertEqual((verdict.caught_by, str(verdict)), ("", "DOES NOT FIT THE CODE ANY MORE"))
 

@@ -1,4 +1,4 @@
-"""The pages of the tour, and how they look in a real browser, where there is one."""
+"""The tour's pages, and their layout in a real browser if one is installed."""
 
 import os
 from pathlib import Path
@@ -12,14 +12,14 @@ from tools.mutations.tour import main, stops, write_tour
 
 FIGURE_8 = 4
 WIDTHS = {"wide": 1600, "narrow": 390}
-CUT = """
+OVERFLOWING = """
 [...document.querySelectorAll("#rows li")].filter((row, place, all) => {
     const text = row.querySelector("span").getBoundingClientRect();
     const next = all[place + 1]?.getBoundingClientRect().top ?? Infinity;
     return text.right > innerWidth || text.bottom > next + 1;
 }).length
 """
-"""How many rows of events reach into the next one or out of the page."""
+"""Counts the event rows that overlap the next row or overflow the page."""
 
 
 @pytest.fixture(scope="module")
@@ -32,21 +32,21 @@ def tour(tmp_path_factory):
     return directory
 
 
-def test_the_index_has_the_texts_of_the_tour_and_leads_to_its_pages(tour):
+def test_the_index_has_the_tour_text_and_links_to_its_pages(tour):
     index = (tour / "index.html").read_text()
     assert "<h2>5. Figure 8 (5.4.2)</h2>" in index and "<summary>Is entry 2 committed now?</summary>" in index
     assert '<a href="5-scene.html">' in index
     assert sorted(each.name for each in tour.iterdir()) == ["5-scene.html", "index.html"]
 
 
-def test_each_stop_has_a_scene_and_the_mistake_that_it_shows():
+def test_each_stop_pairs_a_scene_with_the_mutation_it_exposes():
     found = [[dict(word.split("=", 1) for word in run if "=" in word) for run in stop.runs] for stop in stops()]
     assert len(found) == 10
     for rule, without in found:
         assert name_of(LESSONS[without["mistake"]].shown_by) == rule["scene"]
 
 
-def test_a_file_in_the_place_of_the_directory_is_refused(tmp_path, capsys):
+def test_a_file_is_rejected_as_the_output_directory(tmp_path, capsys):
     (tmp_path / "tour").write_text("")
     with pytest.raises(SystemExit):
         main([str(tmp_path / "tour")])
@@ -61,7 +61,7 @@ def test_all_pages_are_written(tmp_path):
 
 @pytest.mark.ci
 def test_the_page_of_figure_8_says_why_entry_2_is_not_committed(tour):
-    """`MADKV_PICTURES=DIR` keeps pictures of it."""
+    """`MADKV_PICTURES=DIR` saves screenshots."""
     url = f"file://{tour}/index.html"
     with Browser() as browser:
         browser.open(url)
@@ -74,8 +74,8 @@ def test_the_page_of_figure_8_says_why_entry_2_is_not_committed(tour):
             browser.wait_for(f"innerWidth === {width} && page.width === scroller.clientWidth", START_SECONDS_MAX)
             panel = browser.value("document.getElementById('moment').innerText")
             assert "r2 does not commit entry 2, although 2 of 3 voters (r0, r2) have it on disk" in panel
-            assert panel.count("PUT k new") == 3, "in two logs, and in the call that waits"
-            assert browser.value(CUT) == 0
+            assert panel.count("PUT k new") == 3, "in two logs, and in the pending call"
+            assert browser.value(OVERFLOWING) == 0
             if directory := os.environ.get("MADKV_PICTURES"):
-                browser.picture(Path(directory) / f"story-{name}.png")
+                browser.picture(Path(directory) / f"trace-{name}.png")
         assert browser.errors == []

@@ -1,8 +1,8 @@
-"""Simulates clusters whose clients move money between partitions, also with a planted mistake.
+"""Simulates clusters whose clients transfer money between partitions, optionally with a mutation.
 
-    python -m tests.simulation.coordinating FIRST COUNT [MISTAKE]
+    python -m tests.simulation.coordinating FIRST COUNT [MUTATION]
 
-It stops at the first seed that breaks a promise, and prints what was broken.
+It stops at the first seed that violates a guarantee, and prints the violation.
 """
 
 import sys
@@ -34,7 +34,7 @@ async def _settle_without_asking(self: Any, partition: int, steps: Any) -> bytes
 
 
 class Bank(CoordinationSimulation):
-    """Three partitions whose clients do nothing but transfers and audits."""
+    """Three partitions whose clients run only transfers and audits."""
 
     def __init__(self, seed: int) -> None:
         super().__init__(seed)
@@ -53,23 +53,23 @@ class Bank(CoordinationSimulation):
         worker._wait_for(work.__name__, rng.choice(ACCOUNTS), lambda: Deferred.fromCoroutine(make()))
 
 
-MISTAKES: dict[str, list[tuple[Any, str, Callable[..., Any]]]] = {
-    "reads ignore parts": [
+MUTATIONS: dict[str, list[tuple[Any, str, Callable[..., Any]]]] = {
+    "reads ignore prepared transactions": [
         (service, "check_free", lambda *_: None),
         (watches, "check_free", lambda *_: None),
         (ServerProtocol, "_values_answer", _read_on),
         (Resolver, "undecided", lambda *_: None),
         (Resolver, "value_of", lambda self, key, get: get(key)),
     ],
-    "transactions ignore parts": [(PreparedTransactions, "conflict", lambda *_: None)],
-    "parts end by themselves": [(OtherPartitions, "settle", _settle_without_asking)],
-    "no decision is remembered": [(PreparedTransactions, "decide", lambda *_: None)],
+    "validation ignores prepared transactions": [(PreparedTransactions, "conflict", lambda *_: None)],
+    "participants abort unilaterally": [(OtherPartitions, "settle", _settle_without_asking)],
+    "no commit record is kept": [(PreparedTransactions, "decide", lambda *_: None)],
 }
 
 
-def main(first: int, count: int, mistake: str = "") -> int:
-    """Run the seeds. Return the exit status: 1 if one has failed."""
-    for place, name, wrong in MISTAKES[mistake] if mistake else []:
+def main(first: int, count: int, mutation: str = "") -> int:
+    """Run the seeds. Return the exit status: 1 if one failed."""
+    for place, name, wrong in MUTATIONS[mutation] if mutation else []:
         setattr(place, name, wrong)
     silence_logs()
     counts: Counter[str] = Counter()

@@ -1,4 +1,4 @@
-"""Simulated clusters: that a seed plays the same in any process, and that the simulation shows what goes wrong."""
+"""Cluster simulations are deterministic across processes, and their invariant checks detect violations."""
 
 import os
 import subprocess
@@ -18,7 +18,7 @@ from tools.sim.cluster_simulation import ClusterSimulation
 
 pytestmark = pytest.mark.full
 
-PLAY = """
+PROGRAM = """
 import sys
 from tools.sim.seeds import silence_logs
 from tools.sim.cluster_simulation import ClusterSimulation
@@ -31,14 +31,14 @@ for _ in range(int(sys.argv[2])):
     simulation.world.heard = lambda *note: notes.append((simulation.world.now, *note))
     simulation.run(0)
     said.append("\\n".join(map(str, [*notes, *simulation.history, sorted(simulation.world.counts.items())])))
-assert all(each == said[0] for each in said), "it went another way in the same process"
+assert all(each == said[0] for each in said), "runs diverged within one process"
 print(said[0])
 """
 
 
-def play(seed: int, hash_seed: int, times: int = 1) -> str:
+def run_in_subprocess(seed: int, hash_seed: int, times: int = 1) -> str:
     done = subprocess.run(
-        [sys.executable, "-c", PLAY, str(seed), str(times)],
+        [sys.executable, "-c", PROGRAM, str(seed), str(times)],
         cwd=ROOT,
         env={**os.environ, "PYTHONHASHSEED": str(hash_seed)},
         capture_output=True,
@@ -49,22 +49,22 @@ def play(seed: int, hash_seed: int, times: int = 1) -> str:
 
 
 class ClusterSimulationTest(SynchronousTestCase):
-    def test_a_seed_plays_the_same_in_any_process(self) -> None:
-        """Although sets of bytes are in another order in each, and sets of other objects each time."""
-        first = play(9, 1, times=5)
+    def test_a_seed_is_deterministic_across_processes(self) -> None:
+        """Set order differs between processes for bytes, and between runs for other objects."""
+        first = run_in_subprocess(9, 1, times=5)
         self.assertIn("leader", first)
-        self.assertEqual(first, play(9, 2))
-        self.assertNotEqual(first, play(12, 1))
+        self.assertEqual(first, run_in_subprocess(9, 2))
+        self.assertNotEqual(first, run_in_subprocess(12, 1))
 
 
 class InvariantsTest(SynchronousTestCase):
-    """What a simulation holds groups to."""
+    """The invariants that a simulation checks on its groups."""
 
     def setUp(self) -> None:
         self.simulation = ClusterSimulation(9)
         self.assertGreater(len(self.simulation.partitions), 1)
 
-    def test_no_key_of_two_groups_in_one_epoch(self) -> None:
+    def test_overlapping_ownership_in_one_epoch_is_detected(self) -> None:
         one, other = self.simulation.partitions[:2]
         one.owned[1] = (KeyRange(b"", b"k"), KeyRange(b"p", b"q"))
         one.owns(one)
@@ -75,7 +75,7 @@ class InvariantsTest(SynchronousTestCase):
         other.owned[1] = (KeyRange(b"k", b"pp"),)
         self.assertRaises(AssertionError, other.owns, other)
 
-    def test_stores_of_a_group_begin_alike(self) -> None:
+    def test_differing_initial_configurations_are_detected(self) -> None:
         group = self.simulation.managers
         first, second = group.nodes[0], group.nodes[-1]
         one = Configuration(frozenset([first.member]))
@@ -86,7 +86,7 @@ class InvariantsTest(SynchronousTestCase):
         group.begins(second, another)
         self.assertEqual(len(self.simulation.errors), 1)
 
-    def test_a_disk_that_was_replaced_never_counts_again(self) -> None:
+    def test_the_return_of_a_replaced_disk_is_detected(self) -> None:
         group = self.simulation.managers
         node = group.nodes[0]
         node.start()

@@ -1,4 +1,4 @@
-"""Machines that are lost for good leave a simulated cluster, in good weather."""
+"""Removing permanently lost machines from a simulated cluster, with no other faults."""
 
 from itertools import count
 
@@ -10,20 +10,20 @@ from tools.sim.nodes import NodeGroup
 
 SETTLED_SECONDS_MAX = 8.0
 NOTICED_SECONDS = 2.0
-"""By then, there are new leaders, and they know which machines do not answer."""
+"""Enough time to elect new leaders, and for them to detect the dead machines."""
 
 
 class LeavingMachinesTest(SynchronousTestCase):
-    """What is waited for after a machine was removed. The others that were lost with it never answer."""
+    """A removal must not wait for other machines that were lost at the same time."""
 
     def begin(self, seed: int) -> None:
-        """A cluster that one machine has founded."""
+        """Bootstrap a single-machine cluster."""
         self.simulation = next(
             simulation
             for simulation in map(GrowthSimulation, count(seed))
             if [len(group.nodes) for group in simulation.groups] == [1, 1]
         )
-        self.simulation._is_healed = True  # so no step of a machine leads to a fault
+        self.simulation._is_healed = True  # disables faults after membership change steps
         for group in self.simulation.groups:
             group.nodes[0].start()
         self.wait(lambda: self.simulation.managers.leader is not None)
@@ -32,7 +32,7 @@ class LeavingMachinesTest(SynchronousTestCase):
         self.simulation._until(holds, seconds, what or (lambda: "not in time"))  # type: ignore[arg-type]
 
     def grow(self, size: int) -> None:
-        """Let machines join until there are so many."""
+        """Add machines until the cluster has this size."""
         for _ in range(size - len(self.present())):
             self.simulation._begin_to_join()
             self.wait(lambda: not self.simulation._joining)
@@ -42,7 +42,7 @@ class LeavingMachinesTest(SynchronousTestCase):
         return [node.number for node in self.simulation.managers.nodes if not node.is_absent]
 
     def lose(self, number: int) -> None:
-        """A machine dies, and never starts again."""
+        """Crash a machine permanently."""
         for node in self.simulation._of(number):
             node.crash()
             node.is_absent = True
@@ -50,18 +50,18 @@ class LeavingMachinesTest(SynchronousTestCase):
         self.wait(lambda: self.simulation.world.now >= noticed)
 
     def remove(self, number: int) -> None:
-        """The operator removes a machine."""
+        """Remove a machine, as the operator would."""
         asked = Deferred.fromCoroutine(self.simulation._remove(self.simulation.partitions[0].nodes[number].member.disk))
         self.wait(lambda: asked.called, what=lambda: f"{number} cannot leave")
         self.successResultOf(asked)
-        self.wait(lambda: all(map(self.is_complete, self.simulation.groups)), SETTLED_SECONDS_MAX, self.told)
+        self.wait(lambda: all(map(self.is_complete, self.simulation.groups)), SETTLED_SECONDS_MAX, self.describe)
 
-    def told(self) -> str:
+    def describe(self) -> str:
         members = [leader.replica.core.configuration for group in self.simulation.groups if (leader := group.leader)]
         return f"not settled: {members}"
 
     def is_complete(self, group: NodeGroup) -> bool:
-        """Whether a group has an odd number of votes, and no member on a removed disk."""
+        """Return whether a group has an odd number of voters, and no member on a removed disk."""
         leader = group.leader
         if leader is None:
             return False
@@ -72,8 +72,8 @@ class LeavingMachinesTest(SynchronousTestCase):
         voters = [group.leader.replica.core.configuration.voters for group in self.simulation.groups]
         return [{member.replica for member in each} for each in voters]
 
-    def test_the_next_leader_is_one_that_answers(self) -> None:
-        """The leaders have to give back their votes. The first replica that could follow them has died."""
+    def test_leadership_is_transferred_to_a_live_replica(self) -> None:
+        """The leaders must be demoted, and the first candidate to succeed them is dead."""
         self.begin(0)
         self.grow(5)
         for group in self.simulation.groups:
@@ -86,7 +86,7 @@ class LeavingMachinesTest(SynchronousTestCase):
         for number in (0, 1):
             self.remove(number)
 
-    def test_a_dead_standby_gets_no_vote(self) -> None:
+    def test_a_dead_learner_is_not_promoted(self) -> None:
         self.begin(0)
         self.grow(4)
         for number in (2, 3):
@@ -95,7 +95,7 @@ class LeavingMachinesTest(SynchronousTestCase):
         self.assertEqual(self.votes(), [{0}, {0}])
         self.remove(3)
 
-    def test_a_standby_that_has_just_joined_gets_the_vote(self) -> None:
+    def test_a_newly_joined_learner_is_promoted(self) -> None:
         self.begin(0)
         self.grow(3)
         self.simulation._begin_to_join()

@@ -1,4 +1,4 @@
-"""Machines of simulated clusters get new addresses, in good weather."""
+"""Address changes in simulated clusters, with no other faults."""
 
 from itertools import count
 
@@ -11,10 +11,10 @@ from tools.sim.nodes import API_PORT, Node
 
 
 class MovedMachinesTest(SynchronousTestCase):
-    """What becomes of a leader whose new address clients are not told yet, and of a cluster that starts elsewhere."""
+    """A leader whose new address clients do not know yet, and a cluster that restarts at new addresses."""
 
     def begin(self, replicas: int) -> Node:
-        """A cluster at work; the leader of its first partition, of so many replicas."""
+        """Start a cluster with this replication factor, and return the leader of its first partition."""
         self.simulation = next(
             simulation
             for simulation in map(ClusterSimulation, count())
@@ -38,7 +38,7 @@ class MovedMachinesTest(SynchronousTestCase):
         node.start()
 
     def seconds_led(self, node: Node, seconds: float) -> float:
-        """For how long of the next seconds a node leads."""
+        """Run for this many seconds, and return how long the node was the leader."""
         led, before, ends = 0.0, self.simulation.world.now, self.simulation.world.now + seconds
 
         def is_over() -> bool:
@@ -50,12 +50,12 @@ class MovedMachinesTest(SynchronousTestCase):
         self.wait(is_over, seconds + 1)
         return led
 
-    def test_it_hands_over_to_one_that_clients_find(self) -> None:
+    def test_a_moved_leader_transfers_leadership_to_a_reachable_replica(self) -> None:
         node = self.begin(3)
         self.move(node)
         self.wait(lambda: self.group.leader not in (None, node))
         self.wait(lambda: node.replica is not None and node.replica.core.leader is not None)
-        self.seconds_led(node, 2)  # It catches up.
+        self.seconds_led(node, 2)  # Let it catch up.
         leader = self.group.leader
         assert isinstance(leader, Node)
         asked: list[Deferred[int]] = []
@@ -68,15 +68,15 @@ class MovedMachinesTest(SynchronousTestCase):
         self.successResultOf(asked[0])
 
     def call(self, count: int) -> None:
-        """Each client makes some calls."""
+        """Have each client make some calls."""
         loops = self.simulation.loops
         for loop in loops:
             loop.wanted += count
             loop.resume()
         self.wait(lambda: all(loop.is_done for loop in loops), 60)
 
-    def test_all_servers_are_found_where_their_cluster_is_started(self) -> None:
-        """The managers are started with the new addresses in --servers. The clients were there before."""
+    def test_clients_find_servers_after_a_restart_at_new_addresses(self) -> None:
+        """The managers restart with the new addresses in --servers, while the clients keep running."""
         for replicas in (1, 3):
             self.begin(replicas)
             self.call(5)
@@ -95,13 +95,13 @@ class MovedMachinesTest(SynchronousTestCase):
             self.call(5)
             self.assertEqual(self.simulation.errors, [])
 
-    def test_the_only_replica_goes_on(self) -> None:
+    def test_a_moved_sole_replica_stays_leader(self) -> None:
         node = self.begin(1)
         self.move(node)
         self.wait(lambda: self.group.leader is node)
         self.assertGreater(self.seconds_led(node, 20), 19)
 
-    def test_it_goes_on_if_clients_find_no_other_either(self) -> None:
+    def test_a_moved_leader_stays_if_no_replica_is_reachable(self) -> None:
         self.begin(3)
         for node in self.group.nodes:
             self.move(node)

@@ -1,4 +1,4 @@
-"""The simulated reactor: TCP loses nothing, keeps the order, and breaks only for a reason."""
+"""The simulated reactor: its TCP is reliable and ordered, and connections break only for a reason."""
 
 from typing import Any
 
@@ -22,16 +22,16 @@ HERE, THERE = "10.0.0.1", "10.0.0.2"
 
 
 class Recorder(Protocol):
-    """What came, and why no more."""
+    """Records the received data, and why the connection closed."""
 
     transport: Any
 
     def __init__(self) -> None:
-        self.heard = b""
+        self.received = b""
         self.why: Any = None
 
     def dataReceived(self, data: bytes) -> None:
-        self.heard += data
+        self.received += data
 
     def connectionLost(self, reason: Any = None) -> None:
         self.why = reason.type
@@ -72,7 +72,7 @@ class ReactorTest(SynchronousTestCase):
     def cut(self) -> None:
         self.internet.cut.add(frozenset((HERE, THERE)))
 
-    def test_what_is_sent_arrives_in_order_also_through_losses(self) -> None:
+    def test_data_arrives_in_order_despite_packet_loss(self) -> None:
         ours, theirs = self.pair()
         self.internet.loss = 0.5
         for number in range(50):
@@ -80,33 +80,33 @@ class ReactorTest(SynchronousTestCase):
             self.run_for(0.01)
         theirs.transport.writeSequence([b"a", b"b"])
         self.run_for(30)
-        self.assertEqual(theirs.heard.split(), [b"%d" % number for number in range(50)])
-        self.assertEqual(ours.heard, b"ab")
+        self.assertEqual(theirs.received.split(), [b"%d" % number for number in range(50)])
+        self.assertEqual(ours.received, b"ab")
 
-    def test_a_cut_holds_things_up(self) -> None:
+    def test_a_partition_delays_data(self) -> None:
         ours, theirs = self.pair()
         self.cut()
         ours.transport.write(b"x")
         self.run_for(60)
-        self.assertEqual((theirs.heard, ours.why, theirs.why), (b"", None, None))
+        self.assertEqual((theirs.received, ours.why, theirs.why), (b"", None, None))
         self.internet.cut.clear()
         self.run_for(3)
-        self.assertEqual(theirs.heard, b"x")
+        self.assertEqual(theirs.received, b"x")
 
-    def test_an_end_in_good_order(self) -> None:
+    def test_a_clean_close_delivers_pending_data(self) -> None:
         ours, theirs = self.pair()
         ours.transport.write(b"last")
         ours.transport.loseConnection()
         self.run_for(1)
-        self.assertEqual((theirs.heard, theirs.why, ours.why), (b"last", ConnectionDone, ConnectionDone))
+        self.assertEqual((theirs.received, theirs.why, ours.why), (b"last", ConnectionDone, ConnectionDone))
 
-    def test_an_abort(self) -> None:
+    def test_an_abort_resets_the_peer(self) -> None:
         ours, theirs = self.pair()
         ours.transport.abortConnection()
         self.run_for(1)
         self.assertEqual((ours.why, theirs.why), (ConnectionAborted, ConnectionLost))
 
-    def test_a_killed_process_is_heard_of_by_those_who_are_connected(self) -> None:
+    def test_killing_a_process_resets_its_connections(self) -> None:
         ours, theirs = self.pair()
         later: list[bool] = []
         self.there.callLater(0.01, later.append, True)
@@ -119,7 +119,7 @@ class ReactorTest(SynchronousTestCase):
         self.run_for(1)
         self.failureResultOf(connecting).raiseException()
 
-    def test_a_machine_without_power_says_nothing_until_it_is_back(self) -> None:
+    def test_a_powered_off_host_sends_no_reset_until_it_restarts(self) -> None:
         ours, _ = self.pair()
         self.internet.dark.add(THERE)
         self.there.kill()
@@ -131,7 +131,7 @@ class ReactorTest(SynchronousTestCase):
         self.run_for(3)
         self.assertIs(ours.why, ConnectionLost)
 
-    def test_attempts_to_connect(self) -> None:
+    def test_connecting_can_be_refused_time_out_or_be_cancelled(self) -> None:
         self.assertRaises(ConnectionRefusedError, self.run_and_raise, self.connecting())
         self.cut()
         self.assertRaises(TimeoutError, self.run_and_raise, self.connecting(0.5))
@@ -145,9 +145,9 @@ class ReactorTest(SynchronousTestCase):
         self.run_for(3)
         self.successResultOf(patient).transport.write(b"x")
         self.run_for(1)
-        self.assertEqual([each.heard for each in self.served], [b"x"])
+        self.assertEqual([each.received for each in self.served], [b"x"])
 
-    def test_an_attempt_that_was_given_up_leaves_no_connection(self) -> None:
+    def test_a_cancelled_attempt_leaves_no_connection(self) -> None:
         self.serve(self.there)
         connecting = self.connecting()
         while not self.served:
@@ -158,17 +158,17 @@ class ReactorTest(SynchronousTestCase):
         self.assertIs(self.served[0].why, ConnectionLost)
         self.assertEqual(list(self.internet.connections), [])
 
-    def test_whoever_does_not_read_gets_nothing(self) -> None:
+    def test_a_paused_transport_delivers_nothing(self) -> None:
         ours, theirs = self.pair()
         theirs.transport.pauseProducing()
         ours.transport.write(b"x")
         self.run_for(1)
-        self.assertEqual(theirs.heard, b"")
+        self.assertEqual(theirs.received, b"")
         theirs.transport.resumeProducing()
         self.run_for(1)
-        self.assertEqual(theirs.heard, b"x")
+        self.assertEqual(theirs.received, b"x")
 
-    def test_connections_break_from_outside(self) -> None:
+    def test_break_connections_resets_only_the_given_host(self) -> None:
         ours, theirs = self.pair()
         self.internet.break_connections("10.0.0.9")
         self.run_for(1)
@@ -188,7 +188,7 @@ class ReactorTest(SynchronousTestCase):
         self.run_for(5)
         self.assertEqual(done, ["early", "late"])
 
-    def test_a_process_that_ends_in_the_middle_of_something(self) -> None:
+    def test_a_process_can_exit_inside_a_callback(self) -> None:
         def end() -> None:
             self.here.kill()
             raise ProcessExited

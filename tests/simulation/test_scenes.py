@@ -1,4 +1,4 @@
-"""Scenes in the simulated world that a storm comes to seldom, or does not wait for the end of."""
+"""Scripted cases that random fault injection rarely reaches, or does not run long enough to finish."""
 
 from collections import Counter
 from collections.abc import Callable
@@ -19,7 +19,7 @@ LONG = 1e6
 
 
 class LoadedScene(Scene):
-    """Three machines that have elected a leader, and a load of writes."""
+    """Three replicas with an elected leader, and a write load."""
 
     def __init__(self, **tuning: Any) -> None:
         usual = {"applied_per_slice": Tuning().applied_per_slice}
@@ -40,25 +40,25 @@ class LoadedScene(Scene):
         assert machine.replica is not None
         return machine.replica
 
-    def until(self, is_so: Callable[[], bool], seconds_max: float) -> None:
-        assert self.run_for(seconds_max, is_so), f"it does not come about in {seconds_max} s"
+    def until(self, condition: Callable[[], bool], seconds_max: float) -> None:
+        assert self.run_for(seconds_max, condition), f"condition not met within {seconds_max} s"
 
     def put(self, keys: int, size_bytes: int) -> None:
         if (leader := self.leader) is None:
-            self.answers["nobody leads"] += 1
+            self.answers["no leader"] += 1
             return
         self._written += 1
         put = single(PUT, b"key%05d" % (self._written % keys), b"x" * size_bytes)
         self.replica(leader).propose(put, self._answered)
 
     def load(self, per_second: float, keys: int, size_bytes: int) -> None:
-        """Write for ever, some at a time."""
+        """Write indefinitely, in small bursts."""
         for _ in range(4):
             self.put(keys, size_bytes)
         self.world.later(4 / per_second, self.load, per_second, keys, size_bytes)
 
     def miss_writes(self, size_bytes: int) -> None:
-        """Cut the follower off, and write 100 pairs."""
+        """Isolate the follower, and write 100 pairs."""
         self.cut(self.follower)
         for _ in range(100):
             self.put(100, size_bytes)
@@ -70,9 +70,10 @@ class LoadedScene(Scene):
 
 
 class SnapshotTest(SynchronousTestCase):
-    def test_a_stream_that_is_begun_again_is_of_use(self) -> None:
-        """Its receiver has staged some pieces and is not heard for longer than a stream waits; nobody writes, so the
-        next stream is of the same snapshot."""
+    def test_a_restarted_transfer_completes(self) -> None:
+        """The receiver stages some chunks, then stays silent until the transfer times out. There are no writes, so the
+        next transfer sends the same snapshot.
+        """
         scene = LoadedScene(flush_writes=5, log_entries_kept=0, chunk_bytes=100)
         scene.miss_writes(20)
         scene.network.cut.clear()
@@ -86,8 +87,8 @@ class SnapshotTest(SynchronousTestCase):
         )
         self.assertEqual(scene.group.leader, scene.first)
 
-    def test_who_is_far_behind_catches_up_while_calls_keep_coming(self) -> None:
-        """After the snapshot it needs what was written meanwhile, which is more than the log keeps by itself."""
+    def test_a_lagging_follower_catches_up_under_load(self) -> None:
+        """After the snapshot, the follower needs the writes made since, which exceed the log's normal retention."""
         scene = LoadedScene(
             flush_writes=40,
             log_entries_kept=200,
@@ -105,8 +106,8 @@ class SnapshotTest(SynchronousTestCase):
         self.assertLess(core_of(scene.first).commit_index - progress.match_index, 200)
         self.assertEqual(scene.world.counts["snapshots sent"] - before, 1)
 
-    def test_a_receiver_that_takes_long_to_install_it_is_waited_for(self) -> None:
-        """It answers heartbeats meanwhile. Begun again, it would come back to a log that had gone on without it."""
+    def test_the_leader_waits_for_a_slow_install(self) -> None:
+        """The receiver still replies to heartbeats. Restarting the transfer would let the log move past it again."""
         scene = LoadedScene(
             flush_writes=40,
             log_entries_kept=200,
@@ -127,8 +128,8 @@ class SnapshotTest(SynchronousTestCase):
         scene.network.cut.clear()
         self.catches_up(scene, 60)
 
-    def test_a_receiver_whose_disk_hangs_holds_no_state_for_ever(self) -> None:
-        """Its reactor answers heartbeats all the time."""
+    def test_a_transfer_to_a_stalled_disk_is_eventually_aborted(self) -> None:
+        """The receiver's reactor keeps replying to heartbeats."""
         scene = LoadedScene(flush_writes=40, log_entries_kept=50, chunk_bytes=4000)
         scene.miss_writes(380)
         scene.follower.disk.hang(10_000)
@@ -137,11 +138,11 @@ class SnapshotTest(SynchronousTestCase):
         scene.until(lambda: leader.counted["snapshots_under_way"] == 1, 10)
         scene.run_for(60)
         self.assertEqual(leader.counted["snapshots_given_up"], 0)
-        self.assertLess(leader.counted["snapshot_bytes_sent"], 20 * 4000, "it is repeated ever more seldom")
+        self.assertLess(leader.counted["snapshot_bytes_sent"], 20 * 4000, "retransmissions back off")
         scene.run_for(600)
         self.assertEqual(leader.counted["snapshots_given_up"], 1)
 
-    def test_a_piece_that_takes_long_to_come_is_waited_for(self) -> None:
+    def test_the_leader_waits_for_a_slow_chunk(self) -> None:
         scene = LoadedScene(flush_writes=40, log_entries_kept=50, chunk_bytes=4000)
         scene.miss_writes(380)
         send, free = scene.network.send, 0.0
@@ -150,7 +151,7 @@ class SnapshotTest(SynchronousTestCase):
             nonlocal free
             if size_bytes < 2000:
                 send(sender, to, arrive, size_bytes, **about)
-            elif free <= scene.world.now:  # as on a connection: no other copy while one is on its way
+            elif free <= scene.world.now:  # like a connection: no second copy while one is in flight
                 free = scene.world.now + 8
                 scene.world.later(8, arrive)
 
@@ -158,8 +159,8 @@ class SnapshotTest(SynchronousTestCase):
         scene.network.cut.clear()
         self.catches_up(scene, 200)
 
-    def test_the_log_waits_for_one_that_has_its_snapshot_and_is_silent_for_a_moment(self) -> None:
-        """Else every such moment would cost a snapshot, and each of them leaves more to catch up with."""
+    def test_the_log_is_retained_for_a_briefly_silent_follower_after_its_snapshot(self) -> None:
+        """Otherwise every such pause would cost a snapshot, and each snapshot leaves more to catch up on."""
         scene = LoadedScene(
             flush_writes=40,
             log_entries_kept=1000,
@@ -180,13 +181,13 @@ class SnapshotTest(SynchronousTestCase):
         self.catches_up(scene, 60)
 
     def catches_up(self, scene: LoadedScene, seconds_max: float) -> None:
-        """The follower, in this time and by one snapshot."""
+        """Assert that the follower catches up within this time, using a single snapshot."""
         core, progress = core_of(scene.first), core_of(scene.first).progress[scene.follower.member]
         scene.until(lambda: progress.match_index + 100 > core.commit_index, seconds_max)
         self.assertEqual(scene.replica(scene.first).counted["snapshots_begun"], 1)
 
-    def test_a_receiver_that_is_too_slow_holds_no_more_than_its_share(self) -> None:
-        """Each piece comes through before its stream is given up, and the whole would take for ever."""
+    def test_log_retention_for_a_slow_receiver_is_bounded(self) -> None:
+        """Each chunk arrives just before the transfer would time out, so the whole snapshot would never finish."""
         held_max = 100_000
         scene = LoadedScene(flush_writes=5, log_entries_kept=50, log_bytes_held_max=held_max, chunk_bytes=400)
         scene.cut(scene.follower)
@@ -202,14 +203,14 @@ class SnapshotTest(SynchronousTestCase):
             oldest = leader._streams.oldest_index
             streams.append(oldest is None or oldest >= leader._storage.snapshot_index)
         self.assertEqual(scene.leader, scene.first)
-        self.assertGreater(max(sizes), held_max / 2, "as long as there is room it is given")
+        self.assertGreater(max(sizes), held_max / 2, "the log is retained up to the limit")
         self.assertLess(max(sizes), held_max * 1.3)
-        self.assertTrue(all(streams), "no stream whose receiver would have to begin again")
+        self.assertTrue(all(streams), "no transfer outlives the log that its receiver needs")
 
 
 class HangingDiskTest(SynchronousTestCase):
-    def test_the_group_goes_on_without_a_leader_whose_disk_hangs(self) -> None:
-        """Its heartbeats need no disk: it would lead for ever, and take nothing."""
+    def test_a_leader_with_a_stalled_disk_is_replaced(self) -> None:
+        """Heartbeats need no disk, so it could remain the leader forever without committing anything."""
         scene = LoadedScene(uncommitted_bytes_max=50_000)
         scene.load(50, 10, 380)
         scene.run_for(2)
@@ -225,8 +226,8 @@ class HangingDiskTest(SynchronousTestCase):
         scene.run_for(5)
         self.assertGreater(scene.replica(scene.first).state_machine.last_applied, 1000)
 
-    def test_also_when_what_hangs_promises_nothing(self) -> None:
-        """A commit of tables alone: the entries that wait behind it are not even under way."""
+    def test_a_leader_stalled_on_a_table_flush_is_replaced(self) -> None:
+        """Only a table flush hangs, so the entries queued behind it are not even in flight."""
         scene = LoadedScene(uncommitted_bytes_max=50_000, flush_writes=1)
         run = scene.first.disk.run
         hung: list[Any] = []
@@ -243,8 +244,8 @@ class HangingDiskTest(SynchronousTestCase):
         scene.until(lambda: bool(hung), 10)
         scene.until(lambda: scene.leader is not scene.first and scene.leader is not None, 5)
 
-    def test_to_bring_the_tables_up_to_date_takes_long_and_is_no_hanging(self) -> None:
-        """Where they do not fit into memory, say. It is as slow for whoever would lead next."""
+    def test_a_slow_table_flush_is_not_treated_as_a_stall(self) -> None:
+        """For example when the tables exceed memory. Any other leader would be just as slow."""
         scene = LoadedScene(flush_writes=1000)
         for machine in scene.group.machines:
             self.write_tables_slowly(scene.replica(machine), machine)
@@ -263,8 +264,10 @@ class HangingDiskTest(SynchronousTestCase):
 
         machine.disk.run = run_slowly  # type: ignore[method-assign]
 
-    def test_a_leader_that_is_needed_leads_on(self) -> None:
-        """The third is gone: nobody could be elected without the vote of the one whose disk hangs. It serves reads."""
+    def test_a_stalled_leader_stays_if_no_other_can_be_elected(self) -> None:
+        """With the third replica down, no election can succeed without the stalled leader's vote. It still serves
+        reads.
+        """
         scene = LoadedScene()
         scene.follower.crash()
         scene.first.disk.hang(LONG)
@@ -272,7 +275,7 @@ class HangingDiskTest(SynchronousTestCase):
         scene.run_for(10)
         self.assertIs(core_of(scene.first).role, Role.LEADER)
 
-    def test_held_answers_do_not_grow_while_it_hangs(self) -> None:
+    def test_deferred_replies_stay_bounded_during_a_stall(self) -> None:
         scene = LoadedScene()
         scene.follower.disk.hang(LONG)
         other = next(each for each in scene.group.machines if each not in (scene.first, scene.follower))

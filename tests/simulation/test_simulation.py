@@ -1,4 +1,4 @@
-"""A few new simulations, and that a seed always plays the same."""
+"""Runs a few fresh seeds, and checks that a seed is deterministic."""
 
 import subprocess
 import sys
@@ -10,7 +10,7 @@ from tests.processes import ROOT
 from tools.sim.group_simulation import GroupSimulation
 
 
-def play(seed: int) -> tuple[GroupSimulation, list[tuple[object, ...]]]:
+def simulate(seed: int) -> tuple[GroupSimulation, list[tuple[object, ...]]]:
     simulation = GroupSimulation(seed)
     notes: list[tuple[object, ...]] = []
     simulation.world.heard = lambda *note: notes.append((simulation.world.now, *note))
@@ -20,7 +20,7 @@ def play(seed: int) -> tuple[GroupSimulation, list[tuple[object, ...]]]:
 
 class SimulationTest(SynchronousTestCase):
     def test_some_seeds(self) -> None:
-        """The long runs are made by `./justw sim::run`."""
+        """`./justw sim::run` does the long runs."""
         done = subprocess.run(
             [sys.executable, "-m", "tools.sim", "run", "6", "--first", str(SEED)],
             cwd=ROOT,
@@ -31,8 +31,8 @@ class SimulationTest(SynchronousTestCase):
         self.assertEqual(done.returncode, 0, done.stdout)
         self.assertIn(f"6 seeds from {SEED}: no violation", done.stdout)
 
-    def test_a_seed_plays_the_same_again(self) -> None:
-        (first, notes), (second, same), (_, others) = play(5), play(5), play(12)
+    def test_a_seed_is_deterministic(self) -> None:
+        (first, notes), (second, same), (_, others) = simulate(5), simulate(5), simulate(12)
         self.assertEqual(first.history, second.history)
         self.assertEqual(first.world.counts, second.world.counts)
         self.assertEqual(notes, same)

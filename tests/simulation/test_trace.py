@@ -1,4 +1,4 @@
-"""A recorded run is the run of its seed, and its story tells what happened in it."""
+"""Recording does not affect a run, and the trace describes the run accurately."""
 
 import json
 import re
@@ -37,7 +37,7 @@ SEED = 9
 
 @pytest.fixture(scope="module")
 def run():
-    """A run, and its story."""
+    """A finished simulation and its trace."""
     simulation = GroupSimulation(SEED)
     recorder = Recorder(simulation)
     simulation.run(SEED)
@@ -46,13 +46,13 @@ def run():
 
 def test_recording_changes_nothing(run):
     simulation, _ = run
-    alone = GroupSimulation(SEED)
-    alone.run(SEED)
-    assert simulation.history == alone.history
-    assert simulation.world.counts == alone.world.counts
+    unrecorded = GroupSimulation(SEED)
+    unrecorded.run(SEED)
+    assert simulation.history == unrecorded.history
+    assert simulation.world.counts == unrecorded.world.counts
 
 
-def test_each_election_is_told_with_its_votes(run):
+def test_each_election_is_reported_with_its_votes(run):
     simulation, trace = run
     won = [event for event in trace.events if "is the leader of term" in event.text]
     assert len(won) == simulation.world.counts[Role.LEADER.value] > 2
@@ -70,7 +70,7 @@ def test_each_election_is_told_with_its_votes(run):
         assert {(voter, event.lane.name, term) for voter in others} <= granted
 
 
-def test_states_end_as_the_replicas_do(run):
+def test_final_states_match_the_replicas(run):
     simulation, trace = run
     for machine in simulation.group.machines:
         states = [state for state in trace.states if state.lane.name == str(machine)]
@@ -90,7 +90,7 @@ def test_states_end_as_the_replicas_do(run):
         }
 
 
-def test_what_a_replica_does_precedes_what_it_says_of_it(run):
+def test_an_append_is_ordered_before_its_messages(run):
     _, trace = run
     sent, appended = set(), 0
     for event in trace.events:
@@ -102,7 +102,7 @@ def test_what_a_replica_does_precedes_what_it_says_of_it(run):
     assert appended
 
 
-def test_text_sums_up_routine_events_and_tells_each_message_on_request(run):
+def test_text_summarises_routine_events_unless_messages_are_requested(run):
     simulation, trace = run
     short, full = (list(lines_of(trace, with_messages=each)) for each in (False, True))
     assert len(short) * 5 < len(full)
@@ -111,21 +111,21 @@ def test_text_sums_up_routine_events_and_tells_each_message_on_request(run):
     assert sum(line.count("(lost)") for line in full) >= simulation.world.counts["messages lost"] > 0
 
 
-def test_a_vote_against_the_rules_is_told_with_its_objection():
+def test_objection_names_the_rule_that_forbids_a_vote():
     group = Group(3)
     group.elect(1)
     core, other = group[2].core, group[3].core
     vote = Vote(sender=other.member, to=core.member, term=core.term, last_index=9, last_term=9)
     assert objection(core, vote, str) == f"it follows {group[1].core.member}, the leader of that term"
     ask = PreVote(other.member, core.member, core.term, core.term + 1, 9, 9)
-    assert "hears its leader" in objection(core, ask, str)
+    assert "still hears from its leader" in objection(core, ask, str)
     core.leader = None
     assert objection(core, ask, str) == ""
     shorter = PreVote(other.member, core.member, core.term, core.term + 1, 0, 0)
-    assert "its own log is newer" in objection(core, shorter, str)
+    assert "its own log is more up-to-date" in objection(core, shorter, str)
 
 
-def test_every_kind_of_write_has_words():
+def test_every_kind_of_write_has_a_description():
     number, changes = encode_number(1500), [Change(b"k", b"v", 1)]
     values = {
         TRANSACT: encode_transaction(Checks(), changes),
@@ -138,19 +138,19 @@ def test_every_kind_of_write_has_words():
     texts = [operation_text(entry(kind, b"k", values.get(kind, number))) for kind in KINDS]
     assert len(set(texts)) == len(texts)
     kept = encode_transaction(Checks(), [Change(b"k", b"v", KEPT)])
-    assert operation_text(entry(TRANSACT, b"k", kept)).startswith("PUT k v with its present lease")
+    assert operation_text(entry(TRANSACT, b"k", kept)).startswith("PUT k v with its current lease")
     assert {"PUT k v with lease 1", "grant a lease of 1.5 s", "renew lease 1500", "ADD k 7", "PUT k v for 1.5 s"} <= {
         *texts
     }
 
 
 def data_of(page):
-    """What the page's script reads."""
-    found = re.search(r'<script type="application/json" id="story">(.*?)</script>', page, re.DOTALL)
+    """Return the JSON data embedded in a page."""
+    found = re.search(r'<script type="application/json" id="trace">(.*?)</script>', page, re.DOTALL)
     return json.loads(found[1])
 
 
-def test_a_page_has_the_whole_run_and_is_the_same_each_time(run):
+def test_a_page_is_complete_and_deterministic(run):
     simulation, trace = run
     page = page_of(trace, "Seed 7")
     again = GroupSimulation(SEED)
@@ -165,8 +165,8 @@ def test_a_page_has_the_whole_run_and_is_the_same_each_time(run):
     assert not re.search(r"(src|href)=|https?:", page), "it works offline"
 
 
-def test_what_users_wrote_stays_text_in_a_page():
-    key = "</script><script>alert(1)</script>{script}{story}<!--"
+def test_user_data_is_escaped_in_a_page():
+    key = "</script><script>alert(1)</script>{script}{trace}<!--"
     trace = Trace(lambda: 0)
     lane = Lane("c0")
     trace.lanes.append(lane)
@@ -177,8 +177,8 @@ def test_what_users_wrote_stays_text_in_a_page():
     assert "<b>" not in page
 
 
-def test_a_history_that_no_order_explains_has_a_page():
-    """It shows the calls that prove it, and those around them."""
+def test_a_non_linearizable_history_is_rendered_as_a_page():
+    """The page shows the calls that prove the violation, and those around them."""
     history = [
         Operation(1, "PUT", b"k", b"old", 1000, 2000, False),
         Operation(1, "PUT", b"k", b"new", 3000, 4000, True),
@@ -188,6 +188,6 @@ def test_a_history_that_no_order_explains_has_a_page():
     steps = check(history).broken[b"k"]
     data = data_of(page_of_violation(shortest(b"k", steps, lambda: False), steps, 1000))
     assert [name for name, _ in data["lanes"]] == ["c1", "c2", "c3"]
-    chain = [data["texts"][data["events"][number][3]] for number in data["broken"]["chain"]]
+    chain = [data["texts"][data["events"][number][3]] for number in data["violation"]["chain"]]
     assert chain == ["PUT k new → found", "GET k → old"]
-    assert data["broken"]["reasons"][-1].endswith("what must come next is 2 (told old).")
+    assert data["violation"]["reasons"][-1].endswith("what must come next is 2 (told old).")

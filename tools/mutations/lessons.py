@@ -1,4 +1,4 @@
-"""What each required mistake does wrong, where the Raft paper has the rule, and which simulation shows it."""
+"""For each required mutation: the bug, the section of the Raft paper with the rule, and the scene that exposes it."""
 
 import attrs
 
@@ -11,11 +11,11 @@ DISK = "persistent state in Figure 2"
 APPEND = "AppendEntries in Figure 2"
 READS = "8, reads; dissertation 6.4"
 SESSIONS = "8, serial numbers; dissertation 6.3"
-LEVELS = "none: format levels, with which versions of MadKV agree on what they write, are its own"
+LEVELS = "none: format levels are MadKV's own mechanism for rolling upgrades"
 
 SANDBOX_SCRIPTS = (*storage.SCRIPTS, *server.SCRIPTS, *joining.SCRIPTS)
-"""Plays of which each is no simulation."""
-SLOW = "none: the paper expects that a disk is much faster than an election"
+"""Scripts that run on real components rather than in the simulator."""
+SLOW = "none: the paper assumes that disk writes are much faster than the election timeout"
 LEASES = "none: leases, locks and transactions are MadKV's own"
 MEMBERS = "dissertation 4"
 WATCHES = "none: watches are MadKV's own"
@@ -23,7 +23,7 @@ WATCHES = "none: watches are MadKV's own"
 
 @attrs.frozen
 class Lesson:
-    """One mistake. `section` is of the extended Raft paper; `shown_by` is a scene."""
+    """Describes one mutation. `section` refers to the extended Raft paper; `shown_by` is a scene."""
 
     text: str
     section: str
@@ -32,37 +32,37 @@ class Lesson:
 
 LESSONS = {
     "raft: old-term entry committed by counting": Lesson(
-        "A leader commits an entry of an earlier term because a majority has it. A later leader may still replace it.",
+        "A leader commits an entry from an earlier term by counting replicas. A later leader may still overwrite it.",
         "5.4.2, Figure 8",
         raft.figure_8,
     ),
     "raft: scan for commit stopped at an old-term entry": Lesson(
-        "A leader stops at entries of earlier terms, so that it never commits anything after them.",
+        "A leader stops advancing its commit index at an entry from an earlier term, and commits nothing after it.",
         "5.4.2",
         raft.busy_leader_is_read,
     ),
     "raft: vote not persisted": Lesson(
-        "A replica keeps its vote in memory only. After a power cut it can vote for another candidate in that term.",
+        "A replica keeps its vote in memory only. After a power loss it can vote for another candidate in that term.",
         VOTES,
         raft.voter_loses_power,
     ),
     "raft: vote not persisted (unless the term changed)": Lesson(
-        "A replica saves a vote only together with a new term. A vote that it gives later is lost in a power cut.",
+        "A replica persists a vote only along with a new term. A later vote does not survive a power loss.",
         VOTES,
         raft.voter_in_the_term_loses_power,
     ),
     "raft: term not persisted": Lesson(
-        "A replica keeps its term in memory only. After a power cut it is back in a term that is over.",
+        "A replica keeps its term in memory only. After a power loss it is back in an earlier term.",
         DISK,
         raft.voter_loses_power,
     ),
     "raft: vote reply before persist": Lesson(
-        "A replica answers a candidate before its vote is on disk. If it loses power now, it can vote again.",
+        "A replica replies to a candidate before its vote is on disk. If it loses power now, it can vote again.",
         VOTES,
         raft.slow_voter_loses_power,
     ),
     "raft: follower acks before its fsync": Lesson(
-        "A follower acknowledges entries before they are on its disk. The leader counts on copies that can be lost.",
+        "A follower acknowledges entries before they are on its disk. The leader relies on copies that can be lost.",
         DISK,
         raft.slow_follower_loses_power,
     ),
@@ -70,7 +70,7 @@ LESSONS = {
         "A follower acknowledges entries while its disk is still writing them.", DISK, raft.slow_follower_loses_power
     ),
     "raft: leader counts itself before its fsync": Lesson(
-        "A leader counts its own copy of an entry before that is on its disk.",
+        "A leader counts its own copy of an entry before it is durable.",
         "dissertation 10.2.1",
         raft.slow_leader_loses_power,
     ),
@@ -80,12 +80,12 @@ LESSONS = {
         raft.only_replica_loses_power,
     ),
     "raft: commit index goes back": Lesson(
-        "A leader counts again when a voter has left, and takes back that an entry is committed.",
+        "A leader recounts after a voter is removed, and lowers its commit index.",
         "volatile state in Figure 2",
         followers.voter_leaves,
     ),
     "raft: match index goes back": Lesson(
-        "A leader believes an old answer that arrives late, and forgets what the follower has on its disk.",
+        "A leader accepts a stale, reordered reply, and lowers the follower's match index.",
         "volatile state on leaders in Figure 2",
         followers.snapshot_comes_after_the_entries,
     ),
@@ -100,32 +100,32 @@ LESSONS = {
         raft.deposed_leader_is_written_to,
     ),
     "raft: truncation without conflict": Lesson(
-        "A follower removes its entries although they are the leader's, and with them some that it has acknowledged.",
+        "A follower truncates entries that match the leader's, including some that it has acknowledged.",
         f"{APPEND}, rule 3 of the receiver",
         followers.message_comes_twice,
     ),
     "raft: truncation of what follows an Append": Lesson(
-        "A follower cuts its log after the last entry of each message. A late, shorter one removes newer entries.",
+        "A follower truncates its log after the last entry of each message. A delayed one removes newer entries.",
         f"{APPEND}, rule 3 of the receiver",
         followers.message_comes_twice,
     ),
     "raft: no no-op before ReadIndex (not waited for)": Lesson(
-        "A new leader answers reads before it has committed an entry of its term. It may not know the latest writes.",
+        "A new leader serves reads before it has committed an entry in its term. It may miss the latest writes.",
         READS,
         raft.new_leader_is_read,
     ),
     "raft: no no-op at election": Lesson(
-        "A new leader appends no entry of its own, so that it can neither commit what it found nor answer reads.",
+        "A new leader appends no no-op, so it can neither commit inherited entries nor serve reads.",
         READS,
         raft.new_leader_is_read,
     ),
     "raft: ReadIndex round id reused": Lesson(
-        "A leader takes answers to an earlier heartbeat for proof that it leads now, and answers reads.",
+        "A leader treats replies to an earlier heartbeat as proof of its leadership, and serves reads.",
         READS,
         raft.deposed_leader_is_read,
     ),
     "raft: pending reads kept over a term change": Lesson(
-        "A leader that was deposed and elected again answers reads by what it had committed before.",
+        "A leader that was deposed and re-elected serves pending reads at their old read index.",
         READS,
         raft.deposed_leader_leads_again,
     ),
@@ -135,107 +135,107 @@ LESSONS = {
         followers.snapshot_comes_after_the_entries,
     ),
     "raft: persist completion by index without term": Lesson(
-        "A replica takes the end of an old write for that of new entries at the same indexes.",
+        "A replica mistakes the completion of an old write for that of new entries at the same indexes.",
         DISK,
         storage.two_writes_are_under_way,
     ),
     "raft: persist completion by index without term or taken index": Lesson(
-        "A replica takes any end of a write for proof that its whole log is on disk up to that index.",
+        "A replica treats any completed write as proof that its whole log is durable up to that index.",
         DISK,
         followers.replaced_entry_reaches_the_disk,
     ),
     "raft: read joined to a round already sent": Lesson(
-        "A read counts on answers to a heartbeat that was sent before the read arrived.",
+        "A read relies on replies to a heartbeat that was sent before the read arrived.",
         READS,
         raft.deposed_leader_gets_old_answers,
     ),
     "raft: amnesiac member votes": Lesson(
-        "A replica on a blank disk answers for the disk that it has lost, and may vote twice in a term.",
+        "A replica on an empty disk replies on behalf of its lost disk, and may vote twice in a term.",
         DISK,
         raft.voter_loses_its_disk,
     ),
     "raft: amnesiac member counts": Lesson(
-        "A replica on a blank disk still counts for a majority, although it has forgotten all entries.",
+        "A replica on an empty disk still counts towards a majority, although it has forgotten all entries.",
         DISK,
         followers.voter_comes_back_without_its_disk,
     ),
     "raft: PreVote ignores lower terms silently": Lesson(
-        "A replica does not tell a candidate of an older term about the newer one, so that the group may be stuck.",
+        "A replica does not report its higher term to a stale candidate, so the group may never elect a leader.",
         "dissertation 9.6",
         raft.best_log_is_in_an_older_term,
     ),
     "raft: leader cut off never steps down": Lesson(
-        "A leader that reaches no majority goes on, and its clients wait instead of looking for the new leader.",
+        "A leader that cannot reach a majority never steps down, so its clients wait instead of failing over.",
         "dissertation 6.2",
         raft.leader_reaches_nobody,
     ),
     "raft: votes that took long to save come to nothing": Lesson(
-        "A candidate that asks again forgets the votes of its term, which slow disks have yet to save.",
+        "A candidate that retries discards the votes of its term, which slow disks are still persisting.",
         SLOW,
         raft.disk_of_a_voter_is_slow,
     ),
     "raft: another election while the own vote is being saved": Lesson(
-        "A replica begins the next election before its slow disk has saved its vote in this one.",
+        "A replica starts the next election before its slow disk has persisted its vote in this one.",
         SLOW,
         raft.all_disks_are_slow,
     ),
     "raft: another election while the others save their votes": Lesson(
-        "A candidate with a slow disk expects that the others save their votes at once.",
+        "A candidate with a slow disk expects the others to persist their votes immediately.",
         SLOW,
         raft.all_disks_are_slow,
     ),
     "raft: leader gives way to disks that are as slow": Lesson(
-        "A leader whose disk is late gives way, although the disks of the others are no quicker.",
+        "A leader with a slow disk steps down, although the other disks are no faster.",
         SLOW,
         raft.all_disks_are_slow,
     ),
     "raft: leader takes followers that write for dead ones": Lesson(
-        "A leader steps down because its followers do not answer while their disks write.",
+        "A leader steps down because its followers do not reply while they are writing to disk.",
         SLOW,
         raft.followers_are_silent_while_they_write,
     ),
     "simulation: read released before apply": Lesson(
-        "A leader answers a read before it has applied the entries that the read must see.",
+        "A leader serves a read before it has applied the entries that the read must see.",
         READS,
         raft.busy_leader_is_read,
     ),
     "simulation: applied index without data": Lesson(
-        "A replica saves how far it has applied its log, but not the data. After a power cut it skips those entries.",
+        "A replica persists its applied index, but not the data. After a power loss it skips those entries.",
         "5.3, and lastApplied in Figure 2",
         followers.follower_needs_a_snapshot,
     ),
     "simulation: sessions missing from a snapshot": Lesson(
-        "A snapshot lacks the clients' sessions, so that its receiver does not recognize repeated calls.",
+        "A snapshot lacks the clients' sessions, so its receiver cannot deduplicate retries.",
         f"7; {SESSIONS}",
         followers.follower_needs_a_snapshot,
     ),
     "simulation: session check at propose instead of apply": Lesson(
-        "A leader looks for repeated calls when they arrive, and misses those that are in the log already.",
+        "A leader deduplicates requests on arrival, and misses those that are in the log but not yet applied.",
         SESSIONS,
         raft.answer_is_lost,
     ),
     "simulation: retry given a new sequence number": Lesson(
-        "A client repeats a call under a new number, so that it is executed twice.",
+        "A client retries a request with a new sequence number, so it is executed twice.",
         SESSIONS,
         raft.answer_is_lost,
     ),
     "simulation: unknown session executed": Lesson(
-        "A replica executes a call of a session that has expired. It cannot know whether it did so before.",
+        "A replica executes a request from an expired session, although it cannot tell whether it is a duplicate.",
         SESSIONS,
         raft.copy_comes_after_the_session,
     ),
     "simulation: number below the floor executed": Lesson(
-        "A replica executes a late copy of a call that the client had finished.",
+        "A replica executes a delayed duplicate of a request that the client had completed.",
         SESSIONS,
         raft.copy_comes_below_the_floor,
     ),
     "simulation: ownership checked only at propose": Lesson(
-        "A group writes a key that it has given away, since it looks only when the call arrives.",
+        "A group writes a key that it no longer owns, because it checks ownership only on arrival.",
         "none: partitions are MadKV's own",
         raft.keys_are_given_away,
     ),
     "simulation: waiter answered by index without term": Lesson(
-        "A client is told the outcome of another leader's entry, which took the place of its own.",
+        "A client receives the result of another leader's entry, which overwrote its own.",
         "5.3",
         raft.new_leader_is_cut_off,
     ),
@@ -250,42 +250,42 @@ LESSONS = {
         followers.follower_needs_a_snapshot,
     ),
     "simulation: overlay being committed skipped in reads": Lesson(
-        "A read misses writes that are applied and on their way to the disk.",
+        "A read misses writes that are applied and still being flushed.",
         "5.3, applying entries",
         followers.snapshot_comes_after_the_entries,
     ),
     "simulation: overlay being committed skipped in scans": Lesson(
-        "A scan misses writes that are applied and on their way to the disk.",
+        "A scan misses writes that are applied and still being flushed.",
         "5.3, applying entries",
         followers.follower_needs_a_snapshot,
     ),
     "simulation: amnesiac member votes": Lesson(
-        "A replica comes back on a blank disk under its old identity, and votes as if it remembered.",
+        "A replica rejoins on an empty disk with its old identity, and votes without its persistent state.",
         DISK,
         raft.voter_loses_its_disk,
     ),
     "storage: installing empties the log although it holds the snapshot's last entry": Lesson(
-        "The store removes entries after a snapshot that the replica has acknowledged.",
+        "The store removes acknowledged entries that follow an installed snapshot.",
         "7, rule 6 in Figure 13",
         followers.snapshot_comes_after_the_entries,
     ),
     "storage: snapshot switched on before log and meta": Lesson(
-        "A power cut leaves the data of a new snapshot with the old log.",
+        "A power loss leaves the data of a new snapshot with the old log.",
         "7",
         storage.power_is_cut,
     ),
     "storage: log switched before the snapshot's pairs": Lesson(
-        "A power cut leaves the log after a new snapshot with the old data.",
+        "A power loss leaves the log after a new snapshot with the old data.",
         "7",
         storage.power_is_cut,
     ),
     "storage: applied index written without its pairs": Lesson(
-        "The store saves how far the log is applied, but not the data.",
+        "The store persists the applied index, but not the data.",
         "5.3, and lastApplied in Figure 2",
         storage.power_is_cut,
     ),
     "storage: applied index written a commit before its pairs": Lesson(
-        "The store saves how far the log is applied one commit before the data.",
+        "The store persists the applied index one commit before the data.",
         "5.3, and lastApplied in Figure 2",
         storage.power_is_cut,
     ),
@@ -300,25 +300,25 @@ LESSONS = {
         followers.follower_needs_a_snapshot,
     ),
     "storage: snapshot's index taken from memory": Lesson(
-        "A stored snapshot names another last entry than the one whose effects it has.",
+        "A stored snapshot has a last included index that does not match its data.",
         "7, last included index",
         storage.snapshot_is_opened_during_a_write,
     ),
     "storage: the overlay being committed skipped by Get": Lesson(
-        "Get misses writes that are on their way to the disk.",
+        "Get misses writes that are still being flushed.",
         "5.3, applying entries",
         followers.snapshot_comes_after_the_entries,
     ),
     "storage: the overlay being committed skipped by Scan": Lesson(
-        "Scan misses writes that are on their way to the disk.",
+        "Scan misses writes that are still being flushed.",
         "5.3, applying entries",
         followers.follower_needs_a_snapshot,
     ),
     "storage: LMDB with sync off": Lesson(
-        "The store does not wait for the disk, and a power cut loses commits.", DISK, storage.power_is_cut
+        "The store does not sync its commits, so a power loss discards them.", DISK, storage.power_is_cut
     ),
     "storage: LMDB with metasync off": Lesson(
-        "The store does not wait until the disk has the pointer to the newest commit.",
+        "The store does not sync the meta page that points to the newest commit.",
         DISK,
         storage.power_is_cut,
     ),
@@ -343,7 +343,7 @@ LESSONS = {
         levels.session_is_idle_in_a_mixed_group,
     ),
     "storage: layout raised after the commit": Lesson(
-        "A power cut leaves newer data in a directory that an older version can open.",
+        "A power loss leaves newer data in a directory that an older version can open.",
         LEVELS,
         storage.power_is_cut_when_the_level_is_raised,
     ),
@@ -353,93 +353,93 @@ LESSONS = {
         storage.snapshot_of_a_newer_level_is_installed,
     ),
     "simulation: the oldest position of a watch off by one": Lesson(
-        "A server takes a position for known although it has forgotten the next change.",
+        "A server accepts a watch position although it has discarded the next change.",
         WATCHES,
         server.changes_are_forgotten,
     ),
     "simulation: a watch starts afresh behind the next change": Lesson(
-        "A watch begins at a position after the next change, and never tells that one.",
+        "A watch starts at a position after the next change, and never reports it.",
         WATCHES,
         server.watch_begins,
     ),
     "simulation: a watch tells again what a page has shown": Lesson(
-        "A client reads the present pairs, and then tells the changes that they already had in them.",
+        "A client reads the existing pairs, and then reports changes that they already reflect.",
         WATCHES,
         server.pairs_are_read,
     ),
     "simulation: a replica that is behind the position answers a watch": Lesson(
-        "A replica that lacks entries answers a watch that has seen them, and the watch goes back.",
+        "A lagging replica serves a watch that is ahead of it, and the watch moves backwards.",
         WATCHES,
         server.server_is_behind,
     ),
     "simulation: a replica that does not lead answers a watch": Lesson(
-        "A replica that does not lead answers a watch. It may never hear of any more changes.",
+        "A follower serves a watch, although it may never receive further changes.",
         WATCHES,
         server.server_leads_no_more,
     ),
     "simulation: an answer to a watch ends inside an entry": Lesson(
-        "A watch tells some changes of an entry, and goes on after it.",
+        "A watch reports only some changes of an entry, and resumes after that entry.",
         WATCHES,
         server.entry_has_two_changes,
     ),
     "simulation: a transaction checked when proposed instead of when applied": Lesson(
-        "A leader checks what a transaction has read when it arrives, and not in the order of the log.",
+        "A leader validates a transaction's read set on arrival, instead of in log order.",
         LEASES,
         leases.transactions_exclude_each_other,
     ),
     "simulation: a later write leaves the old binding": Lesson(
-        "A key stays bound to the lease of its former owner, whose end deletes the new value.",
+        "A key stays attached to the lease of its former owner, whose expiry deletes the new value.",
         LEASES,
         leases.key_is_written_again,
     ),
     "simulation: a later transaction leaves the old binding": Lesson(
-        "A key that a transaction sets stays bound to the lease of its former owner.",
+        "A key that a transaction sets stays attached to the lease of its former owner.",
         LEASES,
         leases.key_is_written_again_in_a_transaction,
     ),
     "simulation: a leader that was stopped ends live leases": Lesson(
-        "A leader whose process was stopped ends leases before it has read the renewals that wait.",
+        "A leader whose process was paused expires leases before it has read the pending renewals.",
         LEASES,
         leases.leader_is_stopped,
     ),
     "simulation: a deposed leader ends live leases": Lesson(
-        "A replica that led before ends leases by its own clock, and not by the log.",
+        "A former leader expires leases by its own clock, instead of through the log.",
         LEASES,
         leases.former_leader_has_leases,
     ),
     "simulation: an election shortens leases": Lesson(
-        "A new leader counts time from long ago, so that leases end at once.", LEASES, leases.leader_changes
+        "A new leader measures time from a stale origin, so leases expire immediately.", LEASES, leases.leader_changes
     ),
     "simulation: an election begins the life of leases again": Lesson(
-        "A new leader counts time from the beginning, so that leases do not end.", LEASES, leases.leader_changes
+        "A new leader restarts group time from zero, so leases do not expire.", LEASES, leases.leader_changes
     ),
     "simulation: the counter of tokens goes back after a restart": Lesson(
-        "A group gives a token again after a restart, so that it does not fence the former owner of a lock.",
+        "A group reuses a fencing token after a restart, so a lock's former holder is not fenced.",
         LEASES,
         leases.group_starts_again,
     ),
     "simulation: a machine that joins votes before it has caught up": Lesson(
-        "A new replica gets a vote before it has the log. Writes wait until it has caught up.",
+        "A new replica becomes a voter before it has caught up, which stalls writes until it has.",
         f"{MEMBERS}.2.1",
         joining.group_gets_two_votes,
     ),
     "simulation: from one vote to three in one entry": Lesson(
-        "Two new replicas get their votes at once. They can elect a leader without the one that has decided alone.",
+        "Two new replicas become voters in one step. They can elect a leader without the original voter.",
         f"{MEMBERS}.1",
         joining.group_gets_two_votes,
     ),
     "simulation: one number for two machines": Lesson(
-        "The second machine that joins gets the number of the first one, and takes its place.",
+        "The second machine that joins is assigned the first one's number, and displaces it.",
         MEMBERS,
         joining.machines_join,
     ),
     "simulation: a machine that joins again keeps the id of its lost disk": Lesson(
-        "A machine that has lost its disk is taken for the member that it was, and votes as if it remembered.",
+        "A machine that has lost its disk keeps its old identity, and votes without its persistent state.",
         DISK,
         joining.joining_machine_loses_its_disk,
     ),
     "simulation: the last vote is removed": Lesson(
-        "The managers let the only machine with a vote leave, so that its groups can decide nothing any more.",
+        "The managers remove the only voter, so its groups can no longer commit.",
         MEMBERS,
         joining.last_vote_is_to_leave,
     ),
@@ -449,17 +449,17 @@ LESSONS = {
         joining.removed_machine_returns,
     ),
     "simulation: a vote is given back before a dead machine has left": Lesson(
-        "When a dead machine leaves, a live one gives back its vote first, and the others need the dead one.",
+        "A live voter is demoted before a dead one is removed, so the quorum needs the dead one.",
         f"{MEMBERS}.1",
         joining.dead_machine_leaves,
     ),
     "simulation: a copy that goes on alone keeps the id of its cluster": Lesson(
-        "A copy of a store goes on alone under the id of the store, which may still run elsewhere.",
+        "A forced new cluster keeps the id of the original, which may still be running elsewhere.",
         MEMBERS,
         joining.copy_goes_on_alone,
     ),
     "simulation: a backup without the highest token": Lesson(
-        "A cluster that is restored from a backup gives tokens again.", LEASES, server.backup_is_made
+        "A cluster that is restored from a backup reuses fencing tokens.", LEASES, server.backup_is_made
     ),
 }
-"""By the names of `tools.mutations.REQUIRED`, in its order of lists."""
+"""Keyed by the names in `tools.mutations.catalogue.REQUIRED`, grouped by suite."""

@@ -1,4 +1,6 @@
-"""Scenes about what a follower has: entries of a former leader, a write under way, a snapshot, or a blank disk."""
+"""Scenes about a follower's state: a former leader's entries, a write in flight, a snapshot, or an empty disk."""
+
+from functools import partial
 
 from madkv.raft.bounds import Bounds
 from madkv.raft.configuration import Configuration
@@ -11,7 +13,7 @@ from tools.scenes.scene import CLIENT_ID, KEY, SOON_SECONDS, Scene, core_of, wit
 
 
 def former_leader_comes_back(scene: Scene) -> None:
-    """It has an entry that no other replica has. A later leader asks it where their logs agree."""
+    """A former leader rejoins with an entry that no other replica has. A later leader probes for a matching index."""
     former = scene.elect()
     scene.run_for(SOON_SECONDS, scene.write(b"old", former))
     scene.run_for(SOON_SECONDS)
@@ -29,7 +31,7 @@ def former_leader_comes_back(scene: Scene) -> None:
 
 
 def replaced_entry_reaches_the_disk(scene: Scene) -> None:
-    """A follower's disk is busy with an entry that the next leader replaces meanwhile."""
+    """While a follower is still writing an entry, the next leader replaces it."""
     leader = scene.elect()
     scene.run_for(SOON_SECONDS)
     slow, third = (machine for machine in scene.machines if machine is not leader)
@@ -51,7 +53,7 @@ def replaced_entry_reaches_the_disk(scene: Scene) -> None:
 
 @with_settings(bounds=Bounds(append_entries=1))
 def message_comes_twice(scene: Scene) -> None:
-    """Two entries come in a message each. When the follower has them, the first message comes again."""
+    """Two entries arrive in separate messages. After the follower has stored both, the first message is redelivered."""
     leader = scene.elect()
     scene.run_for(SOON_SECONDS)
     follower, third = (machine for machine in scene.machines if machine is not leader)
@@ -65,7 +67,7 @@ def message_comes_twice(scene: Scene) -> None:
     assert leader.replica is not None
     for value in (b"first", b"second"):
         leader.replica.propose(single(PUT, KEY, value), lambda outcome: None)
-    scene.run_for(3 * BROADCAST_AFTER_SECONDS)  # The leader may first ask the other one, which is cut off.
+    scene.run_for(3 * BROADCAST_AFTER_SECONDS)  # The leader may first try the isolated follower.
     network.release(lambda message: isinstance(message, Append))
     assert scene.run_for(SOON_SECONDS, lambda: core_of(follower).log.stable_index > first), "clients make no progress"
     network.release(lambda message: isinstance(message, Append) and message.entries[0].index == first)
@@ -77,7 +79,7 @@ def message_comes_twice(scene: Scene) -> None:
 
 @with_settings(flush_writes=5, log_entries_kept=0, restart_ticks=0)
 def follower_needs_a_snapshot(scene: Scene) -> None:
-    """A client opens a session while a follower is away. The follower gets a snapshot, and then the client's call."""
+    """A client opens a session while a follower lags. The follower receives a snapshot, then the client's write."""
     leader = scene.elect()
     follower = next(machine for machine in scene.machines if machine is not leader)
     sessions: list[int] = []
@@ -85,15 +87,15 @@ def follower_needs_a_snapshot(scene: Scene) -> None:
     scene.network.holds = lambda message: False
     if not scene.run_for(2.0, lambda: scene.world.counts["snapshots installed"] > 0):
         assert core_of(follower).commit_index == core_of(leader).commit_index, "the follower does not catch up"
-        raise AssertionError  # The leader had not compacted its log, so the scene cannot go on.
+        # A follower receives its missing entries, and newer ones, before a delayed snapshot. Then it loses power.
+        raise AssertionError
     scene.run_for(SOON_SECONDS, scene.write(b"new", leader, sessions[0], 1))
     scene.run_for(SOON_SECONDS)
 
 
 @with_settings(flush_writes=5, log_entries_kept=0, restart_ticks=0)
 def snapshot_comes_after_the_entries(scene: Scene) -> None:
-    """A follower needs a snapshot, and gets the entries that it lacked, and newer ones, before that arrives. Then it
-    loses power."""
+    """Return the message's type if it carries entries or a snapshot to the follower."""
     leader = scene.elect()
     scene.run_for(SOON_SECONDS, scene.write(b"old", leader))
     follower = next(machine for machine in scene.machines if machine is not leader)
@@ -101,7 +103,7 @@ def snapshot_comes_after_the_entries(scene: Scene) -> None:
     network = scene.network
 
     def brings(message: Message) -> type[Message] | None:
-        """What brings entries or a snapshot to the follower."""
+        """A replica rejoins on an empty disk as a learner; its former disk is still a voter. The third loses power."""
         is_it = isinstance(message, SnapshotChunk) or (isinstance(message, Append) and message.entries)
         return type(message) if message.to == follower.member and is_it else None
 
@@ -109,7 +111,7 @@ def snapshot_comes_after_the_entries(scene: Scene) -> None:
     assert scene.run_for(2 * SOON_SECONDS, lambda: scene.world.counts["snapshots sent"] > 0), "clients make no progress"
     scene.run_for(0.02)
     for kind in (Append, SnapshotChunk):
-        network.release(lambda message, kind=kind: brings(message) is kind)
+        network.release(partial(lambda kind, message: brings(message) is kind, kind))
         scene.run_for(0.1)
     network.release(lambda message: isinstance(message, AppendReply))
     network.holds = lambda message: False
@@ -119,7 +121,7 @@ def snapshot_comes_after_the_entries(scene: Scene) -> None:
 
 
 def voter_comes_back_without_its_disk(scene: Scene) -> None:
-    """It gets the log again, and has no vote yet; its former disk has. The third replica loses power."""
+    """An entry is stored on the leader and one follower. The operator removes that follower from the group."""
     leader = scene.elect()
     scene.run_for(SOON_SECONDS, scene.write(b"old", leader))
     blank, third = (machine for machine in scene.machines if machine is not leader)
@@ -132,7 +134,7 @@ def voter_comes_back_without_its_disk(scene: Scene) -> None:
     scene.run_for(SOON_SECONDS)
     scene.lose_power(third)
     scene.run_for(5.0, lambda: core_of(leader).role is not Role.LEADER)
-    assert core_of(leader).role is not Role.LEADER, "clients of a leader without a majority wait for ever"
+    assert core_of(leader).role is not Role.LEADER, "clients of a leader without a majority wait forever"
 
 
 def voter_leaves(scene: Scene) -> None:

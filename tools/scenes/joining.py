@@ -1,4 +1,4 @@
-"""Stories about machines that join a cluster and leave it: their numbers, their disks and their votes."""
+"""Scenes about machines that join and leave a cluster: their numbers, disk ids and votes."""
 
 import tarfile
 from pathlib import Path
@@ -10,32 +10,32 @@ from madkv.partitions import MANAGERS
 from madkv.raft.configuration import Configuration, Member
 from madkv.raft.replacement import next_step
 from madkv.settings import Settings
-from madkv.state.operations import Found, Join, RaiseLevel, Register, Remove
+from madkv.state.operations import Found, Join, Operation, RaiseLevel, Register, Remove
 from madkv.storage.directory import IDENTITY_FILE, Identity
 from tools.common.checkout import ROOT
 from tools.scenes.sandbox import GuaranteeViolated, Sandbox
 
 JOINED = ROOT / "tests" / "released" / "level4-joined.tar.xz"
-"""The data directory of a machine that a second one has joined."""
+"""The data directory of a machine that a second machine has joined."""
 DISKS = [bytes((number,)) * 16 for number in range(3)]
 MEMBERS = [Member(number, disk) for number, disk in enumerate(DISKS)]
 
 
 def machines_join(sandbox: Sandbox) -> None:
-    """Two machines join a store on one machine. The managers' log has an entry for each."""
-    machine = _founded()
+    """Two machines join a single-machine cluster. Each join is an entry in the managers' log."""
+    machine = _bootstrapped()
     for number, disk in enumerate(DISKS[1:], 1):
         machine.apply(3 + number, 0, Join(disk, (f"kv{number}", 3777)))
         sandbox.tell(f"kv{number} joins as number {machine.number_of(disk)}", who="managers")
     for number, disk in enumerate(DISKS[1:], 1):
         if machine.number_of(disk) != number or machine.slots[MANAGERS, number].disk != disk:
             raise GuaranteeViolated(
-                "Each machine has a number of its own", f"kv{number} has lost its number to another machine"
+                "Each machine has a unique number", f"kv{number} has lost its number to another machine"
             )
 
 
 def group_gets_two_votes(sandbox: Sandbox) -> None:
-    """A group of one should have three votes. One of the two new replicas has the whole log earlier than the other."""
+    """A group grows from one voter to three. One of the two new replicas catches up before the other."""
     now, wanted = Configuration(frozenset(MEMBERS[:1])), Configuration(frozenset(MEMBERS))
     ready: set[Member] = set()
     for member in MEMBERS:
@@ -43,91 +43,90 @@ def group_gets_two_votes(sandbox: Sandbox) -> None:
             before, now = now, step
             new = sorted(now.voters - before.voters)
             sandbox.tell(
-                f"votes: {sorted(voter.replica for voter in now.voters)}, others: {len(now.learners)}", who="s0"
+                f"voters: {sorted(voter.replica for voter in now.voters)}, learners: {len(now.learners)}", who="s0"
             )
             if not ready.issuperset(new):
                 raise GuaranteeViolated(
-                    "A replica gets its vote when it has the log", f"replica {new[0].replica} lacks entries"
+                    "Only a caught-up replica becomes a voter", f"replica {new[0].replica} lacks entries"
                 )
             if len(new) > 1:
                 raise GuaranteeViolated(
-                    "Every majority shares a replica with every majority of the next configuration",
-                    "replica 0 alone, and the two others without it, can both decide",
+                    "Majorities of consecutive configurations overlap",
+                    "replica 0 alone, and the two others without it, can both commit",
                 )
         ready.add(member)
         sandbox.tell(f"replica {member.replica} has all committed entries", who="s0")
     ready.add(MEMBERS[2])
     while (step := next_step(now, wanted, ready.__contains__)) is not None:
         if len(step.voters - now.voters) > 1:
-            raise GuaranteeViolated("Every majority shares a replica with every majority of the next configuration")
+            raise GuaranteeViolated("Majorities of consecutive configurations overlap")
         now = step
 
 
 def joining_machine_loses_its_disk(sandbox: Sandbox) -> None:
-    """A machine that joins loses its disk, and joins again at the same address."""
+    """A joining machine loses its disk, and rejoins from the same address."""
     disks = []
     for name in ("first", "second"):
         root: Path = sandbox.path / name
         disks.append(disk_of(root))
         sandbox.tell(f"joins with the disk id {disks[-1].hex()[:8]}", who="kv1")
     if disks[0] == disks[1]:
-        raise GuaranteeViolated(
-            "An empty disk is another member", "the new disk votes in the name of the one that was lost"
-        )
+        raise GuaranteeViolated("An empty disk is a new member", "the new disk votes with the identity of the lost one")
 
 
 def last_vote_is_to_leave(sandbox: Sandbox) -> None:
-    """A second machine has a copy of a store, and no vote. The operator removes the first one."""
-    machine = _founded()
+    """The second machine of a cluster is only a learner. The operator removes the first one."""
+    machine = _bootstrapped()
     machine.apply(4, 0, Join(DISKS[1], ("kv1", 3777)))
     outcome = machine.apply(5, 0, Remove(DISKS[0]))
-    sandbox.tell(f"kv0 should leave: {'removed' if outcome is None else outcome}", who="managers")
+    sandbox.tell(f"removing kv0: {'done' if outcome is None else outcome!s}", who="managers")
     if not machine.wanted(0).voters:
-        raise GuaranteeViolated("A group can always decide", "no replica of s0 has a vote any more")
+        raise GuaranteeViolated("A group always has a voter", "s0 has no voters left")
 
 
 def removed_machine_returns(sandbox: Sandbox) -> None:
-    """A machine was removed while it was off. It starts again on its old disk, and asks to join."""
-    machine = _founded()
+    """A machine was removed while it was down. It restarts on its old disk, and asks to join."""
+    machine = _bootstrapped()
     machine.apply(4, 0, Join(DISKS[1], ("kv1", 3777)))
     machine.apply(5, 0, Remove(DISKS[1]))
     sandbox.tell("kv1 is removed", who="managers")
     outcome = machine.apply(6, 0, Join(DISKS[1], ("kv1", 3777)))
-    sandbox.tell(f"kv1 asks to join: {'accepted' if outcome is None else outcome}", who="managers")
+    sandbox.tell(f"kv1 asks to join: {'accepted' if outcome is None else outcome!s}", who="managers")
     if machine.number_of(DISKS[1]) is not None:
         raise GuaranteeViolated("A removed disk never votes", "kv1 is a member again, on the disk with its old votes")
 
 
 def dead_machine_leaves(sandbox: Sandbox) -> None:
-    """Three replicas have votes. The third one is dead and leaves, and the second one gives back its vote."""
+    """One of three voters is dead and is being removed, so the second one is demoted to a learner."""
     now = Configuration(frozenset(MEMBERS))
     wanted, alive = Configuration(frozenset(MEMBERS[:1]), frozenset(MEMBERS[1:2])), MEMBERS[:2]
     while (step := next_step(now, wanted, lambda member: True, (2,))) is not None:
         now = step
-        sandbox.tell(f"votes: {sorted(voter.replica for voter in now.voters)}", who="s0")
+        sandbox.tell(f"voters: {sorted(voter.replica for voter in now.voters)}", who="s0")
         if not now.is_quorum(alive):
-            raise GuaranteeViolated("The other replicas go on", "they need the vote of the dead one to decide anything")
+            raise GuaranteeViolated("The live replicas keep a quorum", "they cannot commit without the dead one")
 
 
 def copy_goes_on_alone(sandbox: Sandbox) -> None:
-    """The other machine of a store seems to be lost. The copy here goes on, and later the other one starts again."""
+    """A cluster's other machine seems lost, so this one forces a new cluster. Later the other one restarts."""
     with tarfile.open(JOINED) as archive:
         archive.extraction_filter = getattr(tarfile, "data_filter", None)  # new in Python 3.11.4
         archive.extractall(sandbox.path)
     ids = []
-    for what in ("the store of both has", "the copy that goes on alone has"):
+    for what in ("the original cluster has", "the forced new cluster has"):
         ids.append(Identity.from_json((sandbox.path / "s0.0" / IDENTITY_FILE).read_text()).cluster)
         sandbox.tell(f"{what} the id {ids[-1]}", who="kv0")
         if len(ids) == 1:
             force_new_cluster(sandbox.path, 0)
     if ids[0] == ids[1]:
-        raise GuaranteeViolated("Two stores never have the same id", "clients and machines take one for the other")
+        raise GuaranteeViolated("Cluster ids are unique", "clients and machines confuse the two clusters")
 
 
-def _founded() -> ClusterFSM:
+def _bootstrapped() -> ClusterFSM:
     machine = ClusterFSM()
     founding = Found(Settings(1, (("kv0", 3777),)), Configuration(frozenset(MEMBERS[:1])), ((b"", 0),))
-    for index, operation in enumerate((RaiseLevel(4), founding, Register(0, 0, DISKS[0], ())), 1):
+    operations: list[Operation] = [RaiseLevel(4), founding, Register(0, 0, DISKS[0], ())]
+    for index, operation in enumerate(operations, 1):
         machine.apply(index, 0, operation)
     return machine
 

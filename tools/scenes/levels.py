@@ -7,7 +7,7 @@ from tools.sim.group import Machine
 
 
 def _roll_back(scene: Scene, machine: Machine) -> None:
-    """Restart a replica with the first version, which refuses a newer directory."""
+    """Restart a replica on the first version, which refuses a newer directory."""
     scene.world.note("rolled back", lambda: str(machine))
     machine.crash()
     machine.known_level = 1
@@ -18,7 +18,7 @@ def _roll_back(scene: Scene, machine: Machine) -> None:
 
 
 def one_replica_is_old(scene: Scene) -> None:
-    """The operator wants to raise the level while a replica still runs the first version."""
+    """The operator tries to raise the format level while a replica still runs the first version."""
     leader = scene.elect()
     _roll_back(scene, next(machine for machine in scene.machines if machine is not leader))
     scene.run_for(SOON_SECONDS)
@@ -27,7 +27,7 @@ def one_replica_is_old(scene: Scene) -> None:
 
 
 def replica_is_rolled_back(scene: Scene) -> None:
-    """The level has been raised, and the operator starts a replica with the first version."""
+    """After the format level is raised, the operator rolls a replica back to the first version."""
     leader = scene.elect()
     scene.raise_level()
     _roll_back(scene, next(machine for machine in scene.machines if machine is not leader))
@@ -36,7 +36,7 @@ def replica_is_rolled_back(scene: Scene) -> None:
 
 @with_settings(flush_writes=5, log_entries_kept=0, restart_ticks=0)
 def replica_with_a_snapshot_is_rolled_back(scene: Scene) -> None:
-    """The same with a replica that got a snapshot of the new level, and not the entry that has raised it."""
+    """A replica is rolled back after it reached the new format level through a snapshot rather than a log entry."""
     leader = scene.elect()
     follower = next(machine for machine in scene.machines if machine is not leader)
     scene.leave_behind(follower, leader, scene.raise_level)
@@ -47,7 +47,7 @@ def replica_with_a_snapshot_is_rolled_back(scene: Scene) -> None:
 
 
 def session_is_idle_in_a_mixed_group(scene: Scene) -> None:
-    """A client's session is idle for longer than newer versions allow at the next level, and not at this one."""
+    """A session is idle for longer than the next format level allows, but within the current level's limit."""
     leader = scene.elect()
     _roll_back(scene, next(machine for machine in scene.machines if machine is not leader))
     session = scene.propose(OpenSession(CLIENT_ID), leader)

@@ -1,6 +1,6 @@
-"""Short simulations in which faults come at chosen moments: each leads one kind of mistake to the harm that it does.
+"""Scenes that drive one class of Raft bug to a visible failure.
 
-Right code goes through all of them. Which replica has which part follows from the seed, as do the times.
+Correct code passes all of them. The seed determines the timing, and which replica plays which role.
 """
 
 from collections.abc import Callable
@@ -20,7 +20,9 @@ from tools.sim.group import Machine
 
 @with_settings(replicas=5)
 def all_disks_are_slow(scene: Scene) -> None:
-    """Each commit takes 2 s or more. Writes go on with the same leader, and after its end with the next one."""
+    """Every disk commit takes 2 s or more. Writes continue under the same leader, and after its crash under the
+    next.
+    """
     leader = scene.elect()
     for machine in scene.machines:
         scene.slow_down(machine, 2.6 if machine is leader else 2.0)
@@ -33,7 +35,7 @@ def all_disks_are_slow(scene: Scene) -> None:
 
 
 def disk_of_a_voter_is_slow(scene: Scene) -> None:
-    """The candidate needs this vote, and its own disk is quick."""
+    """A candidate with a fast disk needs the vote of a replica with a slow one."""
     leader = scene.elect()
     candidate, voter = (machine for machine in scene.machines if machine is not leader)
     scene.slow_down(voter, 4.0)
@@ -43,22 +45,21 @@ def disk_of_a_voter_is_slow(scene: Scene) -> None:
 
 
 def followers_are_silent_while_they_write(scene: Scene) -> None:
-    """A process whose disk is slow may do nothing else meanwhile."""
+    """Followers that are blocked on slow disks may not respond in the meantime."""
     leader = scene.elect()
     scene.hang(leader, 4.0)
     scene.write(b"value", leader)
     for machine in scene.machines:
         scene.cut(machine)
     scene.run_for(3.0)
-    assert core_of(leader).role is Role.LEADER, "clients make no progress, although all replicas are there"
+    assert core_of(leader).role is Role.LEADER, "clients make no progress, although all replicas are up"
 
 
-# --- Power cuts ------------------------------------------------------------------------------------------------------
+# --- Power loss ------------------------------------------------------------------------------------------------------
 
 
 def _lose_a_write(scene: Scene, leader: Machine, slow: Machine, other: Machine, third: Machine) -> None:
-    """A write is answered while one disk of its majority does nothing. That one loses power, and goes on without the
-    other."""
+    """Write while one disk of the majority is stalled. Both members lose power, and only the stalled one restarts."""
     assert scene.run_for(SOON_SECONDS, scene.write(b"old", leader)), "clients make no progress"
     scene.cut(third)
     scene.hang(slow, 60.0)
@@ -71,14 +72,14 @@ def _lose_a_write(scene: Scene, leader: Machine, slow: Machine, other: Machine, 
 
 
 def slow_follower_loses_power(scene: Scene) -> None:
-    """The disk that does nothing is a follower's."""
+    """A follower's disk stalls during a write, and then it loses power."""
     leader = scene.elect()
     follower, third = (machine for machine in scene.machines if machine is not leader)
     _lose_a_write(scene, leader, follower, leader, third)
 
 
 def slow_leader_loses_power(scene: Scene) -> None:
-    """The disk that does nothing is the leader's."""
+    """The leader's disk stalls during a write, and then it loses power."""
     leader = scene.elect()
     follower, third = (machine for machine in scene.machines if machine is not leader)
     _lose_a_write(scene, leader, leader, follower, third)
@@ -86,7 +87,7 @@ def slow_leader_loses_power(scene: Scene) -> None:
 
 @with_settings(replicas=1)
 def only_replica_loses_power(scene: Scene) -> None:
-    """The same in a group of one."""
+    """The disk of a group's only replica stalls during a write, and then it loses power."""
     (machine,) = scene.machines
     scene.elect()
     scene.run_for(SOON_SECONDS, scene.write(b"old", machine))
@@ -106,7 +107,7 @@ def _ask_twice(
     forget: Callable[[Machine], None] = lambda voter: None,
     prepare: Callable[[Machine, int], None] = lambda voter, term: None,
 ) -> None:
-    """Two replicas stand in one term. The third votes for one, forgets what is not on its disk, and hears the other."""
+    """Run two candidates in one term. The third replica votes for one, restarts, and hears from the other."""
     network = scene.network
     network.holds = lambda message: isinstance(message, Vote)
 
@@ -136,17 +137,17 @@ def _ask_twice(
 
 
 def voter_loses_power(scene: Scene) -> None:
-    """It forgets by a power cut."""
+    """A replica votes, loses power, and is asked by another candidate in the same term."""
     _ask_twice(scene)
 
 
 def slow_voter_loses_power(scene: Scene) -> None:
-    """It forgets by a power cut, and its disk does nothing from before it is asked."""
+    """A replica with a stalled disk is asked for its vote, loses power, and is asked by another candidate."""
     _ask_twice(scene, prepare=lambda voter, term: scene.hang(voter, 60.0))
 
 
 def voter_in_the_term_loses_power(scene: Scene) -> None:
-    """It forgets by a power cut. It had the term on its disk before it was asked for its vote."""
+    """A replica that has already persisted the term votes, loses power, and is asked by another candidate."""
 
     def hear_of_the_term(voter: Machine, term: int) -> None:
         scene.run_for(SOON_SECONDS, lambda: core_of(voter).saved_hard_state.term == term)
@@ -155,22 +156,22 @@ def voter_in_the_term_loses_power(scene: Scene) -> None:
 
 
 def voter_loses_its_disk(scene: Scene) -> None:
-    """It forgets since its disk is replaced by a blank one."""
+    """A replica votes, restarts on an empty disk, and is asked by another candidate in the same term."""
     _ask_twice(scene, scene.replace_disk)
 
 
-# --- Leaders that are none any more ----------------------------------------------------------------------------------
+# --- Deposed leaders -------------------------------------------------------------------------------------------------
 
 
 def _depose(scene: Scene, leader: Machine) -> None:
-    """Let another replica be elected without the leader's knowledge, and write there."""
-    heir = scene.hand_over(leader)
+    """Elect another replica without the leader's knowledge, and write to it."""
+    successor = scene.hand_over(leader)
     scene.cut(leader)
-    scene.run_for(SOON_SECONDS, scene.write(b"new", scene.elect([heir])))
+    scene.run_for(SOON_SECONDS, scene.write(b"new", scene.elect([successor])))
 
 
 def deposed_leader_is_read(scene: Scene) -> None:
-    """It has answered reads before, and does not know that another one leads."""
+    """A leader that has served reads is deposed without knowing it, and receives another read."""
     leader = scene.elect()
     scene.run_for(SOON_SECONDS, scene.write(b"old", leader))
     scene.run_for(SOON_SECONDS, scene.read(leader))
@@ -179,7 +180,7 @@ def deposed_leader_is_read(scene: Scene) -> None:
 
 
 def deposed_leader_gets_old_answers(scene: Scene) -> None:
-    """Answers to its heartbeat were on their way when it was deposed."""
+    """Heartbeat replies are still in flight when a leader is deposed."""
     leader = scene.elect()
     scene.run_for(SOON_SECONDS, scene.write(b"old", leader))
     scene.network.holds = lambda message: isinstance(message, HeartbeatReply)
@@ -193,13 +194,14 @@ def deposed_leader_gets_old_answers(scene: Scene) -> None:
 
 
 def deposed_leader_is_written_to(scene: Scene) -> None:
-    """Its new entries have the same indexes as those of the leader that it does not know. It hears that leader's
-    heartbeats before it gets any entries."""
+    """A deposed leader appends entries at the same indexes as its successor, whose heartbeats reach it before any
+    entries do.
+    """
     leader = scene.elect()
     scene.run_for(SOON_SECONDS, scene.write(b"old", leader))
     scene.run_for(SOON_SECONDS)
     scene.cut(leader)
-    leader.clock.lag_max = 0.2  # So busy that it is slow to find out that it reaches nobody.
+    leader.clock.lag_max = 0.2  # overloaded, so it is slow to notice its isolation
     others = [machine for machine in scene.machines if machine is not leader]
     scene.run_for(SOON_SECONDS, scene.write(b"new", scene.elect(others)))
     leader.clock.lag_max = 0.0
@@ -214,21 +216,21 @@ def deposed_leader_is_written_to(scene: Scene) -> None:
 
 
 def new_leader_is_cut_off(scene: Scene) -> None:
-    """It has committed nothing yet. Another one is elected, and then a client writes to the first."""
+    """A new leader is isolated before its first commit. Another is elected, and then a client writes to the first."""
     leader = scene.elect()
     scene.run_for(SOON_SECONDS, scene.write(b"old", leader))
-    heir = scene.hand_over(leader)
-    assert scene.run_for(SOON_SECONDS, lambda: core_of(heir).role is Role.LEADER), "clients make no progress"
-    scene.cut(heir)
-    heir.clock.lag_max = 0.2  # So busy that it is slow to find out that it reaches nobody.
-    others = [machine for machine in scene.machines if machine is not heir]
+    successor = scene.hand_over(leader)
+    assert scene.run_for(SOON_SECONDS, lambda: core_of(successor).role is Role.LEADER), "clients make no progress"
+    scene.cut(successor)
+    successor.clock.lag_max = 0.2  # overloaded, so it is slow to notice its isolation
+    others = [machine for machine in scene.machines if machine is not successor]
     scene.run_for(SOON_SECONDS, scene.write(b"new", scene.elect(others)))
-    heir.clock.lag_max = 0.0
-    lost = scene.write(b"lost", heir)
+    successor.clock.lag_max = 0.0
+    lost = scene.write(b"lost", successor)
     scene.run_for(0.02)
-    assert heir.replica is not None
-    # Writes that have gathered go into the log before it.
-    heir.replica.propose(OpenSession(CLIENT_ID), lambda outcome: None)
+    assert successor.replica is not None
+    # This flushes the batched writes into the log ahead of it.
+    successor.replica.propose(OpenSession(CLIENT_ID), lambda outcome: None)
     scene.run_for(0.02)
     scene.heal()
     scene.run_for(SOON_SECONDS, lost)
@@ -236,45 +238,46 @@ def new_leader_is_cut_off(scene: Scene) -> None:
 
 
 def leader_reaches_nobody(scene: Scene) -> None:
-    """A client asks it, and should ask another one before long."""
+    """A client reads from an isolated leader, and should soon fail over to another replica."""
     leader = scene.elect()
     scene.run_for(SOON_SECONDS, scene.write(b"old", leader))
     scene.cut(leader)
     read = scene.read(leader)
     scene.run_for(5.0, lambda: core_of(leader).role is not Role.LEADER)
-    assert core_of(leader).role is not Role.LEADER, "a client of a leader without a majority waits for ever"
+    assert core_of(leader).role is not Role.LEADER, "a client of a leader without a majority waits forever"
     scene.run_for(SOON_SECONDS, scene.read(scene.elect(), again=read.client))
 
 
 def deposed_leader_leads_again(scene: Scene) -> None:
-    """A read waits at a deposed leader. It gets the new leader's entry, and is elected before it can commit that."""
+    """A read waits at a deposed leader, which receives its successor's entry and is re-elected before that commits."""
     leader = scene.elect()
     scene.run_for(SOON_SECONDS, scene.write(b"old", leader))
     network = scene.network
-    heir = scene.hand_over(leader)
-    (third,) = set(scene.machines) - {leader, heir}
+    successor = scene.hand_over(leader)
+    (third,) = set(scene.machines) - {leader, successor}
     network.holds = lambda message: message.to == leader.member
-    scene.elect([heir])
-    scene.hang(third, 0.2)  # So that the entry is on its way to everybody before it is committed.
-    scene.run_for(SOON_SECONDS, scene.write(b"new", heir))
+    scene.elect([successor])
+    scene.hang(third, 0.2)  # so that the entry is sent to all replicas before it commits
+    scene.run_for(SOON_SECONDS, scene.write(b"new", successor))
     read = scene.read(leader)
     scene.run_for(0.02)
-    last = core_of(heir).log.last_index
+    last = core_of(successor).log.last_index
 
     def brings_it(message: Message) -> bool:
-        entries = message.entries if isinstance(message, Append) else ()
-        return message.to == leader.member and bool(entries) and entries[-1].index == last > message.commit_index
+        if not isinstance(message, Append) or not message.entries:
+            return False
+        return message.to == leader.member and message.entries[-1].index == last > message.commit_index
 
     network.release(brings_it)
     scene.run_for(SOON_SECONDS, lambda: core_of(leader).log.stable_index == last)
-    scene.lose_power(heir)
+    scene.lose_power(successor)
     network.holds = lambda message: isinstance(message, PreVote) and message.sender == third.member
     scene.elect([leader])
     scene.run_for(SOON_SECONDS, read)
 
 
 def best_log_is_in_an_older_term(scene: Scene) -> None:
-    """Two replicas are left: one has the longer log, and the other one a newer term."""
+    """Two replicas remain: one has the longer log, the other a higher term."""
     network = scene.network
     ahead, *others = scene.machines
     network.holds = lambda message: (
@@ -293,24 +296,26 @@ def best_log_is_in_an_older_term(scene: Scene) -> None:
 
 
 def new_leader_is_read(scene: Scene) -> None:
-    """It has the latest write in its log, and has not heard that it is committed."""
+    """A new leader has the latest write in its log, but does not know yet that it is committed."""
     leader = scene.elect()
     scene.run_for(SOON_SECONDS, scene.write(b"old", leader))
     scene.run_for(SOON_SECONDS)
     scene.run_for(SOON_SECONDS, scene.write(b"new", leader))
     others = [machine for machine in scene.machines if machine is not leader]
-    third, heir = sorted(others, key=lambda machine: core_of(machine).log.last_index)
+    third, successor = sorted(others, key=lambda machine: core_of(machine).log.last_index)
     scene.network.holds = lambda message: isinstance(message, PreVote) and message.sender == third.member
     scene.lose_power(leader)
-    assert scene.run_for(ELECTION_SECONDS_MAX, lambda: core_of(heir).role is Role.LEADER), "clients make no progress"
+    assert scene.run_for(ELECTION_SECONDS_MAX, lambda: core_of(successor).role is Role.LEADER), (
+        "clients make no progress"
+    )
     scene.hang(third, 0.2)
-    scene.run_for(SOON_SECONDS, scene.read(heir))
+    scene.run_for(SOON_SECONDS, scene.read(successor))
 
 
 def two_entries_at_one_index(scene: Scene) -> tuple[Machine, Machine, Machine]:
-    """Let two leaders append an entry each that no other replica gets. The second one loses power.
+    """Have two leaders each append an entry that no other replica receives. The second then loses power.
 
-    Return both, and the third replica.
+    Return both leaders and the third replica.
     """
     first = scene.elect()
     scene.run_for(SOON_SECONDS)
@@ -329,13 +334,13 @@ def two_entries_at_one_index(scene: Scene) -> tuple[Machine, Machine, Machine]:
 
 @with_settings(bounds=Bounds(append_entries=1))
 def figure_8(scene: Scene) -> None:
-    """An entry of an earlier term comes to a majority, and its leader loses power. Figure 8 of the Raft paper."""
+    """An entry from an earlier term reaches a majority, and its leader loses power. Figure 8 of the Raft paper."""
     first, second, third = two_entries_at_one_index(scene)
     network = scene.network
     index = core_of(first).log.last_index
 
     def follows_it(message: Message) -> bool:
-        """What would commit the entry by an entry of the leader's own term."""
+        """Return whether a message would commit the entry through one from the leader's current term."""
         is_newer = isinstance(message, Append) and any(entry.index > index for entry in message.entries)
         return is_newer and core_of(third).log.last_index >= index
 
@@ -348,11 +353,11 @@ def figure_8(scene: Scene) -> None:
     scene.elect([second, third])
 
 
-# --- What is applied -------------------------------------------------------------------------------------------------
+# --- Applying entries ------------------------------------------------------------------------------------------------
 
 
 def busy_leader_is_read(scene: Scene) -> None:
-    """All replicas have lost power. The new leader has the whole log, and is slow to apply it again."""
+    """All replicas have lost power. The new leader has the whole log, but is slow to replay it."""
     leader = scene.elect()
     for number in range(20):
         scene.run_for(SOON_SECONDS, scene.write(b"%d" % number, leader))
@@ -364,8 +369,9 @@ def busy_leader_is_read(scene: Scene) -> None:
 
 
 def answer_is_lost(scene: Scene) -> None:
-    """A write is on the disk of a follower when the leader loses power. The client makes the call again at the next
-    leader, which has not applied it yet."""
+    """The leader loses power after a write has reached a follower's disk. The client retries at the next leader, which
+    has not applied the write yet.
+    """
     leader = scene.elect()
     session = Session()
     session.connected(b"", CLIENT_ID)
@@ -381,19 +387,19 @@ def answer_is_lost(scene: Scene) -> None:
     assert scene.run_for(SOON_SECONDS, lambda: any(core_of(each).log.stable_index > last for each in others))
     scene.lose_power(leader)
 
-    def heir() -> Machine | None:
+    def successor() -> Machine | None:
         return next((machine for machine in others if core_of(machine).role is Role.LEADER), None)
 
-    assert scene.run_for(ELECTION_SECONDS_MAX, lambda: heir() is not None), "clients make no progress"
+    assert scene.run_for(ELECTION_SECONDS_MAX, lambda: successor() is not None), "clients make no progress"
     session.sending(call)
-    found = heir()
+    found = successor()
     assert found is not None
     scene.write(b"new", found, session.index, call.sequence, again=write.client)
     scene.run_for(SOON_SECONDS, write)
 
 
-def _copy_comes_late(scene: Scene, forget: Callable[[Machine, int], None]) -> None:
-    """A call is answered, and forgotten by the group; another client writes; then a copy of the call arrives."""
+def _deliver_duplicate(scene: Scene, forget: Callable[[Machine, int], None]) -> None:
+    """Complete a request, have the group forget it, write from another client, then deliver a duplicate."""
     leader = scene.elect()
     session = scene.propose(OpenSession(CLIENT_ID), leader)
     scene.run_for(SOON_SECONDS, scene.write(b"first", leader, session, 1))
@@ -404,21 +410,21 @@ def _copy_comes_late(scene: Scene, forget: Callable[[Machine, int], None]) -> No
 
 
 def copy_comes_after_the_session(scene: Scene) -> None:
-    """The client's session has been closed."""
-    _copy_comes_late(scene, lambda leader, session: scene.propose(CloseSession(session), leader))
+    """A duplicate request arrives after the client's session was closed."""
+    _deliver_duplicate(scene, lambda leader, session: scene.propose(CloseSession(session), leader))
 
 
 def copy_comes_below_the_floor(scene: Scene) -> None:
-    """The client has said with its next call that it has finished this one."""
+    """A duplicate request arrives after the client's next request acknowledged its response."""
 
     def finish(leader: Machine, session: int) -> None:
         scene.run_for(SOON_SECONDS, scene.write(b"next", leader, session, 2))
 
-    _copy_comes_late(scene, finish)
+    _deliver_duplicate(scene, finish)
 
 
 def keys_are_given_away(scene: Scene) -> None:
-    """A call waits in the log behind the entry that takes its key from the group."""
+    """A write is queued in the log behind the entry that takes its key away from the group."""
     leader = scene.elect()
     assert leader.replica is not None
     leader.replica.propose(Own(Ownership(1, (KeyRange(b"", b"a"),))), lambda outcome: None)

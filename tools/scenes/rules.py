@@ -1,4 +1,4 @@
-"""Scenes in which Raft needs one of its rules: about logs, majorities, and changes of the voters."""
+"""Scenes that each depend on one Raft rule, about logs, majorities or membership changes."""
 
 from madkv.raft.configuration import Configuration
 from madkv.raft.messages import PreVote
@@ -9,7 +9,7 @@ from tools.sim.group import Machine
 
 
 def client_is_served(scene: Scene) -> None:
-    """A client reads, opens a session, and writes there."""
+    """A client reads, opens a session, and writes in it."""
     leader = scene.elect()
     assert scene.run_for(SOON_SECONDS, scene.read(leader)), "clients make no progress"
     session = scene.propose(OpenSession(CLIENT_ID), leader)
@@ -17,8 +17,10 @@ def client_is_served(scene: Scene) -> None:
 
 
 def longer_log_is_older(scene: Scene) -> None:
-    """A leader that is cut off appends some entries. Another one commits a single entry, and loses power.
-    At first only the former leader asks for votes."""
+    """An isolated leader appends several entries. Another leader commits a single entry, and loses power.
+
+    At first only the former leader requests votes.
+    """
     former = scene.elect()
     scene.run_for(SOON_SECONDS)
     scene.cut(former)
@@ -36,7 +38,7 @@ def longer_log_is_older(scene: Scene) -> None:
 
 
 def newer_entry_is_replaced(scene: Scene) -> None:
-    """The leader of term 2 has lost power. Then the leader of term 1 leads term 3, and commits its own entries."""
+    """The leader of term 2 has lost power. The leader of term 1 then wins term 3, and commits its own entries."""
     first, second, third = two_entries_at_one_index(scene)
     scene.network.holds = lambda message: False
     term = core_of(third).term
@@ -48,7 +50,7 @@ def newer_entry_is_replaced(scene: Scene) -> None:
 
 @with_settings(replicas=4)
 def half_is_cut_off(scene: Scene) -> None:
-    """Two replicas of four reach only each other, and so do the other two."""
+    """Four replicas are partitioned into two pairs."""
     first, second, *others = scene.machines
     scene.cut(first, *others)
     scene.cut(second, *others)
@@ -70,20 +72,20 @@ def follower_hears_nothing(scene: Scene) -> None:
 
 
 def change_voters(scene: Scene, leader: Machine, *voters: Machine) -> bool:
-    """Ask the leader to change the voters. All other replicas become learners. Return whether it has begun."""
+    """Ask the leader to change the voters, making all other replicas learners. Return whether it accepted."""
     members = frozenset(machine.member for machine in voters)
     everyone = frozenset(machine.member for machine in scene.machines)
     names = ", ".join(map(str, voters))
-    scene.world.note(f"The operator asks {leader} to let these vote", lambda: names)
+    scene.world.note(f"The operator asks {leader} to change the voters to", lambda: names)
     assert leader.replica is not None
-    has_begun = leader.replica.change_members(Configuration(members, everyone - members))
-    if not has_begun:
-        scene.world.note(f"{leader} refuses these voters", lambda: names)
-    return has_begun
+    is_accepted = leader.replica.change_members(Configuration(members, everyone - members))
+    if not is_accepted:
+        scene.world.note(f"{leader} rejects the change of voters to", lambda: names)
+    return is_accepted
 
 
-def _go_on_without(scene: Scene, leader: Machine, follower: Machine) -> None:
-    """A client writes to a leader that reaches one follower. Then both lose power, and the others elect a leader."""
+def _continue_without(scene: Scene, leader: Machine, follower: Machine) -> None:
+    """Write to a leader that reaches only one follower. Both then lose power, and the others elect a leader."""
     scene.run_for(SOON_SECONDS, scene.write(b"new", leader))
     scene.lose_power(leader, follower)
     others = [machine for machine in scene.machines if machine not in (leader, follower)]
@@ -91,11 +93,11 @@ def _go_on_without(scene: Scene, leader: Machine, follower: Machine) -> None:
 
 
 def _cut_off_with_one_of_four(scene: Scene) -> tuple[Machine, Machine, list[Machine]]:
-    """Cut a leader and one follower off from the others. Return the leader, the follower and the others."""
+    """Partition the leader and one follower from the rest. Return the leader, the follower and the rest."""
     leader = scene.elect()
     scene.run_for(SOON_SECONDS, scene.write(b"old", leader))
     follower, *others = (machine for machine in scene.machines if machine is not leader)
-    for removed in (others[1:], others):  # So it is not the first change, and the last one is committed.
+    for removed in (others[1:], others):  # so that a previous change exists and is committed
         assert change_voters(scene, leader, leader, follower, *removed), "operators make no progress"
         scene.run_for(SOON_SECONDS)
     scene.cut(leader, *others)
@@ -108,24 +110,24 @@ def voter_is_removed_by_two_of_five(scene: Scene) -> None:
     """A leader reaches one of four followers. The operator removes one of the others."""
     leader, follower, others = _cut_off_with_one_of_four(scene)
     change_voters(scene, leader, leader, follower, *others[1:])
-    _go_on_without(scene, leader, follower)
+    _continue_without(scene, leader, follower)
 
 
 @with_settings(replicas=5)
 def voters_are_removed_in_a_hurry(scene: Scene) -> None:
-    """A leader reaches one of four followers. The operator removes two of the others, one right after the other."""
+    """A leader reaches one of four followers. The operator removes two of the others in quick succession."""
     leader, follower, others = _cut_off_with_one_of_four(scene)
     if scene.world.rng.random() < 0.5:
         scene.write(b"uncommitted", leader)
         scene.run_for(0.02)
     change_voters(scene, leader, leader, follower, *others[1:])
     change_voters(scene, leader, leader, follower, *others[2:])
-    _go_on_without(scene, leader, follower)
+    _continue_without(scene, leader, follower)
 
 
 @with_settings(replicas=4)
 def voter_is_replaced_at_once(scene: Scene) -> None:
-    """Three of four replicas have a vote. The operator gives the vote of one to the fourth, in a single step."""
+    """Three of four replicas are voters. The operator swaps one of them for the fourth, in a single step."""
     leader = scene.elect()
     scene.run_for(SOON_SECONDS, scene.write(b"old", leader))
     follower, third, new = (machine for machine in scene.machines if machine is not leader)
@@ -134,7 +136,7 @@ def voter_is_replaced_at_once(scene: Scene) -> None:
     scene.cut(leader, follower, third)
     scene.cut(new, follower, third)
     change_voters(scene, leader, leader, follower, new)
-    _go_on_without(scene, leader, new)
+    _continue_without(scene, leader, new)
 
 
 SCRIPTS = (

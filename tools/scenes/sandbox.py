@@ -1,6 +1,6 @@
-"""A stage for stories that are no simulations: about a store on files, or about one server.
+"""Runs scenes that use real components instead of the simulator: a store on files, or one server.
 
-A play is a function that does something with real parts, tells what it does, and raises Broken for a broken promise.
+A script drives the components, reports each step, and raises GuaranteeViolated if a check fails.
 """
 
 from collections.abc import Callable
@@ -10,22 +10,22 @@ from tempfile import TemporaryDirectory
 from tools.trace.events import Kind, Lane, Trace, Violation
 
 LEGEND = """\
-A line has the time, and what happens then. Each step counts for a millisecond. When a store has ended a step, that is
-acknowledged: its replica tells others that it is on its disk, and they count on it.
+Each line shows the time and an event; a step counts as one millisecond. A step that the store has completed is
+acknowledged: the replica reports it as durable, and other replicas rely on that.
 """
 
 
 class GuaranteeViolated(AssertionError):
-    """A promise is broken."""
+    """A guarantee was violated. `reasons` holds the evidence."""
 
-    def __init__(self, promise: str, *reasons: str) -> None:
-        super().__init__(promise)
-        self.promise = promise
+    def __init__(self, guarantee: str, *reasons: str) -> None:
+        super().__init__(guarantee)
+        self.guarantee = guarantee
         self.reasons = list(reasons)
 
 
 class Sandbox:
-    """A directory, and the story of what happens there."""
+    """A temporary directory, and the trace of what a script does in it."""
 
     def __init__(self, path: Path, seed: int) -> None:
         self.path = path
@@ -35,7 +35,7 @@ class Sandbox:
         self._lanes: dict[str, Lane] = {}
 
     def tell(self, text: str, kind: Kind = Kind.LOG, who: str = "store") -> None:
-        """The next thing happens."""
+        """Add the next event to the trace."""
         self.step += 1
         if who not in self._lanes:
             self._lanes[who] = Lane(who)
@@ -47,14 +47,14 @@ SandboxScript = Callable[[Sandbox], None]
 
 
 def record_in_sandbox(script: SandboxScript, seed: int) -> tuple[Trace, Exception | None]:
-    """Return the story of a play, and what ended it early."""
-    with TemporaryDirectory(prefix="madkv-story-") as name:
+    """Run a script. Return its trace, and the violation that stopped it, if any."""
+    with TemporaryDirectory(prefix="madkv-scene-") as name:
         sandbox = Sandbox(Path(name), seed)
         trace = sandbox.trace
         try:
             script(sandbox)
         except GuaranteeViolated as error:
-            trace.broken = Violation(error.promise, error.reasons, list(trace.events[-3:]))
-            trace.add(None, Kind.BROKEN, f"Broken promise: {error.promise}")
+            trace.violation = Violation(error.guarantee, error.reasons, list(trace.events[-3:]))
+            trace.add(None, Kind.VIOLATION, f"Violated guarantee: {error.guarantee}")
             return trace, error
         return trace, None

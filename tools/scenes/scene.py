@@ -1,4 +1,4 @@
-"""The stage of short simulations in which faults come at chosen moments, and what a play can do on it."""
+"""A simulated group for scripted scenes, and the actions available to a script."""
 
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -23,12 +23,12 @@ from tools.sim.world import Network, World
 KEY = b"k"
 CLIENT_ID = bytes(range(16))
 SOON_SECONDS = 0.5
-"""Long enough for an answer, and shorter than an election time-out."""
+"""Long enough for a response, and shorter than an election timeout."""
 ELECTION_SECONDS_MAX = 20.0
 
 
 class HoldingNetwork(Network):
-    """A network that keeps some messages until they are let go."""
+    """A network that holds selected messages until they are released."""
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
@@ -39,7 +39,7 @@ class HoldingNetwork(Network):
     def send(
         self, sender: int, to: int, arrive: Callable[[], None], size_bytes: int = 0, *, may_repeat: bool = True
     ) -> None:
-        """As Network has it, but for what is held."""
+        """Hold the message if `holds` matches it, and send it otherwise."""
         arguments = arrive.args if isinstance(arrive, partial) else ()
         message = next((each for each in arguments if isinstance(each, Message)), None)
         if message is not None and self.holds(message):
@@ -48,7 +48,7 @@ class HoldingNetwork(Network):
             super().send(sender, to, arrive, size_bytes, may_repeat=may_repeat)
 
     def release(self, chosen: Callable[[Message], bool]) -> None:
-        """Deliver what was held, also where nothing gets through now: it was on its way before."""
+        """Deliver the chosen held messages, even across a partition: they were already in flight."""
         for message, arrive in self._held:
             if chosen(message):
                 self._later(0.001, arrive)
@@ -59,7 +59,7 @@ _SETTINGS: dict[Script, tuple[int, Tuning]] = {}
 
 
 def with_settings(replicas: int = 3, **tuning: Any) -> Callable[[Script], Script]:
-    """Let a play have another number of replicas than three, or have things happen more often in them."""
+    """Override a script's replica count (default three) or its tuning."""
 
     def add(script: Script) -> Script:
         _SETTINGS[script] = replicas, Tuning(**{"applied_per_slice": 1, **tuning})
@@ -70,7 +70,7 @@ def with_settings(replicas: int = 3, **tuning: Any) -> Callable[[Script], Script
 
 @attrs.frozen
 class Call:
-    """A client's call; when it is called itself, it says whether the client has been answered."""
+    """A client's call. Calling the object returns whether the client has received a response."""
 
     client: int
     is_answered: Callable[[], bool]
@@ -80,12 +80,12 @@ class Call:
 
 
 class Scene:
-    """A few replicas, and clients that each make one call."""
+    """A small group of replicas, and clients that each make one call."""
 
     def __init__(self, script: Script, seed: int) -> None:
         self.world = World(seed)
         self.network = HoldingNetwork(self.world)
-        # Entries are applied one by one, so that a state between two of them can be seen.
+        # Apply entries one at a time, so that intermediate states are observable.
         replicas, tuning = _SETTINGS.get(script, (3, Tuning(applied_per_slice=1)))
         self.group = Group(self.world, self.network, replicas, tuning)
         self.groups = [self.group]
@@ -96,7 +96,7 @@ class Scene:
         self._unanswered: dict[int, Recorded] = {}
 
     def run(self, seed: int) -> None:
-        """Play the scene. Raises AssertionError for what does not hold."""
+        """Run the script. Raises AssertionError if a check fails."""
         for machine in self.machines:
             machine.start()
         try:
@@ -108,17 +108,17 @@ class Scene:
 
     # --- Time -------------------------------------------------------------------------------------------------------
 
-    def run_for(self, seconds: float, is_so: Callable[[], bool] = lambda: False) -> bool:
-        """Let time pass, until something is so; whether it is."""
-        ends = self.world.now + seconds
-        while not is_so() and self.world.now < ends:
+    def run_for(self, seconds: float, until: Callable[[], bool] = lambda: False) -> bool:
+        """Advance time until `until` holds, for at most `seconds`. Return whether it holds."""
+        deadline = self.world.now + seconds
+        while not until() and self.world.now < deadline:
             assert self.world.step()
             self.group.check()
             self.group.check_states()
-        return is_so()
+        return until()
 
     def elect(self, among: Sequence[Machine] | None = None) -> Machine:
-        """Wait until one of these leads and has committed an entry of its term."""
+        """Wait until one of these is the leader and has committed an entry in its term."""
 
         def leader() -> Machine | None:
             leading = [machine for machine in among or self.machines if machine.is_up and self.leads(machine)]
@@ -133,19 +133,19 @@ class Scene:
         return found
 
     def leads(self, machine: Machine) -> bool:
-        """Whether it leads, and has committed an entry of its term."""
+        """Return whether a machine is the leader and has committed an entry in its term."""
         core = core_of(machine)
         return core.role is Role.LEADER and core.log.term_of(core.commit_index) == core.term
 
     def hand_over(self, leader: Machine, among: Sequence[Machine] | None = None) -> Machine:
-        """Let another one of these replicas stand for election; which one."""
-        heir = next(machine for machine in among or self.machines if machine is not leader)
-        assert leader.replica is not None and leader.replica.transfer_leadership(heir.member)
-        assert self.run_for(SOON_SECONDS, lambda: core_of(heir).role is Role.CANDIDATE), "clients make no progress"
-        return heir
+        """Transfer leadership to another of these replicas. Return it once it is a candidate."""
+        successor = next(machine for machine in among or self.machines if machine is not leader)
+        assert leader.replica is not None and leader.replica.transfer_leadership(successor.member)
+        assert self.run_for(SOON_SECONDS, lambda: core_of(successor).role is Role.CANDIDATE), "clients make no progress"
+        return successor
 
     def raise_level(self) -> None:
-        """Raise the format level, as an operator does; the leader may refuse it."""
+        """Raise the format level, as an operator would. The leader may refuse."""
         refused = self.world.counts["level not raised"]
         Upgrades(self.group).raise_level()
         self.run_for(3.0, lambda: self.world.counts["level raised"] > 0)
@@ -156,28 +156,28 @@ class Scene:
     # --- Faults -----------------------------------------------------------------------------------------------------
 
     def cut(self, one: Machine, *others: Machine) -> None:
-        """Let nothing through between one and others, or all."""
+        """Partition one machine from the given others, or from all."""
         for other in others or self.machines:
             self.network.cut |= {(one.number, other.number), (other.number, one.number)}
         names = ", ".join(map(str, others)) or "the other replicas"
         self.world.note("cut between", lambda: f"{one} and {names}")
 
     def heal(self) -> None:
-        """Let everything through."""
+        """Remove all network partitions."""
         self.network.cut.clear()
         self.world.note("network mended", lambda: "")
 
     def lose_power(self, *machines: Machine) -> None:
-        """Lose what is not on their disks."""
+        """Crash machines, losing all state that is not on disk."""
         for machine in machines:
             self.world.note("crash", lambda machine=machine: str(machine))  # type: ignore[misc]
             machine.crash()
         self.group.check()
 
     def leave_behind(self, follower: Machine, leader: Machine, meanwhile: Callable[[], None] = lambda: None) -> None:
-        """Let a follower get no entries, and be silent, until the leader has cut the log that it needs.
+        """Withhold entries and replies from a follower until the leader has compacted the entries that it needs.
 
-        For a stage with a snapshot after every fifth write: the last writes are not in it.
+        This expects a snapshot after every fifth write, so that the last writes are not in it.
         """
         self.network.holds = lambda message: (
             message.sender == follower.member
@@ -192,29 +192,29 @@ class Scene:
             self.run_for(0.1)
 
     def replace_disk(self, machine: Machine) -> None:
-        """Put a blank disk into a machine that is down."""
+        """Give a stopped machine an empty disk."""
         self.world.note("blank disk", lambda: str(machine))
         machine.wipe(1)
 
     def hang(self, machine: Machine, seconds: float) -> None:
-        """Let a disk do nothing for a while."""
+        """Stall a disk temporarily."""
         self.world.note("disk hangs", lambda: f"{machine} for {seconds} s")
         machine.disk.hang(seconds)
 
     def slow_down(self, machine: Machine, seconds: float) -> None:
-        """Let each commit take this long, or a quarter longer."""
+        """Make each disk commit take this long, or up to 25 % longer."""
         self.world.note("slow disk", lambda: f"{machine} {seconds} s or more")
         machine.disk.delay_min, machine.disk.delay_max = seconds, 1.25 * seconds
 
     def resume(self, machine: Machine) -> None:
-        """Let a disk that hangs do its work."""
+        """Let a stalled disk continue."""
         self.world.note("disk goes on", lambda: str(machine))
         machine.disk.resume()
 
     # --- Clients ----------------------------------------------------------------------------------------------------
 
     def write(self, value: bytes, at: Machine, session: int = 0, sequence: int = 0, again: int | None = None) -> Call:
-        """A client writes; or client `again` makes its call again."""
+        """Start a write from a new client, or retry the call of client `again`."""
         call = single(PUT, KEY, value, session, sequence, floor=sequence)
 
         def write(replica: Any, reply: Callable[[Any], None]) -> None:
@@ -223,10 +223,10 @@ class Scene:
 
             replica.propose(call, answered)
 
-        return self._ask("PUT", value, at, write, again)
+        return self._call("PUT", value, at, write, again)
 
     def propose(self, operation: Operation | Writes, at: Machine) -> Any:
-        """Have an operation applied that is not a client's call; its outcome."""
+        """Apply an operation outside the client history, and return its outcome."""
         outcomes: list[Any] = []
         assert at.replica is not None
         at.replica.propose(operation, outcomes.append)
@@ -234,17 +234,17 @@ class Scene:
         return outcomes[0]
 
     def read(self, at: Machine, again: int | None = None) -> Call:
-        """A client reads; or client `again` makes its call again."""
+        """Start a read from a new client, or retry the call of client `again`."""
 
         def read(replica: Any, reply: Callable[[Any], None]) -> None:
             replica.read(KEY, lambda pairs: reply(pairs if isinstance(pairs, MadKVError) else pairs.get(KEY)))
 
-        return self._ask("GET", None, at, read, again)
+        return self._call("GET", None, at, read, again)
 
-    def _ask(
+    def _call(
         self, kind: Any, value: bytes | None, at: Machine, ask: Callable[..., None], again: int | None = None
     ) -> Call:
-        self.run_for(0.001)  # A call at the very time of an answer would be concurrent with it.
+        self.run_for(0.001)  # A call at the same instant as a response would be concurrent with it.
         number = self._clients if again is None else again
         if again is None:
             self._clients += 1
@@ -258,7 +258,7 @@ class Scene:
 
         def answered(result: Any) -> None:
             if not isinstance(result, MadKVError) and (call := self._unanswered.pop(number, None)):
-                assert kind == "GET" or isinstance(result, bool), f"client c{number} was told {result}: not its outcome"
+                assert kind == "GET" or isinstance(result, bool), f"client c{number} received {result}: not its outcome"
                 self.history.append(attrs.evolve(call, returned_ns=self.world.now_ns, result=result))
 
         self.network.send(place, at.number, arrived, may_repeat=False)
@@ -266,6 +266,6 @@ class Scene:
 
 
 def core_of(machine: Machine) -> RaftCore:
-    """Return the Raft core that runs there."""
+    """Return the Raft core running on a machine."""
     assert machine.replica is not None
     return machine.replica.core

@@ -1,4 +1,4 @@
-"""Stories about one server with real parts: what watches are told, and what a backup has in it."""
+"""Scenes on one real server: what watches report, and what a backup contains."""
 
 from collections.abc import Callable
 from types import SimpleNamespace
@@ -27,12 +27,12 @@ from tools.scenes.sandbox import GuaranteeViolated, Sandbox
 from tools.trace.events import Kind
 
 ME = Member(0, bytes(16))
-COMPLETE = "A watch tells each change once, in order, or begins anew"
-FENCED = "A token is higher than all that were given before"
+COMPLETE = "A watch reports each change once and in order, or restarts"
+FENCED = "Fencing tokens increase strictly"
 
 
 class Server:
-    """A group of one, and a client of it."""
+    """A single-replica server and a client connected to it."""
 
     def __init__(self, sandbox: Sandbox, name: str = "server") -> None:
         self._sandbox, self._name = sandbox, name
@@ -43,11 +43,13 @@ class Server:
         self.factory.watches.attach(self.replica, b"")
         store = SimpleNamespace(file=SimpleNamespace(used_bytes=0))
         host: Any = SimpleNamespace(group="s0", replica=self.replica, fsm=self.machine, pairs=pairs, storage=store)
-        self.factory.backups = Backups(clock, host, lambda: self.machine.ownership, self.factory.lock_waits, _at_once)
+        self.factory.backups = Backups(
+            clock, host, lambda: self.machine.ownership, self.factory.lock_waits, _run_inline
+        )
         self.client = Client(self.factory)
 
     def tell(self, text: str) -> None:
-        """Something happens here."""
+        """Add an event on this server's lane."""
         self._sandbox.tell(text, Kind.ENTRY, self._name)
 
     def put(self, value: int) -> None:
@@ -56,24 +58,24 @@ class Server:
         self.tell(f"writes PUT k {value}")
 
     def watch(self, after: bytes | None) -> tuple[list[tuple[bytes, bytes | None]] | None, bytes]:
-        """Return the changes after a position, None if the watch begins anew, and the next position."""
+        """Return the changes after a position (None if the watch restarts), and the next position."""
         box = self.client.call(codec.WATCH, WatchRange(b"", None, after).request())
         if b"fresh" in box:
-            self.tell("tells a watch to begin anew" if after else "begins a watch")
+            self.tell("tells a watch to restart" if after else "starts a watch")
             return None, box[b"position"]
         entries = decode_changes(codec.take_answer_blob(box, b"changes"))
         changes = [change for _, changes in entries for change in changes]
         texts = [f"{key.decode()}={(value or b'').decode()}" for key, value in changes]
-        self.tell(f"tells a watch: {', '.join(texts) or 'no changes'}")
+        self.tell(f"reports to a watch: {', '.join(texts) or 'no changes'}")
         return changes, box[b"position"]
 
 
-def _at_once(work: Callable[[], Any]) -> Deferred[Any]:
+def _run_inline(work: Callable[[], Any]) -> Deferred[Any]:
     return succeed(work())
 
 
 def changes_are_forgotten(sandbox: Sandbox) -> None:
-    """A server keeps the latest changes only. Clients go on with their watches from older and newer positions."""
+    """A server keeps only its latest changes. Clients resume their watches from older and newer positions."""
     server = Server(sandbox)
     server.machine.history.bytes_max = 3 * CHANGE_OVERHEAD_BYTES
     positions = []
@@ -83,24 +85,24 @@ def changes_are_forgotten(sandbox: Sandbox) -> None:
     for value, position in enumerate(positions):
         changes, _ = server.watch(position)
         if changes is not None and len(changes) < 5 - value:
-            raise GuaranteeViolated(COMPLETE, f"This watch began before PUT k {value}, and is not told of that.")
+            raise GuaranteeViolated(COMPLETE, f"This watch started before PUT k {value}, but misses it.")
 
 
 def watch_begins(sandbox: Sandbox) -> None:
-    """A client begins to watch, and a value is written."""
+    """A client starts a watch, and a value is written."""
     server = Server(sandbox)
     server.put(0)
     _, position = server.watch(None)
     server.put(1)
     if server.watch(position)[0] != [(b"k", b"1")]:
-        raise GuaranteeViolated(COMPLETE, "PUT k 1 came after the beginning of the watch, which is not told of it.")
+        raise GuaranteeViolated(COMPLETE, "The watch started before PUT k 1, but misses it.")
 
 
 def pairs_are_read(sandbox: Sandbox) -> None:
-    """A client begins to watch, and a value is written. Then the client reads the present pairs, and the changes."""
+    """A client starts a watch, and a value is written. The client then reads the existing pairs and the changes."""
     server = Server(sandbox)
     watch = GroupWatch(0, b"", None, [(b"", None)])
-    told = []
+    reported = []
     for call in range(3):
         command, fields = watch.request()
         found = watch.take(server.client.call(command, fields))
@@ -108,15 +110,15 @@ def pairs_are_read(sandbox: Sandbox) -> None:
         changes = [change for together in found for change in together]
         texts = [f"{(change.key or b'').decode()}={(change.value or b'').decode()}" for change in changes]
         sandbox.tell(f"asks for {command.decode()} and learns {', '.join(texts) or 'nothing new'}", Kind.CALL, "client")
-        told += changes
+        reported += changes
         if call == 0:
             server.put(1)
-    if len(told) != 1:
-        raise GuaranteeViolated(COMPLETE, f"k was written once, and the client tells its user {len(told)} changes.")
+    if len(reported) != 1:
+        raise GuaranteeViolated(COMPLETE, f"k was written once, but the client reports {len(reported)} changes.")
 
 
 def server_is_behind(sandbox: Sandbox) -> None:
-    """A client has watched at one server, and goes on at another one, which lacks the last write."""
+    """A client moves its watch from one server to another, which lacks the last write."""
     ahead, behind = Server(sandbox, "r0"), Server(sandbox, "r1")
     for server in (ahead, behind):
         server.put(0)
@@ -124,39 +126,37 @@ def server_is_behind(sandbox: Sandbox) -> None:
     _, position = ahead.watch(None)
     changes, next_position = behind.watch(position)
     if changes is not None and next_position < position:
-        raise GuaranteeViolated(COMPLETE, "The watch has seen PUT k 1, and goes on before it.")
+        raise GuaranteeViolated(COMPLETE, "The watch has seen PUT k 1, but resumes before it.")
 
 
 def server_leads_no_more(sandbox: Sandbox) -> None:
-    """A client watches at a server that has lost the lead of its group."""
+    """A client watches at a server that has lost its leadership."""
     server = Server(sandbox)
     server.put(0)
     server.factory.replica = _Starting()  # type: ignore[assignment]
-    server.tell("no longer leads")
+    server.tell("steps down")
     box: Box = server.client.call(codec.WATCH, WatchRange(b"", None).request())
     if b"_error_code" not in box:
         server.tell("answers a watch")
-        raise GuaranteeViolated(
-            COMPLETE, "This server may be cut off from its group, and then hears of no more changes."
-        )
+        raise GuaranteeViolated(COMPLETE, "This server may be isolated, and would then miss all changes.")
     server.tell(f"refuses a watch: {box[b'_error_code'].decode()}")
 
 
 def entry_has_two_changes(sandbox: Sandbox) -> None:
-    """A transaction changes two keys with one entry of the log."""
+    """A transaction changes two keys in one log entry."""
     server = Server(sandbox)
     server.replica.propose(RaiseLevel(LATEST), lambda outcome: None)
     _, position = server.watch(None)
     changes = [Change(b"a", b"1"), Change(b"b", b"1")]
     server.replica.propose(single(TRANSACT, b"a", encode_transaction(Checks(), changes)), lambda outcome: None)
     server.tell("executes a transaction: PUT a 1 and PUT b 1")
-    told, _ = server.watch(position)
-    if told != [(b"a", b"1"), (b"b", b"1")]:
-        raise GuaranteeViolated(COMPLETE, "The next position is after the transaction. The watch is never told of b.")
+    reported, _ = server.watch(position)
+    if reported != [(b"a", b"1"), (b"b", b"1")]:
+        raise GuaranteeViolated(COMPLETE, "The next position is after the transaction. The watch misses b.")
 
 
 def backup_is_made(sandbox: Sandbox) -> None:
-    """An operator makes a backup of a group that has given tokens to the owners of leases."""
+    """An operator backs up a group that has issued fencing tokens."""
     server = Server(sandbox)
     server.replica.propose(RaiseLevel(LATEST), lambda outcome: None)
     server.replica.propose(single(GRANT, b"k", encode_number(5000)), lambda outcome: None)
@@ -167,7 +167,7 @@ def backup_is_made(sandbox: Sandbox) -> None:
     server.tell(f"makes a backup, in which the highest token is {saved}")
     server.replica.stop()
     if saved < token:
-        raise GuaranteeViolated(FENCED, f"A cluster that is restored from this backup gives token {saved + 1} again.")
+        raise GuaranteeViolated(FENCED, f"A cluster restored from this backup reuses token {saved + 1}.")
 
 
 SCRIPTS = (

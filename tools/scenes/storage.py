@@ -1,8 +1,7 @@
-"""Stories about one store: what it is told, and what it holds after a power cut.
+"""Scenes on one real, file-backed store: what it writes, and what survives a power loss.
 
-The store is the real one, on files. `power_is_cut` tells what `tools.storage.crash` tests: a process takes a store
-through a workload, and its writes and syncs are recorded. The power is cut after each of them, and nothing reaches the
-disk that was not synced.
+`power_is_cut` traces what `tools.storage.crash` tests: a process runs a workload on a store while its writes and syncs
+are recorded. A power loss is simulated after each of them, discarding everything that was not synced.
 """
 
 import json
@@ -37,39 +36,39 @@ from tools.trace.events import Kind
 
 STEPS = 80
 STEPS_FIRST = 3
-"""After how many the power is cut first."""
+"""Steps before the first power loss."""
 STEPS_SHOWN = 8
-"""Of those before the power cut."""
+"""Steps shown before the failing power loss."""
 KEY = b"k"
 ENTRIES = tuple(Entry(index, 1, EntryKind.OPERATION, b"%d" % index) for index in (1, 2))
 RAISING = Entry(3, 1, EntryKind.LEVEL, encode(0, RaiseLevel(2)))
-SURVIVES = "What a replica has acknowledged survives a power cut (persistent state in Figure 2)"
-SNAPSHOT = "A snapshot names the last entry whose effects it has (last included index in Figure 13)"
-LAYOUT = "An older version never gets to see data of a newer format level"
-BELONGS = "The data on a disk is that of the entry up to which it is said to be applied (lastApplied in Figure 2)"
-OPENS = "A power cut leaves a store that can be opened"
+SURVIVES = "Acknowledged writes survive a power loss (persistent state in Figure 2)"
+SNAPSHOT = "A snapshot names the last entry that it includes (last included index in Figure 13)"
+LAYOUT = "An older version never sees data of a newer format level"
+BELONGS = "The state on disk matches its recorded applied index (lastApplied in Figure 2)"
+OPENS = "A store can be reopened after a power loss"
 
 
-# --- Power cuts ------------------------------------------------------------------------------------------------------
+# --- Power loss ------------------------------------------------------------------------------------------------------
 
 
 def power_is_cut(sandbox: Sandbox) -> None:
-    """A store goes through the life of a replica, and the power is cut after each of its writes and syncs."""
+    """A store runs a replica's workload, with a power loss after each of its writes and syncs."""
     need_linux("./justw sim::replay", "a recorder that is loaded into the writer")
     done = record(build(sandbox.path), sandbox.path, sandbox.seed, STEPS)
     assert done.returncode == 0, done.stderr
-    reader = ProcessPoolExecutor(1, get_context("spawn"))  # A damaged file can end the process that reads it.
+    reader = ProcessPoolExecutor(1, get_context("spawn"))  # A corrupt file can crash the process that reads it.
     directory = sandbox.path / "image"
     workload = Workload(sandbox.seed)
     try:
-        for acknowledged, image, length in _cuts(sandbox.path / "recording"):
+        for acknowledged, image, length in _crash_images(sandbox.path / "recording"):
             directory.mkdir()
             copy(sandbox.path / "store" / IDENTITY_FILE, directory)
             write_image(directory / DATA_FILE, image, length)
             try:
-                wrong = reader.submit(_what_is_wrong, directory, sandbox.seed, acknowledged).result()
+                wrong = reader.submit(_find_violation, directory, sandbox.seed, acknowledged).result()
             except BrokenProcessPool:
-                wrong = OPENS, "The process that opens it dies."
+                wrong = OPENS, "The process that opens it crashes."
             rmtree(directory)
             if wrong:
                 _tell_steps(sandbox, workload, acknowledged)
@@ -79,8 +78,8 @@ def power_is_cut(sandbox: Sandbox) -> None:
     _tell_steps(sandbox, workload, STEPS)
 
 
-def _cuts(recording: Path) -> Iterator[tuple[int, bytes, int]]:
-    """Yield what was acknowledged, and the file that is left, after each sync and each acknowledgement."""
+def _crash_images(recording: Path) -> Iterator[tuple[int, bytes, int]]:
+    """Yield the acknowledged step count and the surviving file, after each sync and each acknowledgement."""
     disk = Disk()
     for event in events(recording):
         disk.take(event)
@@ -90,7 +89,7 @@ def _cuts(recording: Path) -> Iterator[tuple[int, bytes, int]]:
 
 
 def _tell_steps(sandbox: Sandbox, workload: Workload, acknowledged: int) -> None:
-    """Tell the last steps before a power cut, and the one under way."""
+    """Report the last steps before a power loss, and the one in progress."""
     for number in range(acknowledged):
         step = workload.next()
         workload.taken(step)
@@ -98,13 +97,13 @@ def _tell_steps(sandbox: Sandbox, workload: Workload, acknowledged: int) -> None
         if number >= acknowledged - STEPS_SHOWN:
             sandbox.tell(_text_of(step))
     if acknowledged < STEPS:
-        sandbox.tell(f"begins a step: {_text_of(workload.next())}")
+        sandbox.tell(f"starts a step: {_text_of(workload.next())}")
     sandbox.tell("loses power, and is opened again", Kind.FAULT)
 
 
 def _text_of(step: Step) -> str:
     if isinstance(step, Piece):
-        return f"takes in a piece of a snapshot up to entry {step.head.last_index}"
+        return f"receives a chunk of a snapshot up to entry {step.head.last_index}"
     if not isinstance(step, Batch):
         return f"switches to the snapshot up to entry {step.last_index}"
     parts = []
@@ -117,11 +116,11 @@ def _text_of(step: Step) -> str:
     if step.applied_index is not None:
         parts.append(f"the data up to entry {step.applied_index}")
     text = f"writes {', '.join(parts)}" if parts else "writes nothing new"
-    return text + (f"; cuts its log up to entry {step.compact_to}" if step.compact_to is not None else "")
+    return text + (f"; compacts its log up to entry {step.compact_to}" if step.compact_to is not None else "")
 
 
-def _what_is_wrong(directory: Path, seed: int, acknowledged: int) -> tuple[str, ...]:
-    """Return the promise that a store breaks after a power cut, and what shows it; nothing if all is well."""
+def _find_violation(directory: Path, seed: int, acknowledged: int) -> tuple[str, ...]:
+    """Return the guarantee that a store violates after a power loss, with evidence; empty if there is none."""
     try:
         check_directory(directory, expected_of(seed), acknowledged)
     except Lost as error:
@@ -137,7 +136,7 @@ def _what_is_wrong(directory: Path, seed: int, acknowledged: int) -> tuple[str, 
 
 
 def _expected(seed: int, steps: int) -> Any:
-    """Return a store that has taken so many steps."""
+    """Return the reference store after this many steps."""
     workload = Workload(seed)
     for _ in range(steps):
         workload.taken(workload.next())
@@ -145,7 +144,7 @@ def _expected(seed: int, steps: int) -> Any:
 
 
 def _compared(store: Any, expected: Any, next_one: Any) -> tuple[str, ...]:
-    """Return which promise a store breaks that should hold what one of two others does, and what shows it."""
+    """Return the guarantee violated, with evidence, by a store that should match one of two reference stores."""
 
     def claims(each: Any) -> tuple[Any, ...]:
         return each.last_index, each.applied_index, each.hard_state
@@ -159,7 +158,7 @@ def _compared(store: Any, expected: Any, next_one: Any) -> tuple[str, ...]:
         return SURVIVES, f"Term {expected.hard_state.term} was acknowledged. The disk holds {store.hard_state}."
     if store.applied_index < applied:
         return SURVIVES, f"Data up to entry {applied} was acknowledged. The disk has it up to {store.applied_index}."
-    claim = f"The store says that its data is that of entry {store.applied_index}."
+    claim = f"The store records an applied index of {store.applied_index}."
     return BELONGS, claim, _first_difference(dict(store.walk()), dict(expected.walk()))
 
 
@@ -167,19 +166,19 @@ def _first_difference(found: Table, wanted: Table) -> str:
     for key in sorted({*found, *wanted}):
         has, should = (_value_text(table.get(key)) for table in (found, wanted))
         if has != should:
-            return f"{shown(key)} has {has} there. With that entry applied it has {should}."
-    return "Sessions or the log's beginning are others than with that entry applied."
+            return f"{shown(key)} has {has}, but at that index it should have {should}."
+    return "The sessions or the start of the log do not match that index."
 
 
 def _value_text(value: bytes | None) -> str:
     return "no value" if value is None else f"the value {shown(value)}"
 
 
-# --- Other moments ---------------------------------------------------------------------------------------------------
+# --- Races -----------------------------------------------------------------------------------------------------------
 
 
 def snapshot_is_opened_during_a_write(sandbox: Sandbox) -> None:
-    """A write has reached the disk, and the replica has not heard of that yet. A snapshot is opened now."""
+    """A snapshot is opened after a write has reached the disk, but before the replica has been notified."""
     store = open_store(sandbox.path, sync=False)
     try:
         take(store, Batch(entries=ENTRIES, pairs={KEY: b"1"}, applied_index=1))
@@ -194,20 +193,18 @@ def snapshot_is_opened_during_a_write(sandbox: Sandbox) -> None:
             f"opens a snapshot up to entry {last}, in which {shown(KEY)} is {shown(pairs[KEY])}", Kind.SNAPSHOT
         )
         if pairs[KEY] != b"%d" % last:
-            raise GuaranteeViolated(
-                SNAPSHOT, f"Entry {last} has set {shown(KEY)} to {last}. The snapshot has that of another."
-            )
+            raise GuaranteeViolated(SNAPSHOT, f"Entry {last} has set {shown(KEY)} to {last}. The snapshot differs.")
     finally:
         store.close()
 
 
 def power_is_cut_when_the_level_is_raised(sandbox: Sandbox) -> None:
-    """The power is cut when the store is about to mark its directory as one of a newer format level."""
+    """Power is lost just before the store marks its directory with a newer format level."""
     store = open_store(sandbox.path, sync=False)
     take(store, Batch(entries=ENTRIES))
     sandbox.tell("writes entries 1 to 2")
-    sandbox.tell("begins to write entry 3, which raises the format level to 2")
-    with mock.patch.object(DurableStorage, "_raise_layout", side_effect=_PowerCut), suppress(_PowerCut):
+    sandbox.tell("starts writing entry 3, which raises the format level to 2")
+    with mock.patch.object(DurableStorage, "_raise_layout", side_effect=_PowerLoss), suppress(_PowerLoss):
         store.write(Batch(entries=(RAISING,)))
     store.close()
     sandbox.tell("loses power when it is about to mark the directory", Kind.FAULT)
@@ -215,13 +212,13 @@ def power_is_cut_when_the_level_is_raised(sandbox: Sandbox) -> None:
 
 
 def snapshot_of_a_newer_level_is_installed(sandbox: Sandbox) -> None:
-    """A store of format level 1 installs a snapshot of level 2. The operator starts the first version on it."""
+    """A store at format level 1 installs a level 2 snapshot. The operator then starts the first version on it."""
     source = open_store(sandbox.path / "source", sync=False)
     take(source, Batch(entries=(*ENTRIES, RAISING), sessions={LEVEL_KEY: encode_level(2)}, applied_index=3))
     reader = source.open_snapshot()
     store = open_store(sandbox.path / "store", sync=False)
     take(store, Piece(reader.head, 0, reader.chunk))
-    sandbox.tell("takes in a snapshot of format level 2", Kind.SNAPSHOT)
+    sandbox.tell("receives a snapshot of format level 2", Kind.SNAPSHOT)
     take(store, reader.head)
     sandbox.tell("switches to the snapshot", Kind.SNAPSHOT)
     reader.close()
@@ -231,7 +228,7 @@ def snapshot_of_a_newer_level_is_installed(sandbox: Sandbox) -> None:
 
 
 def _start_the_first_version(sandbox: Sandbox, path: Path) -> None:
-    """Look whether the first version would open a directory that has newer data."""
+    """Check whether the first version would open a directory that contains newer data."""
     layout = json.loads((path / IDENTITY_FILE).read_text())["layout"]
     store = open_store(path, sync=False)
     try:
@@ -246,9 +243,9 @@ def _start_the_first_version(sandbox: Sandbox, path: Path) -> None:
 
 
 def two_writes_are_under_way(sandbox: Sandbox) -> None:
-    """The log of a replica gets entries of a new leader while the old ones are on their way to the disk.
+    """A log receives a new leader's entries while the entries that they replace are still being written.
 
-    Only the log is looked at. The rest of a replica has one write under way at a time, so that nothing comes of it.
+    This exercises only the log. A whole replica has one write in flight at a time, which masks the bug.
     """
     log = RaftLog(FakeStorage(FakeDisk(), FIRST_CONFIGURATION))
     for term in (1, 2):
@@ -257,20 +254,18 @@ def two_writes_are_under_way(sandbox: Sandbox) -> None:
         for index in (1, 2):
             log.append(Entry(index, term, EntryKind.NOOP, b""))
         log.take_unpersisted(2)
-        sandbox.tell(
-            f"begins to write entries 1 to 2 of term {term}" + (" in place of the others" if term == 2 else "")
-        )
+        sandbox.tell(f"starts writing entries 1 to 2 of term {term}" + (" in place of the others" if term == 2 else ""))
     log.persisted(2, 1)
     sandbox.tell("has written entries 1 to 2 of term 1")
     if log.stable_index:
-        why = f"The log counts entry {log.stable_index} of term 2 as stored. The disk has those of term 1."
+        why = f"The log counts entry {log.stable_index} of term 2 as durable, but the disk has the entries from term 1."
         raise GuaranteeViolated(
             "A replica counts only entries that are on its disk (persistent state in Figure 2)", why
         )
 
 
-class _PowerCut(Exception):
-    """Nothing more is done."""
+class _PowerLoss(Exception):
+    """Aborts a write, as a power loss would."""
 
 
 SCRIPTS = (

@@ -1,1 +1,4 @@
-"""The story of a simulated run: a recorder that only observes, and writers that tell it as text and as a page."""
+"""Traces of simulated runs: a passive recorder, and renderers for text and HTML.
+
+Start with `events.py` (the data) and `recorder.py`; `output.py` is the entry point for commands.
+"""

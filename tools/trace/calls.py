@@ -1,4 +1,4 @@
-"""Clients' calls in a story, and the page of a history that no order explains."""
+"""Adds client calls to a trace, and renders a non-linearizable history as a page."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
@@ -11,7 +11,7 @@ from tools.trace.describe import answer_text, call_text
 from tools.trace.events import Call, Event, Kind, Lane, Trace, Violation
 from tools.trace.page import page_of
 
-LINEARIZABILITY = "Linearizability: each call takes effect once, between its call and its answer (8)"
+LINEARIZABILITY = "Linearizability: each call takes effect once, between invocation and response (8)"
 
 
 def add_calls(
@@ -20,24 +20,24 @@ def add_calls(
     lane_of: Callable[[int], Lane],
     answering: Mapping[tuple[Lane, int], Lane | None],
 ) -> None:
-    """Add what clients called and were told; `answering` has the replica that answered a client at a time."""
-    begun, ended = [], []
+    """Add invocations and responses. `answering` maps a client and a time to the replica that responded."""
+    invocations, responses = [], []
     for operation in history:
         lane, called_ns, answered_ns = lane_of(operation.client), operation.called_ns, operation.returned_ns
         call = Call(lane, called_ns, answered_ns, call_text(operation), answer_text(operation))
         trace.calls.append(call)
         if answered_ns is None:
-            begun.append(Event(called_ns, lane, Kind.CALL, f"calls {call.text} and never hears the outcome"))
+            invocations.append(Event(called_ns, lane, Kind.CALL, f"calls {call.text} and never learns the outcome"))
             continue
-        begun.append(Event(called_ns, lane, Kind.MESSAGE, f"calls {call.text}"))
+        invocations.append(Event(called_ns, lane, Kind.MESSAGE, f"calls {call.text}"))
         replica = answering.get((lane, answered_ns))
-        told = f"{call.text} → {call.answer}" + (f" (from {replica.name})" if replica else "")
-        ended.append(Event(answered_ns, lane, Kind.CALL, told))
-    trace.events = sorted([*begun, *trace.events, *ended], key=lambda event: event.at_ns)
+        text = f"{call.text} → {call.answer}" + (f" (from {replica.name})" if replica else "")
+        responses.append(Event(answered_ns, lane, Kind.CALL, text))
+    trace.events = sorted([*invocations, *trace.events, *responses], key=lambda event: event.at_ns)
 
 
 def page_of_violation(stretch: Stretch, steps: Sequence[Step], origin_ns: int) -> str:
-    """Return a page with all calls of a key, and in it the shortest stretch that no order explains."""
+    """Return a page of all calls on a key, highlighting the shortest non-linearizable subhistory."""
     shown = [step.source for step in stretch.shown() if step.source is not None]
     history = [_since(step.source, origin_ns) for step in steps if step.source is not None]
     lanes = {number: Lane(f"c{number}") for number in sorted({operation.client for operation in history})}
@@ -45,8 +45,8 @@ def page_of_violation(stretch: Stretch, steps: Sequence[Step], origin_ns: int) -
     add_calls(trace, sorted(history, key=lambda operation: operation.called_ns), lanes.__getitem__, {})
     answers = {(lanes[each.client], (each.returned_ns or each.called_ns) - origin_ns) for each in shown}
     chain = [event for event in trace.events if event.kind is Kind.CALL and (event.lane, event.at_ns) in answers]
-    trace.broken = Violation(LINEARIZABILITY, in_words(stretch, origin_ns), chain)
-    return page_of(trace, "Answers that no order of the calls explains")
+    trace.violation = Violation(LINEARIZABILITY, in_words(stretch, origin_ns), chain)
+    return page_of(trace, "A history that is not linearizable")
 
 
 def _since(operation: Operation, origin_ns: int) -> Operation:

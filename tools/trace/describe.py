@@ -1,4 +1,4 @@
-"""Describes messages, log entries, faults and clients' calls in words."""
+"""Human-readable descriptions of messages, log entries, faults and client calls."""
 
 from collections.abc import Callable, Sequence
 
@@ -55,63 +55,63 @@ from tools.linearizability.lines import show
 KINDS = {PUT: "PUT", SWAP: "SWAP", DELETE: "DELETE", ADD: "ADD", PUT_FOR: "PUT"}
 OF_SESSION = " (session "
 SHOWN_BYTES = 16
-"""How much of a long key or value is shown."""
+"""Longer keys and values are abbreviated."""
 
 NameOf = Callable[[Member], str]
 
-OF_A_REPLICA = {
-    "crash": "loses power; what is not on its disk is gone",
-    "killed": "is killed; its disk still does what it was told",
-    "timed out": "does not wait any longer for a leader",
-    "cut off": "is cut off from the other replicas",
-    "long silence": "is cut off from the other replicas for some seconds",
-    "left behind": "is going to miss some entries",
+REPLICA_NOTES = {
+    "crash": "loses power, and with it all state that is not on disk",
+    "killed": "is killed; writes already issued still reach its disk",
+    "timed out": "reaches its election timeout",
+    "cut off": "is isolated from the other replicas",
+    "long silence": "is isolated from the other replicas for a few seconds",
+    "left behind": "is about to miss some entries",
     "one-way cut": "cannot send anything {}",
     "slow disk": "has a slow disk: each write takes {}",
-    "disk hangs": "has a disk that does nothing {}",
-    "disk wiped": "loses its disk; it starts on a blank one as a new member without a vote",
+    "disk hangs": "has a stalled disk {}",
+    "disk wiped": "loses its disk; it restarts on an empty one as a new, non-voting member",
     "upgraded": "is restarted with the new version",
     "rolled back": "is restarted with an older version",
     "refused by an older version": "has a directory that the older version refuses; the new version starts",
-    "disk replaced": "has a vote again, on its new disk",
-    "slow machine": "is a busy machine: what it plans is {}",
-    "hours pass": "finds that hours have passed on its clock",
-    "blank disk": "has a blank disk in place of the one that it had",
-    "time passes": "finds that {} have passed on its clock",
-    "disk goes on": "has a disk that works again",
-    "handed over": "is told by the operator to hand its leadership over {}",
+    "disk replaced": "is a voter again, on its new disk",
+    "slow machine": "is overloaded: its timers fire {}",
+    "hours pass": "sees its clock jump ahead by hours",
+    "blank disk": "has its disk replaced with an empty one",
+    "time passes": "sees its clock jump ahead by {}",
+    "disk goes on": "has a working disk again",
+    "handed over": "is asked by the operator to transfer leadership {}",
     "snapshots sent": "starts to send a snapshot {}",
     "snapshots installed": "has installed the snapshot {}",
-    "struck before it owns": "loses power before it has heard which keys it owns",
+    "struck before it owns": "loses power before it has learnt which keys it owns",
     "disconnected": "loses all its connections",
-    "asked to end": "is asked to end",
-    "stopped": "has ended in good order",
-    "ended by itself": "ends: {}",
+    "asked to end": "is asked to shut down",
+    "stopped": "has shut down cleanly",
+    "ended by itself": "exits: {}",
 }
-"""Texts for the simulator's notes that begin with the name of a replica."""
-OF_ALL = {
+"""Templates for the simulator's notes that start with a replica's name."""
+GLOBAL_NOTES = {
     "all crash": "All replicas lose power {}",
-    "all disks slow": "All disks get slow: {}",
-    "split": "The network is split: {}",
-    "cut between": "Nothing gets through between {}",
-    "network mended": "The network works again {}",
+    "all disks slow": "All disks become slow: {}",
+    "split": "The network is partitioned: {}",
+    "cut between": "The network is partitioned between {}",
+    "network mended": "The network is healed {}",
     "message lost": "A message is lost {}",
-    "message late": "A message takes longer {}",
-    "bad weather": "The network changes: {}",
+    "message late": "A message is delayed {}",
+    "bad weather": "Network conditions change: {}",
     "level raised": "The operator has raised the format level {}",
-    "level refused": "The operator may not raise the format level {}: a replica does not know it",
-    "ownership": "The group is told to own fewer keys: {}",
-    "healed": "All faults end {}",
-    "dead for a while": "These groups are down for some seconds: {}",
+    "level refused": "The operator may not raise the format level {}: a replica does not support it",
+    "ownership": "The group's key ranges shrink: {}",
+    "healed": "All faults are healed {}",
+    "dead for a while": "These groups are down for a few seconds: {}",
     "client killed": "The client process at {} is killed",
-    "hosts cut": "Connections between hosts are cut: {}",
+    "hosts cut": "Hosts are partitioned from each other: {}",
 }
-TOLD_OTHERWISE = {"restart", "truncations", *(role.value for role in Role)}
-"""Notes that the recorder ignores, because it observes the same events itself, with their reasons."""
+IGNORED_NOTES = {"restart", "truncations", *(role.value for role in Role)}
+"""Notes that the recorder ignores, because it observes the same events itself, along with their causes."""
 
 
 def shown(data: bytes) -> str:
-    """Return a key or a value, shortened."""
+    """Return an abbreviated key or value."""
     return show(data, SHOWN_BYTES, 0) or '""'
 
 
@@ -135,7 +135,7 @@ def _end(index: int, term: int) -> str:
 
 
 def entry_text(entry: Entry, name: NameOf) -> str:
-    """Return a description of a log entry."""
+    """Describe a log entry."""
     if entry.kind is EntryKind.NOOP:
         return "no-op"
     if entry.kind is EntryKind.CONFIGURATION:
@@ -144,10 +144,10 @@ def entry_text(entry: Entry, name: NameOf) -> str:
 
 
 def members_text(configuration: Configuration, name: NameOf) -> str:
-    """Return the members with a vote, and those that only receive the log."""
+    """Describe a configuration's voters and learners."""
     text = f"voters: {', '.join(map(name, sorted(configuration.voters)))}"
     if configuration.learners:
-        text += f"; without a vote: {', '.join(map(name, sorted(configuration.learners)))}"
+        text += f"; learners: {', '.join(map(name, sorted(configuration.learners)))}"
     return text
 
 
@@ -162,65 +162,65 @@ def operation_text(operation: Operation) -> str:
     if isinstance(operation, Own):
         return f"own {count(len(operation.ownership.ranges), 'key range')} (epoch {operation.ownership.epoch})"
     if isinstance(operation, Tick):
-        return "the time"
+        return "advance group time"
     if isinstance(operation, RaiseLevel):
         return f"raise the format level to {operation.level}"
     return type(operation).__name__
 
 
 def _message_text(message: Writes) -> str:
-    """Return the writes of a client's message, with its session and their sequence numbers."""
+    """Describe the writes in a client's request, with their session and sequence numbers."""
     text = ", ".join(_write_text(*write) for write in message.writes)
     if not message.session:
         return text
     first, last = message.writes[0][1], message.writes[-1][1]
-    return f"{text}{OF_SESSION}{message.session}, {f'call {first}' if first == last else f'calls {first} to {last}'})"
+    return f"{text}{OF_SESSION}{message.session}, {f'seq {first}' if first == last else f'seq {first} to {last}'})"
 
 
 def _write_text(kind: int, sequence: int, key: bytes, value: bytes) -> str:
     if kind == TRANSACT:
         return _transaction_text(*decode_transaction(value))
     if kind == PREPARE:
-        part = decode_prepare(value)
-        return f"prepare {_transaction_text(part.checks, part.changes)}"
+        prepared = decode_prepare(value)
+        return f"prepare {_transaction_text(prepared.checks, prepared.changes)}"
     if kind == COMMIT:
         _, checks, changes = decode_commit(value)
-        return f"commit with the prepared parts: {_transaction_text(checks, changes)}"
+        return f"commit as coordinator: {_transaction_text(checks, changes)}"
     if kind == GRANT:
         return f"grant a lease of {decode_number(value) / 1000:g} s"
     if kind in (RENEW, REVOKE):
         return f"{'renew' if kind == RENEW else 'revoke'} lease {decode_number(value)}"
     if kind == RAISE_TOKEN:
-        return f"give only higher tokens than {decode_number(value)}"
+        return f"issue only fencing tokens above {decode_number(value)}"
     if kind == DELETE_RANGE:
         return f"DELETE all from {shown(key)} on"
-    life_ms = 0
+    ttl_ms = 0
     if kind == ADD:
-        number, life_ms = decode_addition(value)
+        number, ttl_ms = decode_addition(value)
         value = b"%d" % number
     elif kind == PUT_FOR:
-        life_ms, value = decode_expiring(value)
+        ttl_ms, value = decode_expiring(value)
     text = f"{KINDS[kind]} {shown(key)}" + ("" if kind == DELETE else f" {shown(value)}")
-    return text + (f" for {life_ms / 1000:g} s" if life_ms else "")
+    return text + (f" for {ttl_ms / 1000:g} s" if ttl_ms else "")
 
 
 def _transaction_text(checks: Checks, changes: Sequence[Change]) -> str:
-    """Return the changes of a transaction, and their conditions."""
+    """Describe a transaction's write set and read set."""
     parts = []
     for key, value, lease, _ in changes:
         text = f"DELETE {shown(key)}" if value is None else f"PUT {shown(key)} {shown(value)}"
-        parts.append(text + (" with its present lease" if lease == KEPT else f" with lease {lease}" if lease else ""))
+        parts.append(text + (" with its current lease" if lease == KEPT else f" with lease {lease}" if lease else ""))
     text = " and ".join(parts) or "nothing"
-    return text + (f" if {', '.join(shown(check.key) for check in checks)} is as it was read" if checks else "")
+    return text + (f" if {', '.join(shown(check.key) for check in checks)} is unchanged" if checks else "")
 
 
 def call_text(call: Recorded) -> str:
-    """Return a client's call."""
+    """Describe a client's call."""
     return f"{call.kind} {shown(call.key)}" + ("" if call.value is None else f" {shown(call.value)}")
 
 
 def answer_text(call: Recorded) -> str:
-    """Return the answer that the client received."""
+    """Describe the response that a client received."""
     result = call.result
     if call.returned_ns is None:
         return "outcome unknown"
@@ -240,36 +240,36 @@ def error_text(error: MadKVError) -> str:
 
 
 def message_text(message: Message) -> str:
-    """Return a description of a message between replicas."""
+    """Describe a message between replicas."""
     match message:
         case PreVote():
             log = _end(message.last_index, message.last_term)
             return f"PreVote: would you vote for me in term {message.campaign_term}? My log {log}"
         case PreVoteReply():
-            return f"PreVote answer: {'yes' if message.granted else 'no'}, for term {message.campaign_term}"
+            return f"PreVote reply: {'yes' if message.granted else 'no'}, for term {message.campaign_term}"
         case Vote():
             return f"RequestVote for term {message.term}: my log {_end(message.last_index, message.last_term)}"
         case VoteReply():
-            return f"RequestVote answer: {'yes' if message.granted else 'no'}, in term {message.term}"
+            return f"RequestVote reply: {'yes' if message.granted else 'no'}, in term {message.term}"
         case Append():
             return _append_text(message)
         case AppendReply():
-            return f"AppendEntries answer: on my disk up to entry {message.match_index}"
+            return f"AppendEntries reply: on my disk up to entry {message.match_index}"
         case AppendRefusal():
             at, hint = message.previous_index, message.hint_index
-            return f"AppendEntries refused: my log does not match at entry {at}; it may at {hint}"
+            return f"AppendEntries rejected: my log does not match at entry {at}; try entry {hint}"
         case Heartbeat():
             known = f"committed up to {message.commit_index}" if message.commit_index else "nothing to commit"
-            return f"heartbeat {message.round} of term {message.term}: of what you have confirmed, {known}"
+            return f"heartbeat {message.round} of term {message.term}: within your matching log, {known}"
         case HeartbeatReply():
-            return f"heartbeat {message.round} answered in term {message.term}"
+            return f"heartbeat {message.round} acknowledged in term {message.term}"
         case TimeoutNow():
-            return "TimeoutNow: stand for election, I hand over"
+            return "TimeoutNow: start an election, I am transferring leadership"
         case SnapshotChunk():
-            part = "last piece" if message.done else f"piece at {message.offset}"
-            return f"InstallSnapshot: {part} of the state up to entry {message.last_index}"
+            chunk = "last chunk" if message.done else f"chunk at offset {message.offset}"
+            return f"InstallSnapshot: {chunk} of the snapshot up to entry {message.last_index}"
         case SnapshotReply():
-            return f"InstallSnapshot answer: I have what precedes {message.offset}"
+            return f"InstallSnapshot reply: received up to offset {message.offset}"
     return type(message).__name__
 
 
@@ -278,8 +278,8 @@ def _append_text(message: Append) -> str:
     if not message.entries:
         return f"AppendEntries without entries: do you have {previous}?"
     new = span(message.entries[0].index, message.entries[-1].index)
-    after = f"after {previous}" if message.previous_index else "the first"
-    committed = f"committed up to {message.commit_index}" if message.commit_index else "I know of no commit yet"
+    after = f"after {previous}" if message.previous_index else "at the start of the log"
+    committed = f"committed up to {message.commit_index}" if message.commit_index else "no commit index yet"
     return f"AppendEntries: {new}, {after}; {committed}"
 
 
@@ -292,22 +292,22 @@ def election_of(message: Vote | VoteReply | PreVote | PreVoteReply) -> int:
 
 
 def objection(core: RaftCore, message: Vote | PreVote, name: NameOf) -> str:
-    """Return why Raft's rules forbid this replica to vote for the sender; empty if they allow it.
+    """Return why Raft's rules forbid this replica to vote for the sender, or "" if they allow it.
 
-    This uses the state before the replica handles the message, and not the code that decides. So a story also shows
-    mistakes in that code.
+    This evaluates the state before the message is handled, independently of the production code, so that a trace also
+    exposes bugs in that code.
     """
     is_pre = isinstance(message, PreVote)
     campaign_term = election_of(message)
     leader = core.leader
     if message.to != core.member:
-        return "it was asked on the disk that it has lost"
+        return "the request is addressed to its former disk"
     if core.term >= campaign_term + (not is_pre):
-        return f"it is in term {core.term} already"
+        return f"it is already in term {core.term}"
     if is_pre and core._is_persisting_vote:
-        return "its disk has yet to save another vote, which may decide an election"
+        return "it is still persisting another vote, which may decide an election"
     if is_pre and leader is not None and core._has_live_leader():
-        return f"it hears its leader, {name(leader)}"
+        return f"it still hears from its leader, {name(leader)}"
     if not is_pre and core.term == campaign_term:
         voted_for = core.hard_state.voted_for
         if leader is not None:
@@ -315,7 +315,7 @@ def objection(core: RaftCore, message: Vote | PreVote, name: NameOf) -> str:
         if voted_for is not None and voted_for != message.sender:
             return f"it has voted for {'itself' if voted_for == core.member else name(voted_for)} in that term"
     if core.lost_index:
-        return "its disk was set back, and it may have forgotten what it promised"
+        return "its disk was rolled back, so it may have lost votes or entries"
     if not core.log.is_up_to_date(message.last_index, message.last_term):
-        return f"its own log is newer: it {_end(core.log.last_index, core.log.last_term)}"
+        return f"its own log is more up-to-date: it {_end(core.log.last_index, core.log.last_term)}"
     return ""

@@ -1,6 +1,6 @@
-"""The parts of a recorded run: lanes, their events, messages between them, states of replicas, and clients' calls.
+"""The data model of a trace: lanes, events, messages, replica states and client calls.
 
-All times are nanoseconds since the run began. Events refer to each other as objects. The writers number them.
+All times are nanoseconds since the start of the run. Events reference each other directly; renderers number them.
 """
 
 from collections.abc import Callable
@@ -10,7 +10,7 @@ import attrs
 
 
 class Kind(Enum):
-    """The kind of an event. The values are the words that the page shows."""
+    """The kind of an event. The values appear in the page's data."""
 
     FAULT = "fault"
     ROLE = "role"
@@ -19,23 +19,23 @@ class Kind(Enum):
     SNAPSHOT = "snapshot"
     LOG = "log"
     WAIT = "wait"
-    """A replica does not do something, and the text names the rule that forbids it."""
+    """A replica is blocked, and the text names the rule that blocks it."""
     ENTRY = "entry"
     CALL = "call"
     MESSAGE = "message"
     REQUEST = "request"
     HEARTBEAT = "heartbeat"
-    BROKEN = "broken promise"
+    VIOLATION = "violation"
 
 
 ROUTINE = {Kind.ENTRY, Kind.CALL}
-"""Kinds of events that are frequent while there are no faults."""
+"""Event kinds that are frequent in fault-free operation."""
 TRAFFIC = {Kind.MESSAGE, Kind.REQUEST, Kind.HEARTBEAT}
 
 
 @attrs.frozen(eq=False)
 class Lane:
-    """A replica or a client. A replica belongs to a `group`."""
+    """The timeline of a replica or a client. Only a replica has a `group`."""
 
     name: str
     group: str | None = None
@@ -43,7 +43,7 @@ class Lane:
 
 @attrs.define(eq=False)
 class Event:
-    """Something that happened at one time, on one lane or in the whole network."""
+    """An event on one lane, or in the network as a whole."""
 
     at_ns: int
     lane: Lane | None
@@ -55,11 +55,11 @@ class Event:
     """The term of the election that the event concerns; 0 for none."""
     breaks_rule: bool = False
     source: "Arrow | None" = None
-    """If the event is the arrival of a message, this message."""
+    """The message, if the event is its arrival."""
 
     @property
     def told(self) -> str:
-        """Return the text of the event. For the arrival of a message, this is the text of the message."""
+        """The event's text, or for an arrival, the text of the message."""
         if self.source is None:
             return self.text
         sent = self.source.sent
@@ -68,7 +68,7 @@ class Event:
 
 @attrs.define(eq=False)
 class Arrow:
-    """A message on its way from an event to a lane, where it arrives once, twice or never."""
+    """A message from an event to a lane, where it arrives once, twice or never."""
 
     sent: Event
     to: Lane
@@ -77,7 +77,7 @@ class Arrow:
 
 @attrs.frozen
 class LogEntry:
-    """An entry as the page shows it."""
+    """A log entry as the page displays it."""
 
     index: int
     term: int
@@ -86,13 +86,12 @@ class LogEntry:
 
 @attrs.frozen
 class State:
-    """The state of a replica from a time on.
+    """The state of a replica from `at_ns` onwards.
 
-    The log up to `stable_index` is on its disk. `log` has only the entries that changed: it replaces the earlier log
-    from the index of its first entry on, or from `last_index` + 1 if it is empty. Entries before `first_index` were
-    compacted. `pairs` has only the keys whose values changed, with None for a removed one. `waits` tells what the
-    replica does not do at this time, and why. While it is down, its role is "down", and the rest is on its disk, but
-    for the pairs.
+    The log is durable up to `stable_index`. `log` holds only the changed entries: it replaces the previous log from its
+    first index, or from `last_index` + 1 if it is empty. Entries before `first_index` are compacted. `pairs` holds only
+    the changed keys, with None for a deletion. `waits` lists what the replica is blocked on, and why. While it is down,
+    its role is "down", and all other fields except `pairs` describe its disk.
     """
 
     at_ns: int
@@ -121,44 +120,44 @@ class Call:
     answer: str
 
     def until(self, ends_ns: int) -> "Call":
-        """Return the call as it was known at a time."""
+        """Return the call as it was known at the given time."""
         is_answered = self.answered_ns is not None and self.answered_ns <= ends_ns
         return self if is_answered else attrs.evolve(self, answered_ns=None)
 
 
 @attrs.frozen
 class Violation:
-    """A broken promise, the reasons that show it, and the chain of events that led to it."""
+    """A violated guarantee, the evidence for it, and the chain of events that caused it."""
 
-    promise: str
+    guarantee: str
     reasons: list[str]
     chain: list[Event]
 
 
 @attrs.define
 class Trace:
-    """A run, as far as it has been recorded."""
+    """The recording of a run so far."""
 
     now_ns: Callable[[], int]
-    """The time in the run."""
+    """Returns the current simulated time."""
     lanes: list[Lane] = attrs.Factory(list)
     events: list[Event] = attrs.Factory(list)
     arrows: list[Arrow] = attrs.Factory(list)
     states: list[State] = attrs.Factory(list)
     calls: list[Call] = attrs.Factory(list)
-    broken: Violation | None = None
+    violation: Violation | None = None
 
     def add(
         self, lane: Lane | None, kind: Kind, text: str, entries: range = range(0), term: int = 0, wrong: str = ""
     ) -> Event:
-        """Add an event that happens now. `wrong` says which of Raft's rules it breaks."""
+        """Add an event at the current time. `wrong` names the Raft rule that it breaks, if any."""
         text += f", ALTHOUGH {wrong}" if wrong else ""
         event = Event(self.now_ns(), lane, kind, text, entries, term, bool(wrong))
         self.events.append(event)
         return event
 
     def move_before(self, event: Event, first: int) -> None:
-        """Move the events from the place `first` on before an event, which is one of the latest."""
+        """Move the events from position `first` onwards in front of a recent event."""
         moved = self.events[first:]
         del self.events[first:]
         place = len(self.events) - 1
@@ -167,7 +166,7 @@ class Trace:
         self.events[place:place] = moved
 
     def log_of(self, lane: Lane, at_ns: int) -> dict[int, LogEntry]:
-        """Return the log of a replica at a time, by index."""
+        """Return a replica's log at the given time, by index."""
         log: dict[int, LogEntry] = {}
         for state in self.states:
             if state.lane is lane and state.at_ns <= at_ns:
@@ -176,7 +175,7 @@ class Trace:
         return log
 
     def end_with(self, last: Event) -> None:
-        """Remove everything that came after an event."""
+        """Truncate the trace after an event."""
         self.events = self.events[: self.events.index(last) + 1]
         known = set(self.events)
         self.arrows = [arrow for arrow in self.arrows if arrow.sent in known]

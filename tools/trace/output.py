@@ -1,4 +1,4 @@
-"""Runs a simulation with a recorder, and prints its story as text or writes it as a page."""
+"""Runs a simulation with a recorder, and prints its trace as text or writes it as a page."""
 
 import traceback
 from argparse import ArgumentParser
@@ -19,12 +19,12 @@ def add_options(parser: ArgumentParser) -> None:
         "--detail", choices=("story", "messages"), default="story", help="messages: print each message (default: story)"
     )
     parser.add_argument(
-        "--page", choices=("yes", "no"), default="no", help="write a page that shows the run (default: no)"
+        "--page", choices=("yes", "no"), default="no", help="write the trace as an HTML page (default: no)"
     )
 
 
 def record(simulation: Simulation, seed: int) -> tuple[Trace, Exception | None]:
-    """Run a simulation. Return its story, and the exception if it has failed."""
+    """Run a simulation. Return its trace, and the exception if it failed."""
     recorder = Recorder(simulation)
     try:
         simulation.run(seed)
@@ -36,7 +36,7 @@ def record(simulation: Simulation, seed: int) -> tuple[Trace, Exception | None]:
 
 
 def tell(trace: Trace, title: str, name: str, options: Any, legend: str = LEGEND) -> None:
-    """Print a story, or write a page named after `name` into the working directory."""
+    """Print a trace, or write it to a page named after `name` in the working directory."""
     if options.page == "yes":
         path = Path(f"replay-{name}.html")
         path.write_text(page_of(trace, title), encoding="utf-8")
@@ -50,7 +50,7 @@ def tell(trace: Trace, title: str, name: str, options: Any, legend: str = LEGEND
 
 
 def replay_seed(seed: int, options: Any) -> int:
-    """Run one seed again and print its story. Return the exit status: 0 if it has not failed."""
+    """Replay one seed and print its trace. Return the exit status: 0 if it passed."""
     silence_logs()
     simulation = simulation_for(seed)
     trace, failure = record(simulation, seed)

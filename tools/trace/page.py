@@ -1,4 +1,4 @@
-"""Writes a story as one HTML file that needs nothing else."""
+"""Renders a trace as a self-contained HTML file."""
 
 import html
 import json
@@ -14,18 +14,18 @@ SCRIPTS = ("data.js", "diagram.js", "moment.js", "page.js")
 
 
 def page_of(trace: Trace, title: str) -> str:
-    """Return the page. What users wrote is data in it: it cannot end the element that it stands in."""
+    """Return the page. User data is escaped, so it cannot close the enclosing element."""
     parts = {
         "title": html.escape(title),
         "style": (TEMPLATE / "page.css").read_text(),
         "script": "".join((TEMPLATE / name).read_text() for name in SCRIPTS),
-        "story": json.dumps(_data(trace, title), ensure_ascii=False, separators=(",", ":")).replace("<", "\\u003c"),
+        "trace": json.dumps(_data(trace, title), ensure_ascii=False, separators=(",", ":")).replace("<", "\\u003c"),
     }
-    return re.sub(r"{(title|style|script|story)}", lambda place: parts[place[1]], (TEMPLATE / "page.html").read_text())
+    return re.sub(r"{(title|style|script|trace)}", lambda place: parts[place[1]], (TEMPLATE / "page.html").read_text())
 
 
 class _Numbers(dict[Hashable, int]):
-    """Numbers things in the order in which they come up, equal ones alike."""
+    """Interns values: numbers them in order of first use."""
 
     def __missing__(self, key: Hashable) -> int:
         self[key] = len(self)
@@ -33,7 +33,7 @@ class _Numbers(dict[Hashable, int]):
 
 
 def _data(trace: Trace, title: str) -> dict[str, Any]:
-    """Return what data.js reads; times are in microseconds, and things refer to each other by number."""
+    """Return the data for data.js. Times are in microseconds, and references are list positions."""
     lanes = {lane: number for number, lane in enumerate(trace.lanes)}
     events = {event: number for number, event in enumerate(trace.events)}
     arrows = {arrow: number for number, arrow in enumerate(trace.arrows)}
@@ -68,18 +68,22 @@ def _data(trace: Trace, title: str) -> dict[str, Any]:
         "arrows": list(map(arrow, trace.arrows)),
         "states": list(map(state, trace.states)),
         "calls": list(map(call, trace.calls)),
-        "broken": None if trace.broken is None else _broken(trace.broken, events),
+        "violation": None if trace.violation is None else _violation_data(trace.violation, events),
         "texts": list(texts),
         "roles": list(roles),
         "entries": list(entries),
     }
 
 
-def _broken(broken: Violation, events: dict[Event, int]) -> dict[str, Any]:
-    return {"promise": broken.promise, "reasons": broken.reasons, "chain": [events[event] for event in broken.chain]}
+def _violation_data(violation: Violation, events: dict[Event, int]) -> dict[str, Any]:
+    return {
+        "guarantee": violation.guarantee,
+        "reasons": violation.reasons,
+        "chain": [events[event] for event in violation.chain],
+    }
 
 
 def _next_call_ns(trace: Trace, call: Call) -> int:
-    """Return when a client went on that never heard the outcome of a call."""
+    """Return when a client moved on from a call whose outcome it never learnt."""
     later = (each.called_ns for each in trace.calls if each.lane is call.lane and each.called_ns > call.called_ns)
     return min(later, default=trace.events[-1].at_ns)

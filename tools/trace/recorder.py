@@ -1,9 +1,8 @@
-"""Records a simulated run without changing it.
+"""Records a simulated run without affecting it.
 
-The recorder wraps a few methods of the simulated objects. It draws no random numbers and schedules no calls, so the
-run is the same as without it. `Network.send` shows each message. The simulator calls `Group.check` after every step,
-and then the recorder compares the states of the replicas with their last ones. A run without a recorder does none of
-this work.
+The recorder wraps a few methods of the simulated objects. It draws no random numbers and schedules no calls, so the run
+is identical with and without it. `Network.send` reveals each message. The simulator calls `Group.check` after every
+step, and the recorder then diffs each replica's state against the previous one. Unrecorded runs pay none of this cost.
 """
 
 from collections.abc import Callable, Sequence
@@ -18,16 +17,16 @@ from tools.sim.group import Group
 from tools.sim.world import World
 from tools.trace.calls import add_calls
 from tools.trace.describe import (
-    OF_A_REPLICA,
-    OF_ALL,
-    TOLD_OTHERWISE,
+    GLOBAL_NOTES,
+    IGNORED_NOTES,
+    REPLICA_NOTES,
     election_of,
     message_text,
     objection,
 )
 from tools.trace.events import TRAFFIC, Arrow, Event, Kind, Lane, Trace
 from tools.trace.executed import Executed
-from tools.trace.replicas import Observed
+from tools.trace.replicas import ReplicaRecorder
 from tools.trace.rules import message_violation
 
 KINDS_OF_NOTES = {
@@ -35,7 +34,7 @@ KINDS_OF_NOTES = {
     "snapshots installed": Kind.SNAPSHOT,
     "disk replaced": Kind.MEMBERS,
 }
-"""The kinds of events for notes that are not about faults."""
+"""Event kinds for the notes that are not faults."""
 
 
 class Observable(Protocol):
@@ -57,7 +56,7 @@ class Simulation(Observable, Protocol):
 
 
 class Recorder:
-    """Records one run as a story."""
+    """Records one run as a trace."""
 
     def __init__(self, simulation: Observable) -> None:
         self._simulation = simulation
@@ -75,18 +74,18 @@ class Recorder:
         return self._clients.setdefault(number, Lane(f"c{number}"))
 
     def _noted(self, kind: str, text: str) -> None:
-        """Add an event for a note of the simulator."""
+        """Add an event for a note from the simulator."""
         subject, _, rest = text.partition(" ")
-        if kind in TOLD_OTHERWISE or rest == f"to {subject}":  # A cut between a replica and itself has no effect.
+        if kind in IGNORED_NOTES or rest == f"to {subject}":  # A link from a replica to itself does not matter.
             return
         lane = self._replicas.get(subject.rstrip(":"))
-        if kind in OF_A_REPLICA and lane is not None:
-            self.trace.add(lane, KINDS_OF_NOTES.get(kind, Kind.FAULT), OF_A_REPLICA[kind].format(rest))
+        if kind in REPLICA_NOTES and lane is not None:
+            self.trace.add(lane, KINDS_OF_NOTES.get(kind, Kind.FAULT), REPLICA_NOTES[kind].format(rest))
         else:
-            self.trace.add(None, Kind.FAULT, OF_ALL.get(kind, f"{kind}: {{}}").format(text).strip())
+            self.trace.add(None, Kind.FAULT, GLOBAL_NOTES.get(kind, f"{kind}: {{}}").format(text).strip())
 
     def end(self) -> Trace:
-        """Return the story after the run has ended. Its clients' calls are those of the recorded history."""
+        """Return the trace of the finished run, with the client calls from its history."""
         trace = self.trace
         answering = {(arrow.to, event.at_ns): arrow.sent.lane for arrow in trace.arrows for event in arrow.arrivals}
         add_calls(trace, self._simulation.history, self.client, answering)
@@ -102,25 +101,25 @@ class _GroupRecorder:
         self._client = client
         self._group = group
         self.lanes: list[Lane] = []
-        self._replicas: list[Observed] = []
+        self._replicas: list[ReplicaRecorder] = []
         self._follow_growth()
         self._objections: dict[tuple[type[Message], Member, Member], str] = {}
-        """For the last vote that a member has asked for: why the other member should refuse it."""
+        """For each pair of members, why the latest vote request should be rejected."""
         self._sent: dict[tuple[int, str], Event] = {}
-        """The messages of this step. The same message to several replicas is shown as one event."""
+        """Messages sent in this step. A broadcast is shown as one event."""
         group.network.send = partial(self._send, group.network.send)  # type: ignore[method-assign]
         group.check = partial(self._check, group.check)  # type: ignore[method-assign]
         group.applied = partial(self._applied, group.applied, Executed())  # type: ignore[method-assign]
 
     def _follow_growth(self) -> None:
-        """Add the replicas that the group has got since the last call."""
+        """Add lanes for replicas that have joined since the last call."""
         for machine in self._group.machines[len(self.lanes) :]:
             lane = Lane(str(machine), _group_of(str(machine)))
             self.lanes.append(lane)
-            self._replicas.append(Observed(self._trace, self._group.machines, machine, lane, self.name))
+            self._replicas.append(ReplicaRecorder(self._trace, self._group.machines, machine, lane, self.name))
 
     def name(self, member: Member) -> str:
-        """Return the name of a member's lane. For a member whose disk was replaced, the name says so."""
+        """Return a member's lane name, marked if its disk has been replaced."""
         machine = self._group.machines[member.replica]
         return str(machine) if machine.member == member else f"{machine} (former disk)"
 
@@ -139,7 +138,7 @@ class _GroupRecorder:
         *,
         may_repeat: bool = True,
     ) -> None:
-        """Record a message, and send it. A message between replicas is the argument of the partial `arrive`."""
+        """Record and send a message. For peer messages, `arrive` is a partial whose argument is the message."""
         self._follow_growth()
         message = arrive.args[0] if isinstance(arrive, partial) else None
         event = self._event_of(message, sender)
@@ -148,15 +147,15 @@ class _GroupRecorder:
         send(sender, to, partial(self._arrive, arrow, message, to, arrive), size_bytes, may_repeat=may_repeat)
 
     def _event_of(self, message: Message | None, sender: int) -> Event:
-        """Return the event for sending this. The same message to several replicas is one event."""
+        """Return the event for sending a message. A broadcast is one event."""
         kind, text, wrong, entries, term = Kind.MESSAGE, "", "", range(0), 0
         if message is None:
-            kind, text = Kind.REQUEST, "sends its call" if sender < 0 else "answers a client"
+            kind, text = Kind.REQUEST, "sends its request" if sender < 0 else "responds to a client"
         elif isinstance(message, VoteReply | PreVoteReply):
             kind, term = Kind.VOTE if message.granted else Kind.WAIT, election_of(message)
-            text, wrong = self._vote_told(message, term)
+            text, wrong = self._describe_vote(message, term)
             if isinstance(message, PreVoteReply):
-                term = 0  # It does not decide the election.
+                term = 0  # A PreVote does not decide the election.
         else:
             kind = Kind.HEARTBEAT if isinstance(message, Heartbeat | HeartbeatReply) else Kind.MESSAGE
             text = message_text(message)
@@ -164,7 +163,7 @@ class _GroupRecorder:
                 entries = range(message.match_index, message.match_index + 1)
         core = self._replicas[sender].core if sender >= 0 else None
         if isinstance(message, HeartbeatReply) and core is not None and core.leader != message.to:
-            kind, text = Kind.MESSAGE, f"does not follow {self.name(message.to)}: it is in term {message.term}"
+            kind, text = Kind.MESSAGE, f"rejects {self.name(message.to)} as leader: it is in term {message.term}"
         if message is not None and core is not None:
             wrong = wrong or message_violation(self._group.machines[sender], core, message)
         known = self._sent.get((sender, text))
@@ -173,18 +172,18 @@ class _GroupRecorder:
             self._sent[sender, text] = known
         return known
 
-    def _vote_told(self, message: VoteReply | PreVoteReply, term: int) -> tuple[str, str]:
-        """Return the text of an answer to a candidate, and if it grants a vote, why it should not have."""
+    def _describe_vote(self, message: VoteReply | PreVoteReply, term: int) -> tuple[str, str]:
+        """Describe a reply to a candidate, and say why the vote should not have been granted, if so."""
         is_pre = isinstance(message, PreVoteReply)
         candidate = self.name(message.to)
         why_not = self._objections.get((type(message), message.sender, message.to), "")
         if message.granted:
             return f"{'would vote' if is_pre else 'votes'} for {candidate} in term {term}", why_not
-        said = f"would not vote for {candidate}" if is_pre else f"refuses {candidate} its vote"
+        said = f"would not vote for {candidate}" if is_pre else f"refuses to vote for {candidate}"
         return f"{said} in term {term}" + (f": {why_not}" if why_not else ""), ""
 
     def _arrive(self, arrow: Arrow, message: Message | None, to: int, arrive: Callable[[], None]) -> None:
-        """Record the arrival of a message, and deliver it. If no replica runs there, only deliver it."""
+        """Record and deliver an arriving message. Nothing is recorded if the receiver is down."""
         replica = self._replicas[to] if to >= 0 else None
         core = replica.core if replica is not None else None
         if replica is not None and core is None:
@@ -196,38 +195,36 @@ class _GroupRecorder:
         if message is None or replica is None or core is None:
             arrive()
             return
-        replica.hears(message)
+        replica.note_message(message)
         term = core.term
         if isinstance(message, Vote | PreVote):
             answer = VoteReply if isinstance(message, Vote) else PreVoteReply
             self._objections[answer, core.member, message.sender] = objection(core, message, self.name)
         arrive()
         if isinstance(message, Vote) and core.term == term < message.term and core.leader is not None:
-            ignored = f"ignores that {self.name(message.sender)} asks for votes: it hears its leader"
+            ignored = f"ignores RequestVote from {self.name(message.sender)}: it still hears from its leader"
             self._trace.add(arrow.to, Kind.WAIT, f"{ignored}, {self.name(core.leader)}")
         if isinstance(message, Vote) and message.to != core.member:
-            text = (
-                f"does not answer {self.name(message.sender)}, which asks for the vote of the disk that it had before"
-            )
+            text = f"ignores RequestVote from {self.name(message.sender)}: it is addressed to its former disk"
             self._trace.add(arrow.to, Kind.WAIT, text)
 
     # --- Steps ------------------------------------------------------------------------------------------------------
 
     def _check(self, check: Callable[[], None]) -> None:
-        """After a step of the simulation, record how the replicas have changed."""
+        """Record how the replicas changed during a simulation step."""
         touched = set(self._group.touched)
         try:
             check()
         finally:
             for replica in self._replicas:
                 if replica.machine.number in touched or replica.has_restarted:
-                    self._look(replica)
+                    self._record_changes(replica)
             self._sent.clear()
 
-    def _look(self, replica: Observed) -> None:
-        """Record how a replica has changed. That was before it sent the messages of this step."""
+    def _record_changes(self, replica: ReplicaRecorder) -> None:
+        """Record how a replica changed, ordered before the messages that it sent in this step."""
         first = len(self._trace.events)
-        replica.look()
+        replica.record_changes()
         sent = next((event for event in self._sent.values() if event.lane is replica.lane), None)
         if sent is not None and len(self._trace.events) > first:
             self._trace.move_before(sent, first)
@@ -242,7 +239,7 @@ class _GroupRecorder:
         outcome: Result,
         by: Member,
     ) -> None:
-        """Record that an entry is not executed, and check its outcome."""
+        """Record any skipped writes of an entry, and check its outcome."""
         for text in executed.refusals(index, operation, outcome):
             self._trace.add(self.lanes[by.replica], Kind.WAIT, text, range(index, index + 1))
         applied(index, time_ms, operation, outcome, by)

@@ -1,4 +1,4 @@
-"""Records one replica: its state after each step, and what has changed and why."""
+"""Records one replica: its state after each step, what changed, and why."""
 
 from collections.abc import Callable, Sequence
 
@@ -25,11 +25,11 @@ from tools.trace.waits import Wait, waits_of
 
 ALL_BYTES = 1 << 40
 WAIT_NS = 200_000_000
-"""A usual wait is told if it lasts for longer than this."""
+"""A routine wait is reported only if it lasts longer than this."""
 
 
-class Observed:
-    """Records the replica of one machine, and its restarts."""
+class ReplicaRecorder:
+    """Records the replica on one machine, across restarts."""
 
     def __init__(
         self, trace: Trace, machines: Sequence[Machine], machine: Machine, lane: Lane, name: Callable[[Member], str]
@@ -40,43 +40,43 @@ class Observed:
         self.lane = lane
         self._name = name
         self._core: RaftCore | None = None
-        """The core after the last step. When a replica restarts, it gets a new one."""
+        """The core after the last step. A restart creates a new one."""
         self._message: Message | None = None
         """The message that arrived in this step."""
         self._heard_ns = 0
-        """The time when the replica last heard from a leader, led itself, or started."""
+        """When the replica last heard from a leader, was the leader, or started."""
         self._since = ""
-        """Which of these it was; empty if it heard from a leader."""
+        """Which of those it was; empty if it heard from a leader."""
         self._votes: set[Member] = set()
         self._log: list[LogEntry] = []
         self._removed = range(0)
-        """The entries that were removed from the log in the last step."""
+        """Entries removed from the log in the last step."""
         self._first_removed: LogEntry | None = None
-        """The first one of the removed entries."""
+        """The first removed entry."""
         self._state: State | None = None
         self._pairs: dict[bytes, bytes] = {}
         """The pairs after the last step."""
         self._applied: int | None = None
-        """The last entry that is in these pairs; None if the replica has restarted since."""
+        """The applied index of these pairs; None if the replica has restarted since."""
         self._waits_since: dict[str, int] = {}
-        """What the replica does not do now, with the time when that began."""
+        """When each current wait started."""
         self._waits: list[Wait] = []
-        """Those of them that are worth telling."""
-        self._waits_told: set[str] = set()
-        self._is_cut_told = False
-        """Whether the story already has an event about a compaction of the log that breaks a rule."""
+        """The current waits that are worth reporting."""
+        self._waits_reported: set[str] = set()
+        self._is_compaction_reported = False
+        """Whether an invalid log compaction has already been reported."""
 
     @property
     def core(self) -> RaftCore | None:
-        """Return the Raft core that runs now; None if the replica is down."""
+        """The running Raft core, or None if the replica is down."""
         return None if self.machine.replica is None else self.machine.replica.core
 
     @property
     def has_restarted(self) -> bool:
-        """Return whether the replica has stopped or restarted since the last step."""
+        """Whether the replica has stopped or restarted since the last step."""
         return self.core is not self._core
 
-    def hears(self, message: Message) -> None:
+    def note_message(self, message: Message) -> None:
         """Note a message that the replica is about to handle."""
         self._message = message
         core = self.core
@@ -85,35 +85,37 @@ class Observed:
         if isinstance(message, VoteReply) and message.granted:
             self._votes.add(message.sender)
 
-    def look(self) -> None:
-        """Compare the replica with its last state, and add events for the changes."""
+    def record_changes(self) -> None:
+        """Diff the replica against its previous state, and add events for the changes."""
         before, core = self._state, self.core
         if core is None:
             self._note_state(self._state_on_disk())
             if self._removed:
-                self._tell(Kind.LOG, f"has lost {_span(self._removed)}: not on its disk yet", self._removed)
+                self._emit(Kind.LOG, f"loses {_span(self._removed)}: not yet on its disk", self._removed)
         elif core is not self._core:
             self._heard_ns, self._since = self._trace.now_ns(), "started"
             self._waits_since.clear()
-            self._waits_told.clear()
+            self._waits_reported.clear()
             self._note_state(self._state_of(core))
             assert self._state is not None
-            self._tell_start(core, self._state)
+            self._emit_start(core, self._state)
         else:
             self._note_state(self._state_of(core))
             assert before is not None and self._state is not None
             if self._state is not before:
-                self._tell_role(core, before, self._state)
-                self._tell_log(core, before, self._state)
-            self._tell_waits()
+                self._emit_role_change(core, before, self._state)
+                self._emit_log_changes(core, before, self._state)
+            self._emit_waits()
         if core is not None and core.role is Role.LEADER:
-            self._heard_ns, self._since = self._trace.now_ns(), "led"
+            self._heard_ns, self._since = self._trace.now_ns(), "was the leader"
         self._core = core
         self._message = None
-        if (wrong := compaction_violation(self.machine)) and not self._is_cut_told:
-            self._is_cut_told = True
+        if (wrong := compaction_violation(self.machine)) and not self._is_compaction_reported:
+            self._is_compaction_reported = True
             assert self.machine.disk_image.meta is not None
-            self._tell(Kind.LOG, f"cuts its log up to entry {self.machine.disk_image.meta.snapshot_index}", wrong=wrong)
+            self._emit(
+                Kind.LOG, f"compacts its log up to entry {self.machine.disk_image.meta.snapshot_index}", wrong=wrong
+            )
 
     # --- State ------------------------------------------------------------------------------------------------------
 
@@ -150,7 +152,7 @@ class Observed:
         self._waits = [wait for wait in waits if not wait.is_usual or now_ns - since[wait.about] > WAIT_NS]
 
     def _changed_pairs(self) -> tuple[tuple[str, str | None], ...]:
-        """Return the keys whose values have changed since the last step in which the replica ran."""
+        """Return the keys whose values changed since the last step in which the replica was running."""
         machine = self.machine
         applied = None if machine.replica is None else machine.replica.state_machine.last_applied
         if applied == self._applied:
@@ -164,7 +166,7 @@ class Observed:
         return tuple((shown(key), shown(pairs[key]) if key in pairs else None) for key in changed)
 
     def _state_on_disk(self) -> State:
-        """Return the state that the replica would have if it started now."""
+        """Return the state that the replica would recover if it started now."""
         disk_image = self.machine.disk_image
         first = disk_image.meta.snapshot_index + 1 if disk_image.meta else 1
         last = first + len(disk_image.log) - 1
@@ -198,9 +200,9 @@ class Observed:
         term_of: Callable[[int], int | None],
         read: Callable[[int, int], list[Entry]],
     ) -> tuple[LogEntry, ...]:
-        """Return the entries that are new since the last step, and note the removed ones.
+        """Return the entries added since the last step, and note the removed ones.
 
-        If the terms at an index are equal, the logs are equal up to this index.
+        By the Log Matching property, logs with the same term at an index are identical up to it.
         """
         known = self._log
         self._removed = range(0)
@@ -220,41 +222,41 @@ class Observed:
         known += new
         return tuple(new)
 
-    # --- What has changed -------------------------------------------------------------------------------------------
+    # --- Events -----------------------------------------------------------------------------------------------------
 
-    def _tell(self, kind: Kind, text: str, entries: range = range(0), term: int = 0, wrong: str = "") -> None:
+    def _emit(self, kind: Kind, text: str, entries: range = range(0), term: int = 0, wrong: str = "") -> None:
         self._trace.add(self.lane, kind, text, entries, term, wrong)
 
-    def _tell_start(self, core: RaftCore, state: State) -> None:
+    def _emit_start(self, core: RaftCore, state: State) -> None:
         log = f"a log up to entry {state.last_index}" if state.last_index else "an empty log"
         has = f"its disk holds term {core.term} and {log}"
-        self._tell(Kind.ROLE, f"starts; {has if core.term else 'its disk is blank'}")
+        self._emit(Kind.ROLE, f"starts; {has if core.term else 'its disk is empty'}")
 
-    def _tell_log(self, core: RaftCore, before: State, after: State) -> None:
-        """Add events for removed entries. For a leader, also add events for new and committed entries."""
+    def _emit_log_changes(self, core: RaftCore, before: State, after: State) -> None:
+        """Add events for removed entries, and on a leader also for appended and committed ones."""
         if self._removed:
             message, removed = self._message, self._first_removed
             why, wrong = "after a snapshot", ""
             if isinstance(message, Append):
                 assert removed is not None
                 is_conflict = any(each.index == removed.index and each.term != removed.term for each in message.entries)
-                why = "in conflict with the leader's" if is_conflict else "on a message"
-                wrong = "" if is_conflict else "the message has no other entry in its place"
+                why = "in conflict with the leader's" if is_conflict else "on AppendEntries"
+                wrong = "" if is_conflict else "the message has no conflicting entry"
             if self._removed.start <= before.commit_index:
-                wrong = "it had committed that"
-            self._tell(Kind.LOG, f"removes {_span(self._removed)}, {why}", self._removed, wrong=wrong)
+                wrong = "it had already committed that far"
+            self._emit(Kind.LOG, f"removes {_span(self._removed)}, {why}", self._removed, wrong=wrong)
         if after.commit_index < before.commit_index:
             gone = range(after.commit_index + 1, before.commit_index + 1)
-            self._tell(Kind.ENTRY, f"takes back that {_span(gone)} is committed", gone, wrong="that is for ever")
+            self._emit(Kind.ENTRY, f"treats {_span(gone)} as uncommitted again", gone, wrong="commits are final")
         if core.role is not Role.LEADER:
             return
         for entry in after.log:
             if entry.term == core.term:
                 first = before.commit_index + 1
                 is_first = entry.text == "no-op" and first < entry.index
-                why = f": once this is committed, so is what precedes it, from entry {first} on" if is_first else ""
+                why = f": committing it also commits the earlier entries from {first} on" if is_first else ""
                 new = range(entry.index, entry.index + 1)
-                self._tell(Kind.ENTRY, f"appends entry {entry.index}, {entry.text}{why}", new)
+                self._emit(Kind.ENTRY, f"appends entry {entry.index}, {entry.text}{why}", new)
         if after.commit_index > before.commit_index:
             first, last = before.commit_index + 1, after.commit_index
             voters = core.configuration.voters
@@ -266,34 +268,35 @@ class Observed:
             names = ", ".join(map(self._name, sorted(holders))) or "none"
             text = f"commits {span(first, last)}: on the disks of {names}, {len(holders)} of {len(voters)} voters"
             wrong = commit_violation(self._machines, core, last)
-            self._tell(Kind.ENTRY, text, range(first, last + 1), wrong=wrong)
+            self._emit(Kind.ENTRY, text, range(first, last + 1), wrong=wrong)
 
-    def _tell_waits(self) -> None:
+    def _emit_waits(self) -> None:
         for wait in self._waits:
-            if wait.about not in self._waits_told:
-                self._waits_told.add(wait.about)
-                self._tell(Kind.WAIT, wait.text, wait.entries)
+            if wait.about not in self._waits_reported:
+                self._waits_reported.add(wait.about)
+                self._emit(Kind.WAIT, wait.text, wait.entries)
 
-    def _tell_role(self, core: RaftCore, before: State, after: State) -> None:
+    def _emit_role_change(self, core: RaftCore, before: State, after: State) -> None:
         if before.role == after.role and (before.term == after.term or core.role is not Role.CANDIDATE):
             return
         match core.role:
             case Role.PRE_CANDIDATE:
-                text = f"{self._silence()} and asks who would vote for it in term {core.term + 1}"
+                text = f"{self._silence()} and sends PreVote for term {core.term + 1}"
             case Role.CANDIDATE:
                 why = self._why_candidate()
-                text = f"stands for election in term {core.term} and votes for itself: {why}"
+                text = f"becomes a candidate in term {core.term} and votes for itself: {why}"
                 self._votes.clear()
             case Role.LEADER:
                 votes = ", ".join(map(self._name, sorted({*self._votes, core.member})))
                 text = f"is the leader of term {core.term}, with the votes of {votes}; {self._voters(core)}"
             case Role.FOLLOWER:
                 text = self._why_follower(core, before)
-        self._tell(Kind.ROLE, text, term=core.term)
+        self._emit(Kind.ROLE, text, term=core.term)
 
     def _silence(self) -> str:
         seconds = f"{(self._trace.now_ns() - self._heard_ns) / 1e9:.2f} s"
-        return f"has heard no leader {f'since it {self._since} {seconds} ago' if self._since else f'for {seconds}'}"
+        period = f"since it {self._since} {seconds} ago" if self._since else f"for {seconds}"
+        return f"has not heard from a leader {period}"
 
     def _voters(self, core: RaftCore) -> str:
         count = len(core.configuration.voters)
@@ -301,27 +304,27 @@ class Observed:
 
     def _why_candidate(self) -> str:
         if isinstance(self._message, TimeoutNow):
-            return f"{self._name(self._message.sender)} hands the leadership over"
-        return "a majority would vote for it"
+            return f"{self._name(self._message.sender)} transfers leadership to it"
+        return "a majority granted its PreVote"
 
     def _why_follower(self, core: RaftCore, before: State) -> str:
         message = self._message
         if before.role != Role.LEADER.value:
             if core.leader is not None:
                 return f"follows {self._name(core.leader)}, the leader of term {core.term}"
-            stands = "asks" if before.role == Role.PRE_CANDIDATE.value else "stands"
-            return f"{stands} no more: term {core.term} has begun"
+            campaign = "PreVote" if before.role == Role.PRE_CANDIDATE.value else "election"
+            return f"abandons its {campaign}: term {core.term} has started"
         if core.term > before.term and message is not None:
             sender = self._name(message.sender)
             does = (
-                f"asks for votes in term {message.term}" if isinstance(message, Vote) else f"is in term {message.term}"
+                f"requests votes in term {message.term}" if isinstance(message, Vote) else f"is in term {message.term}"
             )
-            return f"no longer leads: {sender} {does}"
+            return f"steps down: {sender} {does}"
         if not core.is_voter:
-            return "no longer leads: its own removal is committed"
+            return "steps down: its own removal is committed"
         if core.stalled_ticks >= STALLED_TICKS:
-            return "no longer leads: its disk does nothing"
-        return "no longer leads: it has not heard from a majority for a while"
+            return "steps down: its disk is stalled"
+        return "steps down: it has not heard from a majority for an election timeout"
 
 
 def _span(entries: range) -> str:

@@ -1,6 +1,6 @@
-"""Checks the messages and commits of replicas against Raft's rules, by comparing them with the data on the disks.
+"""Checks replicas' messages and commits against Raft's rules, using the contents of their disks.
 
-The observed code may have a mistake. So the checks do not rely on its own state, except for the terms in its log.
+The observed code may be mutated, so the checks trust none of its state except the terms in its log.
 """
 
 from collections.abc import Sequence
@@ -20,7 +20,7 @@ def is_on_disk(machine: Machine, index: int, term: int | None) -> bool:
 
 
 def message_violation(machine: Machine, core: RaftCore, message: Message) -> str:
-    """Return which rule a replica breaks by sending a message; empty if none."""
+    """Return the rule that a replica breaks by sending a message, or ""."""
     saved = machine.disk_image.hard_state
     if message.term > saved.term:
         return f"its disk holds only term {saved.term}"
@@ -38,13 +38,13 @@ def message_violation(machine: Machine, core: RaftCore, message: Message) -> str
 
 
 def commit_violation(machines: Sequence[Machine], core: RaftCore, index: int) -> str:
-    """Return which rule a leader breaks by committing an entry; empty if none."""
+    """Return the rule that a leader breaks by committing an entry, or ""."""
     voters = core.configuration.voters
     term = core.log.term_of(index)
     if term is not None and term != core.term:
-        return f"entry {index} is of term {term}, and only entries of its own term may be counted"
+        return f"entry {index} is from term {term}, and a leader may count replicas only for its current term"
     if term is None or not voters <= {machine.member for machine in machines}:
-        return ""  # The entry was compacted, or a disk that has been replaced may have acknowledged it.
+        return ""  # The entry was compacted, or a since-replaced disk may have acknowledged it.
     holders = [machine for machine in machines if machine.member in voters and is_on_disk(machine, index, term)]
     if 2 * len(holders) > len(voters):
         return ""
@@ -52,8 +52,8 @@ def commit_violation(machines: Sequence[Machine], core: RaftCore, index: int) ->
 
 
 def compaction_violation(machine: Machine) -> str:
-    """Return which rule a replica breaks by compacting its log; empty if none."""
+    """Return the rule that a replica breaks by compacting its log, or ""."""
     meta = machine.disk_image.meta
     if meta is None or meta.snapshot_index <= meta.applied_index:
         return ""
-    return f"the tables on its disk go only up to entry {meta.applied_index}"
+    return f"its state machine is durable only up to entry {meta.applied_index}"

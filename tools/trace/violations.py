@@ -1,4 +1,4 @@
-"""Finds which promise a run has broken, and the events that led to it."""
+"""Identifies the guarantee that a failed run violated, and the events that caused it."""
 
 import re
 from collections.abc import Callable, Iterable, Sequence
@@ -16,18 +16,17 @@ from tools.trace.describe import OF_SESSION
 from tools.trace.events import Event, Kind, Lane, State, Trace, Violation
 
 CHAIN_MAX = 16
-"""Events that are shown as what led to a broken promise."""
+"""Maximum number of events shown as the cause of a violation."""
 HIDDEN = {Kind.HEARTBEAT, Kind.REQUEST, Kind.CALL}
 LAST_SHOWN = 6
-"""The same if a failure names neither an entry nor an election."""
+"""Number of trailing events shown if a failure names neither an entry nor an election."""
 
 
 @attrs.frozen
-class Promise:
-    """A promise of Raft or of the store. `pattern` matches the assertion messages of simulations that break it.
+class Guarantee:
+    """A guarantee of Raft or of the store. `pattern` matches the assertion messages raised when it is violated.
 
-    The pattern's groups `term` and `entry` are the election or entry that the failure concerns. `shown` explains
-    messages that are too short.
+    The pattern's groups `term` and `entry` capture the election or entry concerned. `shown` expands on terse messages.
     """
 
     pattern: str
@@ -35,76 +34,76 @@ class Promise:
     shown: str = ""
 
 
-PROMISES = (
-    Promise(r"two leaders in term (?P<term>\d+)", "Election Safety: each term has at most one leader (5.2)"),
-    Promise(
+GUARANTEES = (
+    Guarantee(r"two leaders in term (?P<term>\d+)", "Election Safety: each term has at most one leader (5.2)"),
+    Guarantee(
         r"leads term (?P<term>\d+) without Entry\(index=(?P<entry>\d+)",
         "Leader Completeness: each new leader has every committed entry (5.4)",
     ),
-    Promise(
+    Guarantee(
         r"^(index|entry) (?P<entry>\d+) is",
         "State Machine Safety: all replicas apply the same entry at the same index (5.4.3)",
     ),
-    Promise(
+    Guarantee(
         r"two states at index (?P<entry>\d+)",
         "State Machine Safety: replicas that have applied the same entries are in the same state (5.4.3)",
-        "Two replicas that have applied the log up to there hold different pairs or sessions.",
+        "Two replicas that have applied the log up to that index hold different pairs or sessions.",
     ),
-    Promise(
-        r"one vote (a|per) term",
+    Guarantee(
+        r"one vote per term",
         "A replica votes for at most one candidate in a term (5.2)",
         "It has voted for one candidate, and is about to vote for another one. Both could win.",
     ),
-    Promise(r"the term never goes back|of a term to come", "The term of a replica never goes back (5.1)"),
-    Promise(
-        r"commit_index never goes back|applied <= committed|committed entry would be lost",
-        "What is committed stays committed (5.3)",
-        "A replica takes less of its log for committed than before.",
+    Guarantee(r"the term never decreases|from a future term", "A replica's term never decreases (5.1)"),
+    Guarantee(
+        r"commit_index never decreases|applied <= committed|committed entry would be lost",
+        "Committed entries stay committed (5.3)",
+        "A replica's commit index has decreased.",
     ),
-    Promise(
-        r"match_index never goes back",
-        "A leader never forgets what a follower has on its disk (Figure 2)",
-        "The leader takes the follower to have less of the log than before.",
+    Guarantee(
+        r"match_index never decreases",
+        "A follower's match index increases monotonically (Figure 2)",
+        "The leader has lowered a follower's match index.",
     ),
-    Promise(r"not linearizable", LINEARIZABILITY),
-    Promise(
-        r"no progress|for ever|does not catch up|not come",
-        "Availability: once a majority works, the group goes on (5.6)",
+    Guarantee(r"not linearizable", LINEARIZABILITY),
+    Guarantee(
+        r"no progress|forever|does not catch up|not converge|not rejoin",
+        "Availability: the group makes progress while a majority is up and connected (5.6)",
     ),
-    Promise(
-        r"a sound disk is taken|last_index",
-        "What a replica has acknowledged stays in its log, and what is committed is there (5.3)",
+    Guarantee(
+        r"an intact disk|last_index|not contain all applied",
+        "A replica's log keeps the entries that it has acknowledged or committed (5.3)",
     ),
-    Promise(
+    Guarantee(
         r"stable <= taken",
         "A replica acknowledges and counts only entries that are on its disk (persistent state in Figure 2)",
-        "A replica takes the newest entries of its log for stored, and has not given them to its disk yet.",
+        "A replica treats its newest entries as durable before it has written them.",
     ),
-    Promise(
-        r"cuts its log|only flushed entries are compacted",
+    Guarantee(
+        r"compacts its log|entries are compacted",
         "Entries stay in the log until their effects are in the tables on disk (7)",
         "A replica discards log entries whose effects are not on its disk yet.",
     ),
-    Promise(r"ran an older version", "The format level is raised only when every replica can read the new one"),
-    Promise(r"an older version", "An older version never gets to see data of a newer format level"),
-    Promise(r"not its outcome", "A client is told the outcome of its own call (8)"),
-    Promise(r"exclude each other", "A transaction is done only if all that it has read still holds"),
-    Promise(r"a lease", "A lease lasts as long as its owner renews it in time, and deletes only keys bound to it"),
-    Promise(r"a token", "A token is higher than all that were given before"),
-    Promise(r"not owned", "A group writes only keys that it owns"),
+    Guarantee(r"ran an older version", "The format level is raised only when every replica can read the new one"),
+    Guarantee(r"an older version", "An older version never sees data of a newer format level"),
+    Guarantee(r"not its outcome", "A client receives the result of its own request (8)"),
+    Guarantee(r"exclude each other", "A transaction commits only if its read set is unchanged"),
+    Guarantee(r"a lease", "A lease lasts while it is renewed in time, and deletes only the keys attached to it"),
+    Guarantee(r"a fencing token", "Fencing tokens increase strictly"),
+    Guarantee(r"not owned", "A group writes only keys that it owns"),
 )
-"""In the order in which they are tried. The numbers are sections of the Raft paper."""
-OTHERWISE = Promise("", "A replica does not fail by itself")
+"""In matching order. The numbers are sections of the Raft paper."""
+OTHERWISE = Guarantee("", "A replica never fails on an internal error")
 
 
 def judge(trace: Trace, failure: Exception, history: Sequence[Operation]) -> None:
-    """Add an explanation of a failure to the end of the story."""
+    """Append an explanation of a failure to the trace."""
     words = str(failure) if isinstance(failure, AssertionError) and str(failure) else _stopped(failure)
     broken = "; ".join(event.text for event in trace.events if event.breaks_rule)
-    found, promise = None, OTHERWISE
-    for text, each in product((words, broken), PROMISES):
+    found, guarantee = None, OTHERWISE
+    for text, each in product((words, broken), GUARANTEES):
         if found := re.search(each.pattern, text):
-            promise = each
+            guarantee = each
             break
     if "not linearizable" in words:
         reasons, chain = _of_history(trace, check(history))
@@ -114,27 +113,27 @@ def judge(trace: Trace, failure: Exception, history: Sequence[Operation]) -> Non
         reasons = _whereabouts(trace, entry) + _outcomes(words) or _leaders_of(trace, term)
         if not reasons:
             entry, reasons = _missing(trace)
-        reasons += [promise.shown] if promise.shown else []
+        reasons += [guarantee.shown] if guarantee.shown else []
         chain = _of_raft(trace, entry, term, with_messages=words.startswith("A replica stops"))
         reasons = reasons or [words]
-    _end(trace, promise.text, reasons, chain)
+    _append_violation(trace, guarantee.text, reasons, chain)
 
 
 def _stopped(failure: Exception) -> str:
-    """Return where a replica has failed. This is for errors without an explanation."""
+    """Describe where a replica failed, for errors without a message."""
     frames = extract_tb(failure.__traceback__)
     if not frames:
         return str(failure)
     file, line = Path(frames[-1].filename).name, frames[-1].line or ""
     if isinstance(failure, AssertionError):
-        return f"A replica stops, since this does not hold ({file}): {line.removeprefix('assert ')}"
+        return f"A replica stops on a failed assertion ({file}): {line.removeprefix('assert ')}"
     return f"A replica stops with {type(failure).__name__} ({file}): {line}"
 
 
 def _missing(trace: Trace) -> tuple[int, list[str]]:
-    """Return an entry that a replica lacks although it has just heard that it is committed, and lines about it.
+    """Return the index of an entry that a replica lacks although it was just told it is committed, with evidence.
 
-    If there is none, return 0 and no lines.
+    Return 0 and no lines if there is none.
     """
     heard = next((event for event in reversed(trace.events) if event.source is not None), None)
     if heard is None or heard.lane is None or heard.lane.group is None:
@@ -145,13 +144,13 @@ def _missing(trace: Trace) -> tuple[int, list[str]]:
         return 0, []
     name = heard.lane.name
     told = (each for each in trace.events if each.lane is heard.lane and entry in each.entries)
-    acknowledged = any(each.text.startswith("AppendEntries answer") for each in told)
-    lines = [f"{name} has told that entry {entry} is on its disk."] if acknowledged else []
-    return entry, [*lines, f"{name} hears that entry {entry} is committed, and its log ends with entry {last}."]
+    acknowledged = any(each.text.startswith("AppendEntries reply") for each in told)
+    lines = [f"{name} has acknowledged that entry {entry} is on its disk."] if acknowledged else []
+    return entry, [*lines, f"{name} learns that entry {entry} is committed, but its log ends at entry {last}."]
 
 
 def _outcomes(words: str) -> list[str]:
-    """Return a line with an entry's outcomes on two replicas, if these differ."""
+    """Return a line with an entry's results on two replicas, if they differ."""
     found = re.search(r""" (['"])(\[.*\])\1\) on .* (['"])(\[.*\])\3\) elsewhere""", words)
     if found is None or found[2] == found[4]:
         return []
@@ -159,8 +158,7 @@ def _outcomes(words: str) -> list[str]:
 
 
 def _whereabouts(trace: Trace, index: int) -> list[str]:
-    """Return lines about a committed entry: its content, the clients that had its answer, and the replicas that have it
-    now."""
+    """Describe a committed entry: its content, the clients it was acknowledged to, and the replicas that hold it."""
     commits = [event for event in trace.events if index in event.entries and event.text.startswith("commits")]
     if not index or not commits:
         return []
@@ -173,7 +171,7 @@ def _whereabouts(trace: Trace, index: int) -> list[str]:
     call = committed.text.partition(OF_SESSION)[0]
     told = [event for event in trace.events if event.kind is Kind.CALL and event.text.startswith(f"{call} →")]
     lines = [f"Entry {index} of term {committed.term}, {committed.text}, was committed."]
-    lines += [f"Client {event.lane.name} had its answer." for event in told if event.lane is not None]
+    lines += [f"Client {event.lane.name} received its response." for event in told if event.lane is not None]
     lines.append(f"It is in the logs of {', '.join(holders)} now." if holders else "No replica has it now.")
     for lane, entry in now.items():
         if entry not in (None, committed) and _state_of(trace, lane).commit_index >= index:
@@ -193,21 +191,21 @@ def _leaders_of(trace: Trace, term: int) -> list[str]:
 
 
 def explain_rule_violation(trace: Trace) -> None:
-    """End the story with the first event that breaks a rule, even if it had no consequences."""
+    """Truncate the trace at the first event that breaks a rule, even if it had no consequences."""
     event = next(event for event in trace.events if event.breaks_rule)
     trace.end_with(event)
     chain = _of_raft(trace, event.entries.stop - 1, event.term, with_messages=True)
-    _end(trace, "What Raft's rules forbid has happened", [event.text], chain)
+    _append_violation(trace, "Replicas follow Raft's rules", [event.text], chain)
 
 
-def _end(trace: Trace, promise: str, reasons: list[str], chain: list[Event]) -> None:
-    trace.broken = Violation(promise, reasons, chain)
-    event = trace.add(None, Kind.BROKEN, f"Broken promise: {promise}")
+def _append_violation(trace: Trace, guarantee: str, reasons: list[str], chain: list[Event]) -> None:
+    trace.violation = Violation(guarantee, reasons, chain)
+    event = trace.add(None, Kind.VIOLATION, f"Violated guarantee: {guarantee}")
     event.at_ns = trace.events[-2].at_ns
 
 
 def _of_raft(trace: Trace, entry: int, term: int, *, with_messages: bool) -> list[Event]:
-    """Return the events about a term's election and about an entry, those that break a rule, and the faults in between.
+    """Return the events that concern an election or an entry or that break a rule, and the faults between them.
 
     If there are none, return the last events, with or without messages.
     """
@@ -225,9 +223,9 @@ def _of_raft(trace: Trace, entry: int, term: int, *, with_messages: bool) -> lis
 
 
 def _of_history(trace: Trace, finding: Finding) -> tuple[list[str], list[Event]]:
-    """Return an explanation and the events of the fewest calls whose answers fit no order.
+    """Return an explanation and the events of the smallest non-linearizable set of calls.
 
-    The story is cut after the last of these answers.
+    The trace is truncated after the last of their responses.
     """
     key, steps = min(finding.broken.items())
     stretch = shortest(key, steps, lambda: False)
@@ -239,11 +237,11 @@ def _of_history(trace: Trace, finding: Finding) -> tuple[list[str], list[Event]]
 
     trace.end_with([event for event in trace.events if is_about(event)][-1])
     _, *words = in_words(stretch, 0)
-    return ["In ms since the run began:", *words], _with_faults(trace.events, is_about)
+    return ["In ms since the run started:", *words], _with_faults(trace.events, is_about)
 
 
 def _with_faults(events: Iterable[Event], is_about: Callable[[Event], bool]) -> list[Event]:
-    """Return the events that match, with the faults and new leaders between them, but at most the last CHAIN_MAX."""
+    """Return the matching events with the faults and elections between them, limited to the last CHAIN_MAX."""
     chain: list[Event] = []
     between: list[Event] = []
     for event in events:

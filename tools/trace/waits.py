@@ -1,7 +1,7 @@
-"""What a replica does not do now, although it may look as if it could, and the rule that forbids it.
+"""Explains what a replica is blocked on, and which Raft rule blocks it.
 
-Right code never breaks a rule, so what it does cannot show the rule. These functions compare the state of a replica
-with Raft's rules, and not with the code that decides: that may have a mistake. They change nothing.
+Correct code never breaks a rule, so its actions alone do not reveal the rules. These functions evaluate the rules on a
+replica's state independently of the production code, which may be mutated. They have no side effects.
 """
 
 from collections.abc import Collection, Iterator
@@ -16,18 +16,18 @@ from tools.trace.describe import NameOf, count, span
 
 @attrs.frozen
 class Wait:
-    """Something that a replica does not do yet."""
+    """An action that a replica may not take yet."""
 
     about: str
-    """Identifies the wait while it lasts. The text may change meanwhile."""
+    """Identifies the wait for its duration. The text may change meanwhile."""
     text: str
     entries: range = range(0)
     is_usual: bool = True
-    """Whether this happens all the time, for some milliseconds. Then it is worth telling only if it lasts."""
+    """Whether the wait is routine and normally takes milliseconds. If so, it is reported only when it persists."""
 
 
 def waits_of(core: RaftCore, name: NameOf) -> Iterator[Wait]:
-    """Yield what this replica does not do at this moment."""
+    """Yield everything that this replica is currently blocked on."""
     yield from _for_disk(core, name)
     if core.leading is not None:
         yield from _to_commit(core, name)
@@ -57,45 +57,47 @@ def _to_commit(core: RaftCore, name: NameOf) -> Iterator[Wait]:
     on_disk = {voter: core.progress[voter].match_index if voter in core.progress else 0 for voter in voters}
     if core.member in voters:
         on_disk[core.member] = log.stable_index
-    counted = sorted(on_disk.values())[(len(voters) - 1) // 2] if voters else 0  # Up to there, a majority has the log.
+    counted = sorted(on_disk.values())[(len(voters) - 1) // 2] if voters else 0  # stored on a majority up to here
     term = log.term_of(counted)
     if counted < first:
         holders = [voter for voter, index in on_disk.items() if index >= first]
-        text = f"cannot commit {span(first, log.last_index)}: only {_of(holders, voters, name)} confirmed entry {first}"
+        text = f"cannot commit {span(first, log.last_index)}: only {_of(holders, voters, name)} stored entry {first}"
         yield Wait(f"commit {first}", text, range(first, log.last_index + 1))
     elif term != core.term:
         holders = [voter for voter, index in on_disk.items() if index >= counted]
         text = f"does not commit entry {counted}, although {_of(holders, voters, name)} have it on disk"
-        why = f"it is of term {term}, and a leader counts only copies of entries of its own term, {core.term}"
+        why = (
+            f"it is from term {term}, and a leader counts replicas only for entries from its current term, {core.term}"
+        )
         about = f"count copies of {counted} in {core.term}"
         yield Wait(about, f"{text}: {why} (5.4.2, Figure 8)", range(counted, counted + 1), is_usual=False)
 
 
 def _to_tell_followers(core: RaftCore, leading: Leadership, name: NameOf) -> Iterator[Wait]:
-    """Yield what followers that answer may not commit yet. Their entries may still be those of a former leader."""
+    """Yield what responsive followers may not commit yet, because their entries may be a former leader's."""
     for peer, progress in sorted(core.progress.items()):
         if progress.match_index < core.commit_index and leading._is_active(progress):
             after = f"that entries after {progress.match_index} are" if progress.match_index else "what is"
-            why = f"{name(peer)} has not confirmed that its log is the same"
+            why = f"{name(peer)} has not confirmed that its log matches"
             yield Wait(f"tell {peer} in {core.term}", f"does not tell {name(peer)} {after} committed: {why} (5.3)")
 
 
 def _to_answer_reads(core: RaftCore, leading: Leadership) -> Iterator[Wait]:
     if leading.reads.waiting and core.log.term_of(core.commit_index) != core.term:
-        why = f"it has committed no entry of its own term, {core.term}, so it cannot know what else is committed"
-        yield Wait(f"first entry of {core.term}", f"does not answer a read yet: {why} (8)", is_usual=False)
+        why = f"it has committed no entry in its current term, {core.term}, so it cannot know what else is committed"
+        yield Wait(f"first entry of {core.term}", f"does not serve a read yet: {why} (8)", is_usual=False)
     elif leading.reads.rounds:
-        why = "since the read came, no majority has confirmed that it still leads"
-        yield Wait(f"read {leading.reads.rounds[0][0]}", f"does not answer a read: {why} (8)")
+        why = "no majority has confirmed its leadership since the read arrived"
+        yield Wait(f"read {leading.reads.rounds[0][0]}", f"does not serve a read: {why} (8)")
 
 
 def _for_votes(core: RaftCore, name: NameOf) -> Wait:
     voters = core.configuration.voters
     if core.role is Role.CANDIDATE:
         granted = [member for member, is_granted in core._votes.items() if is_granted]
-        return Wait(f"lead {core.term}", f"does not lead: only {_of(granted, voters, name)} voted for it")
+        return Wait(f"lead {core.term}", f"is not elected: only {_of(granted, voters, name)} voted for it")
     willing = _of(core._pre_votes, voters, name)
-    return Wait(f"stand {core.term}", f"does not stand for election: only {willing} would vote for it")
+    return Wait(f"stand {core.term}", f"does not start an election: only {willing} would vote for it")
 
 
 def _of(members: Collection[Member], voters: Collection[Member], name: NameOf) -> str:

@@ -1,27 +1,27 @@
 "use strict";
 
-// What was recorded, and where each event stands on the page.
+// The recorded trace, and the layout of its events.
 
-const story = JSON.parse(document.getElementById("story").textContent);
-const lanes = story.lanes.map(([name, group], number) => ({ number, name, group, isReplica: group !== null }));
-const events = story.events.map(([at, lane, kind, text, arrow], number) => ({
+const trace = JSON.parse(document.getElementById("trace").textContent);
+const lanes = trace.lanes.map(([name, group], number) => ({ number, name, group, isReplica: group !== null }));
+const events = trace.events.map(([at, lane, kind, text, arrow], number) => ({
   number,
   at,
   lane: lanes[lane],
-  kind: story.kinds[kind],
-  text: story.texts[text],
+  kind: trace.kinds[kind],
+  text: trace.texts[text],
   arrow,
 }));
-const arrows = story.arrows.map(([sent, to, arrivals]) => ({ sent: events[sent], to: lanes[to], arrivals }));
-const calls = story.calls.map(([lane, called, end, isAnswered, text]) => {
+const arrows = trace.arrows.map(([sent, to, arrivals]) => ({ sent: events[sent], to: lanes[to], arrivals }));
+const calls = trace.calls.map(([lane, called, end, isAnswered, text]) => {
   return { lane: lanes[lane], called, end, isAnswered, text };
 });
-const chain = new Set((story.broken?.chain ?? []).map((number) => events[number])); // what led to a broken promise
+const chain = new Set((trace.violation?.chain ?? []).map((number) => events[number])); // the events that caused the violation
 const groups = [...new Set(lanes.filter((lane) => lane.isReplica).map((lane) => lane.group))];
 const statesOf = lanes.map(() => []);
-for (const [at, lane, role, term, votedFor, committed, stable, first, last, log, pairs, waits] of story.states) {
-  const state = { at, role: story.roles[role], term, votedFor, committed, stable, first, last, log, pairs };
-  statesOf[lane].push({ ...state, isUp: state.role !== "down", waits: waits.map((text) => story.texts[text]) });
+for (const [at, lane, role, term, votedFor, committed, stable, first, last, log, pairs, waits] of trace.states) {
+  const state = { at, role: trace.roles[role], term, votedFor, committed, stable, first, last, log, pairs };
+  statesOf[lane].push({ ...state, isUp: state.role !== "down", waits: waits.map((text) => trace.texts[text]) });
 }
 
 const TRAFFIC = new Set(["message", "request", "heartbeat"]);
@@ -31,12 +31,12 @@ const ROW_HEIGHT = 22; // of a row with one line of text
 
 const isImportant = (event) => chain.has(event) || (!TRAFFIC.has(event.kind) && !ROUTINE.has(event.kind));
 
-// An event whose text is that of the message that arrives.
+// An event's text, or for an arrival, the text of the message.
 function textOf(event) {
   return event.arrow < 0 ? event.text : `from ${arrows[event.arrow].sent.lane.name}: ${arrows[event.arrow].sent.text}`;
 }
 
-// The first of `count` places for which `isAfter` holds; it holds for all that follow.
+// Binary search: the first of `count` positions for which the monotonic predicate `isAfter` holds.
 function firstPlace(count, isAfter) {
   let low = 0;
   let high = count;
@@ -50,8 +50,8 @@ function firstPlace(count, isAfter) {
 
 const eventAt = (at) => firstPlace(events.length, (place) => events[place].at >= at);
 
-// Which events have a row, and where all events are, counted in rows. An event without a row is between two.
-// Rows can have several lines of text: `heights` has their heights if these are not all the same.
+// The visible events, and the position of every event in rows. A hidden event lies between two rows.
+// Rows can span several lines of text, so `tops` holds the offset of each.
 class Layout {
   constructor(detail, group) {
     this.lanes = lanes.filter((lane) => !lane.isReplica || group === "" || lane.group === group);
@@ -108,7 +108,7 @@ class Layout {
     return isInLanes && (this.hasRow(arrow.sent) || (arrow.sent.kind === "request" && this.detail !== "story"));
   }
 
-  // Arrows by the rows that they cross, so that only those in sight are looked at.
+  // Bucket arrows by the rows that they cross, so that drawing visits only the visible ones.
   sortArrows() {
     const buckets = Array.from({ length: Math.floor(this.rows.length / ARROWS_PER_BUCKET) + 2 }, () => []);
     for (const arrow of arrows) {
@@ -140,7 +140,7 @@ class Layout {
   }
 }
 
-// What a replica was at a time; undefined before it was first seen.
+// A replica's state at a given time; undefined before its first recorded state.
 function stateAt(lane, at) {
   const states = statesOf[lane.number];
   return states[firstPlace(states.length, (place) => states[place].at > at) - 1];
@@ -152,8 +152,8 @@ function pairsAt(lane, at) {
   for (const state of statesOf[lane.number]) {
     if (state.at > at) break;
     for (const [key, value] of state.pairs) {
-      if (value < 0) pairs.delete(story.texts[key]);
-      else pairs.set(story.texts[key], story.texts[value]);
+      if (value < 0) pairs.delete(trace.texts[key]);
+      else pairs.set(trace.texts[key], trace.texts[value]);
     }
   }
   return pairs;
@@ -165,7 +165,7 @@ function logAt(lane, at) {
   for (const state of statesOf[lane.number]) {
     if (state.at > at) break;
     log.length = Math.min(log.length, state.last + 1);
-    for (const entry of state.log) log[story.entries[entry][0]] = entry;
+    for (const entry of state.log) log[trace.entries[entry][0]] = entry;
   }
   return log;
 }

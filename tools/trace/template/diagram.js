@@ -6,7 +6,7 @@ const LANES_SHARE_MAX = 0.42;
 const WIDTHS = { leader: 7, candidate: 3, "pre-candidate": 3, follower: 3 };
 const DASHES = { candidate: [6, 3], "pre-candidate": [2, 3] };
 
-// The colours of page.css, read again when the scheme changes: asking for them takes longer than a line.
+// The colours of page.css, cached until the colour scheme changes: a lookup costs more than drawing a line.
 const COLOURS = ["muted", "accent", "text", "bad", "back", "term-text", "term-light"];
 const colours = {};
 
@@ -79,7 +79,7 @@ class Diagram {
     }
   }
 
-  // The number of a term where it begins.
+  // The term number, where a term starts.
   label(x, y, term) {
     const pen = this.pen;
     const text = String(term);

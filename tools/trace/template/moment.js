@@ -3,7 +3,7 @@
 const ENTRIES_SHOWN = 8; // the last ones of the longest log
 const PAIRS_SHOWN = 4;
 
-// An element with a class, whose content is text or other elements: what users wrote never becomes markup.
+// An element with a class, whose content is text or other elements: user data never becomes markup.
 function make(tag, className, ...content) {
   const element = document.createElement(tag);
   if (className) element.className = className;
@@ -22,30 +22,30 @@ function showMoment(panel, event, group) {
   panel.replaceChildren(title, said, ...logs, ...whyNot(replicas, event.at), ...waitingCalls(event.at));
 }
 
-// The broken promise of the run, with the events that led to it, each of which `choose` goes to.
-function brokenPromise(choose) {
-  if (!story.broken) return [];
+// The run's violation and the events that caused it. Clicking an event calls `choose`.
+function violationPanel(choose) {
+  if (!trace.violation) return [];
   const lines = [...chain].map((event) => {
     const link = make("button", "", make("b", "", `${seconds(event.at, 3)} ${event.lane?.name ?? ""} `), textOf(event));
     link.addEventListener("click", () => choose(event));
     return make("li", "", link);
   });
-  const reasons = story.broken.reasons.map((reason) => make("p", "small", reason));
-  return [make("h2", "", `Broken promise: ${story.broken.promise}`), make("ol", "", ...lines), ...reasons];
+  const reasons = trace.violation.reasons.map((reason) => make("p", "small", reason));
+  return [make("h2", "", `Violated guarantee: ${trace.violation.guarantee}`), make("ol", "", ...lines), ...reasons];
 }
 
 const listOf = (title, lines) => (lines.length ? [make("h2", "", title), make("ul", "", ...lines)] : []);
 
-// What the replicas do not do at this time, and the rules that forbid it.
+// What the replicas are blocked on at this time, and by which rules.
 function whyNot(replicas, at) {
   const waits = replicas.flatMap((lane) => stateAt(lane, at).waits.map((text) => [lane, text]));
   return listOf(
-    "What waits, and why",
+    "Why nothing happens",
     waits.map(([lane, text]) => make("li", "", make("b", "", `${lane.name} `), text)),
   );
 }
 
-// The ends of all logs of a group, one next to the other, and below them what the replicas have made of their logs.
+// The tails of a group's logs side by side, with each replica's state machine below.
 function logTable(replicas, at) {
   const last = Math.max(0, ...replicas.map((lane) => stateAt(lane, at).last));
   const first = Math.max(1, last - ENTRIES_SHOWN + 1);
@@ -63,7 +63,7 @@ function logTable(replicas, at) {
 
 function replicaCell(lane, state) {
   const vote = state.votedFor ? `voted for ${state.votedFor}` : "no vote yet";
-  const last = state.isUp ? `commit index ${state.committed}` : "as its disk has it";
+  const last = state.isUp ? `commit index ${state.committed}` : "state on disk";
   const lines = [`${state.role}, term ${state.term}`, vote, last];
   return make("td", "", make("b", "", lane.name), ...lines.map((line) => make("small", "", line)));
 }
@@ -71,7 +71,7 @@ function replicaCell(lane, state) {
 function logCell(state, index, entry, full) {
   if (index < state.first) return make("td", "gone", "in a snapshot");
   if (entry === undefined || index > state.last) return make("td");
-  const [, term, text] = story.entries[entry];
+  const [, term, text] = trace.entries[entry];
   const cell = make("td", "entry", make("b", "", String(term)), text.split(" (session ")[0]);
   cell.classList.toggle("committed", state.isUp && index <= state.committed);
   cell.classList.toggle("unsafe", index > state.stable);
@@ -94,5 +94,5 @@ function waitingCalls(at) {
   const lines = waiting.map((call) => {
     return make("li", "", make("b", "", `${call.lane.name} `), `${call.text}, for ${seconds(at - call.called, 3)} s`);
   });
-  return listOf("Clients that wait", lines);
+  return listOf("Pending calls", lines);
 }

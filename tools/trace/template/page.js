@@ -1,4 +1,4 @@
-// The rows, the cursor, and what keys and buttons do.
+// The rows, the cursor, and the key and button handlers.
 
 const ROWS_BEYOND_SIGHT = 25;
 const CHARACTER_WIDTH_MAX = 9; // on average, in pixels
@@ -17,12 +17,12 @@ const page = {
   painted: [0, 0], // the first row that is drawn, and the one after the last
   width: 0, // of the rows
   words: "", // searched for
-  timer: 0, // writes the address a little later
+  timer: 0, // debounces updates of the URL
 };
 
 // --- Drawing ---------------------------------------------------------------------------------------------------------
 
-// Lay everything out again, after what is shown or the window has changed.
+// Redo the layout after the filter or the window size has changed.
 function layOut() {
   readColours();
   page.layout = new Layout(detail.value, group.value);
@@ -67,7 +67,7 @@ function nameLanes() {
   );
 }
 
-// Draw the rows in sight and some beyond; scrolling within those needs no drawing.
+// Draw the visible rows plus a margin, so that short scrolls need no redraw.
 function paint() {
   const [top, bottom] = inSight();
   const first = Math.max(0, top - ROWS_BEYOND_SIGHT);
@@ -88,7 +88,7 @@ function paintIfNeeded() {
   if (top < first || (bottom >= last && last < page.layout.rows.length)) paint();
 }
 
-// Show which row the cursor is on, without making the rows anew.
+// Show which row the cursor is on, without rebuilding the rows.
 function markCursor(row) {
   const [first, last] = page.painted;
   page.diagram.draw(first, last, page.cursor);
@@ -115,7 +115,7 @@ function placedRow(event, place) {
 
 function classOf(event) {
   const found = isFound(event) ? " found" : "";
-  if (event.kind === "broken promise") return `broken${found}`;
+  if (event.kind === "violation") return `violation${found}`;
   if (TRAFFIC.has(event.kind)) return `traffic${found}`;
   if (event.kind === "wait") return `wait${found}`;
   return (isImportant(event) && event.kind !== "vote" ? "important" : "") + found;
@@ -123,7 +123,7 @@ function classOf(event) {
 
 // --- The cursor ------------------------------------------------------------------------------------------------------
 
-// Put the cursor on an event, and bring it into sight.
+// Put the cursor on an event, and scroll it into view.
 function choose(event) {
   const row = page.layout.rowOf(event);
   page.cursor = page.layout.rows[row] ?? event;
@@ -189,7 +189,7 @@ function searchPressed(event) {
 }
 
 function begin() {
-  document.querySelector("h1").textContent = story.title;
+  document.querySelector("h1").textContent = trace.title;
   group.replaceChildren(make("option", "", "all groups"), ...groups.map((name) => make("option", "", name)));
   group.options[0].value = "";
   group.hidden = groups.length < 2;
@@ -203,8 +203,8 @@ function begin() {
   window.addEventListener("resize", () => (scroller.clientWidth === page.width ? paint() : layOut()));
   window.addEventListener("hashchange", followLink);
   matchMedia("(prefers-color-scheme: dark)").addEventListener("change", layOut);
-  element("broken").replaceChildren(...brokenPromise(choose));
-  if (story.broken) page.cursor = [...chain].pop() ?? events[events.length - 1];
+  element("violation").replaceChildren(...violationPanel(choose));
+  if (trace.violation) page.cursor = [...chain].pop() ?? events[events.length - 1];
   layOut();
   followLink();
 }
