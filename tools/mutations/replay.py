@@ -16,7 +16,7 @@ import sys
 import tempfile
 from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from madkv.local.interrupts import interrupt_on_terminate
 from tools.common.entry_point import complain, run_tool
@@ -86,7 +86,7 @@ def attempt(script: Script | SandboxScript, seed: int) -> tuple[Trace, Exception
     """Run a script. Return its trace, and the exception that stopped it, if any."""
     if script in SANDBOX_SCRIPTS:
         return record_in_sandbox(script, seed)
-    return record(Scene(script, seed), seed)
+    return record(Scene(cast(Script, script), seed), seed)
 
 
 def legend_of(script: Script | SandboxScript) -> str:
