@@ -1,8 +1,8 @@
-"""A cluster within the test's own process: real services on real sockets, and a leadership that the test hands round.
+"""An in-process cluster: real services on real sockets, with leadership that the test controls.
 
-Each partition is one real replica with its state machine, in front of which stand as many seats as it has replicas,
-each a real service on a port of its own. The seat that leads hands calls on; the others refuse them. So what a client
-sees of a change of leaders is here at once, and without any wait for an election.
+Each partition is one real replica and state machine, fronted by one *seat* per replica, each a real service on its own
+port. The leader's seat forwards requests, and the others reject them. Clients therefore see leader changes immediately,
+without waiting for an election.
 """
 
 import asyncio
@@ -40,7 +40,7 @@ ME = Member(0, bytes(16))
 network: Any = reactor
 FACES = pytest.mark.parametrize("face", ["blocking", "deferred", "asyncio"])
 IN_FLIGHT = pytest.mark.parametrize("face", ["deferred", "asyncio"])
-"""Those with many calls in flight."""
+"""The clients that support concurrent calls."""
 THREE: Any = [b"", b"h", b"p"], [0, 1, 2]
 MANY: Any = [b"", b"c", b"f", b"k", b"r"], [0, 1, 0, 2, 1]
 """Some partitions own several ranges."""
@@ -59,7 +59,7 @@ class Listening:
         self._port = network.listenTCP(self.address[1], self.factory, interface="127.0.0.1")
 
     async def move(self) -> None:
-        """Go on at another address."""
+        """Move to a new address."""
         await self.down()
         self._port = network.listenTCP(0, self.factory, interface="127.0.0.1")
         self.address = "127.0.0.1", self._port.getHost().port  # type: ignore[union-attr]
@@ -70,7 +70,7 @@ class Listening:
             connection.transport.abortConnection()
 
     async def down(self) -> None:
-        """As a crash: nobody listens any more, and every connection breaks."""
+        """Simulate a crash: stop listening, and drop every connection."""
         port, self._port = self._port, None
         if port is not None:
             await maybeDeferred(port.stopListening)
@@ -80,7 +80,7 @@ class Listening:
 
 
 class Seat:
-    """One of a group's replicas, as the service sees it."""
+    """One replica of a group, as its service sees it."""
 
     def __init__(self, group: "Group", number: int) -> None:
         self._group = group
@@ -126,9 +126,9 @@ class Group:
         self.leader: int | None = 0
         self.hints = True
         self.interrupts = 0
-        """How many of the next operations are executed and answered Interrupted."""
+        """The number of upcoming operations that are executed but reported as Interrupted."""
         self.refusals: list[MadKVError] = []
-        """What the next calls are refused with, whoever is asked."""
+        """The errors for the next requests, at whichever replica they arrive."""
         self.sessions_opened = self.sessions_closed = 0
         alone = Alone(network)
         self.machine, self.replica, self.pairs = alone.machine, alone.replica, alone.pairs
@@ -146,7 +146,7 @@ class Group:
             self.servers.append(Listening(factory))
 
     def refusal_of(self, number: int) -> MadKVError | None:
-        """What that seat answers instead of asking the replica."""
+        """Return the error that this seat responds with instead of forwarding the request."""
         if self.refusals:
             return self.refusals.pop(0)
         if number == self.leader:
@@ -154,11 +154,11 @@ class Group:
         return NotLeader(f"replica {number} does not lead", self.leader if self.hints else None)
 
     def own(self, ownership: Ownership) -> None:
-        """As when the leader has heard from the managers."""
+        """Assign key ranges, as the leader does after hearing from the managers."""
         self.replica.propose(Own(ownership), lambda outcome: None)
 
     async def move_lead(self, to: int) -> None:
-        """Another replica leads; whoever was connected to the old one finds its connection broken."""
+        """Move leadership to another replica, and drop the connections to the old leader."""
         assert self.leader is not None
         old, self.leader = self.servers[self.leader], to
         await old.down()
@@ -166,7 +166,7 @@ class Group:
 
 
 class Manager(Listening):
-    """One manager: the real service in front of a map that the test sets."""
+    """A real manager service that serves a map set by the test."""
 
     def __init__(self) -> None:
         factory = ManagerFactory(network, b"m", dict)
@@ -179,11 +179,11 @@ class Manager(Listening):
         super().__init__(factory)
 
     def moved_managers(self) -> list[Address]:
-        """What the registrar says."""
+        """Stands in for the registrar's method."""
         return self.moved
 
     def partition_map(self) -> PartitionMap:
-        """What the registrar answers."""
+        """Stands in for the registrar's method."""
         self.asked += 1
         if self.map is None:
             raise Busy("waiting for s0.1 (3 of 4 registered)")
@@ -191,13 +191,13 @@ class Manager(Listening):
 
 
 class Cluster:
-    """Groups and managers; each key range belongs to the group that `owners` names."""
+    """Groups and managers. `owners` names the group of each key range."""
 
     def __init__(self, starts: list[bytes], owners: list[int], *, replicas: int = 1, managers: int = 1) -> None:
         self.groups = [Group(partition, replicas) for partition in range(max(owners) + 1)]
         self.managers = [Manager() for _ in range(managers)]
         self.addresses = [[server.address for server in group.servers] for group in self.groups]
-        """Where clients are told that the servers are; a test may put a proxy there before it calls `cut`."""
+        """The server addresses advertised to clients. A test may substitute a proxy before it calls `cut`."""
         self.epoch = 0
         self._cut = starts, owners
         self.cut(starts, owners)
@@ -212,11 +212,11 @@ class Cluster:
 
     @property
     def managers_text(self) -> str:
-        """As a client is given them."""
+        """Return the managers' addresses as a client argument."""
         return ",".join(show_address(manager.address) for manager in self.managers)
 
     def status(self) -> dict[str, Any]:
-        """What a manager says of the cluster."""
+        """Return a manager's status."""
         slot = {"disk": "d", "state": "registered"}
         slots = {
             f"s{partition}.{replica}": slot | {"address": show_address(address)}
@@ -227,7 +227,7 @@ class Cluster:
         return {**facts, "nodes": {"m": slot | {"address": ""}, **slots}}
 
     async def move(self, partition: int, replica: int) -> None:
-        """A server goes on at another address, and the managers know it."""
+        """Move a server to a new address, and tell the managers."""
         server = self.groups[partition].servers[replica]
         await server.move()
         self.addresses = [list(addresses) for addresses in self.addresses]
@@ -235,7 +235,7 @@ class Cluster:
         self.cut(*self._cut)
 
     def cut(self, starts: list[bytes], owners: list[int], *, told: bool = True) -> list[Ownership]:
-        """Cut the keys anew, by a map of the next epoch. The groups hear of it at once, or when the test tells them."""
+        """Repartition the keys in a new epoch. The groups learn of it immediately, unless `told` is false."""
         self.epoch += 1
         for manager in self.managers:
             manager.map = PartitionMap(self.epoch, CLUSTER, starts, owners, self.addresses)
@@ -264,7 +264,7 @@ class Cluster:
 
 
 class Threaded:
-    """The blocking client with the Deferred client's methods. It makes one call at a time, in a thread."""
+    """Adapts the blocking client to the Twisted client's interface, running one call at a time in a thread."""
 
     def __init__(self, **given: Any) -> None:
         self.notices: list[str] = []
@@ -272,7 +272,7 @@ class Threaded:
         self._client = BlockingClient(notice=self.notices.append, abandon_fd=self._writing, **given)
 
     def end(self, *, abandon: bool) -> Deferred[None]:
-        """Close the client; first give up the call that it is in, which would go on for ever when a test has failed."""
+        """Close the client. With `abandon`, first cancel its current call, which could hang after a test failure."""
         if abandon:
             os.close(self._reading)
         ended = deferToThread(self._client.close)
@@ -286,7 +286,7 @@ class Threaded:
 
 
 class InLoop:
-    """The asyncio client with the Deferred client's methods, on an event loop of its own in a thread."""
+    """Adapts the asyncio client to the Twisted client's interface, running its event loop in a thread."""
 
     def __init__(self, **given: Any) -> None:
         self.notices: list[str] = []
@@ -296,7 +296,7 @@ class InLoop:
         self._thread.start()
 
     async def end(self) -> None:
-        """Close the client, and see to it that nothing of it is left in its loop."""
+        """Close the client, and check that it leaves no task in its loop."""
         try:
             await self._run(self._client.close())
             left = await self._run(_tasks_that_stay())
@@ -327,7 +327,7 @@ class InLoop:
 
 
 async def _tasks_that_stay() -> list[str]:
-    """What else still runs, and does not end by itself."""
+    """Return the tasks that are still running and do not finish on their own."""
     others = asyncio.all_tasks() - {asyncio.current_task()}
     if others:
         _, others = await asyncio.wait(others, timeout=5)
@@ -335,7 +335,7 @@ async def _tasks_that_stay() -> list[str]:
 
 
 class ClientOf:
-    """A client of one face, as FACES names them, that is closed in the end: use it in an `async with`."""
+    """An async context manager for a client of one of the FACES, which it closes on exit."""
 
     def __init__(self, face: str, **given: Any) -> None:
         make: Any = {
@@ -358,24 +358,24 @@ class ClientOf:
 
 
 async def turn() -> None:
-    """One turn of the reactor."""
+    """Wait for one reactor iteration."""
     passed: Deferred[None] = Deferred()
     network.callLater(0.001, passed.callback, None)
     await passed
 
 
 async def wait_in_thread(event: threading.Event) -> None:
-    """Wait for what a thread, such as a proxy's, brings about."""
+    """Wait for an event that another thread, such as a proxy's, sets."""
     assert await deferToThread(event.wait, 20)
 
 
 def proxy_before(cluster: Cluster, partition: int, replica: int, decide: Any = always_pass) -> Proxy:
-    """Put a proxy before a server; the next map names it instead."""
+    """Put a proxy in front of a server, and advertise it in the next map."""
     proxy = Proxy(*cluster.addresses[partition][replica], decide)
     cluster.addresses[partition][replica] = parse_address(proxy.address)
     return proxy
 
 
 async def failure_of(deferred: Deferred[Any]) -> Any:
-    """The exception that it fails with."""
+    """Return the exception that a Deferred fails with."""
     return await deferred.addCallbacks(lambda result: pytest.fail(f"it gave {result!r}"), lambda failed: failed.value)

@@ -1,7 +1,6 @@
-"""A program that copies its client in one way and elects a leader with each copy: `copying.py FACE WAY ADDRESS KEY`.
+"""A program that clones its client and runs a leader election among the clones: `copying.py FACE WAY ADDRESS KEY`.
 
-It prints how many copies became the leader. For the way "namespaces", it needs the permission to create PID
-namespaces.
+It prints how many clones won. The way "namespaces" needs permission to create PID namespaces.
 """
 
 import asyncio
@@ -52,7 +51,7 @@ def run(face: str, work: Callable[[], Awaitable[int]]) -> int:
 
 
 def fork() -> int:
-    """Fork. If the test fails, the child ends, too."""
+    """Fork a child that exits if the test fails."""
     child = os.fork()
     if not child:
         signal.alarm(SECONDS_MAX)
@@ -76,7 +75,7 @@ def forked(work: Callable[[], int]) -> int:
 
 
 def cut(descriptor: int) -> None:
-    """Replace a socket by a closed connection, like tools that save and resume processes."""
+    """Replace a socket with a closed connection, as checkpoint/restore tools do."""
     import socket
 
     here, there = socket.socketpair()
@@ -144,7 +143,7 @@ def main(face: str, way: str, address: str, key: bytes) -> int:
                 os._exit(await elect())
             winners += os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
         print(winners, flush=True)
-        os._exit(0)  # an event loop whose socket was replaced fails at its end
+        os._exit(0)  # an event loop whose socket was replaced fails on close
 
     return run(face, in_one_loop)
 

@@ -1,4 +1,4 @@
-"""The line client as a process, for tests: a whole input at once (`run`), or line by line (`LineClient`)."""
+"""Runs the line client as a process, either on a whole input (`run`) or interactively (`LineClient`)."""
 
 import os
 import select
@@ -19,7 +19,7 @@ def command(address: str, option: str = "--server") -> list[str]:
 
 
 def run(address: str, data: bytes, option: str = "--server") -> subprocess.CompletedProcess[bytes]:
-    """Run a client with this input until it ends."""
+    """Run a client on this input until it exits."""
     return subprocess.run(command(address, option), input=data, capture_output=True, cwd=ROOT, timeout=SECONDS_MAX)
 
 
@@ -56,7 +56,7 @@ class LineClient:
         self._stdin.write(b"".join(line + b"\n" for line in lines))
 
     def read_line(self, seconds: float = SECONDS_MAX) -> bytes:
-        """Return the next line of its stdout without its end; b"" at the end of the output."""
+        """Return the next stdout line without its terminator; b"" at EOF."""
         deadline = time.monotonic() + seconds
         while b"\n" not in self._received:
             ready, _, _ = select.select([self._stdout], [], [], max(0.0, deadline - time.monotonic()))
@@ -82,13 +82,13 @@ class LineClient:
         self._stdout.close()
 
     def stderr(self) -> bytes:
-        """Return what it has written to stderr until now."""
+        """Return its stderr output so far."""
         while self._read_stderr(0):
             pass
         return self._said
 
     def _read_stderr(self, seconds: float) -> bool:
-        """Read from stderr, and wait at most `seconds` for data or its end. Return False if neither has arrived."""
+        """Wait up to `seconds` for data or EOF on stderr. Return False on a timeout."""
         if self._has_said_all or not select.select([self._stderr], [], [], seconds)[0]:
             return False
         data = os.read(self._stderr.fileno(), 1 << 16)
@@ -97,7 +97,7 @@ class LineClient:
         return True
 
     def wait(self, seconds: float = SECONDS_MAX) -> int:
-        """Wait until it ends, and return its exit status."""
+        """Wait for the process to exit, and return its status."""
         return self.process.wait(seconds)
 
     def wait_for_stderr(self, text: bytes) -> None:

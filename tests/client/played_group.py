@@ -1,4 +1,4 @@
-"""A simulated group of servers for tests of transactions and locks, with a time that the tests set."""
+"""An in-memory group for tests of transactions and locks, with a clock that the tests control."""
 
 import asyncio
 from collections.abc import Callable, Coroutine, Generator
@@ -52,7 +52,7 @@ class Group(Machine):
 
 
 class Played:
-    """The steps of one client. Keys from `split` on belong to a second group."""
+    """The store operations of one client. Keys from `split` upwards belong to a second group."""
 
     cancelled = asyncio.CancelledError
 
@@ -67,9 +67,9 @@ class Played:
         self.writes = self.pages = 0
         self.shares: list[dict[int, ReadWriteSet]] = []
         self.patience: list[int] = []
-        """Of transactions with keys of both groups: what each group got, and how patient it should be."""
+        """The recovery timeout of each cross-partition transaction."""
         self.turns: list[list[Range] | None] = []
-        """The ranges of each turn that was taken, and None for each end."""
+        """The ranges of each turn taken, and None for each release."""
         self.background: list[BackgroundJob] = []
         self.at_close: dict[Any, None] = {}
         self.timers: list[tuple[float, Callable[[], object]]] = []
@@ -90,7 +90,7 @@ class Played:
         return [(0, start, self.split), (1, self.split, None)]
 
     async def execute_two_phase(self, shares: dict[int, ReadWriteSet], patience_seconds: int) -> Verdict:
-        """Execute everything at once, as all groups would do together."""
+        """Execute all groups' writes atomically, as two-phase commit would."""
         self.shares.append(shares)
         self.patience.append(patience_seconds)
         checks, changes = Checks(), []
@@ -155,7 +155,7 @@ class Played:
         return lambda: timer in self.timers and self.timers.remove(timer)
 
     def run_timers(self) -> None:
-        """Call what is due."""
+        """Run the timers that are due."""
         due = [timer for timer in self.timers if timer[0] <= self.now()]
         self.timers = [timer for timer in self.timers if timer not in due]
         for _, do in due:

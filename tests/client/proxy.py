@@ -1,4 +1,4 @@
-"""A TCP proxy between a client and a server that knows where one box ends, and that breaks connections on purpose."""
+"""A box-aware TCP proxy that injects connection faults between a client and a server."""
 
 import random
 import socket
@@ -15,7 +15,7 @@ from tests.hosts import port_that
 
 
 class Fate(Enum):
-    """What becomes of a box."""
+    """What the proxy does with a box."""
 
     PASS = "passed on"
     CUT = "not passed on; the connection is cut"
@@ -31,12 +31,12 @@ Decide = Callable[[str, Box], Fate]
 
 
 def always_pass(direction: str, box: Box) -> Fate:
-    """A proxy that does nothing."""
+    """Forward every box."""
     return Fate.PASS
 
 
 def at_random(seed: int, share: float) -> Decide:
-    """Break that share of the boxes, in both directions and in every way that ends the connection."""
+    """Drop the connection on this fraction of the boxes, in both directions and with every kind of fault."""
     rng = random.Random(seed)
 
     def decide(direction: str, box: Box) -> Fate:
@@ -51,7 +51,7 @@ WRITES = (b"Put", b"Swap", b"Delete", b"Write")
 
 
 class LoseOnce:
-    """Break one box of that command and let everything else pass. `Write` may stand for any write."""
+    """Injects a fault for one box of a command, and forwards the rest. `Write` matches any write."""
 
     def __init__(self, command: bytes, direction: str, fate: Fate) -> None:
         self._command = command
@@ -73,9 +73,9 @@ class LoseOnce:
 
 
 class Relay:
-    """Listens at `address` and connects whoever comes to a server. Use it in a `with` statement.
+    """A context manager that listens at `address`, and relays each connection to a server.
 
-    A subclass says in `_pump` how bytes are carried. Its own attributes must be there before this constructor runs.
+    Subclasses implement `_pump` to carry the bytes, and must set their own attributes before calling this constructor.
     """
 
     def __init__(self, host: str, port: int) -> None:
@@ -134,14 +134,14 @@ class Relay:
 
 
 class Proxy(Relay):
-    """`decide` may be exchanged at any time."""
+    """A relay with fault injection. `decide` may be replaced at any time."""
 
     def __init__(self, host: str, port: int, decide: Decide = always_pass) -> None:
         self.decide = decide
         self.holds = threading.Event()
         """Set once a box is being held."""
         self.requests: list[bytes] = []
-        """Every request that was seen, whatever became of it."""
+        """Every request seen, whether or not it was forwarded."""
         self.broken = 0
         super().__init__(host, port)
 
@@ -180,7 +180,7 @@ class Proxy(Relay):
 
 @contextmanager
 def stranger(fields: bytes) -> Iterator[tuple[str, int]]:
-    """Somebody who answers the first question on each connection with these fields; where that is."""
+    """Run a foreign service that responds to each connection's first request with these fields. Yield its address."""
 
     def answer(connection: socket.socket) -> None:
         connection.recv(1 << 16)
@@ -199,7 +199,7 @@ def _cut(sock: socket.socket) -> None:
 
 
 def split_boxes(data: bytes) -> tuple[list[tuple[bytes, Box]], bytes]:
-    """Every whole box, as its bytes and as what they mean, and the rest."""
+    """Return each complete box, raw and parsed, and the remaining bytes."""
     found: list[tuple[bytes, Box]] = []
     start = position = 0
     while position + 2 <= len(data):
@@ -227,7 +227,7 @@ def is_written(box: Box) -> bool:
 
 
 class SlowLink(Relay):
-    """A link that carries so many bytes a second towards the server and no more."""
+    """A link with limited bandwidth towards the server, in bytes per second."""
 
     CHUNK_BYTES = 16 * 1024
 

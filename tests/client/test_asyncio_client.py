@@ -1,7 +1,7 @@
-"""The asyncio client: its connections, and what happens when tasks are cancelled or time out.
+"""The asyncio client: its connections, cancellation and timeouts.
 
-test_calls_in_flight, test_exactly_once, test_cluster_clients and test_old_maps test what it shares with the Deferred
-client.
+test_calls_in_flight, test_exactly_once, test_cluster_clients and test_stale_maps cover the code that it shares with the
+Twisted client.
 """
 
 import asyncio
@@ -88,7 +88,7 @@ class Port:
         return peer
 
     def came(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """A connection has arrived."""
+        """Accept a connection."""
         self._came.put_nowait(Peer(reader, writer))
 
 
@@ -169,7 +169,7 @@ def in_event_loop(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..
 
 
 def skipper() -> Callable[[float], None]:
-    """Control the time of the running event loop. Return a function that skips some seconds."""
+    """Take control of the running loop's clock. Return a function that advances it."""
     loop: Any = asyncio.get_running_loop()
     skipped_seconds = 0.0
 
@@ -190,14 +190,14 @@ def skipper() -> Callable[[float], None]:
         codec.answer(b"9", b""),
         b"HTTP/1.1 400 Bad Request\r\n\r\n",
         b"\0\0",
-        # The client keeps a limited part of a box that never ends.
+        # An unterminated box is buffered only up to a limit.
         codec.answer(b"1", blob(b"value", b"v" * BOX_BYTES_MAX)),
         b"",
     ],
     ids=["no-call", "http", "empty-box", "too-long", "end"],
 )
 @in_event_loop
-async def test_invalid_data_ends_the_connection(garbage: bytes) -> None:
+async def test_invalid_data_closes_the_connection(garbage: bytes) -> None:
     async with a_connection() as (connection, peer):
         calls = [connection.call(codec.GET, b"") for _ in range(3)]
         peer.writer.write(garbage)
@@ -213,8 +213,8 @@ async def test_invalid_data_ends_the_connection(garbage: bytes) -> None:
 
 @ON_ASYNCIO
 @in_event_loop
-async def test_an_answer_that_comes_in_pieces() -> None:
-    """A large answer and the next one arrive in arbitrary pieces. Each piece restarts the time limit."""
+async def test_a_response_may_arrive_in_chunks() -> None:
+    """A large response and the next one arrive in arbitrary chunks, each of which resets the timeout."""
     skip = skipper()
     async with a_connection() as (connection, peer):
         first, second = connection.call(codec.GET, b""), connection.call(codec.GET, b"")
@@ -226,13 +226,13 @@ async def test_an_answer_that_comes_in_pieces() -> None:
             while len(connection._partial) < at + len(piece) and not first.done():
                 await asyncio.sleep(0)
             if at < 3 * 65_537:
-                skip(ATTEMPT_SECONDS_MAX / 2)  # together, this is more than the time limit of a call
+                skip(ATTEMPT_SECONDS_MAX / 2)  # in total, this exceeds a call's timeout
         assert codec.take_value(await first) == value
         assert codec.take_value(await second) == b"last"
 
 
 @in_event_loop
-async def test_no_answer_in_time() -> None:
+async def test_a_call_without_a_response_times_out() -> None:
     async with a_connection(try_seconds=0.05) as (connection, _):
         with pytest.raises(CallLost, match=r"no answer within 0\.05 seconds"):
             await connection.call(codec.GET, b"")
@@ -241,7 +241,7 @@ async def test_no_answer_in_time() -> None:
 
 @in_event_loop
 async def test_an_error_of_a_cancelled_call_is_not_reported() -> None:
-    """Otherwise asyncio would report it, if its task is cancelled just when the connection is lost."""
+    """Otherwise asyncio would log it if the task is cancelled just as the connection is lost."""
     async with a_connection() as (connection, _):
         call = connection.call(codec.GET, b"")
         await connection.abort()
@@ -270,7 +270,7 @@ def test_arguments_are_checked_at_once(given: dict[str, str]) -> None:
 
 
 @in_event_loop
-async def test_calls_that_are_made_together_share_a_connection(server: ServerProcess) -> None:
+async def test_concurrent_calls_share_a_connection(server: ServerProcess) -> None:
     with Proxy(server.host, server.port) as proxy:
         async with AsyncClient(proxy.address) as store:
             keys = [b"aio.one.%d" % number for number in range(300)]
@@ -293,7 +293,7 @@ def test_a_client_can_be_created_before_the_event_loop(server: ServerProcess) ->
 @ON_ASYNCIO
 @in_event_loop
 async def test_one_notice_for_all_calls_that_wait() -> None:
-    """First the server accepts and never answers, and then it answers. All calls together cause one line."""
+    """The server is unresponsive at first, and then recovers. All waiting calls share one notice."""
     notices: list[str] = []
     skip = skipper()
     async with a_port() as port, AsyncClient(port.text, notice=notices.append) as store:
@@ -311,7 +311,7 @@ async def test_one_notice_for_all_calls_that_wait() -> None:
 
 
 @in_event_loop
-async def test_a_silent_address_of_a_host_does_not_delay_the_next(
+async def test_an_unresponsive_address_does_not_delay_the_next(
     monkeypatch: pytest.MonkeyPatch, server: ServerProcess
 ) -> None:
     """For example IPv6, if its packets are lost."""
@@ -324,7 +324,7 @@ async def test_a_silent_address_of_a_host_does_not_delay_the_next(
 
 @in_event_loop
 async def test_the_error_is_that_of_the_first_address(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The system puts those last that it cannot use, for example if it lacks IPv6."""
+    """The resolver sorts unusable addresses last, for example on a host without IPv6."""
     closed = parse_address(free_address())
     resolve(monkeypatch, (closed, socket.AF_INET), (closed, LACKING))
     with pytest.raises(ConnectionRefusedError):
@@ -336,7 +336,7 @@ async def test_the_error_is_that_of_the_first_address(monkeypatch: pytest.Monkey
 async def test_a_host_name_that_is_unknown_at_first(
     server: ServerProcess, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """It can be a container that starts later, so the client retries. It can be mistyped, so the client says so."""
+    """It may be a container that starts later, so the client retries, or a typo, so the client also reports it."""
     resolve, unknown = socket.getaddrinfo, iter([True, True])
 
     def getaddrinfo(host: str, *arguments: Any, **options: Any) -> Any:
@@ -355,7 +355,7 @@ async def test_a_host_name_that_is_unknown_at_first(
 
 
 @in_event_loop
-async def test_a_timeout_gives_up_only_its_own_call(server: ServerProcess) -> None:
+async def test_a_timeout_cancels_only_its_own_call(server: ServerProcess) -> None:
     """This includes the first call, which started the connection attempt, and a scan."""
     async with a_port() as port, AsyncClient(port.text) as store:
         kept = asyncio.create_task(store.get(b"kept"))
@@ -371,7 +371,7 @@ async def test_a_timeout_gives_up_only_its_own_call(server: ServerProcess) -> No
 
 
 @in_event_loop
-async def test_a_write_given_up_in_flight_does_not_hold_the_floor() -> None:
+async def test_a_write_cancelled_in_flight_does_not_pin_the_floor() -> None:
     async with a_port() as port, AsyncClient(port.text) as store:
         given_up = asyncio.create_task(store.put(b"k", b"1"))
         peer = await port.greeted()
@@ -394,8 +394,8 @@ async def test_a_write_given_up_in_flight_does_not_hold_the_floor() -> None:
 
 
 @in_event_loop
-async def test_the_place_of_a_cancelled_write_goes_to_the_next_one(server: ServerProcess) -> None:
-    """The write is cancelled in the iteration in which it gets its place in the session."""
+async def test_a_cancelled_write_frees_its_window_slot(server: ServerProcess) -> None:
+    """The write is cancelled in the same iteration in which it is admitted to the session window."""
 
     def hold_the_oldest(direction: str, box: Box) -> Fate:
         return Fate.HOLD if direction == "reply" and is_written(box) else Fate.PASS
@@ -409,14 +409,14 @@ async def test_the_place_of_a_cancelled_write_goes_to_the_next_one(server: Serve
             await asyncio.sleep(0)
             writer = store._calls._writers[0]
             assert writer.session.full and len(writer.queue) == 3
-            # In one iteration, the oldest is given up, and the first waiting one gets its place and is given up.
+            # In one iteration, the oldest write is cancelled, and the first queued one is admitted and cancelled.
             in_flight[0].cancel()
             while len(writer.queue) == 3:
                 await asyncio.sleep(0)
             waiting[0].cancel()
             with pytest.raises(asyncio.CancelledError):
                 await waiting[0]
-            # A waiting write can be given up as well, and leaves nothing behind.
+            # A queued write can be cancelled too, and leaves nothing behind.
             assert len(writer.queue) == 2
             waiting[2].cancel()
             with pytest.raises(asyncio.CancelledError):
@@ -425,7 +425,7 @@ async def test_the_place_of_a_cancelled_write_goes_to_the_next_one(server: Serve
             in_flight[1].cancel()
             while writer.queue:
                 await asyncio.sleep(0)
-            # The client keeps none of the writes that were given up.
+            # The client retains none of the cancelled writes.
             assert writer.session.floor == 3
             assert len(writer.session._waiting) == SESSION_CALLS_MAX - 2 + 1
             await store.close()
@@ -476,7 +476,7 @@ async def test_close_while_gets_are_in_flight() -> None:
 async def test_closing_does_not_wait_for_an_answer_for_long(
     server: ServerProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The server does not answer CloseSession. Then the session expires."""
+    """The server does not respond to CloseSession, so the session is left to expire."""
     monkeypatch.setattr(inflight, "CLOSE_SECONDS_MAX", 0.1)
     holding = LoseOnce(codec.CLOSE_SESSION, "request", Fate.HOLD)
     with Proxy(server.host, server.port, holding) as proxy:
@@ -494,7 +494,7 @@ async def test_several_tasks_close_the_client_at_once(server: ServerProcess) -> 
 
 
 def test_the_event_loop_ends_before_the_client_is_closed() -> None:
-    """When a program is interrupted, asyncio cancels all tasks. Those of the client end without an error."""
+    """When a program is interrupted, asyncio cancels all tasks. The client's tasks finish without an error."""
     reported: list[dict[str, Any]] = []
 
     async def main() -> None:

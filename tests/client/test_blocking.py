@@ -1,4 +1,4 @@
-"""The blocking client, with a real server and with programs that are not one."""
+"""The blocking client, against a real server and against misbehaving ones."""
 
 import os
 import random
@@ -58,7 +58,7 @@ def greet(connection: socket.socket) -> None:
     connection.sendall(codec.answer(b"1", fields))
 
 
-def test_a_try_has_a_time_limit_and_the_user_is_told_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_attempts_time_out_and_cause_one_notice(monkeypatch: pytest.MonkeyPatch) -> None:
     """First the server accepts the connection and never answers. Then it answers only the handshake."""
     monkeypatch.setattr(retry, "ATTEMPT_SECONDS_MAX", 0.1)
     tries = 0
@@ -184,8 +184,8 @@ def test_a_write_with_an_outcome_of_another_kind_is_retried(wrong: bytes) -> Non
     assert sent == [single(PUT, b"k", b"v", session=7, sequence=1, floor=1).data] * 2
 
 
-def test_the_client_waits_between_sessions_that_are_lost_at_once() -> None:
-    """The server does not know any session. The waits double, as for all other retries."""
+def test_the_client_backs_off_when_new_sessions_are_lost() -> None:
+    """The server rejects every session as unknown. The backoff doubles, as for any other retry."""
     waits: list[str] = []
 
     lost = 0
@@ -205,15 +205,15 @@ def test_the_client_waits_between_sessions_that_are_lost_at_once() -> None:
             connection.sendall(answer)
 
     with port_that(behave) as address, BlockingClient(address, notice=waits.append) as client:
-        client._idle[0].calls.router.jitter = 1.0  # it differs between clients
+        client._idle[0].calls.router.jitter = 1.0  # it normally differs between clients
         begun = time.monotonic()
         assert client.put(b"k", b"v") is False
         assert time.monotonic() - begun > 2 * RETRY_SECONDS_MIN
     assert waits == [f"waiting for {address}: which?"]
 
 
-def test_the_reader_of_the_answers_closes_its_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The call ends at once, and not at the end of the try, also while the client connects."""
+def test_a_call_is_abandoned_when_stdout_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The call fails immediately rather than after the attempt's timeout, even while connecting."""
     monkeypatch.setattr(retry, "ATTEMPT_SECONDS_MAX", 3600.0)
     reading, writing = os.pipe()
     greeted = threading.Event()
@@ -240,7 +240,7 @@ def test_the_reader_of_the_answers_closes_its_end(monkeypatch: pytest.MonkeyPatc
         os.close(writing)
 
 
-def test_the_reader_has_left_while_the_server_answers_quickly(server: ServerProcess) -> None:
+def test_a_closed_stdout_is_noticed_with_a_fast_server(server: ServerProcess) -> None:
     reading, writing = os.pipe()
     try:
         with BlockingClient(server.address, abandon_fd=writing) as client:
@@ -269,12 +269,12 @@ def test_an_interrupted_call_does_not_answer_the_next(server: ServerProcess, mon
         assert client.get(b"bk.int.other") == b"x"
 
 
-@pytest.mark.filterwarnings("ignore:.*fork")  # which is safe with the threads that are here
+@pytest.mark.filterwarnings("ignore:.*fork")  # forking is safe with these threads
 @pytest.mark.parametrize("does_call", [False, True], ids=["ends", "calls"])
 def test_a_forked_child_has_a_new_client(
     server: ServerProcess, monkeypatch: pytest.MonkeyPatch, does_call: bool
 ) -> None:
-    """The parent does not get answers that a child has not read, and a child does not use the parent's session."""
+    """The parent never receives a child's unread responses, and a child does not use the parent's session."""
 
     def fork_and_ask(self: connection.Connection, command: bytes, fields: bytes, name: bytes) -> bytes | None:
         monkeypatch.undo()
@@ -302,7 +302,7 @@ class Struck(Exception):
 
 
 def struck_at(step: int, call: Callable[[], object]) -> bool:
-    """Interrupt a call before it executes its nth line in `madkv`. Return False if it ended before that."""
+    """Interrupt a call before its nth line in `madkv`. Return False if it finished earlier."""
     steps = 0
 
     def trace(frame: FrameType, event: str, _: object) -> Callable[..., object] | None:
@@ -326,7 +326,7 @@ def struck_at(step: int, call: Callable[[], object]) -> bool:
 
 
 INTERRUPTED = pytest.mark.filterwarnings("ignore:coroutine", "ignore:Exception ignored")
-"""Coroutines that were interrupted before they began, and exceptions while they are collected."""
+"""Ignores coroutines that were interrupted before they started, and exceptions during their collection."""
 
 
 @INTERRUPTED
@@ -334,7 +334,7 @@ INTERRUPTED = pytest.mark.filterwarnings("ignore:coroutine", "ignore:Exception i
 def test_a_call_can_be_interrupted_at_any_line(
     server: ServerProcess, monkeypatch: pytest.MonkeyPatch, is_first: bool
 ) -> None:
-    """The next calls work, also in another thread, and nothing waits for the interrupted one."""
+    """Later calls work, in any thread, and nothing waits for the interrupted one."""
     monkeypatch.setattr(session, "SESSION_CALLS_MAX", 2)
     pool = ThreadPoolExecutor(1)
     key = b"bk.struck.%d" % is_first
@@ -358,7 +358,7 @@ def test_a_call_can_be_interrupted_at_any_line(
 
 @INTERRUPTED
 def test_a_first_get_can_be_interrupted_at_any_line(server: ServerProcess) -> None:
-    """The first write does not need anything that the get was about to do."""
+    """The first write does not depend on any step that the interrupted get skipped."""
     step, is_struck = 0, True
     while is_struck:
         step += 1
@@ -403,7 +403,7 @@ def test_each_pair_comes_once_when_an_iterator_is_interrupted_at_any_line(server
 
 
 def test_a_large_value_passes_a_slow_link(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The value takes longer than the time limit of a try. The try continues while bytes arrive."""
+    """The transfer outlasts an attempt's timeout, but the attempt continues while bytes arrive."""
     monkeypatch.setattr(retry, "ATTEMPT_SECONDS_MAX", 0.3)
     monkeypatch.setattr(pending_calls, "SLOWEST_BYTES_PER_SECOND", 512 * 1024)
     value = bytes(range(256)) * 4096

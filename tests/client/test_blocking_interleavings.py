@@ -28,11 +28,11 @@ MANAGER_PORT, REPLICAS = 9, 3
 MAP = PartitionMap(1, "c", [b""], [0], [[("127.0.0.1", port) for port in range(1, REPLICAS + 1)]])
 WAITS_MAX = 10_000
 NEVER = TimedOut, False
-"""The result of a call that timed out and promises to have no effect."""
+"""The result of a call that timed out and is guaranteed to have no effect."""
 
 
 class Pairs(dict[bytes, bytes]):
-    """A store that records each write, with the value before it."""
+    """A store that records each write together with the previous value."""
 
     def __init__(self) -> None:
         self.writes: list[tuple[bytes, bytes | None]] = []
@@ -44,7 +44,7 @@ class Pairs(dict[bytes, bytes]):
 
 
 class World:
-    """A group: its log, its leader, and the calls that have not arrived yet."""
+    """A group: its log, its leader, and the requests still in the network."""
 
     def __init__(self, seed: int, *, has_faults: bool = True) -> None:
         self.chance = random.Random(seed)
@@ -61,7 +61,7 @@ class World:
         return only(self._machine.apply(self._machine.last_applied + 1, 0, operation))
 
     def deliver(self, probability: float) -> None:
-        """Deliver some of the calls that were given up or repeated, in any order."""
+        """Deliver some of the abandoned or duplicated requests, in any order."""
         while self.on_their_way and self.chance.random() < probability:
             self.apply(self.on_their_way.pop(self.chance.randrange(len(self.on_their_way))))
 
@@ -91,7 +91,7 @@ class Connection(Caller):
 
     def resume(self, command: bytes, answered: Any) -> None:
         if self._result is None:
-            # The answer does not come in time. During the next call, the client gives up the connection.
+            # The response is late, so the client drops the connection during its next call.
             self._loop.deadline = 0.0
             self._loop.late.append(partial(answered, Unreachable(TimeoutError("no answer"))))
         else:
@@ -124,7 +124,7 @@ class Connection(Caller):
             return refusal(Busy("too many calls"))
         operation = self._operation(command, box)
         if world.happens(0.05):
-            world.on_their_way.append(operation)  # once more
+            world.on_their_way.append(operation)  # a duplicate
         if world.happens(0.2):
             if world.happens(0.3):
                 world.apply(operation)
@@ -176,7 +176,7 @@ def client() -> BlockingClient:
 
 
 class WorldLoop(Loop):
-    """A loop whose connections lead to a world. It does not wait between two tries, and their number is limited."""
+    """An event loop that connects to a `World`, with no backoff and a limited number of attempts."""
 
     def __init__(self, world: World) -> None:
         super().__init__(plain)
@@ -208,7 +208,7 @@ class WorldLoop(Loop):
 
 
 def connect(client: Any, world: World, threads: int = 1) -> WorldLoop:
-    """Connect a client that so many threads have used to this world."""
+    """Connect a client to this world, as if `threads` threads had used it."""
     client._begin()
     for _ in range(threads):
         loop = WorldLoop(world)
@@ -219,7 +219,7 @@ def connect(client: Any, world: World, threads: int = 1) -> WorldLoop:
 
 
 def test_each_write_happens_once_and_none_after_a_later_one(client: BlockingClient) -> None:
-    """This also holds if threads use the client one after another."""
+    """This also holds if several threads use the client in turn."""
     for seed in range(60):
         world = World(seed)
         connect(client, world, threads=1 + seed % 3)
@@ -244,8 +244,7 @@ def test_each_write_happens_once_and_none_after_a_later_one(client: BlockingClie
 
 
 def test_one_connection_that_outlives_many_others(client: Any) -> None:
-    """A server opens a limited number of sessions on each connection, so the client must not need one more each time
-    that it has been connected to another replica."""
+    """A server limits the sessions per connection, so the client must not open a new one after every failover."""
     world = World(0, has_faults=False)
     loop = connect(client, world)
     for number in range(3 * SESSIONS_PER_CONNECTION_MAX):

@@ -1,4 +1,4 @@
-"""Uses of the blocking client: timeouts, threads, signal handlers, copies, and clients that are not closed."""
+"""The blocking client in real programs: timeouts, threads, signal handlers, copies, and unclosed clients."""
 
 import copy
 import gc
@@ -43,7 +43,7 @@ from tests.processes import ServerProcess, free_address
 from tools.fixtures.dialogue import Dialogue
 
 SECONDS = 0.1
-"""A timeout that ends in these tests."""
+"""A timeout that these tests expect to expire."""
 
 
 @pytest.fixture
@@ -94,7 +94,7 @@ def test_a_call_that_was_not_sent_has_no_effect(server: ServerProcess, proxy: Pr
         assert client.get(b"use.a") is None
 
 
-def test_a_write_that_was_given_up_has_no_effect_after_a_later_one(server: ServerProcess, proxy: Proxy) -> None:
+def test_an_abandoned_write_has_no_effect_after_a_later_one(server: ServerProcess, proxy: Proxy) -> None:
     """It arrives at the server after the next write of this client."""
     with BlockingClient(proxy.address, timeout=SECONDS) as client:
         client._timeout = None
@@ -112,9 +112,7 @@ def test_a_write_that_was_given_up_has_no_effect_after_a_later_one(server: Serve
         assert client.get(b"use.late") == b"later"
 
 
-def test_a_write_that_was_given_up_has_no_effect_after_one_of_another_thread(
-    server: ServerProcess, proxy: Proxy
-) -> None:
+def test_an_abandoned_write_has_no_effect_after_another_threads_write(server: ServerProcess, proxy: Proxy) -> None:
     with BlockingClient(proxy.address) as client:
         client.put(b"use.late", b"0")
         client.transact(lambda txn: client.put(b"use.other", b"0"))  # now there are two sessions, as for two threads
@@ -147,7 +145,7 @@ def delete_all(client: BlockingClient) -> int:
 def test_the_error_says_whether_a_write_of_any_kind_was_sent(
     server: ServerProcess, proxy: Proxy, call: Callable[[BlockingClient], object]
 ) -> None:
-    """Only a plain TimedOut promises that the call has no effect."""
+    """Only a plain TimedOut guarantees that the call has no effect."""
     with BlockingClient(proxy.address, timeout=SECONDS) as client:
         proxy.refuse.set()
         with pytest.raises(TimedOut) as raised:
@@ -180,7 +178,7 @@ def test_the_error_says_whether_the_put_of_a_lock_was_sent(
 
 
 def test_a_timeout_bounds_a_whole_scan(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It ends the scan even if each page arrives in time."""
+    """The scan times out even if each page arrives in time."""
     now = 0.0
 
     def monotonic() -> float:
@@ -203,7 +201,7 @@ def test_a_timeout_bounds_a_whole_scan(server: ServerProcess, monkeypatch: pytes
             client.delete(b"use.scan.%02d" % number)
 
 
-def test_a_silent_address_of_a_host_does_not_delay_the_next(
+def test_an_unresponsive_address_does_not_delay_the_next(
     server: ServerProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """For example IPv6, if its packets are lost."""
@@ -223,7 +221,7 @@ def test_an_address_of_a_family_that_the_system_lacks(server: ServerProcess, mon
 
 
 def test_the_error_is_that_of_the_first_address(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The system puts those last that it cannot use."""
+    """The resolver sorts unusable addresses last."""
     closed = parse_address(free_address())
     resolve(monkeypatch, (closed, socket.AF_INET), (closed, LACKING))
     with pytest.raises(ConnectionRefusedError):
@@ -234,7 +232,7 @@ def test_the_error_is_that_of_the_first_address(monkeypatch: pytest.MonkeyPatch)
 
 
 def test_threads_share_a_client(server: ServerProcess, proxy: Proxy) -> None:
-    """A thread does not wait for the call of another one."""
+    """A thread does not wait for another thread's call."""
     with BlockingClient(proxy.address) as client, ThreadPoolExecutor(1) as pool:
         client.put(b"use.threads", b"1")
         proxy.decide = hold_writes
@@ -248,7 +246,7 @@ def test_threads_share_a_client(server: ServerProcess, proxy: Proxy) -> None:
         assert client.get(b"use.threads") == b"2"
 
 
-def test_closing_ends_the_calls_of_other_threads(server: ServerProcess, proxy: Proxy) -> None:
+def test_closing_aborts_the_calls_of_other_threads(server: ServerProcess, proxy: Proxy) -> None:
     with ThreadPoolExecutor(1) as pool:
         client = BlockingClient(proxy.address)
         proxy.decide = hold_requests
@@ -260,7 +258,7 @@ def test_closing_ends_the_calls_of_other_threads(server: ServerProcess, proxy: P
 
 
 def test_closing_waits_for_the_calls_of_other_threads(server: ServerProcess, proxy: Proxy) -> None:
-    """A write that was made before gets its answer."""
+    """A write that was already in flight receives its response."""
     client = BlockingClient(proxy.address)
     client.put(b"use.closing", b"1")
     idle = client._idle
@@ -282,7 +280,7 @@ def test_closing_waits_for_the_calls_of_other_threads(server: ServerProcess, pro
 def test_a_call_that_begins_while_another_thread_closes_the_client(
     server: ServerProcess, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The client connects again. It is not closed for ever."""
+    """The client reconnects: closing is not permanent."""
     monkeypatch.setattr(inflight, "CLOSE_SECONDS_MAX", SECONDS)
     client = BlockingClient(proxy.address)
     client.put(b"use.closing", b"1")
@@ -419,11 +417,11 @@ def interrupt(*_: object) -> None:
 
 
 def test_ctrl_c_while_an_exit_stack_waits_for_a_lock(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The lock would never be released, because its block does not begin."""
+    """The lock would never be released, because its block is never entered."""
     with BlockingClient(server.address) as client, BlockingClient(server.address) as other:
         lock = client.lock(b"use.stack", seconds=60)
         with lock:
-            pass  # this starts the thread that gets locks
+            pass  # this starts the background thread
         with monkeypatch.context() as patched, pytest.raises(KeyboardInterrupt), ExitStack() as stack:
             patched.setattr(threading.Event, "wait", interrupt)
             stack.enter_context(lock)
@@ -445,7 +443,7 @@ def test_ctrl_c_at_the_end_of_a_lock(server: ServerProcess, monkeypatch: pytest.
 
 
 def test_threads_that_enter_a_lock_at_the_same_moment(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The one that is refused does not release the lock of the other."""
+    """The thread that is rejected does not release the other's lock."""
     with BlockingClient(server.address) as client, ThreadPoolExecutor(1) as pool:
         lock = client.lock(b"use.moment", seconds=60)
 
@@ -474,7 +472,7 @@ def test_ctrl_c_in_the_thread_that_renews_locks(server: ServerProcess, monkeypat
 
 @pytest.mark.filterwarnings("ignore:.*fork")
 def test_a_lock_of_a_closed_client_or_of_a_parent_accepts_no_keys(server: ServerProcess) -> None:
-    """No thread would ever answer."""
+    """No background thread would ever respond."""
     with BlockingClient(server.address) as client, client.lock(b"use.over", seconds=60) as lock:
         if (child := os.fork()) == 0:
             signal.alarm(20)
@@ -494,7 +492,7 @@ def test_a_lock_of_a_closed_client_or_of_a_parent_accepts_no_keys(server: Server
 
 
 def test_an_error_of_one_of_several_coroutines_is_raised() -> None:
-    """Another one has just got what it waited for, and is cancelled before it continues."""
+    """Another coroutine has just been woken, and is cancelled before it resumes."""
     loop = event_loop.Loop(blocking.plain)
     one, other = loop.waiter(), loop.waiter()
 
@@ -516,7 +514,7 @@ def test_an_error_of_one_of_several_coroutines_is_raised() -> None:
 
 
 def test_a_lock_is_released_while_another_thread_uses_the_client(server: ServerProcess, proxy: Proxy) -> None:
-    """Closing the client ends the call of the other thread."""
+    """Closing the client aborts the other thread's call."""
 
     def hold_one_read(direction: str, box: Box) -> Fate:
         return Fate.HOLD if box.get(b"key") == b"use.held" else Fate.PASS
@@ -539,7 +537,7 @@ def test_a_lock_is_released_while_another_thread_uses_the_client(server: ServerP
 
 
 def test_a_lock_is_released_after_the_timeout_of_the_client(server: ServerProcess, proxy: Proxy) -> None:
-    """The store does not answer when the block ends, and then it does."""
+    """The store is unresponsive when the block exits, and then recovers."""
     with BlockingClient(proxy.address) as client, BlockingClient(server.address) as other:
         with client.lock(b"use.lock", seconds=60):
             client._timeout = SECONDS
@@ -585,8 +583,8 @@ def test_another_thread_gives_up_the_wait_for_a_lock(server: ServerProcess) -> N
 
 
 @pytest.mark.parametrize("is_from_outside", [False, True])
-def test_an_error_does_not_stop_what_else_is_due(is_from_outside: bool) -> None:
-    """The thread that renews locks continues after an error, such as that of a user's function for notices."""
+def test_an_error_does_not_stop_other_timers(is_from_outside: bool) -> None:
+    """The renewal thread survives an error, such as one raised by the user's notice callback."""
     loop = event_loop.Loop(blocking.plain)
     waiter = loop.waiter()
     soon = coordination._Waker(loop).submit if is_from_outside else loop.soon
@@ -686,7 +684,7 @@ def in_children(calls: list[Callable[[], object]]) -> list[str]:
     return results
 
 
-@pytest.mark.filterwarnings("ignore:.*fork")  # which is safe with the threads that are here
+@pytest.mark.filterwarnings("ignore:.*fork")  # forking is safe with these threads
 @pytest.mark.parametrize("has_own_pid", [True, False], ids=["fork", "same pid"])
 def test_forked_workers_elect_one_leader(
     server: ServerProcess, monkeypatch: pytest.MonkeyPatch, has_own_pid: bool
@@ -703,8 +701,8 @@ def test_forked_workers_elect_one_leader(
 
 
 @pytest.mark.filterwarnings("ignore:.*fork")
-def test_a_process_that_is_forked_in_a_transaction_cannot_end_it(server: ServerProcess) -> None:
-    """Its parent does."""
+def test_a_child_forked_in_a_transaction_cannot_commit_it(server: ServerProcess) -> None:
+    """Only the parent can commit it."""
     with BlockingClient(server.address, timeout=20) as client:
         children: list[int] = []
 
@@ -726,7 +724,7 @@ def test_a_process_that_is_forked_in_a_transaction_cannot_end_it(server: ServerP
 
 @pytest.mark.filterwarnings("ignore:.*fork")
 def test_resumed_images_elect_one_leader(server: ServerProcess, proxy: Proxy, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The copies can only notice that they are copies because their idle connection is closed."""
+    """A restored image can tell that it is a copy only because its idle connection is closed."""
     monkeypatch.setattr(blocking, "process_mark", lambda: (1, 0))
     monkeypatch.setattr(event_loop.Loop, "process_mark", lambda _: (1, 0))
     with BlockingClient(proxy.address) as client:
@@ -757,7 +755,7 @@ def test_a_copy_is_a_new_client(server: ServerProcess, copied: Callable[[Blockin
 
 @contextmanager
 def no_open_files() -> Iterator[None]:
-    """Use up all open files that this process may have."""
+    """Exhaust this process's file descriptors."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     with ExitStack() as stack:
         stack.callback(resource.setrlimit, resource.RLIMIT_NOFILE, (soft, hard))
@@ -769,7 +767,7 @@ def no_open_files() -> Iterator[None]:
 
 
 def test_a_process_without_open_files(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The client retries, because files may be closed a moment later. After a while, the call fails."""
+    """The client retries in case descriptors are freed soon, and eventually fails."""
     notices: list[str] = []
     with BlockingClient(server.address, notice=notices.append) as client:
         with no_open_files():
@@ -782,9 +780,9 @@ def test_a_process_without_open_files(server: ServerProcess, monkeypatch: pytest
 
 
 def test_the_line_client_waits_for_open_files(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It retries without limit, in this test until its timeout."""
+    """It retries indefinitely; in this test, until its timeout."""
     monkeypatch.setattr(retry, "OUT_OF_FILES_SECONDS", 0.0)
-    monkeypatch.setattr(_Client, "_call", BlockingClient._call)  # which has timeouts
+    monkeypatch.setattr(_Client, "_call", BlockingClient._call)  # this version supports timeouts
     with _Client(server.address, notice=len, timeout=2 * SECONDS) as client:
         with no_open_files(), pytest.raises(TimedOut, match="Too many open files"):
             client.get(b"use.files")
@@ -806,7 +804,7 @@ def test_waits_are_logged_without_a_notice(caplog: pytest.LogCaptureFixture) -> 
 
 @pytest.mark.filterwarnings("ignore:unclosed:ResourceWarning")
 def test_a_client_that_is_not_closed_leaves_no_socket(server: ServerProcess, proxy: Proxy) -> None:
-    """Its sockets are closed at once, without the garbage collector, and also after calls with retries or timeouts."""
+    """Its sockets are closed immediately, without the garbage collector, even after retries or timeouts."""
     client = BlockingClient(proxy.address, timeout=20)
     client.put(b"use.left", b"1")
     cut(proxy)

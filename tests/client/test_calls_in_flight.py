@@ -1,4 +1,4 @@
-"""All clients, many with many calls in flight, with a real server and with programs that are not one."""
+"""All clients, with concurrent calls where supported, against a real server and against misbehaving ones."""
 
 import os
 import resource
@@ -25,7 +25,7 @@ SIZES = AMP_VALUE_BYTES_MAX - 1, AMP_VALUE_BYTES_MAX, AMP_VALUE_BYTES_MAX + 1, V
 @FACES
 @pytest_twisted.ensureDeferred
 async def test_every_operation(face: str, server: ServerProcess) -> None:
-    of = face.encode()  # its own keys, because all tests share the server
+    of = face.encode()  # a key prefix, because all tests share the server
     async with ClientOf(face, server=server.address) as client:
         assert await client.get(of + b".a") is None
         assert await client.put(of + b".a", b"1") is False
@@ -45,7 +45,7 @@ async def test_every_operation(face: str, server: ServerProcess) -> None:
 @FACES
 @pytest_twisted.ensureDeferred
 async def test_bounds_are_checked_before_anything_is_sent(face: str) -> None:
-    """No server is there, so a call that is sent would wait."""
+    """There is no server, so a call that was sent would hang."""
     long_key, long_value = b"k" * (KEY_BYTES_MAX + 1), b"v" * (VALUE_BYTES_MAX + 1)
     async with ClientOf(face, server=free_address()) as client:
         for call, *arguments in (
@@ -61,7 +61,7 @@ async def test_bounds_are_checked_before_anything_is_sent(face: str) -> None:
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
 async def test_more_calls_in_flight_than_the_window_allows(face: str, server: ServerProcess) -> None:
-    of = face.encode()  # its own keys, because all tests share the server
+    of = face.encode()  # a key prefix, because all tests share the server
     async with ClientOf(face, server=server.address) as client:
         number = SESSION_CALLS_MAX + 300
         puts = [client.put(of + b".window.%d" % each, b"%d" % each) for each in range(number)]
@@ -74,8 +74,10 @@ async def test_more_calls_in_flight_than_the_window_allows(face: str, server: Se
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
 async def test_swaps_continue_when_their_answers_fill_the_session(face: str, server: ServerProcess) -> None:
-    """Then the server executes only the oldest one. If this one waited, there would be one or two a second."""
-    of = face.encode()  # its own keys, because all tests share the server
+    """The server then executes only the oldest one. If that one backed off, throughput would be one or two per
+    second.
+    """
+    of = face.encode()  # a key prefix, because all tests share the server
     keys = [of + b".swap.%d" % number for number in range(300)]
     async with ClientOf(face, server=server.address) as client:
         value = b"v" * 60_000
@@ -87,8 +89,8 @@ async def test_swaps_continue_when_their_answers_fill_the_session(face: str, ser
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
 async def test_large_calls_with_large_answers_in_flight(face: str, server: ServerProcess) -> None:
-    """Both directions are full at once, so each side must read while it cannot write."""
-    of = face.encode()  # its own keys, because all tests share the server
+    """Both directions are saturated, so each side must keep reading while it cannot write."""
+    of = face.encode()  # a key prefix, because all tests share the server
     async with ClientOf(face, server=server.address) as client:
         old, new = b"o" * VALUE_BYTES_MAX, b"n" * VALUE_BYTES_MAX
         keys = [of + b".large.%d" % number for number in range(24)]
@@ -100,7 +102,7 @@ async def test_large_calls_with_large_answers_in_flight(face: str, server: Serve
 @FACES
 @pytest_twisted.ensureDeferred
 async def test_concurrent_scans_over_many_pages(face: str, server: ServerProcess) -> None:
-    of = face.encode()  # its own keys, because all tests share the server
+    of = face.encode()  # a key prefix, because all tests share the server
     async with ClientOf(face, server=server.address) as client:
         value = b"v" * (SCAN_PAGE_BYTES // 8)
         pairs = [(of + b".scan.%05d" % number, value) for number in range(20)]
@@ -116,10 +118,10 @@ async def test_concurrent_scans_over_many_pages(face: str, server: ServerProcess
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
 async def test_a_cancelled_call_does_not_affect_others(face: str, server: ServerProcess) -> None:
-    of = face.encode()  # its own keys, because all tests share the server
+    of = face.encode()  # a key prefix, because all tests share the server
     async with ClientOf(face, server=server.address) as client:
         puts = [client.put(of + b".cancel.%d" % number, b"") for number in range(SESSION_CALLS_MAX + 200)]
-        # Cancel some before the connection exists, some in flight, and some that wait for a place in the window.
+        # Cancel some before the connection exists, some in flight, and some that wait for a window slot.
         for put in puts[::3]:
             put.cancel()
         await client.get(of + b".cancel")
@@ -138,7 +140,7 @@ async def test_a_cancelled_call_does_not_affect_others(face: str, server: Server
 async def test_close_abandons_waiting_calls(face: str, server: ServerProcess) -> None:
     """It leaves nothing scheduled."""
 
-    of = face.encode()  # its own keys, because all tests share the server
+    of = face.encode()  # a key prefix, because all tests share the server
 
     def hold_answers(direction: str, box: Box) -> Fate:
         return Fate.HOLD if direction == "reply" and is_written(box) else Fate.PASS
@@ -174,7 +176,7 @@ async def test_a_server_that_comes_up_later_and_is_replaced(face: str) -> None:
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
 async def test_no_open_files_left(face: str, server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The calls fail after a while. As soon as another file is closed, calls work again."""
+    """Calls eventually fail, and succeed again as soon as a descriptor is freed."""
     monkeypatch.setattr(retry, "OUT_OF_FILES_SECONDS", 0.1)
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     async with ClientOf(face, server=server.address) as client:

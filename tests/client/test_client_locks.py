@@ -20,7 +20,7 @@ def steps() -> Played:
 
 
 class Enough(Exception):
-    """Ends the renewals in the background."""
+    """Stops the background renewals."""
 
 
 def lock_of(steps: Played, wait: float | None = 0, value: bytes = b"me") -> AsyncLock:
@@ -36,7 +36,7 @@ def leave(lock: Any) -> None:
 
 
 def renew(steps: Played, seconds: float) -> None:
-    """Run the renewals of the only lease for some seconds, or until they end."""
+    """Run the renewals of the only lease for some seconds, or until they stop."""
     end = steps.group.time + seconds
 
     def look() -> None:
@@ -82,7 +82,9 @@ def test_a_client_waits_for_a_lock(steps: Played, wait: float | None) -> None:
 
 
 def test_a_client_that_waits_for_a_lock_does_not_hold_it(steps: Played) -> None:
-    """Otherwise: one task waits for the lock, another asks `is_held`, and every standby believes that it leads."""
+    """Otherwise, while one task waits for the lock and another checks `is_held`, every standby would believe it is the
+    leader.
+    """
     holder = Played(steps.group)
     first = enter(lock_of(holder))
     second = lock_of(steps, wait=None)
@@ -101,7 +103,7 @@ def test_a_client_that_waits_for_a_lock_does_not_hold_it(steps: Played) -> None:
 
 @pytest.mark.parametrize("wait", [None, 15])
 def test_a_free_lock_is_taken_although_its_grant_was_answered_late(steps: Played, wait: float | None) -> None:
-    """Its lease of 1 s has ended when the answer arrives. The key changes no more, so a watch would not end."""
+    """The 1 s lease has expired when the response arrives. The key never changes again, so a watch would hang."""
     group = steps.group
     first = enter(lock_of(Played(group)))
     late = [2.0]
@@ -136,8 +138,8 @@ def test_renewals_keep_a_lock(steps: Played) -> None:
     assert steps.told == []
 
 
-def test_the_holder_notices_the_end_before_the_group_ends_the_lock(steps: Played) -> None:
-    """It measures the time from the moment at which it sent the last answered renewal."""
+def test_the_holder_notices_expiry_before_the_group_does(steps: Played) -> None:
+    """It measures the TTL from when it sent the last acknowledged renewal."""
     steps.after_write = lambda kind: steps.group.pass_time(2)
     lock = enter(lock_of(steps))
     steps.after_write = lambda kind: None
@@ -168,7 +170,7 @@ def test_a_holder_that_slept_learns_that_its_lock_is_lost(steps: Played) -> None
 
 
 def test_a_lock_is_held_when_its_block_begins(steps: Played) -> None:
-    """The group has no leader at first, for longer than the life of the lock. The same holds for a lease."""
+    """At first the group is leaderless for longer than the lock's TTL. The same holds for a lease."""
     write = steps.write
 
     async def write_late(kind: int, key: bytes, value: bytes) -> Any:
@@ -185,15 +187,15 @@ def test_a_lock_is_held_when_its_block_begins(steps: Played) -> None:
 
 
 def test_enough_of_a_lock_is_left_when_its_block_begins(steps: Played) -> None:
-    """`madkv lock` ends its command when a third is left."""
+    """`madkv lock` stops its command when a third of the TTL is left."""
     late = [7.0]
     steps.after_write = lambda kind: kind == GRANT and late and steps.group.pass_time(late.pop())
     lock = enter(lock_of(steps))
     assert not late and lock.seconds_left > lock.seconds / 2
 
 
-def test_the_loss_of_a_lock_is_told_once(steps: Played) -> None:
-    """Nobody renews it. Later the store confirms it again."""
+def test_the_loss_of_a_lock_is_reported_once(steps: Played) -> None:
+    """The lock goes unrenewed, and the store later confirms it again."""
     told: list[float] = []
     lock = enter(AsyncLock(lambda: steps, b"lock", 10, b"", 0, lambda: told.append(steps.now())))
     for seconds in (9.98, 0.02):
@@ -223,7 +225,7 @@ def test_a_lock_that_is_dropped_is_revoked_at_its_next_renewal(steps: Played) ->
     steps.run_timers()
 
 
-def test_a_lock_that_ends_during_a_renewal_is_not_called_lost(steps: Played) -> None:
+def test_a_lock_released_during_a_renewal_is_not_reported_lost(steps: Played) -> None:
     """The blocking client renews it in another thread."""
     lock = enter(lock_of(steps))
     steps.after_write = lambda kind: kind == RENEW and leave(lock)
@@ -240,7 +242,7 @@ def test_a_lock_whose_key_was_deleted_is_lost(steps: Played) -> None:
 
 
 def test_tokens_grow_if_another_client_had_the_lock_after_the_grant(steps: Played) -> None:
-    """The client's lease is older than that of the other holder, and the key is absent before and after it."""
+    """The client's lease is older than the other holder's, and the key is absent both before and after."""
     others = []
 
     def come_between(kind: int) -> None:
@@ -308,7 +310,7 @@ def test_a_lease_has_keys_in_several_partitions(steps: Played) -> None:
 
 
 def test_a_put_whose_grant_was_answered_late_does_not_end_the_lock() -> None:
-    """The lock is renewed meanwhile. The partition of the other key had no leader for 11 s."""
+    """The lock is renewed while the other key's partition is leaderless for 11 s."""
     steps = Played(Group(), split=b"m")
     lock = enter(lock_of(steps))
 
@@ -344,7 +346,7 @@ def test_a_late_grant_of_an_earlier_use_does_not_end_a_lease() -> None:
     assert lease.is_held
 
 
-def test_a_lease_that_has_ended_accepts_no_keys(steps: Played) -> None:
+def test_a_released_lease_accepts_no_keys(steps: Played) -> None:
     lease = enter(AsyncLease(lambda: steps, 10))
     finished(lease.put(b"a", b""))
     steps.group.revoke(1)
@@ -353,8 +355,8 @@ def test_a_lease_that_has_ended_accepts_no_keys(steps: Played) -> None:
     assert not lease.is_held
 
 
-def test_a_put_during_the_end_of_its_lease_is_refused(steps: Played) -> None:
-    """Another task leaves the block meanwhile."""
+def test_a_put_during_the_release_of_its_lease_is_rejected(steps: Played) -> None:
+    """Another task leaves the block in the meantime."""
     lease = enter(AsyncLease(lambda: steps, 10))
     steps.after_write = lambda kind: kind == GRANT and leave(lease)
     with pytest.raises(LeaseLost, match="the lease was released"):
@@ -364,7 +366,7 @@ def test_a_put_during_the_end_of_its_lease_is_refused(steps: Played) -> None:
 
 
 @pytest.mark.parametrize("seconds", [0, 0.5, 10 * 365 * 86_400, float("nan"), float("inf"), -1, "10", None])
-def test_periods_out_of_bounds_are_refused(steps: Played, seconds: Any) -> None:
+def test_out_of_range_durations_are_rejected(steps: Played, seconds: Any) -> None:
     for make in (lambda: AsyncLease(lambda: steps, seconds), lambda: AsyncLock(lambda: steps, b"l", seconds, b"", 0)):
         with pytest.raises(InvalidArgument, match="seconds must be 1 to 86,400; it is"):
             make()
@@ -385,7 +387,7 @@ def test_a_key_that_is_not_a_lock_has_no_holder(steps: Played) -> None:
 
 
 def test_a_lock_outlives_a_broken_connection_but_not_the_only_server(steps: Played) -> None:
-    """The server keeps leases only in memory. If it cannot be reached after its connection broke, it has ended."""
+    """The server keeps leases only in memory. If it is unreachable after the connection broke, it has exited."""
     lock = enter(lock_of(steps))
     steps.is_cut_off = True
     renew(steps, 4)

@@ -1,4 +1,4 @@
-"""The client's side of exactly-once calls: each rule, and then all of them with the real server side."""
+"""The client side of exactly-once calls: each rule in isolation, and then all of them against the real server side."""
 
 from collections import Counter
 from copy import deepcopy
@@ -62,7 +62,7 @@ class NumbersTests(SynchronousTestCase):
         self.assertEqual(session.floor, 4)
 
     def test_the_window_counts_from_the_floor(self) -> None:
-        """While an old call waits, the window does not move, even if all later calls have ended."""
+        """While an old call is pending, the window does not advance, even if all later calls have completed."""
         session = opened_session()
         oldest = session.begin()
         for _ in range(SESSION_CALLS_MAX - 1):
@@ -119,7 +119,7 @@ class LostSessionTests(SynchronousTestCase):
         session.lost(first, 7)
         session.opened(8)
         session.sending(first)
-        session.lost(second, 7)  # it was sent before the new one was opened
+        session.lost(second, 7)  # sent before the new session was opened
         self.assertEqual(session.index, 8)
         session.sending(second)
 
@@ -243,7 +243,7 @@ class ReservedNumberTests(SynchronousTestCase):
 
 
 class CopiesTests(SynchronousTestCase):
-    """The memory of a client is copied. The copies may share only the calls that were in flight."""
+    """A client's memory is cloned. The clones may share only the calls that were in flight."""
 
     def test_idle_copies_become_different_clients(self) -> None:
         for session in (Session(), opened_session(7, b"")):
@@ -285,7 +285,7 @@ class CopiesTests(SynchronousTestCase):
         session.connected(b"")
         self.assertEqual((session.client_id, session.index), (CLIENT_ID, 7))
 
-    def test_a_session_with_a_write_that_was_given_up_is_closed(self) -> None:
+    def test_a_session_with_an_abandoned_write_is_closed(self) -> None:
         """Otherwise this write could take effect after later ones."""
         session = opened_session(7, b"")
         call = session.begin()
@@ -307,14 +307,14 @@ class CopiesTests(SynchronousTestCase):
 
 
 class RouterTests(SynchronousTestCase):
-    """The router of a single server, and the waits between retries."""
+    """The router for a single server, and retry backoff."""
 
     def test_one_server_owns_every_key(self) -> None:
         router = Router(("127.0.0.1", 3777), None)
         self.assertEqual({router.group_of(key) for key in (b"", b"a", b"\xff")}, {0})
         self.assertEqual(router.addresses(0), [("127.0.0.1", 3777)])
 
-    def test_waits_double_up_to_a_bound(self) -> None:
+    def test_backoff_doubles_up_to_a_limit(self) -> None:
         backoff = Backoff()
         waits = [backoff.next_seconds() for _ in range(10)]
         self.assertEqual(waits[0], RETRY_SECONDS_MIN)
@@ -347,7 +347,7 @@ class Store(dict[bytes, bytes]):
 
 
 class Server:
-    """A server from its start to its end: the real state machine and sessions, with a table that fills up quickly."""
+    """One run of a server: the real state machine and sessions, with a table that fills up quickly."""
 
     def __init__(self, number: int) -> None:
         self.boot = b"boot %d" % number
@@ -355,7 +355,7 @@ class Server:
         limits = SessionLimits(
             sessions_max=2,
             record_bytes_max=900,
-            own_record_bytes_max=900,  # as always, one session alone cannot fill the table twice over
+            own_record_bytes_max=900,  # as in production, one session alone cannot fill the table twice over
             own_record_bytes_min=300,
             unused_ms=LIFE_MS,
             life_ms=LIFE_MS,
@@ -368,7 +368,7 @@ class Server:
 
 @attrs.define(eq=False)
 class Caller:
-    """A call, and what the test knows about it, but not the client."""
+    """A call, with facts that the test knows and the client does not."""
 
     call: Call
     key: bytes
@@ -379,7 +379,7 @@ class Caller:
 
 @attrs.define(eq=False)
 class Message:
-    """A request in the network. It can arrive late or twice, until its server ends."""
+    """A request in the network. It can arrive late or twice, as long as its server runs."""
 
     caller: Caller
     write: WriteBatch
@@ -401,7 +401,7 @@ class Exactly(RuleBasedStateMachine):
         self.waiting: list[Caller] = []
         self.given_up: list[Caller] = []
         self.settled: dict[bytes, int] = {}
-        """By value: how often a write had been executed when it was given up, for writes before an answered one."""
+        """For writes abandoned before an acknowledged one: how often each had been executed by then, keyed by value."""
         self.network: list[Message] = []
         self._connect()
 
@@ -536,7 +536,7 @@ class Exactly(RuleBasedStateMachine):
         assert all(executed[value] == count for value, count in self.settled.items())
 
     def teardown(self) -> None:
-        """After the faults, every call ends, and late requests change nothing."""
+        """Once the faults stop, every call completes, and late requests change nothing."""
         self.lose_connection()
         self.now_ms += LIFE_MS + 1  # the sessions of other clients expire, which makes room
         for _ in range(5):

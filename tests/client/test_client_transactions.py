@@ -109,7 +109,7 @@ def test_repeated_conflicts_cause_waits_and_notices(steps: Played) -> None:
 
 
 def test_after_a_conflict_a_writer_takes_its_turn(steps: Played) -> None:
-    """So do the client's next transactions that begin with the same key, for a while."""
+    """For a while, so do the client's next transactions that start with the same key."""
     tries = 0
 
     def count(txn: BlockingTransaction) -> None:
@@ -131,7 +131,7 @@ def test_after_a_conflict_a_writer_takes_its_turn(steps: Played) -> None:
 
 
 def test_after_a_conflict_a_reader_reads_everything_at_once(steps: Played) -> None:
-    """It does not delay writers before its fourth try."""
+    """It does not delay writers before its fourth attempt."""
     keys = [b"%d" % number for number in range(READ_KEYS_MAX)]
     tries = 0
 
@@ -153,7 +153,7 @@ def test_after_a_conflict_a_reader_reads_everything_at_once(steps: Played) -> No
     assert [ranges for ranges in steps.turns if ranges] == [[key_range(b"1")]]
 
 
-def test_a_turn_ends_if_no_transaction_comes(steps: Played) -> None:
+def test_an_unused_turn_is_released(steps: Played) -> None:
     async def page(asked: PageRange) -> Any:
         raise TimedOut("no answer")
 
@@ -190,7 +190,7 @@ def test_an_exception_reaches_the_caller_only_if_its_reads_are_still_valid(
     assert steps.group.pairs == {b"a": b"2", b"b": b"2"}
 
 
-def test_an_error_of_the_store_ends_a_transaction_at_once(steps: Played) -> None:
+def test_a_store_error_aborts_a_transaction_immediately(steps: Played) -> None:
     async def get(key: bytes) -> bytes:
         raise TimedOut("no answer")
 
@@ -224,7 +224,7 @@ def test_a_function_can_do_without_a_scan_that_has_failed(steps: Played) -> None
     assert run(steps, read) == "unknown"
 
 
-def test_what_one_call_has_read_needs_no_check(steps: Played) -> None:
+def test_a_single_read_needs_no_validation(steps: Played) -> None:
     assert run(steps, lambda txn: txn.get(b"a")) is None
     assert run(steps, lambda txn: txn.scan(b"a", b"b")) == []
     assert steps.writes == 0
@@ -236,7 +236,7 @@ def test_what_one_call_has_read_needs_no_check(steps: Played) -> None:
 
 
 def test_an_old_value_is_not_returned(steps: Played) -> None:
-    """A server that no longer leads, and does not know it yet, has answered."""
+    """The response came from a deposed leader that has not noticed yet."""
     steps.group.pairs[b"a"] = b"new"
     values = [b"new", b"old"]
 
@@ -268,8 +268,8 @@ def test_wrong_transactions_are_refused_before_anything_is_sent(
     assert steps.writes == 0
 
 
-def test_each_group_gets_its_share(steps: Played) -> None:
-    """The group of the first key decides, so it comes first."""
+def test_each_group_receives_its_own_reads_and_writes(steps: Played) -> None:
+    """The first key's group is the coordinator, so it is listed first."""
     steps.split = b"m"
     steps.group.pairs.update({b"a": b"1", b"l": b"2", b"m": b"3", b"z": b"4"})
 
@@ -289,7 +289,7 @@ def test_each_group_gets_its_share(steps: Played) -> None:
 
 
 def test_a_function_that_fails_has_written_nothing_anywhere(steps: Played) -> None:
-    """The first group has only writes, so it takes no part in the check of the reads."""
+    """The first group has only writes, so it is not involved in validating the read set."""
     steps.split = b"m"
 
     def fail(txn: BlockingTransaction) -> None:
@@ -323,7 +323,7 @@ def test_a_turn_for_keys_of_several_groups(steps: Played) -> None:
     assert steps.turns == [[key_range(b"a")], [key_range(b"z")]] * 2
 
 
-def test_patience_grows_while_attempts_take_long(steps: Played) -> None:
+def test_the_recovery_timeout_grows_with_slow_attempts(steps: Played) -> None:
     steps.split = b"m"
     steps.after_write = lambda kind: steps.group.pass_time(steps.patience[-1] - (len(steps.patience) == 2))
 
@@ -402,8 +402,8 @@ def test_two_tasks_of_a_transaction_scan_the_same_range(steps: Played) -> None:
     assert len(seen) == 2
 
 
-def test_what_two_tasks_of_a_transaction_read_together_counts_once(steps: Played) -> None:
-    """Together they read more than a transaction may."""
+def test_concurrent_reads_of_the_same_data_count_once(steps: Played) -> None:
+    """Counted twice, their reads would exceed the limit."""
     read_page = steps.page
 
     async def page(asked: PageRange) -> Any:
@@ -482,7 +482,7 @@ def test_a_result_may_be_an_iterator_of_what_was_read(steps: Played) -> None:
 
 
 class Report:
-    """A function of a transaction that keeps more than it needs."""
+    """A transaction function that retains more than it needs."""
 
     def __call__(self, txn: BlockingTransaction) -> Any:
         self.txn = txn
@@ -493,7 +493,7 @@ class Report:
 
 
 def _with_a_cycle(txn: BlockingTransaction) -> Any:
-    def value(key: bytes) -> bytes | None:  # refers to itself, so the garbage collector removes it later
+    def value(key: bytes) -> bytes | None:  # a reference cycle, which only the garbage collector frees
         return txn.get(key) or (value(b"b") if key != b"b" else None)
 
     return iter([int(value(b"a") or b"0"), int(value(b"b") or b"0")])

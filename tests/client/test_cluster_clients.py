@@ -1,4 +1,4 @@
-"""All clients with a cluster: partitions, changes of the leader, failed nodes, and close."""
+"""All clients against a cluster: partitions, leader changes, node failures, and closing."""
 
 import random
 import threading
@@ -37,7 +37,7 @@ from tools.fixtures.writes import Model, calls
 
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
-async def test_gets_before_the_end_of_the_client_are_answered(face: str) -> None:
+async def test_gets_issued_before_close_are_answered(face: str) -> None:
     async with Cluster(*THREE) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         await store.get(b"a")
         waiting = [store.get(b"a") for _ in range(3)]
@@ -88,7 +88,7 @@ async def test_the_address_of_any_node_is_enough(face: str, contact: str) -> Non
 
 @pytest_twisted.ensureDeferred
 async def test_locks_by_the_address_of_one_node() -> None:
-    """They have their own connections, for which the client knows the managers already."""
+    """Locks use separate connections, by which time the client already knows the managers."""
     notices: list[str] = []
     async with (
         Cluster(*MANY) as cluster,
@@ -179,7 +179,7 @@ async def test_the_leader_is_found_wherever_it_is(face: str, hints: bool) -> Non
 @pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.full)])
 @pytest_twisted.ensureDeferred
 async def test_exactly_once_while_boxes_are_lost_and_leaders_change(face: str, impatient: None, seed: int) -> None:
-    """A fifth of all boxes is lost in some way that ends the connection, and the leader changes at random."""
+    """A fifth of all boxes is lost together with its connection, and the leader changes at random."""
     rng = random.Random(seed)
     model = Model()
     async with Cluster(*THREE, replicas=3) as cluster:
@@ -226,7 +226,7 @@ async def test_the_next_leader_repeats_a_lost_answer(face: str, impatient: None)
 @FACES
 @pytest_twisted.ensureDeferred
 async def test_the_client_leaves_a_leader_that_is_stopped(face: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Like a stopped process, it accepts connections and does not answer. Meanwhile there is another leader."""
+    """Like a suspended process, it accepts connections but does not respond, while another replica takes over."""
     monkeypatch.setattr(retry, "FIRST_ATTEMPT_SECONDS", 0.2)
     async with Cluster(*THREE, replicas=3) as cluster:
         with proxy_before(cluster, 0, 0) as proxy:
@@ -240,10 +240,8 @@ async def test_the_client_leaves_a_leader_that_is_stopped(face: str, monkeypatch
 
 @FACES
 @pytest_twisted.ensureDeferred
-async def test_a_call_without_patience_does_not_keep_the_next_at_a_stopped_leader(
-    face: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The user gives up each call before the client would try another replica."""
+async def test_short_timeouts_still_fail_over_from_a_stopped_leader(face: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The user cancels each call before the client would fail over."""
     monkeypatch.setattr(retry, "FIRST_ATTEMPT_SECONDS", 60.0)
     given = {"timeout": 1.0} if face == "blocking" else {}
     held = threading.Event()
@@ -289,7 +287,7 @@ async def test_a_retry_after_a_temporary_refusal_is_the_same_call(face: str, imp
 @FACES
 @pytest_twisted.ensureDeferred
 async def test_the_client_retries_only_at_a_busy_leader(face: str) -> None:
-    """The user gets the leader's reason, and not that another replica is a follower."""
+    """The user sees the leader's reason, not a follower's redirect."""
     async with Cluster(*THREE, replicas=3) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         group = cluster.groups[0]
         await store.put(b"a", b"0")
@@ -406,7 +404,7 @@ async def test_one_manager_is_down_and_the_others_start_late(face: str, impatien
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
 async def test_close_abandons_all_waiting_calls(face: str) -> None:
-    """They wait for the managers, for a leader, for a failed server, for a place in the session, or in a scan."""
+    """They wait for the managers, a leader, a failed server or a window slot, or are in the middle of a scan."""
     async with Cluster(*THREE) as cluster:
         await cluster.groups[0].servers[0].down()
         cluster.groups[1].leader = None
@@ -449,10 +447,10 @@ async def test_a_cancelled_scan_and_a_cancelled_first_call(face: str) -> None:
 
 @FACES
 @pytest_twisted.ensureDeferred
-async def test_news_of_another_map_do_not_make_calls_wait_for_managers(
+async def test_a_map_announcement_does_not_make_calls_wait_for_managers(
     face: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Only addresses have changed, so the present map still works."""
+    """Only addresses have changed, so the current map still works."""
     monkeypatch.setattr(groups, "FIRST_ATTEMPT_SECONDS", 0.05)
     async with Cluster(*THREE) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         await store.put(b"a", b"1")
@@ -469,7 +467,7 @@ async def test_news_of_another_map_do_not_make_calls_wait_for_managers(
 @FACES
 @pytest_twisted.ensureDeferred
 async def test_get_many_says_that_a_leader_is_too_old(face: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its followers only name it, so there is no other replica to ask."""
+    """Its followers only redirect to it, so no other replica can help."""
     read = ServerProtocol._get_many
     monkeypatch.setattr(ServerProtocol, "_get_many", lambda self, tag, box: read(self, tag, {b"keys": box[b"keys"]}))
     async with Cluster(*THREE, replicas=3) as cluster, ClientOf(face, managers=cluster.managers_text) as store:

@@ -58,7 +58,7 @@ async def run(store: Any, program: Callable[[Any], Any]) -> Any:
 
 
 def join_threads() -> None:
-    """Wait for the threads of locks that have ended."""
+    """Wait for the threads of released locks."""
     for thread in threading.enumerate():
         if thread.name == "madkv":
             thread.join(20)
@@ -85,7 +85,7 @@ async def test_a_transaction_takes_effect_once_despite_lost_answers_and_leaders(
 @FACES
 @pytest_twisted.ensureDeferred
 async def test_a_transaction_gets_its_turn(face: str) -> None:
-    """Another client writes to the same key whenever the function has read it. In a turn, this write has to wait."""
+    """Another client writes the key whenever the function has read it. During a turn, that write is deferred."""
     async with (
         Cluster(*ONE, replicas=3) as cluster,
         ClientOf(face, managers=cluster.managers_text) as store,
@@ -95,7 +95,7 @@ async def test_a_transaction_gets_its_turn(face: str) -> None:
 
         async def disturb() -> None:
             puts.append(other.put(b"n", b"%d" % len(puts)))
-            for _ in range(2):  # the second one comes to the server after the put
+            for _ in range(2):  # the second get reaches the server after the put
                 await other.get(b"x")
 
         def copy(txn: Any) -> bytes | None:
@@ -145,9 +145,9 @@ async def test_tasks_that_count_together_need_few_tries(face: str, clients: int)
 @FACES
 @pytest_twisted.ensureDeferred
 async def test_the_error_names_a_server_without_transactions(face: str) -> None:
-    """The server is too old, or the format level of its group is too low. Other writes still work.
+    """The server is too old, or its group's format level is too low. Other writes still work.
 
-    The first answer is lost. Still, the transaction was certainly not executed.
+    Although the first response is lost, the transaction is known not to have been executed.
     """
 
     class OldLevel:
@@ -201,7 +201,7 @@ async def test_a_function_with_yield_is_refused(face: str) -> None:
 
 
 def test_the_timeout_of_a_blocking_client_includes_all_tries(server: Any) -> None:
-    """The function changes what it has read, so each try ends with a conflict."""
+    """The function modifies its own read set, so every attempt conflicts."""
     with BlockingClient(server.address) as other, BlockingClient(server.address, timeout=0.2) as store:
 
         def conflict(txn: Any) -> None:
@@ -228,7 +228,9 @@ async def test_a_function_may_return_a_deferred(server: Any) -> None:
 
 @pytest_twisted.ensureDeferred
 async def test_a_cancelled_transaction_is_not_retried(server: Any) -> None:
-    """Twisted's CancelledError is a subclass of Exception, so the client could take it for the result of a conflict."""
+    """Twisted's CancelledError is a subclass of Exception, so the client could mistake it for the effect of a
+    conflict.
+    """
     store = TwistedClient(network, server.address)
     waiting: Deferred[None] = Deferred()
     tries = []
@@ -275,7 +277,7 @@ async def test_a_key_that_expires(face: str) -> None:
         assert await store.put(b"b", b"1", 1.5) is False
         assert await store.put(b"b", b"2") is True
         assert await store.add(b"c", 5, 1) == 5
-        while await store.scan(b"", b"z") != [(b"b", b"2")]:  # if they do not expire, this test takes too long
+        while await store.scan(b"", b"z") != [(b"b", b"2")]:  # if they do not expire, the test times out
             await turn()
         for seconds in (0, 0.9, 31 * 86_400 + 1, "1", float("nan")):
             error = await failure_of(store.put(b"a", b"1", seconds))
@@ -289,10 +291,10 @@ async def test_a_key_that_expires(face: str) -> None:
 @FACES
 @pytest_twisted.ensureDeferred
 async def test_a_server_without_counters_gets_the_other_writes(face: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It would refuse all writes of a message in which it does not know one."""
+    """It would reject a whole batch that contains one unknown kind of write."""
     monkeypatch.setattr(codec, "ADD_VERSION", codec.TURN_VERSION)
     async with Cluster(*ONE, replicas=3) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
-        await store.get(b"a")  # the server says what it supports
+        await store.get(b"a")  # the handshake reveals what the server supports
         monkeypatch.undo()
         put = [store.put(b"a", b"1")] if face != "blocking" else []
         error = await failure_of(store.add(b"a"))
@@ -457,8 +459,8 @@ def test_ctrl_c_in_a_block_releases_the_lock(server: Any) -> None:
 @FACES
 @pytest_twisted.ensureDeferred
 async def test_wait_limits_a_lock_while_no_replica_can_be_reached(face: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise the cron jobs of an outage all run when the store is back."""
-    monkeypatch.setattr(store_ops, "LOCK_ATTEMPT_SECONDS", 1000.0)  # for a replica that is slow
+    """Otherwise the cron jobs queued during an outage would all run once the store is back."""
+    monkeypatch.setattr(store_ops, "LOCK_ATTEMPT_SECONDS", 1000.0)  # as for a slow replica
     async with Cluster(*ONE, replicas=3) as cluster:
         for server in cluster.groups[0].servers:
             await server.down()
@@ -470,7 +472,7 @@ async def test_wait_limits_a_lock_while_no_replica_can_be_reached(face: str, mon
 
 
 def enter_and_leave(face: str, store: Any, **arguments: Any) -> Deferred[None]:
-    """Get a lock, and release it."""
+    """Acquire a lock, and release it."""
 
     def enter(store: Any) -> None:
         with store.lock(b"job", **arguments):

@@ -1,4 +1,4 @@
-"""Locks and leases of clients that do much else, give up early, or are closed."""
+"""Locks and leases of clients that are busy, cancel early, or are closed."""
 
 import asyncio
 import time
@@ -23,7 +23,7 @@ SECONDS_MAX = 20
 
 
 async def until(is_so: Callable[[], bool]) -> None:
-    """Let the reactor run until something is so."""
+    """Run the reactor until a condition holds."""
     ends = time.monotonic() + SECONDS_MAX
     while not is_so():
         assert time.monotonic() < ends
@@ -59,7 +59,9 @@ async def test_a_lock_does_not_wait_for_other_writes(face: str) -> None:
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
 async def test_a_lock_that_is_cancelled_at_any_step_leaves_nothing(face: str, wait: float | None) -> None:
-    """The lock is given up when the client sends its first message, when it gets the answer, and so on."""
+    """The acquisition is cancelled when the client sends its first message, when it receives the response, and so
+    on.
+    """
     boxes_left = 0
     cancel: Callable[[], object] = lambda: None  # noqa: E731
 
@@ -103,7 +105,7 @@ async def test_a_lease_whose_number_does_not_reach_a_cancelled_task_is_revoked()
 
         def succeed_and_cancel(waiter: Any, result: object) -> None:
             succeed(waiter, result)
-            if isinstance(result, bytes) and len(result) == 8:  # the number of a lease
+            if isinstance(result, bytes) and len(result) == 8:  # a lease id
                 task.cancel()
 
         client._driver.succeed = succeed_and_cancel
@@ -178,7 +180,7 @@ async def test_a_lock_can_change_its_value(face: str) -> None:
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
 async def test_calls_that_were_made_before_close_are_answered(face: str) -> None:
-    """Also if the client has to connect first, and if there are more writes than fit into the session."""
+    """This holds even if the client has to connect first, or the writes exceed the session window."""
 
     async def use(client: Any) -> list[Any]:
         async with client:
@@ -208,7 +210,7 @@ async def test_calls_that_were_made_before_close_are_answered(face: str) -> None
 
 @pytest_twisted.ensureDeferred
 async def test_a_blocking_client_renews_a_lock_over_a_slow_line() -> None:
-    """Its thread first has to connect and to open a session, and each answer takes most of the time for a try."""
+    """Its thread must first connect and open a session, and each response takes most of an attempt's timeout."""
 
     def delay(direction: str, box: Box) -> Fate:
         if direction == "reply":
@@ -234,7 +236,7 @@ async def test_a_blocking_client_renews_a_lock_over_a_slow_line() -> None:
 
 @pytest.mark.parametrize("is_blocking", [True, False])
 def test_a_holder_notices_that_the_only_server_has_ended(is_blocking: bool) -> None:
-    """All locks of a server without managers are free when it has started again."""
+    """A standalone server loses all its locks when it restarts."""
 
     def wait(lock: Any) -> None:
         assert lock.is_held

@@ -1,4 +1,4 @@
-"""Each copy of a client is a new client. Each way to copy one runs in its own program (copying.py)."""
+"""Every copy of a client is a new client. Each copying method runs in its own process (copying.py)."""
 
 import os
 import subprocess

@@ -1,4 +1,4 @@
-"""The Deferred client: its connections, retries and time limits, on a Clock."""
+"""The Twisted client: its connections, retries and timeouts, on a Clock."""
 
 import sys
 from subprocess import run
@@ -51,7 +51,7 @@ FOUND = field(b"found", b"True")
 
 
 class CallerTests(SynchronousTestCase):
-    """One connection: calls in flight, their tags and their time limit."""
+    """One connection: calls in flight, their tags and their timeout."""
 
     def setUp(self) -> None:
         self.clock = Clock()
@@ -64,7 +64,7 @@ class CallerTests(SynchronousTestCase):
             self.caller.connectionLost(Failure(ConnectionDone()))
         self.assertEqual(self.clock.getDelayedCalls(), [])
 
-    def test_answers_come_to_their_calls_in_any_order(self) -> None:
+    def test_responses_match_their_calls_in_any_order(self) -> None:
         calls = [self.caller.call(codec.GET, field(b"key", b"%d" % number)) for number in range(3)]
         for number in (2, 0, 1):
             self.caller.dataReceived(codec.answer(b"%d" % (number + 1), field(b"value", b"%d" % number)))
@@ -96,7 +96,7 @@ class CallerTests(SynchronousTestCase):
         self.failureResultOf(self.caller.call(codec.GET, b""), ConnectionLost)
 
     def test_no_answer_in_time(self) -> None:
-        """The time limit is that of the oldest waiting call, and not of the connection."""
+        """The timeout applies to the oldest pending call, not to the connection."""
         first = self.caller.call(codec.GET, b"")
         self.clock.advance(ATTEMPT_SECONDS_MAX - 1)
         second = self.caller.call(codec.GET, b"")
@@ -119,7 +119,7 @@ class CallerTests(SynchronousTestCase):
         self.caller.connectionLost(Failure(ConnectionDone()))
 
     def test_the_time_limit_is_the_same_after_many_calls(self) -> None:
-        """The calls are larger than what the slowest link can carry in this time."""
+        """The calls are too large for the slowest link to carry within this time."""
         for number in range(1, 5001):
             call = self.caller.call(codec.GET, field(b"key", b"k" * 100))
             self.clock.advance(0.0001)
@@ -281,7 +281,7 @@ class TimeTests(OnItsOwnNetwork):
         self.close()
 
     def test_a_read_without_a_coroutine_is_retried(self) -> None:
-        """After a refusal, an invalid answer, and the loss of the connection."""
+        """Retried after a rejection, an invalid response, and a lost connection."""
         first = self.client.get(b"k")
         protocol, transport = self.greeted(field(b"writes", b"3"))
         protocol.dataReceived(codec.answer(self.asked(transport)[0], field(b"value", b"0")))
@@ -312,7 +312,7 @@ class TimeTests(OnItsOwnNetwork):
         transport.abortConnection = lambda: protocol.connectionLost(Failure(ConnectionDone()))  # type: ignore[method-assign]
         self.close()
 
-    def test_gets_that_are_made_together_share_a_message(self) -> None:
+    def test_concurrent_gets_are_batched(self) -> None:
         def connected(value: bytes) -> tuple[RPCClientProtocol, StringTransport]:
             """Answer the first get, which makes the client connect."""
             protocol, transport = self.greeted(field(b"writes", b"3"))
@@ -353,7 +353,7 @@ class TimeTests(OnItsOwnNetwork):
         self.close()
 
     def test_a_large_value_does_not_wait_for_later_gets(self) -> None:
-        """It would wait for ever if the program always has other gets in flight."""
+        """It would starve if the program always had other gets in flight."""
         first = self.client.get(b"k")
         protocol, transport = self.greeted(field(b"writes", b"3"))
         protocol.dataReceived(codec.answer(self.asked(transport)[0], b""))
@@ -402,8 +402,8 @@ class TimeTests(OnItsOwnNetwork):
         self.failureResultOf(put, Abandoned)
         self.assertEqual(self.reactor.getDelayedCalls(), [])
 
-    def test_a_caller_gives_up_a_write_when_another_one_ends(self) -> None:
-        """All other writes still end: those in the queue, those that wait for the connection, and those in flight."""
+    def test_a_callback_may_cancel_another_write(self) -> None:
+        """All other writes still complete, whether they are queued, waiting for the connection, or in flight."""
 
         def three() -> list[Deferred[Any]]:
             puts = [self.client.put(b"k", b"v") for _ in range(3)]
@@ -446,7 +446,7 @@ class TimeTests(OnItsOwnNetwork):
         self.assertEqual(self.reactor.getDelayedCalls(), [])
 
     def test_a_write_that_is_refused_for_long_does_not_delay_others(self) -> None:
-        """It is the oldest, and would keep the floor of the session."""
+        """It is the oldest, and would pin the session floor."""
         client = self.client = TwistedClient(self.reactor, "127.0.0.1:3777", notice=(notices := []).append)
         held = client.put(b"held", b"")
         protocol, transport = self.greeted(field(b"writes", b"3"))
@@ -476,7 +476,7 @@ class TimeTests(OnItsOwnNetwork):
         self.failureResultOf(held, CancelledError)
 
     def test_many_writes_that_end_one_after_another(self) -> None:
-        """Their answers and their session are lost. So each write becomes the oldest one, and ends."""
+        """Their responses and their session are lost, so each write in turn becomes the oldest, and fails."""
         puts = [self.client.put(b"k", b"v") for _ in range(SESSION_CALLS_MAX - 1)]
         protocol, transport = self.greeted()
         protocol.dataReceived(codec.answer(self.asked(transport)[0], codec.integer(b"session", 1)))
@@ -491,8 +491,8 @@ class TimeTests(OnItsOwnNetwork):
         for put in puts:
             self.failureResultOf(put, OutcomeUnknown)
 
-    def test_calls_that_are_given_up_leave_nothing_behind(self) -> None:
-        """Many calls are given up. Some wait for the connection, and some for a place in the session."""
+    def test_cancelled_calls_leave_nothing_behind(self) -> None:
+        """Many calls are cancelled while they wait for the connection or for a window slot."""
         puts = [self.client.put(b"k", b"") for _ in range(SESSION_CALLS_MAX + 100)]
         self.reactor.advance(0)
         writer = self.client._calls._writers[0]
@@ -510,7 +510,7 @@ class TimeTests(OnItsOwnNetwork):
 
     def test_a_long_queue_takes_no_more_time_for_each_write(self) -> None:
         def seconds_for(count: int) -> float:
-            """Return the processor time to take this number of writes out of the queue."""
+            """Return the CPU time needed to dequeue this many writes."""
             writer = Writer(self.client._calls, 0, self.client._calls.route)
             writer.queue.update((Write(PUT, b"k", b""), None) for _ in range(count))
             began = process_time()
@@ -522,8 +522,8 @@ class TimeTests(OnItsOwnNetwork):
 
         self.assertLess(seconds_for(80_000), 8 * 4 * min(seconds_for(10_000) for _ in range(3)))
 
-    def test_calls_during_close_end(self) -> None:
-        """The session is full. If each write started the next one when it ends, the stack would overflow."""
+    def test_calls_made_during_close_fail(self) -> None:
+        """The window is full. If each failing write started the next one, the stack would overflow."""
         puts = [self.client.put(b"k", b"") for _ in range(SESSION_CALLS_MAX)]
         closed = self.client.close()
         puts += [self.client.put(b"k", b"") for _ in range(3000)]
@@ -595,8 +595,8 @@ class ReadsOfAClusterTests(OnItsOwnNetwork):
         self.close()
 
 
-class PatienceTests(SynchronousTestCase):
-    """Connections to one address of a cluster: if one gets no answer in time, the next one waits longer."""
+class AttemptTimeoutTests(SynchronousTestCase):
+    """Connections to one address of a cluster: after a timeout, the next connection waits longer."""
 
     def test_only_a_missing_answer_extends_the_time_limit(self) -> None:
         reactor = MemoryReactorClock()

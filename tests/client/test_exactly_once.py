@@ -49,10 +49,10 @@ def late_duplicates(server: ServerProcess, requests: list[bytes]) -> list[bytes]
 
 
 def breaks(seed: int, share: float, calls_made: int) -> int:
-    """Return how many boxes are lost at least until this number of calls has an answer.
+    """Return the minimum number of boxes lost before this many calls have completed.
 
-    The seed determines the sequence of fates, but timing determines which box gets which fate. Each call that waits
-    for the one before takes at least two boxes, its request and its reply.
+    The seed determines the sequence of fates, but timing determines which box meets which. Each sequential call takes
+    at least two boxes, its request and its response.
     """
     decide = at_random(seed, share)
     return sum(decide("", {}) is not Fate.PASS for _ in range(2 * calls_made))
@@ -106,8 +106,8 @@ def test_the_blocking_client(server: ServerProcess, impatient: None, seed: int) 
         assert proxy.broken > 50
         writes = writes_of(proxy)
         assert len(writes) > 300
-        # The network delivers all requests once more. Each connection that broke had its own session, and the server
-        # still has the record of its last call.
+        # The network redelivers all requests. Each broken connection had its own session, and the server still has the
+        # record of its last call.
         codes = late_duplicates(server, writes)
         assert set(codes) == {b"STALE_CALL", b""}
         last: dict[int, int] = {}
@@ -257,15 +257,16 @@ def test_an_expired_session_alone_causes_no_error(timed: Process) -> None:
         assert client.stderr() == b""
 
 
-def test_a_write_is_not_sent_on_a_connection_that_has_ended(timed: Process) -> None:
-    """The server closes it after an idle hour, when the session ends, too. Otherwise the next write would be lost,
-    and its outcome would be unknown."""
+def test_a_write_is_not_sent_on_a_closed_connection(timed: Process) -> None:
+    """The server closes it after an idle hour, when the session also expires. A write sent on it would be lost, with an
+    unknown outcome.
+    """
     losing = LoseOnce(b"Put", "reply", Fate.PASS_AND_CUT)
     with Proxy("127.0.0.1", port_of(timed), losing) as proxy, BlockingClient(proxy.address) as client:
         assert not client.put(b"quiet", b"1")
         (connection,) = client._idle[0].loop.files.values()
         while connection.is_quiet():
-            time.sleep(0.01)  # until the end of the stream arrives
+            time.sleep(0.01)  # until EOF arrives
         two_hours_pass(timed)
         assert client.swap(b"quiet", b"2") == b"1"
 
@@ -312,7 +313,7 @@ async def test_unknown_outcomes_with_many_calls_in_flight(face: str, timed: Proc
     last = b""
 
     def lose_all_replies(direction: str, box: Box) -> Fate:
-        """Cut the connection after the server has executed all writes."""
+        """Drop the connection after the server has executed all writes."""
         nonlocal last
         if direction == "request" and is_write(box):
             sent.update(sequence for _, sequence, _, _ in take_writes(join_blob(box, b"writes")).writes)
@@ -354,7 +355,7 @@ def test_a_client_killed_in_the_middle_of_a_call(server: ServerProcess, directio
             client.wait()
             assert client.read_line() == b""
             assert witness.ask(b"GET %b" % key) == b"GET %b %b" % (key, after)
-        # All requests of the dead client have ended now, so the value no longer changes.
+        # All of the dead client's requests have finished now, so the value no longer changes.
         assert witness.ask(b"GET %b" % key) == b"GET %b %b" % (key, after)
         assert witness.ask(b"SWAP %b end" % key) == b"SWAP %b %b" % (key, after)
         assert witness.ask(b"GET %b" % key) == b"GET %b end" % key
@@ -362,7 +363,7 @@ def test_a_client_killed_in_the_middle_of_a_call(server: ServerProcess, directio
 
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
-async def test_a_call_that_was_given_up_is_not_executed_after_the_next(face: str, server: ServerProcess) -> None:
+async def test_an_abandoned_call_is_not_executed_after_the_next(face: str, server: ServerProcess) -> None:
     """Its request is still in the network. It arrives after the answer to the next call, and is refused."""
     losing = LoseOnce(b"Put", "request", Fate.CUT)
     with Proxy(server.host, server.port, losing) as proxy:

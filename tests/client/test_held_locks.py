@@ -1,4 +1,4 @@
-"""Locks without a block, and how a program learns that it has lost one, with real servers."""
+"""Locks acquired outside a `with` block, and the notification of their loss, against real servers."""
 
 import asyncio
 import gc
@@ -21,12 +21,12 @@ ONE: Any = [b""], [0]
 
 
 async def of(result: Any) -> Any:
-    """Return the result of a call, which a blocking client returns at once."""
+    """Return the result of a call, awaiting it unless the client is blocking."""
     return await result if hasattr(result, "__await__") else result
 
 
 async def play(face: str, store: Any, program: Callable[[Any], Any]) -> None:
-    """Run a program for all clients, in which each call is in `of`."""
+    """Run a program that wraps each call in `of`, with any client."""
     await run(store, program if face != "blocking" else lambda store: finished(program(store)))
 
 
@@ -54,7 +54,7 @@ async def test_a_lock_without_a_block(face: str) -> None:
 
 @FACES
 @pytest_twisted.ensureDeferred
-async def test_a_lock_that_is_dropped_ends(face: str) -> None:
+async def test_an_unreferenced_lock_is_released(face: str) -> None:
     """Otherwise the client would renew it for as long as the process lives."""
 
     async def use(store: Any) -> None:
@@ -77,7 +77,7 @@ async def test_a_lock_that_is_dropped_ends(face: str) -> None:
 
 @FACES
 @pytest_twisted.ensureDeferred
-async def test_the_loss_of_a_lock_is_told(face: str) -> None:
+async def test_the_loss_of_a_lock_is_reported(face: str) -> None:
     """An operator deletes its key. The holder notices at the next renewal."""
     told = threading.Event()
 
@@ -99,8 +99,8 @@ async def test_the_loss_of_a_lock_is_told(face: str) -> None:
         await until(told.is_set)
 
 
-def test_a_release_ends_the_waits_of_other_threads(server: Any) -> None:
-    """For the lock, and for its loss."""
+def test_a_release_wakes_other_threads(server: Any) -> None:
+    """They may be waiting for the lock, or for its loss."""
     name = b"held-locks"
     with BlockingClient(server.address) as store, BlockingClient(server.address) as other:
         held, waiting = store.lock(name, on_lost=lambda: 1 / 0), other.lock(name)
@@ -138,7 +138,7 @@ async def test_an_asyncio_block_is_cancelled_when_its_lock_is_lost() -> None:
                 await asyncio.Event().wait()
         task = asyncio.current_task()
         assert task is not None and not task.cancelling()
-        with pytest.raises(LockLost):  # by `put`, so the block does not have to be cancelled
+        with pytest.raises(LockLost):  # raised by `put`, so the block need not be cancelled
             async with store.lock(b"lock", 1000, on_lost="cancel") as lock:
                 await store.delete(b"lock")
                 await lock.set_value(b"")

@@ -1,4 +1,4 @@
-"""Transactions that bind keys to leases, or keep the lease of a key."""
+"""Transactions that attach keys to leases, or keep a key's lease."""
 
 from collections.abc import Callable
 from typing import Any
@@ -59,8 +59,8 @@ def lease_of(steps: Played) -> AsyncLease:
 
 
 @pytest.mark.parametrize("split", [b"\xff", b"b"])
-def test_a_transaction_with_an_ended_lease_changes_nothing(steps: Played, split: bytes) -> None:
-    """The client learns of the end from this transaction."""
+def test_a_transaction_with_an_expired_lease_changes_nothing(steps: Played, split: bytes) -> None:
+    """This transaction is how the client learns of the expiry."""
     steps.split = split
     lease = lease_of(steps)
 

@@ -88,7 +88,8 @@ def test_white_space(server: ServerProcess, asked: bytes, answers: bytes) -> Non
         run(server.address, b"DELETE sp\n")
 
 
-# --- Comments, further words and encodings ----------------------------------------------------------------------------
+# --- Comments, extra words and encodings
+# -------------------------------------------------------------------------------
 
 
 def test_comments_and_further_words(server: ServerProcess) -> None:
@@ -251,7 +252,7 @@ def test_two_clients_see_each_other(server: ServerProcess) -> None:
 
 
 def test_a_terminal_that_does_not_block(server: ServerProcess) -> None:
-    """Another process with the same terminal may have made it non-blocking. No part of an answer is lost."""
+    """Another process on the same terminal may have made it non-blocking. No output is lost."""
     need("terminals")
     near, far = pty.openpty()
     os.set_blocking(far, False)

@@ -110,7 +110,7 @@ def test_ctrl_c_while_idle_and_while_it_waits(server: ServerProcess) -> None:
 
 
 def test_the_server_does_not_get_the_errors_of_a_client_without_stderr(server: ServerProcess) -> None:
-    """The first open file gets the number of a closed stderr. This would be the socket."""
+    """The first file opened would take a closed stderr's descriptor, and that would be the socket."""
     shell = f"{sys.executable} -m madkv.client --server {server.address} 2>&-"
     asked = b"PUT closed 1\nFROB\nGET closed\nSTOP\n"
     result = subprocess.run(["sh", "-c", shell], input=asked, capture_output=True, cwd=ROOT, timeout=20)
@@ -119,7 +119,7 @@ def test_the_server_does_not_get_the_errors_of_a_client_without_stderr(server: S
 
 @pytest.mark.parametrize("closing", ["<&-", ">&-"])
 def test_a_closed_stdin_or_stdout_is_refused(server: ServerProcess, closing: str) -> None:
-    """A socket would get its number, and the server would get the answers."""
+    """A socket would take its descriptor, and the output would go to the server."""
     script = f'exec "$@" {closing}'
     result = subprocess.run(
         ["sh", "-c", script, "sh", *command(server.address)], input=b"PUT lacking 1\n", capture_output=True, cwd=ROOT
@@ -153,7 +153,8 @@ def test_it_imports_few_modules() -> None:
     assert sorted({*heavy.split(), "twisted", "typing_extensions", "zope", "hypothesis", "random"} & set(loaded)) == []
 
 
-# --- The reader of the answers closes its end -------------------------------------------------------------------------
+# --- stdout is closed by its reader
+# ------------------------------------------------------------------------------------
 
 AT_ONCE_SECONDS = 3.0
 
@@ -238,7 +239,7 @@ def test_a_server_that_is_killed_and_started_again_is_empty() -> None:
 
 
 def test_a_server_that_restarts_between_two_calls() -> None:
-    """The new session can have the index of the old one. Only the server's boot id differs."""
+    """The new session can have the same index as the old one. Only the server's boot id differs."""
     with ServerProcess() as first, LineClient(first.address) as client:
         for number in range(3):
             assert client.ask(b"PUT idle %d" % number).startswith(b"PUT idle ")

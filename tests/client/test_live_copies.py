@@ -19,7 +19,7 @@ KEYS = [b"a", b"b"]
 @FACES
 @pytest_twisted.ensureDeferred
 async def test_a_copy_follows_all_changes(face: str) -> None:
-    """Also after the client has lost its connections."""
+    """This holds even after the client has lost its connections."""
 
     async def put_both(store: Any, value: bytes) -> None:
         await of(store.transact(lambda txn: [txn.put(key, value) for key in KEYS] and None))
@@ -84,7 +84,7 @@ def test_a_copy_of_a_blocking_client(server: Any) -> None:
 
 @pytest_twisted.ensureDeferred
 async def test_the_timeout_of_a_blocking_client_limits_only_the_start() -> None:
-    """While no server answers, the copy stays as it is."""
+    """While no server responds, the copy keeps its contents."""
     async with Cluster([b""], [0]) as cluster:
         (server,) = cluster.groups[0].servers
         async with ClientOf("blocking", managers=cluster.managers_text, timeout=0.2) as store:

@@ -19,7 +19,7 @@ from tests.client.cluster_in_process import FACES, THREE, ClientOf, Cluster
 @pytest.mark.parametrize("is_told_only", [False, True])
 @pytest_twisted.ensureDeferred
 async def test_a_leader_has_moved(face: str, is_told_only: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The other replicas name it, and say that the map is old. Older clients ask for a new map only then."""
+    """The other replicas redirect to it, and report a stale map. Older clients refresh their map only then."""
     monkeypatch.setattr(retry, "FIRST_ATTEMPT_SECONDS", 60.0)  # on a busy machine, the client would ask again
     if is_told_only:
         monkeypatch.setattr(RetryState, "should_refresh_map", lambda self: False)
@@ -35,7 +35,7 @@ async def test_a_leader_has_moved(face: str, is_told_only: bool, monkeypatch: py
 @FACES
 @pytest_twisted.ensureDeferred
 async def test_a_whole_group_has_moved(face: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """No replica can say that the map is old, so the client asks the managers by itself."""
+    """No replica can report a stale map, so the client asks the managers unprompted."""
     monkeypatch.setattr(retry, "MAP_REFRESH_SECONDS_MIN", 0.2)
     async with Cluster(*THREE, replicas=3) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         assert await store.put(b"a", b"1") is False
@@ -46,8 +46,10 @@ async def test_a_whole_group_has_moved(face: str, monkeypatch: pytest.MonkeyPatc
 
 @FACES
 @pytest_twisted.ensureDeferred
-async def test_calls_without_patience_find_a_group_that_has_moved(face: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The user gives up each call before it has waited long enough to ask the managers."""
+async def test_calls_with_short_timeouts_find_a_group_that_has_moved(
+    face: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The user cancels each call before it has waited long enough to ask the managers."""
     monkeypatch.setattr(retry, "MAP_REFRESH_SECONDS_MIN", 1.0)
     given = {"timeout": 0.2} if face == "blocking" else {}
     async with Cluster(*THREE) as cluster, ClientOf(face, managers=cluster.managers_text, **given) as store:
@@ -74,7 +76,7 @@ async def test_calls_without_patience_find_a_group_that_has_moved(face: str, mon
 @FACES
 @pytest_twisted.ensureDeferred
 async def test_managers_have_moved_one_after_another(face: str) -> None:
-    """In the end, none has its first address. The client learns each new address before the next manager moves."""
+    """Eventually none has its original address. The client learns each new address before the next manager moves."""
     async with Cluster(*THREE, managers=2) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         for number, manager in enumerate(cluster.managers):
             await manager.move()
@@ -84,7 +86,7 @@ async def test_managers_have_moved_one_after_another(face: str) -> None:
 
 
 @pytest_twisted.ensureDeferred
-async def test_two_requests_for_the_map_do_not_end_each_other() -> None:
+async def test_two_map_requests_do_not_cancel_each_other() -> None:
     """A waiting call asks for a new map, and at the same moment another call learns that there is one."""
     async with Cluster(*THREE) as cluster:
         store = TwistedClient(reactor, managers=cluster.managers_text)
@@ -110,12 +112,14 @@ async def test_two_requests_for_the_map_do_not_end_each_other() -> None:
 
 
 class OldMapTest(SynchronousTestCase):
-    """The answers of a follower to clients."""
+    """A follower's responses to clients."""
 
     def answers(
         self, *seconds: float, epoch: int = 2, silence: float = 0.0, leaders: tuple[int | None, ...] = ()
     ) -> str:
-        """Refuse a call at each of these times. Return `l` for an answer that names the leader, `m` for an old map."""
+        """Reject a call at each of these times. Return `l` for each redirect to the leader, and `m` for each stale
+        map.
+        """
         told, found = StaleMapDetector(), ""
         for at, now in enumerate(seconds):
             refusal = NotLeader("no", leaders[at] if leaders else 1)
@@ -129,7 +133,7 @@ class OldMapTest(SynchronousTestCase):
         over = back + TELL_SECONDS
         self.assertEqual(self.answers(0, 0.001, back, back + 0.01, over, over + back), "llmmlm")
 
-    def test_others_are_not(self) -> None:
+    def test_other_clients_are_only_redirected(self) -> None:
         self.assertEqual(self.answers(0, 1, 2, epoch=1), "lll", "no node has moved")
         self.assertEqual(self.answers(0, 0.5, 1, silence=2.0), "lll", "the leader is dead")
         self.assertEqual(self.answers(0, BACK_SECONDS_MAX + 1), "ll", "the leader moved long ago")

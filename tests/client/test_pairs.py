@@ -65,7 +65,7 @@ async def all_pairs(store: Any, *bounds: Any, **given: Any) -> list[Pair]:
 
 
 async def fill(cluster: Cluster, pairs: list[Pair], page_pairs: int = 3) -> None:
-    """Store the pairs. From now on, servers answer with short pages."""
+    """Store the pairs, and make servers return short pages from now on."""
     for server in (each for group in cluster.groups for each in group.servers):
         server.factory.scan_page_pairs = page_pairs
     async with ClientOf("deferred", managers=cluster.managers_text) as writer:
@@ -149,7 +149,7 @@ async def test_an_iterator_that_is_not_read_makes_no_calls(face: str) -> None:
 @FACES
 @pytest_twisted.ensureDeferred
 async def test_a_server_that_is_too_old(face: str) -> None:
-    """The first version does not know the command. The client says so at once, and all other calls work."""
+    """The first release does not know the command. The client reports that immediately, and other calls still work."""
     async with Cluster(*THREE, replicas=2) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         assert await store.put(b"a", b"1") is False
         for connection in cluster.groups[0].servers[0].factory.connections:
@@ -319,7 +319,7 @@ def test_a_timeout_in_the_middle_says_that_pairs_were_deleted() -> None:
 
 
 def test_an_iterator_that_a_task_was_reading_during_a_fork() -> None:
-    """The child has other calls. There, the task will never get its pair, and others can use the iterator."""
+    """The child has fresh client state. The task never gets its pair there, and others can use the iterator."""
 
     class Calls:
         async def page(self, asked: PageRange) -> tuple[list[Pair], PageRange | None]:

@@ -1,4 +1,4 @@
-"""The router: groups and maps, the order of tries, and the requests of a scan."""
+"""The router: groups and maps, the order of attempts, and the requests of a scan."""
 
 from itertools import pairwise
 
@@ -135,8 +135,8 @@ class TriesTests(SynchronousTestCase):
         self.assertEqual(waits[0], RETRY_SECONDS_MIN)
         self.assertTrue(all(later == min(2 * sooner, RETRY_SECONDS_MAX) for sooner, later in pairwise(waits)))
 
-    def test_waits_are_short_during_an_election(self) -> None:
-        """The leader was killed. The others answer that there is no leader, until one of them is elected."""
+    def test_backoff_is_short_during_an_election(self) -> None:
+        """The leader was killed. The others report that there is no leader until one of them is elected."""
         tries = RetryState(self.router, 0)
         waits = []
         for _ in range(10):
@@ -179,7 +179,7 @@ class TriesTests(SynchronousTestCase):
             self.assertEqual(tries.choose(), (first + 1) % 3)
 
     def test_after_a_failed_round_the_next_one_begins_with_a_replica_that_answers(self) -> None:
-        """This replica will know the next leader. The others may be down, and cost time."""
+        """That replica will learn of the next leader, whereas the others may be down and waste time."""
         tries = RetryState(self.router, 0)
         for why in (TimeoutError(), OSError(), NotLeader("", 0)):
             tries.choose()
@@ -187,7 +187,7 @@ class TriesTests(SynchronousTestCase):
         self.assertEqual((tries.choose(), waits), (2, RETRY_SECONDS_MIN))
 
     def test_a_late_failure_does_not_send_other_calls_back(self) -> None:
-        """Many calls fail with one connection. The first one selects another replica, and the others keep it."""
+        """Many calls fail with one connection. The first picks another replica, and the others keep that choice."""
         calls = [RetryState(self.router, 0) for _ in range(5)]
         for tries in calls:
             tries.choose()
@@ -251,7 +251,7 @@ class TriesTests(SynchronousTestCase):
         self.assertEqual(RetryState(Router("s:1", None), 0).try_seconds, ATTEMPT_SECONDS_MAX)
 
     def test_a_call_waits_for_a_busy_leader(self) -> None:
-        """The others could only name it, and further calls would add to its load."""
+        """The others could only redirect to it, and further requests would add to its load."""
         tries = RetryState(self.router, 0)
         asked, waits = list[int](), list[float]()
         while len(waits) < 5 * BUSY_ATTEMPTS_MAX:
@@ -270,7 +270,7 @@ class TriesTests(SynchronousTestCase):
         self.assertEqual(RetryState(self.router, 0).choose(), 1)
 
     def test_a_call_tries_every_manager_for_the_map(self) -> None:
-        """One of them can be busy because it is starting. Each of the others has the map, not only the leader."""
+        """One may be busy because it is starting. All the others have the map, not only the leader."""
         tries = RetryState(self.router, MANAGERS)
         for manager in range(3):
             self.assertEqual(tries.choose(), manager)
@@ -282,7 +282,7 @@ class TriesTests(SynchronousTestCase):
             self.assertEqual(tries.choose(), 0)
             self.assertEqual(tries.failed(OSError()), RETRY_SECONDS_MIN * 2**count)
 
-    def test_each_client_has_its_own_pace(self) -> None:
+    def test_each_client_has_its_own_jitter(self) -> None:
         """Clients that lost the same server at the same moment do not all retry together."""
         waits = set()
         for first in range(256):
@@ -295,7 +295,9 @@ class TriesTests(SynchronousTestCase):
 
     @given(st.lists(st.tuples(st.integers(0, 3), st.one_of(st.none(), st.integers(0, 8)), st.booleans())))
     def test_a_call_tries_all_replicas_between_two_waits(self, said: list[tuple[int, int | None, bool]]) -> None:
-        """Several calls run at once. None tries a replica twice without a wait, or waits before it has tried all."""
+        """With concurrent calls, none retries a replica without backing off, or backs off before it has tried them
+        all.
+        """
         router = router_of_a_cluster()
         calls = [RetryState(router, 0) for _ in range(4)]
         asked: list[list[int]] = [[] for _ in calls]
@@ -337,7 +339,7 @@ class HelloTests(SynchronousTestCase):
             self.assertRaises(Rejected, router_of_a_cluster().check_hello, 0, 0, hello)
 
     def test_the_number_of_a_machine_that_has_left(self) -> None:
-        """The map has another replica there. That is not a mistake of the operator, so the user gets no notice."""
+        """The map lists another replica there. This is not an operator error, so there is no notice."""
         cluster = router_of_a_cluster()
         cluster.addresses(0).append(cluster.addresses(0)[0])
         number = len(cluster.addresses(0)) - 1

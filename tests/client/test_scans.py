@@ -1,4 +1,4 @@
-"""`scan` and `get_many` of all clients: many keys as of one point in time."""
+"""`scan` and `get_many` of all clients: consistent reads of many keys."""
 
 from collections.abc import Awaitable, Callable
 from typing import Any
@@ -30,7 +30,7 @@ async def read(store: Any, method: str, keys: list[bytes] = KEYS) -> dict[bytes,
 
 
 def before_next_read(group: Group, do: Callable[[], Awaitable[object]]) -> None:
-    """Let `do` happen between the arrival of the group's next read and its answer."""
+    """Run `do` between the arrival of the group's next read and its response."""
     replica: Any = group.replica
     original = replica.read
 
@@ -47,7 +47,7 @@ def before_next_read(group: Group, do: Callable[[], Awaitable[object]]) -> None:
 
 
 def reads_of(group: Group) -> int:
-    """How many scans and gets the group has answered."""
+    """Return the number of scans and gets that the group has served."""
     times = group.servers[0].factory.times
     return sum(times["scan"].counts) + sum(times["get"].counts)
 
@@ -114,7 +114,7 @@ async def test_all_pages_of_a_partition_show_the_same_moment(face: str) -> None:
 @READS
 @pytest_twisted.ensureDeferred
 async def test_a_read_ends_while_others_write_without_a_pause(face: str, method: str) -> None:
-    """Two counters in different partitions are raised in turn, so they never differ by more than one."""
+    """Two counters in different partitions are incremented alternately, so they never differ by more than one."""
     async with (
         Cluster(*THREE) as cluster,
         ClientOf(face, managers=cluster.managers_text) as store,
@@ -143,12 +143,12 @@ async def test_a_read_ends_while_others_write_without_a_pause(face: str, method:
         is_over = True
         await gatherResults(busy)
         while any(group.servers[0].factory.turn_queue.turns for group in cluster.groups):
-            await turn()  # the keys stay open for a moment
+            await turn()  # the keys are briefly open to other writes
 
 
 @pytest_twisted.ensureDeferred
 async def test_a_scan_and_a_transaction_do_not_wait_for_each_other(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Both take their turns in the order of the groups. So the scan has none while it waits at the first group."""
+    """Both take their turns in group order, so the scan holds none while it waits at the first group."""
     monkeypatch.setattr(scan, "ROUNDS_WITHOUT_TURN", 1)
     async with Cluster(*THREE) as cluster, ClientOf("deferred", managers=cluster.managers_text) as store:
         gates = [group.servers[0].factory.turn_queue for group in cluster.groups]
@@ -158,7 +158,7 @@ async def test_a_scan_and_a_transaction_do_not_wait_for_each_other(monkeypatch: 
         scanning = store.scan(b"", b"z")
         while len(gates[0].turns) < 2:
             await turn()
-        await store.get_many([b"i", b"q"])  # behind what the scan has sent
+        await store.get_many([b"i", b"q"])  # queued behind the scan's requests
         assert [len(gate.turns) for gate in gates] == [2, 0, 0]
         gates[0].end(transaction)
         assert await scanning == [(b"c", b"a change in the first group")]
@@ -216,7 +216,8 @@ async def test_one_message_is_enough_for_some_keys_of_one_partition(face: str) -
         assert sum(watches.counts) == 0
 
 
-# --- Parts ------------------------------------------------------------------------------------------------------------
+# --- Per-partition reads
+# -----------------------------------------------------------------------------------------------
 
 
 def page(*keys: bytes, position: bytes | None = b"1", cursor: bytes | None = None, until: bytes | None = None) -> Box:
@@ -232,7 +233,7 @@ def news(*changes: Change, position: bytes = b"2", **fields: bytes) -> Box:
 
 
 def after(part: RangeRead | KeysRead) -> bytes | None:
-    """The position after which the next call asks for changes; None if it reads."""
+    """Return the position from which the next request asks for changes; None if it is a read."""
     command, fields = part.request()
     if command != codec.WATCH:
         return None
@@ -290,7 +291,7 @@ def test_after_a_gap_everything_is_read_again() -> None:
 
 
 def test_servers_of_earlier_versions() -> None:
-    """Their pages are taken as they are. But `get_many` promises more than they can do."""
+    """Their pages are accepted unvalidated, but they cannot provide the guarantee of `get_many`."""
     piece = RangeRead(0, b"a", None, b"z")
     piece.take(page(b"a", position=None, cursor=b"a"))
     piece.take(page(b"b", position=None))

@@ -1,4 +1,4 @@
-"""Semaphores: how many clients have a place, and in which order they get one."""
+"""Semaphores: how many clients hold a permit, and in which order they acquire one."""
 
 from typing import Any
 
@@ -25,7 +25,7 @@ def semaphore_of(steps: Played, count: int = 2, wait: float | None = 0) -> Async
     return AsyncSemaphore(lambda: steps, b"s", count, 10, b"me", wait)
 
 
-def test_only_so_many_clients_have_a_place(group: Group) -> None:
+def test_at_most_count_clients_hold_a_permit(group: Group) -> None:
     first, second, third = [semaphore_of(Played(group)) for _ in range(3)]
     enter(first)
     enter(second)
@@ -40,7 +40,7 @@ def test_only_so_many_clients_have_a_place(group: Group) -> None:
 
 
 def test_a_client_that_waits_comes_before_later_ones(group: Group) -> None:
-    """It keeps its lease meanwhile, although the first holder stays for longer than that."""
+    """It keeps renewing its lease, although the first holder stays for longer than the TTL."""
     holder, steps = semaphore_of(Played(group), 1), Played(group)
     waiting, late = semaphore_of(steps, 1, None), semaphore_of(Played(group), 1)
     enter(holder)
@@ -50,7 +50,7 @@ def test_a_client_that_waits_comes_before_later_ones(group: Group) -> None:
             holder._grants[0].expires_at = group.time + 10
             group.renew(holder._grants[0].number)
             assert len(steps.background) == 1
-            group.renew(waiting._grants[0].number)  # as the background does
+            group.renew(waiting._grants[0].number)  # as the background renewal does
             if group.time > 30:
                 with pytest.raises(LockTaken):
                     enter(late)
@@ -83,7 +83,7 @@ def test_a_client_that_has_lost_its_place_in_the_queue_joins_again(group: Group)
     assert group.pairs.keys() == {waiting.name} != set(first)
 
 
-def test_a_place_whose_key_was_deleted_is_lost(group: Group) -> None:
+def test_a_permit_whose_key_was_deleted_is_lost(group: Group) -> None:
     steps = Played(group)
     place = enter(semaphore_of(steps))
     del group.pairs[place.name]
@@ -92,7 +92,7 @@ def test_a_place_whose_key_was_deleted_is_lost(group: Group) -> None:
 
 
 def test_the_keys_of_a_semaphore_belong_to_one_partition(group: Group) -> None:
-    """The order of tokens says nothing about those of another one."""
+    """Fencing tokens of different partitions are not comparable."""
     with pytest.raises(InvalidArgument, match="the keys of the semaphore s belong to several partitions"):
         enter(semaphore_of(Played(group, split=b"s/5")))
     enter(semaphore_of(Played(group, split=b"s0")))
@@ -106,8 +106,8 @@ def test_a_count_is_an_integer_above_0(group: Group, count: Any) -> None:
 
 @FACES
 @pytest_twisted.ensureDeferred
-async def test_places_are_given_in_the_order_of_arrival(face: str) -> None:
-    """No client waits while others take turns."""
+async def test_permits_are_granted_in_arrival_order(face: str) -> None:
+    """No client starves while others come and go."""
     order: list[int] = []
     at_once: set[int] = set()
 
@@ -139,6 +139,6 @@ async def test_places_are_given_in_the_order_of_arrival(face: str) -> None:
                 await each.release()
             await gatherResults(working)
         assert sorted(order) == list(range(6))
-        # One earlier client may have a place that its thread has not noticed yet, but not two.
+        # One earlier client may hold a permit that its thread has not noticed yet, but not two.
         assert all(len({*range(number)} - {*order[:place]}) < 2 for place, number in enumerate(order)), order
         assert await store.scan(b"", b"z") == []

@@ -1,4 +1,4 @@
-"""All clients with a partition map that is old, or whose addresses belong to other nodes now."""
+"""All clients with a stale partition map, or one whose addresses now belong to other nodes."""
 
 from typing import Any
 
@@ -30,7 +30,8 @@ from tests.client.cluster_in_process import (
 from tests.client.proxy import Fate, LoseOnce, always_pass, stranger
 from tests.processes import ServerProcess
 
-# --- Old maps ---------------------------------------------------------------------------------------------------------
+# --- Stale maps
+# --------------------------------------------------------------------------------------------------------
 
 
 @FACES
@@ -76,7 +77,7 @@ async def test_a_get_that_is_refused_after_the_client_has_the_new_map(face: str)
 @FACES
 @pytest_twisted.ensureDeferred
 async def test_a_scan_whose_next_page_belongs_to_another_group_now(face: str, impatient: None) -> None:
-    """The group still owns the start of the scan, so the client asks it again from there on."""
+    """The group still owns the start of the scan, so the client re-reads from there."""
     async with Cluster(*THREE) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         async with ClientOf("deferred", managers=cluster.managers_text) as writer:
             await gatherResults([writer.put(b"%c" % letter, b"v") for letter in b"abcdefg"])
@@ -152,7 +153,7 @@ async def test_a_refused_write_goes_to_the_new_owner(face: str) -> None:
 @FACES
 @pytest_twisted.ensureDeferred
 async def test_a_write_whose_answer_was_lost_with_its_range_is_unknown(face: str, impatient: None) -> None:
-    """At the new owner, it could take effect twice. The old one no longer answers for the key."""
+    """It could take effect twice at the new owner, and the old owner no longer serves the key."""
     async with Cluster(*THREE) as cluster:
         losing = LoseOnce(b"Put", "reply", Fate.CUT_FOR_LONG)
         with proxy_before(cluster, 0, 0, losing) as proxy:
@@ -193,7 +194,8 @@ async def test_a_write_whose_answer_was_lost_is_retried_at_the_old_owner(face: s
 @pytest_twisted.ensureDeferred
 async def test_the_address_of_a_node_of_another_kind(face: str, server: ServerProcess) -> None:
     async with Cluster(*THREE) as cluster:
-        member = show_address(cluster.addresses[0][0])  # of the released versions, whose servers do not name managers
+        # As in released versions, whose servers do not name the managers
+        member = show_address(cluster.addresses[0][0])
         for given, expected in (
             ({"managers": member}, f"{member} is server s0.0, not a manager: give the client the managers' addresses"),
             ({"managers": server.address}, f"{server.address} is a server without managers"),

@@ -1,4 +1,4 @@
-"""Transactions of all clients with keys of several partitions, with real state machines."""
+"""Cross-partition transactions of all clients, against real state machines."""
 
 import asyncio
 from collections.abc import Callable
@@ -52,15 +52,15 @@ def moving(face: str, one: bytes = b"a", other: bytes = b"q") -> Callable[[Any],
 
 
 async def settled(cluster: Cluster) -> None:
-    """Wait until no part of a transaction is left. These groups have no server that ends them by itself."""
+    """Wait until no prepared transaction is left. These groups run no recovery of their own."""
     while any(group.machine.prepared.transactions for group in cluster.groups):
         await turn()
 
 
 def on_write(group: Group, kind: int, do: Callable[[], object]) -> list[int]:
-    """Call `do` when the group gets its next write of this kind. Return a list that has an item from then on.
+    """Call `do` when the group receives its next write of this kind. Return a list that becomes non-empty then.
 
-    If `do` returns an error, the write is refused. If it returns True, the write is lost.
+    If `do` returns an error, the write is rejected. If it returns True, the write is lost.
     """
     replica: Any = group.replica
     original = replica.propose
@@ -114,7 +114,7 @@ async def test_within_one_partition_there_is_one_entry(face: str) -> None:
 @pytest.mark.parametrize("kind", [PREPARE, COMMIT])
 @pytest_twisted.ensureDeferred
 async def test_a_lost_answer_does_not_count_a_transfer_twice(face: str, kind: int) -> None:
-    """The group has executed the write, but the client only hears that it was interrupted."""
+    """The group has executed the write, but the client receives only Interrupted."""
     async with Cluster(*THREE) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         await store.transact(moving(face))
         await settled(cluster)
@@ -147,7 +147,7 @@ async def test_a_refused_attempt_is_made_again(face: str, kind: int) -> None:
 
 @FACES
 @pytest_twisted.ensureDeferred
-async def test_a_change_before_the_end_is_a_conflict(face: str) -> None:
+async def test_a_change_before_the_commit_is_a_conflict(face: str) -> None:
     """Another client changes what was read, once in each group."""
     async with Cluster(*THREE) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         for number, key, kind, expected in ((2, b"q", PREPARE, 6), (0, b"a", COMMIT, 7)):
@@ -163,7 +163,7 @@ async def test_a_change_before_the_end_is_a_conflict(face: str) -> None:
 async def test_writes_to_a_locked_key_do_not_keep_those_to_other_keys_waiting(
     face: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """They share a message, and then there are more than a session can have in flight."""
+    """They share a batch, and then exceed the session window."""
     monkeypatch.setattr(lock_waits, "WAIT_SECONDS", 0.0)
     async with Cluster(*THREE) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         await store.put(b"b", b"0")
@@ -180,7 +180,7 @@ async def test_writes_to_a_locked_key_do_not_keep_those_to_other_keys_waiting(
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
 async def test_a_cancelled_transaction_leaves_no_locks(face: str) -> None:
-    """One group does not answer. The other one has locked its key already."""
+    """One group is unresponsive, and the other has already locked its key."""
     async with Cluster(*THREE) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         await store.transact(moving(face))
         await settled(cluster)
@@ -201,7 +201,7 @@ async def test_a_cancelled_transaction_leaves_no_locks(face: str) -> None:
 
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
-async def test_a_closed_client_gives_up_its_transaction(face: str) -> None:
+async def test_a_closed_client_aborts_its_transaction(face: str) -> None:
     async with Cluster(*THREE) as cluster:
 
         def fail() -> bool:
@@ -274,8 +274,8 @@ async def test_a_partition_of_an_older_level(face: str) -> None:
 
 
 @pytest_twisted.ensureDeferred
-async def test_a_conflict_ends_the_turns_in_all_partitions() -> None:
-    """The client asks for new ones. If it kept one while it waits for the other, all clients would wait for it."""
+async def test_a_conflict_releases_the_turns_in_all_partitions() -> None:
+    """The client requests new turns. If it kept one while waiting for the other, it would block all clients."""
     async with Cluster(*THREE) as cluster, ClientOf("deferred", managers=cluster.managers_text) as store:
         first, _, last = cluster.groups
         turns: list[list[object]] = []
@@ -292,8 +292,8 @@ async def test_a_conflict_ends_the_turns_in_all_partitions() -> None:
         assert not set(turns[1]) & set(turns[2])
 
 
-def test_a_client_has_few_transactions_on_their_way(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Those that are cancelled while they wait, or just then get a place, leave it to others."""
+def test_a_client_limits_its_transactions_in_flight(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Transactions that are cancelled while queued, or just as they are admitted, pass their slot on."""
 
     async def use() -> None:
         across = TwoPhaseState(AsyncioDriver())

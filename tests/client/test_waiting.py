@@ -1,4 +1,4 @@
-"""Waits of the blocking client, with `select.poll` and without."""
+"""How the blocking client waits for sockets, with and without `select.poll`."""
 
 import os
 import resource

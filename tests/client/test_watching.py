@@ -62,7 +62,7 @@ class Watcher:
         return Deferred.fromCoroutine(self._watch.__anext__())
 
     def until(self, key: bytes) -> Deferred[list[Any]]:
-        """Read changes up to the next one of this key. Reading each one by itself may take longer than making it."""
+        """Read changes up to the next one for this key. Reading them individually could be slower than the writer."""
 
         def read() -> list[Any]:
             found = [next(self._watch)]
@@ -84,7 +84,7 @@ class Watcher:
 
 
 class Copy:
-    """A copy of the store that follows a watch. The values in the store only grow."""
+    """A copy of the store that follows a watch. The store's values only increase."""
 
     def __init__(self, watcher: Watcher) -> None:
         self._watcher = watcher
@@ -181,7 +181,7 @@ async def test_ranges_that_have_other_owners(face: str) -> None:
 
 @FACES
 @pytest_twisted.ensureDeferred
-async def test_what_a_watch_is_refused(face: str) -> None:
+async def test_invalid_and_unsupported_watches_fail(face: str) -> None:
     """One case is a server that does not know the command."""
     async with Cluster([b""], [0]) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         for arguments, words in (((b"b", b"a"), "ends before it starts"), (("b",), "bytes"), ((b"x" * 512,), "511")):
@@ -209,7 +209,7 @@ def old_server(build: Callable[[Any], Any]) -> Callable[[Any], Any]:
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
 async def test_a_wait_can_be_cancelled(face: str) -> None:
-    """No change is lost. A second reader is refused, because each reader would get only a part of the changes."""
+    """No change is lost. A second reader is rejected, because each would receive only some of the changes."""
     async with Cluster(*THREE) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         watcher = Watcher(store)
         assert (await watcher.next()).is_start
@@ -260,7 +260,7 @@ async def test_a_failed_group_does_not_delay_changes_in_others(face: str) -> Non
 
 
 def test_a_timeout_does_not_limit_the_wait_for_a_change(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It limits the wait for a server that does not answer. The next wait continues at the same place."""
+    """It limits only the wait for an unresponsive server. The next wait resumes at the same position."""
     monkeypatch.setattr(watches, "WATCH_SECONDS_MAX", 1)
     monkeypatch.setattr(pending_calls, "WATCH_SECONDS_MAX", 1)
     monkeypatch.setattr(retry, "ATTEMPT_SECONDS_MAX", 1.2)
@@ -302,8 +302,8 @@ async def test_a_timeout_does_not_end_a_long_wait_when_the_leader_changes() -> N
 
 
 @pytest_twisted.ensureDeferred
-async def test_a_silent_group_does_not_hide_changes_in_others() -> None:
-    """The user's timeout ends before a connection attempt does, and the user continues the watch."""
+async def test_an_unresponsive_group_does_not_hide_changes_in_others() -> None:
+    """The user's timeout expires before a connection attempt fails, and the user resumes the watch."""
     async with Cluster(*THREE) as cluster, ClientOf("deferred", managers=cluster.managers_text) as writer:
         await writer.put(b"z", b"1")
         with proxy_before(cluster, 0, 0, lambda direction, box: Fate.HOLD):
@@ -322,7 +322,7 @@ async def test_a_silent_group_does_not_hide_changes_in_others() -> None:
 
 
 def test_a_watch_continues_in_the_next_event_loop(server: ServerProcess) -> None:
-    """The first loop ends while the watch waits for a change."""
+    """The first loop stops while the watch is waiting for a change."""
     store = AsyncClient(server.address)
     watch = store.watch(prefix=b"loops.")
 
@@ -377,7 +377,7 @@ def test_a_forked_process_has_its_own_watch(server: ServerProcess) -> None:
 @FACES
 @pytest_twisted.ensureDeferred
 async def test_a_server_that_has_moved_is_found(face: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The watch continues at the same place."""
+    """The watch resumes at the same position."""
     monkeypatch.setattr(retry, "MAP_REFRESH_SECONDS_MIN", 0.1)
     async with Cluster(*THREE) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         watcher = Watcher(store)
@@ -390,7 +390,7 @@ async def test_a_server_that_has_moved_is_found(face: str, monkeypatch: pytest.M
 
 @pytest_twisted.ensureDeferred
 async def test_a_watch_with_a_short_timeout_finds_a_server_that_has_moved(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The timeout always ends before one call has waited long enough to ask the managers."""
+    """The timeout always expires before any one call has waited long enough to ask the managers."""
     monkeypatch.setattr(retry, "MAP_REFRESH_SECONDS_MIN", 2.0)
     async with Cluster(*THREE) as cluster, ClientOf("blocking", managers=cluster.managers_text, timeout=0.5) as store:
         watcher = Watcher(store, prefix=b"a")

@@ -1,4 +1,4 @@
-"""Which changes of a watch belong together. The pages are small, and meanwhile another client writes all the time."""
+"""Atomic batches of changes in a watch, with small pages and a concurrent writer."""
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -12,12 +12,12 @@ from tests.client.cluster_in_process import FACES, MANY, THREE, ClientOf, Cluste
 from tests.client.test_watching import KEYS, Watcher
 
 OWNED = [[key for key in KEYS if key[:1] in owned] for owned in (b"ag", b"ds", b"m")]
-"""The keys of each partition. Those of two partitions are in two ranges."""
+"""The keys of each partition. Two of the partitions own two ranges each."""
 
 
 @asynccontextmanager
 async def counting(face: str) -> AsyncIterator[tuple[Cluster, Any]]:
-    """A cluster in which each transaction gives the next number to all keys of a partition."""
+    """Yield a cluster in which each transaction sets all keys of a partition to the next number."""
     async with (
         Cluster(*MANY) as cluster,
         ClientOf("deferred", managers=cluster.managers_text) as writer,
@@ -54,7 +54,7 @@ def put_all(keys: list[bytes], value: bytes) -> Callable[[Any], Any]:
 @FACES
 @pytest_twisted.ensureDeferred
 async def test_a_copy_that_takes_them_together_is_always_a_state_of_each_partition(face: str) -> None:
-    """Also when the watch starts again."""
+    """This holds even when the watch restarts."""
     async with counting(face) as (cluster, store):
         machine = cluster.groups[0].machine
         for _ in range(5):
@@ -69,7 +69,7 @@ async def test_a_copy_that_takes_them_together_is_always_a_state_of_each_partiti
                 else:
                     assert sorted(key for key, _ in changes) in OWNED
                     copy.update(changes)
-                if lists > 5:  # let the watch fall behind, and forget what it has missed
+                if lists > 5:  # let the watch fall behind, and discard the history that it missed
                     later = machine.last_applied + 5
                     while machine.last_applied < later:
                         await turn()
@@ -88,8 +88,8 @@ async def test_single_changes_lead_to_a_state_when_the_last_pair_has_come(face: 
 
 @FACES
 @pytest_twisted.ensureDeferred
-async def test_changes_after_the_start_are_told(face: str) -> None:
-    """Or a program that then looks at the store, and waits for a change, can wait for ever."""
+async def test_changes_after_the_start_are_reported(face: str) -> None:
+    """Otherwise a program that reads the store and then waits for a change could wait forever."""
     async with Cluster(*THREE) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         await store.put(b"a", b"1")
         watcher = Watcher(store, prefix=b"a")

@@ -1,7 +1,7 @@
-"""The Deferred client with a real state machine, over a network that loses calls and answers at random.
+"""The Twisted client against a real state machine, over a network that randomly loses requests and responses.
 
-Callers give up writes at any moment, also while they get the result of another one. Each write still ends, and it
-takes effect once if it was acknowledged.
+Callers cancel writes at any time, even from another write's callback. Every write still completes, and takes effect
+exactly once if it was acknowledged.
 """
 
 from collections import Counter
@@ -45,7 +45,7 @@ class CountedPairs(MemoryStore):
 
 
 class Play:
-    """A server and its client. There are faults until `is_calm`."""
+    """A server and its client, with faults until `is_calm` is set."""
 
     def __init__(self, seed: int, record_bytes_max: int) -> None:
         self.chance = Random(seed)
@@ -59,7 +59,7 @@ class Play:
         self.connections: dict[Any, StringTransport] = {}
         self.attempts_seen = 0
         self.late: list[Box] = []
-        """Calls that arrive after the end of their connection."""
+        """Requests that arrive after their connection has closed."""
         self.waiting: dict[bytes, Deferred[Any]] = {}
         self.told: dict[bytes, Any] = {}
 
@@ -91,7 +91,7 @@ class Play:
         return self.machine.apply(self.machine.last_applied + 1, int(1000 * self.reactor.seconds()), operation)
 
     def execute(self, box: Box) -> bytes:
-        """Return the fields of the answer, or a complete answer with an error."""
+        """Return the response's fields, or a complete error response."""
         command = box[COMMAND]
         if command == codec.OPEN_SESSION:
             return codec.integer(b"session", self.apply(OpenSession(box[b"client_id"])))
@@ -115,7 +115,7 @@ class Play:
         return result
 
     def answer(self, connection: Any, box: Box) -> None:
-        """Answer a call, refuse it, or lose it or its answer."""
+        """Serve a request, reject it, or lose it or its response."""
         tag = box[b"_ask"]
         if box[COMMAND] == codec.HELLO:
             connection.dataReceived(codec.answer(tag, HELLO + self.chance.choice((b"", TAKES_WRITES))))
@@ -179,7 +179,7 @@ class Play:
 @pytest.mark.parametrize("is_narrow", [False, True])
 @pytest.mark.parametrize("seed", range(3))
 def test_each_write_ends_and_takes_effect_once(seed: int, is_narrow: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(outcomes, "VALUE_BYTES_MAX", 60)  # so that the client has to ask for answers again
+    monkeypatch.setattr(outcomes, "VALUE_BYTES_MAX", 60)  # so that the client has to re-request results
     if is_narrow:
         monkeypatch.setattr(session, "SESSION_CALLS_MAX", 8)
         monkeypatch.setattr(write_queue, "AMP_VALUE_BYTES_MAX", 300)

@@ -1,4 +1,4 @@
-"""How `madkv lock` ends the processes of its command."""
+"""How `madkv lock` terminates the processes of its command."""
 
 import subprocess
 import sys
@@ -23,12 +23,12 @@ for _ in range(20):
         assert end_all(process.pid, seconds_passed() + float(sys.argv[2])) == []
         sys.stdout.buffer.write(process.stdout.read())
 """
-"""Ends scripts, in a process of its own, because `terminate_tree` also ends the other children of its process."""
+"""Terminates scripts from a separate process, because `terminate_tree` kills all of its caller's children."""
 
 
 @pytest.mark.parametrize(("trap", "seconds"), [("", "60"), ("trap '' TERM;", "0")], ids=["SIGTERM", "SIGKILL"])
 def test_a_script_does_not_go_on_when_its_command_ends(trap: str, seconds: str) -> None:
-    """It would begin its next command beside the next holder of the lock."""
+    """Otherwise it would start its next command while another client holds the lock."""
     script = f"exec 2>&1; {trap} echo ready; sleep 99; echo 'the next command'; sleep 99"
     ended = [sys.executable, "-c", END_SLOWLY, script, seconds]
     done = subprocess.run(ended, cwd=ROOT, capture_output=True, text=True, timeout=60, check=False)

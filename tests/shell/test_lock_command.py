@@ -43,7 +43,7 @@ SIGTERM."""
 
 
 def killed_of(pids: list[int]) -> list[int]:
-    """Kill those of these processes that still run, and return them."""
+    """Kill those of these processes that are still running, and return them."""
     killed = []
     for pid in pids:
         try:
@@ -70,7 +70,7 @@ def run(server: ServerProcess, *words: str) -> "subprocess.CompletedProcess[str]
 
 
 def test_a_command_runs_with_the_lock_and_returns_its_status(server: ServerProcess, store: BlockingClient) -> None:
-    """It gets its own options, and the token of the lock."""
+    """The command receives its own options, and the lock's fencing token."""
     script = "import os, sys; print(os.environ['MADKV_LOCK_TOKEN'], *sys.argv[1:]); sys.exit(7)"
     done = run(server, "--", sys.executable, "-c", script, "--wait", "-h", "--", "x")
     token, *rest = done.stdout.split()
@@ -96,7 +96,7 @@ def test_exit_statuses_of_madkv_lock(server: ServerProcess, store: BlockingClien
 
 
 def test_the_wait_ends_while_the_store_is_down() -> None:
-    """Otherwise the cron jobs of an outage would pile up, and run one after another at its end."""
+    """Otherwise cron jobs would pile up during an outage, and all run in sequence afterwards."""
     nobody = free_address()
     words = madkv_command("lock", NAME, "--managers", nobody, "--wait", "0", "--", "echo", "ran")
     with Process(words) as process:
@@ -114,7 +114,7 @@ def test_the_wait_ends_while_the_store_is_down() -> None:
 def test_signals_reach_the_command_and_its_children(
     server: ServerProcess, store: BlockingClient, number: int, script: str
 ) -> None:
-    """The test waits for the end of the output. A child that still runs would keep the output open."""
+    """The test waits for EOF on the output, which a surviving child would keep open."""
     with Process([*IN_OWN_SESSION, *command(server, "--", "sh", "-c", script)]) as process:
         process.wait_for("ready")
         assert store.lock_holder(NAME.encode()) is not None
@@ -133,7 +133,7 @@ def test_a_signal_that_nohup_ignores_does_not_reach_the_command(server: ServerPr
 
 
 def test_a_command_that_runs_as_another_user_keeps_its_lock(server: ServerProcess) -> None:
-    """The system does not allow `madkv lock` to pass on a signal."""
+    """The kernel does not allow `madkv lock` to forward a signal."""
     refusing = """
 import os, sys
 from madkv.cli import main
@@ -162,7 +162,7 @@ def test_the_command_does_not_outlive_its_lock(server: ServerProcess, store: Blo
 
 
 def test_ctrl_c_at_a_terminal_reaches_the_command_once(server: ServerProcess, tmp_path: Path) -> None:
-    """The terminal sends it. A copy from `madkv lock` would arrive before the next signal."""
+    """The terminal sends it. A duplicate from `madkv lock` would arrive before the next signal."""
     script = """
 import signal
 signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT, signal.SIGTERM})
@@ -264,7 +264,7 @@ def test_job_control(server: ServerProcess, store: BlockingClient, tmp_path: Pat
         shell.type("\x1a")
         shell.wait_for("Stopped")
         while reader.status() != psutil.STATUS_STOPPED:
-            pass  # the shell waits for the other process only, and this one could still take a letter
+            pass  # the shell waits only for the other process, and this one could still consume a character
         assert shell.status() == 128 + signal.SIGTSTP
         with pytest.raises(LockTaken), store.lock(NAME.encode(), wait=6):
             pass
@@ -276,7 +276,7 @@ def test_job_control(server: ServerProcess, store: BlockingClient, tmp_path: Pat
 
 
 def test_ctrl_z_without_a_shell_changes_nothing(server: ServerProcess, tmp_path: Path) -> None:
-    """As for any command that was started by `ssh -t` or `docker run -it`: no shell could continue it."""
+    """As with any command started by `ssh -t` or `docker run -it`, no shell could resume it."""
     words = command(server, "--", "sh", "-c", "echo begun; read word; echo got=$word")
     with Terminal(words, tmp_path) as terminal:
         terminal.wait_for("begun")
@@ -316,7 +316,7 @@ print("got", signal.sigwait({{{number:d}}}))
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
 def test_the_wait_for_a_lock_ends(server: ServerProcess, store: BlockingClient, tmp_path: Path, number: int) -> None:
-    """The command does not run later. The processes of `madkv lock` keep the output open until they have ended."""
+    """The command does not run later. The processes of `madkv lock` keep the output open until they exit."""
     ran = tmp_path / "ran"
     with store.lock(NAME.encode()), Process([*IN_OWN_SESSION, *command(server, "--", "touch", str(ran))]) as process:
         while not (children := psutil.Process(process.pid).children()):

@@ -59,7 +59,7 @@ class Terminal:
         os.close(self._master)
 
     def type(self, text: str) -> None:
-        """Type; Enter is \\r."""
+        """Type text; Enter is \\r."""
         os.write(self._master, text.encode())
 
     def wait_for(self, pattern: str) -> str:
@@ -133,7 +133,7 @@ def test_every_command_answers(own_server: ServerProcess) -> None:
         ("increment shell-a x", "x is not an integer; usage: increment KEY [NUMBER]"),
         ("increment", "usage: increment KEY [NUMBER]"),
         ("lock_holder shell-a", "error: the key shell-a is not a lock"),
-        ("swap shell-a 12345678worker", "6"),  # the value of a lock begins with its token, which has eight bytes
+        ("swap shell-a 12345678worker", "6"),  # a lock's value starts with its eight-byte fencing token
         ("lock_holder shell-a", f"{int.from_bytes(b'12345678')}  worker"),
         ("lock_holder shell-none", "(no client holds the lock)"),
         ("delete_range shell-c shell-d", "deleted 0"),
@@ -232,7 +232,7 @@ def test_a_terminal_without_readline_or_a_home(own_server: ServerProcess, tmp_pa
         assert terminal.process.wait(SECONDS_MAX) == 0
 
 
-def test_ctrl_c_gives_up_a_call_that_waits_and_keeps_the_prompt(tmp_path: Path) -> None:
+def test_ctrl_c_cancels_a_waiting_call_and_keeps_the_prompt(tmp_path: Path) -> None:
     """The server does not answer. After Ctrl-C, there is a prompt, and the next call works."""
     held: list[bytes] = []
 
@@ -284,7 +284,7 @@ def test_ctrl_c_at_the_prompt_brings_a_new_one(
 
 
 def test_an_invalid_address_is_refused() -> None:
-    """The shell prints one line, and ends with status 2."""
+    """The shell prints one line, and exits with status 2."""
     done = piped("nowhere", "")
     assert (done.returncode, done.stdout) == (2, "")
     assert done.stderr == "madkv: 'nowhere' is not an address; write HOST:PORT, such as 127.0.0.1:3777\n"
@@ -318,14 +318,14 @@ def test_ctrl_c_without_a_prompt_ends_the_shell_without_a_traceback(monkeypatch:
     assert main(["shell", "127.0.0.1:1"]) == 130
 
 
-def test_ctrl_c_gives_up_a_get_that_finds_no_server(tmp_path: Path) -> None:
+def test_ctrl_c_cancels_a_get_that_finds_no_server(tmp_path: Path) -> None:
     """The shell prints one line without a traceback, and then the prompt."""
     with Terminal(shell_command("127.0.0.1:1"), tmp_path) as terminal:
         terminal.wait_for("madkv> ")
         terminal.type("get a\r")
         terminal.wait_for(r"\(waiting for 127.0.0.1:1: .*; Ctrl-C gives up\)\r\n")
         terminal.type("\x03")
-        assert terminal.wait_for("madkv> ").count("\n") == 2  # the first one belongs to Ctrl-C itself
+        assert terminal.wait_for("madkv> ").count("\n") == 2  # the first newline comes from Ctrl-C itself
         terminal.type("exit\r")
         assert terminal.process.wait(SECONDS_MAX) == 0
 

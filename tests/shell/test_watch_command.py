@@ -12,7 +12,7 @@ from tests.processes import ServerProcess, free_address
 
 
 def test_it_prints_pairs_and_changes(server: ServerProcess) -> None:
-    """It prints each line at once, also on a terminal that only knows ASCII, and ends if its reader closes the pipe."""
+    """It flushes each line, works on an ASCII-only terminal, and exits if its reader closes the pipe."""
     environment = {**os.environ, "PYTHONIOENCODING": "ascii:strict"}
     command = [sys.executable, "-m", "madkv.cli", "watch", "--server", server.address, "seen."]
     with BlockingClient(server.address) as client:
