@@ -88,8 +88,7 @@ def test_white_space(server: ServerProcess, asked: bytes, answers: bytes) -> Non
         run(server.address, b"DELETE sp\n")
 
 
-# --- Comments, extra words and encodings
-# -------------------------------------------------------------------------------
+# --- Comments, extra words and encodings ------------------------------------------------------------------------------
 
 
 def test_comments_and_further_words(server: ServerProcess) -> None:

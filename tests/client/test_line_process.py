@@ -153,8 +153,7 @@ def test_it_imports_few_modules() -> None:
     assert sorted({*heavy.split(), "twisted", "typing_extensions", "zope", "hypothesis", "random"} & set(loaded)) == []
 
 
-# --- stdout is closed by its reader
-# ------------------------------------------------------------------------------------
+# --- stdout is closed by its reader -----------------------------------------------------------------------------------
 
 AT_ONCE_SECONDS = 3.0
 

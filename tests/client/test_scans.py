@@ -216,8 +216,7 @@ async def test_one_message_is_enough_for_some_keys_of_one_partition(face: str) -
         assert sum(watches.counts) == 0
 
 
-# --- Per-partition reads
-# -----------------------------------------------------------------------------------------------
+# --- Per-partition reads ----------------------------------------------------------------------------------------------
 
 
 def page(*keys: bytes, position: bytes | None = b"1", cursor: bytes | None = None, until: bytes | None = None) -> Box:

@@ -30,8 +30,7 @@ from tests.client.cluster_in_process import (
 from tests.client.proxy import Fate, LoseOnce, always_pass, stranger
 from tests.processes import ServerProcess
 
-# --- Stale maps
-# --------------------------------------------------------------------------------------------------------
+# --- Stale maps -------------------------------------------------------------------------------------------------------
 
 
 @FACES

@@ -13,8 +13,9 @@ import attrs
 from twisted.trial.unittest import SynchronousTestCase
 
 from tools.linearizability import explain
-from tools.linearizability.checker import Mark, Step, Verdict, check, check_key, scan_fault, steps_by_key
+from tools.linearizability.checker import Verdict, check, check_key, scan_fault, steps_by_key
 from tools.linearizability.history import Kind, Operation, Result, read_history, write_history
+from tools.linearizability.step import Mark, Step
 
 FOREVER = math.inf
 

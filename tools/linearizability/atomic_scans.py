@@ -13,13 +13,10 @@ from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import accumulate
-from typing import TYPE_CHECKING
 
 from tools.linearizability.history import Operation
 from tools.linearizability.lines import show
-
-if TYPE_CHECKING:
-    from tools.linearizability.checker import Step
+from tools.linearizability.step import Step
 
 Value = bytes | None
 Span = tuple[float, float]
@@ -37,13 +34,13 @@ class Times:
         self.called = -math.inf
         """When the last one began."""
 
-    def add(self, step: "Step") -> None:
+    def add(self, step: Step) -> None:
         """Add a call."""
         self.returned = min(self.returned, step.returned)
         self.called = max(self.called, step.called)
 
 
-def spans(steps: Sequence["Step"]) -> dict[Value, Span]:
+def spans(steps: Sequence[Step]) -> dict[Value, Span]:
     """Return when each observed value of a key may have been there. Values that were written repeatedly are left out.
 
     No value (None) is included only if the key was never deleted.
@@ -88,7 +85,7 @@ def _two_latest(some: tuple[Times, ...], other: Times) -> tuple[Times, ...]:
     return tuple(sorted((*some, other), key=lambda each: -each.called)[:2])
 
 
-def torn_scan(history: Iterable[Operation], steps_of: Mapping[bytes, Sequence["Step"]]) -> str | None:
+def torn_scan(history: Iterable[Operation], steps_of: Mapping[bytes, Sequence[Step]]) -> str | None:
     """Return why a Scan does not show one point in time; None if all do. `steps_of` has the steps of each key."""
     known = sorted(steps_of)
     spans_of: dict[bytes, dict[Value, Span]] = {}

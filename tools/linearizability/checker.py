@@ -32,6 +32,7 @@ import attrs
 from tools.linearizability.atomic_scans import torn_scan
 from tools.linearizability.history import Operation, Ours
 from tools.linearizability.lines import show
+from tools.linearizability.step import Mark, Step
 
 CONFIGURATIONS_MAX = 1_000_000
 """Configurations that are remembered for one key, with about 200 bytes each. Beyond this, the verdict is UNDECIDED."""
@@ -45,31 +46,6 @@ class Verdict(enum.Enum):
     OK = "linearizable"
     VIOLATION = "not linearizable"
     UNDECIDED = "undecided"
-
-
-class Mark(enum.Enum):
-    """What a step may expect or leave, and a cell may have at first, other than a value or None (no value)."""
-
-    ANY = "expects nothing in particular"
-    PRESENT = "expects some value"
-    KEEP = "leaves what it finds"
-    UNKNOWN = "holds nobody knows what"
-
-
-class Step(NamedTuple):
-    """The effect of one operation on one key.
-
-    A reading step leaves Mark.KEEP, and expects a value or None. Only writes may expect a Mark. An optional step may
-    never have taken effect; it is a write, and expects Mark.ANY. If the outcome of an operation is unknown, `returned`
-    is infinite, because it may still take effect.
-    """
-
-    called: float
-    returned: float
-    expects: bytes | Mark | None
-    leaves: bytes | Mark | None
-    source: Operation | None = None
-    optional: bool = False
 
 
 @attrs.frozen

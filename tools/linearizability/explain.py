@@ -22,9 +22,10 @@ from operator import attrgetter
 
 import attrs
 
-from tools.linearizability.checker import Mark, Step, Verdict, check_key
+from tools.linearizability.checker import Verdict, check_key
 from tools.linearizability.history import Operation
 from tools.linearizability.lines import show
+from tools.linearizability.step import Mark, Step
 
 DEAD_ENDS_MAX = 6
 """The number of orders that are described up to the point where they fail. If there are more, one sentence replaces

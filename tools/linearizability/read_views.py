@@ -9,8 +9,9 @@ each interval between them. The cut is correct if all keys together allow at lea
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise
 
-from tools.linearizability.checker import Mark, Step, Verdict, check_key, steps_by_key
+from tools.linearizability.checker import Verdict, check_key, steps_by_key
 from tools.linearizability.history import Operation
+from tools.linearizability.step import Mark, Step
 
 Stretch = tuple[float, float]
 """The first and the last moment of an interval, in nanoseconds of the history's clock."""

@@ -4,9 +4,9 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 
 import attrs
 
-from tools.linearizability.checker import Step
 from tools.linearizability.explain import Stretch, in_words
 from tools.linearizability.history import Operation
+from tools.linearizability.step import Step
 from tools.trace.describe import answer_text, call_text
 from tools.trace.events import Call, Event, Kind, Lane, Trace, Violation
 from tools.trace.page import page_of

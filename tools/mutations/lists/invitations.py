@@ -23,7 +23,7 @@ MUTATIONS: list[Mutation] = [
     (
         "an invitation that stays new",
         "pki/invitations.py",
-        [("        attrs.evolve(invitation, key=newcomer).write(path)\n", "        pass\n")],
+        [("        attrs.evolve(invitation, key=key_hash).write(path)\n", "        pass\n")],
     ),
     ("an invitation without an end", "pki/invitations.py", [("if invitation.ends < time.time():", "if False:")]),
     ("the fingerprint checked after the answer", "machine/enrol.py", [(SHOWN, SHOWN + SENT)]),
