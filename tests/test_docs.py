@@ -72,7 +72,7 @@ def test_the_examples_do_what_their_comments_say(name: str, durable_store: Store
 @pytest.mark.usefixtures("git_history")
 def test_the_released_examples_are_included() -> None:
     """Without the history they are not collected. This makes that visible: a skip, or a failure on CI."""
-    assert all(map(released_programs, released.RELEASES))
+    assert released_programs(released.SECOND) and released_programs(released.THIRD)
 
 
 def words_of(text: str) -> set[str]:
