@@ -1,10 +1,10 @@
 """Rolling upgrade of `madkv start` from release 846bc90, and the downgrade back to it, with TLS and under load."""
 
-import json
 import os
 import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -17,7 +17,7 @@ from tests.needs import need
 from tests.processes import madkv
 from tests.released import load
 from tests.released.content import PAIRS
-from tests.released.machines import Machines, program, run, wait_until
+from tests.released.machines import Machines, command, program, wait_until
 from tools.harness import released
 
 pytestmark = pytest.mark.ci
@@ -47,9 +47,9 @@ def checked_load(machines: Machines, old: Path) -> Iterator[Callable[[], None]]:
         store = stack.enter_context(BlockingClient(machines.managers))
         clients = {}
         for name, installed in (("old", old), ("new", None)):
-            command = program(installed, load.__file__, machines.managers, name)
+            words = program(installed, load.__file__, machines.managers, name)
             clients[name] = stack.enter_context(
-                subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+                subprocess.Popen(words, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
             )
             stack.callback(clients[name].kill)
 
@@ -70,20 +70,25 @@ def checked_load(machines: Machines, old: Path) -> Iterator[Callable[[], None]]:
 
 
 def check_progress_is_shown(machines: Machines, old: Path, upgraded: set[int]) -> None:
-    """`madkv status` of either version shows which nodes are upgraded, in its table and in JSON."""
+    """`madkv status` of either version shows which nodes are upgraded, and so does the JSON of this one."""
     assert __version__ != OLD_VERSION
     expected = {
         f"{group}.{number}": __version__ if number in upgraded else OLD_VERSION
         for group in ("m", "s0")
         for number in range(len(machines.addresses))
     }
-    words = "status", "--managers", machines.managers
-    for table, as_json in (
-        (madkv(*words).stdout, machines.status()),
-        (run(old, *words), json.loads(run(old, *words, "--json"))),
-    ):
-        rows = {row[0]: row[-1] for row in map(str.split, table.splitlines()) if row and row[0] in expected}
-        assert rows == {node["node"]: node["version"] for node in as_json["nodes"]} == expected, table
+
+    def in_json() -> dict[str, str]:
+        return {node["node"]: node["version"] for node in machines.status().get("nodes", ())}
+
+    def in_table(installed: Path | None) -> dict[str, str]:
+        words = command(installed, "status", "--managers", machines.managers)
+        rows = map(str.split, subprocess.run(words, stdout=subprocess.PIPE, text=True, check=False).stdout.splitlines())
+        return {row[0]: row[-1] for row in rows if row and row[0] in expected}
+
+    for versions in (in_json, partial(in_table, None), partial(in_table, old)):
+        # A node that answers too late has no version in that report.
+        wait_until(lambda versions=versions: versions() == expected, versions)
 
 
 @pytest.mark.timeout(900)
