@@ -31,7 +31,7 @@ class _Stream:
     number: int
     reader: SnapshotReader
     no_progress_ticks: int = 0
-    """Ticks since the current piece was first sent."""
+    """Ticks since the current chunk was first sent."""
     resend_at: int = RESEND_TICKS
 
 
