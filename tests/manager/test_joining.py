@@ -131,7 +131,7 @@ class JoiningTest(GrowingTestCase):
         )
         for partition in self.groups:
             self.assertIsNone(self.group.apply(Vacate(partition, 1)))
-        self.assertIn("was given up", self.refusal(Join(disk("kv1"), at(1))))
+        self.assertIn("was retired", self.refusal(Join(disk("kv1"), at(1))))
         self.assertIsNone(self.group.apply(Join(disk("new"), at(1))))
         machine = self.group.machine
         self.assertEqual(machine.number_of(disk("new")), 1)

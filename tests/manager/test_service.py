@@ -588,7 +588,7 @@ class IntroduceTest(SynchronousTestCase):
         follower = manager.registrar_of(FollowerReplica())
         empty = Member(2, b"x" * 16)
         self.assertIsInstance(self.introduce(manager, empty, registrar=follower), NotLeader)
-        self.assertIn("given up", str(self.introduce(manager, Member(2, b"o" * 16))))
+        self.assertIn("retired", str(self.introduce(manager, Member(2, b"o" * 16))))
         self.assert_accepted(self.introduce(manager, empty))
         self.assertTrue(manager.machine.slots[MANAGERS, 2].is_catching_up)
         # From now on any manager accepts its retries.
