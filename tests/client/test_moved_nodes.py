@@ -93,18 +93,18 @@ async def test_two_map_requests_do_not_cancel_each_other() -> None:
         await store.get(b"a")
         calls = store._calls
         link = calls._link(MANAGERS, calls.router.preferred(MANAGERS))
-        greeted, learned = link._greeted, Deferred()
+        greeted, learned = link._on_hello, Deferred()
 
         def learn() -> None:
             calls.router.map = None
             Deferred.fromCoroutine(calls._map_fetch.wait()).chainDeferred(learned)
 
         def greeted_then_learn(hello: object) -> None:
-            link._greeted = greeted
+            link._on_hello = greeted
             greeted(hello)
             reactor.callLater(0, learn)
 
-        link._greeted = greeted_then_learn
+        link._on_hello = greeted_then_learn
         await calls._map_refresh.wait()
         await learned
         assert not link.is_used

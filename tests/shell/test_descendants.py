@@ -9,8 +9,8 @@ from tests.processes import ROOT
 
 END_SLOWLY = """
 import os, subprocess, sys, time
-from madkv.client.io.system import seconds_passed
-from madkv.shell.descendants import end_all
+from madkv.client.io.system import monotonic_seconds
+from madkv.shell.descendants import terminate_tree
 
 def kill_slowly(pid, number, kill=os.kill):
     kill(pid, number)
@@ -20,7 +20,7 @@ os.kill = kill_slowly
 for _ in range(20):
     with subprocess.Popen(["setsid", "sh", "-c", sys.argv[1]], stdout=subprocess.PIPE) as process:
         assert process.stdout.readline() == b"ready\\n"
-        assert end_all(process.pid, seconds_passed() + float(sys.argv[2])) == []
+        assert terminate_tree(process.pid, monotonic_seconds() + float(sys.argv[2])) == []
         sys.stdout.buffer.write(process.stdout.read())
 """
 """Terminates scripts from a separate process, because `terminate_tree` kills all of its caller's children."""
