@@ -576,7 +576,7 @@ def test_another_thread_gives_up_the_wait_for_a_lock(server: ServerProcess) -> N
             while waiting._entering is None or not waiting._entering.is_running:
                 assert not entering.done()
             waiting.__exit__()
-            with pytest.raises(LockLost, match="given up"):
+            with pytest.raises(LockLost, match="released by another thread"):
                 entering.result(20)
         with client.lock(b"use.lock", wait=0):
             pass
