@@ -70,7 +70,7 @@ class Operator:
 
     def ended(self, node: Node, why: str) -> None:
         """Handle a process that exited on its own. Any reason other than a pending `replace-disk` is an error."""
-        if "replace-disk" not in why or "given up" in why:
+        if "replace-disk" not in why or "retired" in why:
             self._managers.errors.append(Rejected(f"{node} exited: {why}"))
         elif node not in self._replacing:
             self._replacing.add(node)
