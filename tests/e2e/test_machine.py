@@ -47,7 +47,7 @@ def done(tmp_path_factory: pytest.TempPathFactory) -> Iterator[subprocess.Comple
 
 def case(done: subprocess.CompletedProcess[str], name: str) -> str:
     """What was said in one case; skips the test where the machine lacks what it needs."""
-    left_out = re.search(rf"^(Left out|Not decided): {name}: (.*)$", done.stdout, re.M)
+    left_out = re.search(rf"^(Skipped|Inconclusive): {name}: (.*)$", done.stdout, re.M)
     if left_out:
         unmet(left_out[2])
     found = re.search(rf"\] case {name}: .*?(?=\] case |\d calls in )", done.stdout, re.S)
@@ -57,13 +57,13 @@ def case(done: subprocess.CompletedProcess[str], name: str) -> str:
 
 def test_all_answers_were_right_and_every_node_went_on(done: subprocess.CompletedProcess[str]) -> None:
     assert "for every key there is an order that explains all answers" in done.stdout, done.stdout + done.stderr
-    if "\nNot decided: clock: " not in done.stdout:
+    if "\nInconclusive: clock: " not in done.stdout:
         assert done.returncode == 0, done.stdout
         assert done.stdout.splitlines()[-1] == "Machine faults result: PASSED"
 
 
 @pytest.mark.parametrize(
-    ("group", "one", "program"), [("s0", "one", "madkv-server"), ("m", "a manager", "madkv-manager")]
+    ("group", "one", "program"), [("s0", "replica", "madkv-server"), ("m", "manager", "madkv-manager")]
 )
 @pytest.mark.parametrize(
     ("name", "what", "line", "line_at_start"),
@@ -95,44 +95,47 @@ def test_a_bad_disk(
 ) -> None:
     """Of a follower and of a leader, each also started on it; and of one without which nothing can be acknowledged."""
     said = case(done, name)
-    ended = re.findall(rf"\] ({group}\.\d) ended with status 1 after [\d.]+ s: {program}: (.*)", said)
+    ended = re.findall(rf"\] ({group}\.\d) exited with status 1 after [\d.]+ s: {program}: (.*)", said)
     assert len(ended) == 5
     for _, how in (ended[0], ended[2], ended[4]):
         assert re.search(line, how), how
     for _, how in (ended[1], ended[3]):
         assert re.search(line_at_start, how), how
     follower, leader, needed = (
-        re.search(rf"\] {what}, {one} that {role}: ({group}\.\d)", said) for role in ("follows", "leads", "is needed")
+        re.search(rf"\] {what}, {one} \({role}\): ({group}\.\d)", said)
+        for role in ("follower", "leader", "required for quorum")
     )
     assert follower and leader and needed
     assert [node for node, _ in ended[:4]] == [follower[1]] * 2 + [leader[1]] * 2
-    assert f"what was acknowledged is on {ended[4][0]} alone" in said
-    assert len(re.findall(rf"\] over after [\d.]+ s: {group}\.", said)) == 3
+    assert f"only {ended[4][0]} has the latest writes" in said
+    assert len(re.findall(rf"\] recovered after [\d.]+ s: {group}\.", said)) == 3
 
 
 @pytest.mark.parametrize("name", ["full", "readonly", "sync"])
 def test_managers_go_on_without_the_one_whose_disk_is_bad(done: subprocess.CompletedProcess[str], name: str) -> None:
     """Without each of them a server registers on a new disk, as long as two are left; and with the third as well."""
-    said = case(done, name).partition(", a manager that follows: ")[2]
-    told = re.findall(r"\] (?:m\.\d (ended)|(over) after|s1\.\d has (registered) on a new disk)", said)
-    one = ["ended", "registered", "ended", "over"]
-    assert ["".join(words) for words in told] == [*one, *one, "registered", "ended", "registered", "over"]
+    said = case(done, name).partition(", manager (follower): ")[2]
+    told = re.findall(r"\] (?:m\.\d (exited)|(recovered) after|s1\.\d has (registered) on a new disk)", said)
+    one = ["exited", "registered", "exited", "recovered"]
+    assert ["".join(words) for words in told] == [*one, *one, "registered", "exited", "registered", "recovered"]
 
 
 def test_leaders_that_stand_still(done: subprocess.CompletedProcess[str]) -> None:
     """What they are asked meanwhile goes into the history like any other call, or is refused."""
     said = case(done, "frozen")
-    found = re.search(r"\] 80 reads were sent .* (\d+) were answered, and refused: (.*)", said)
+    found = re.search(r"\] 80 reads were sent .* (\d+) succeeded; rejected: (.*)", said)
     assert found, said
     assert int(found[1]) + sum(map(int, re.findall(r"(\d+) \w+", found[2]))) == 80
-    assert "lead meanwhile" in said and "] over after " in said
+    assert "new leaders: " in said and "] recovered after " in said
 
 
 def test_clocks_that_are_set(done: subprocess.CompletedProcess[str]) -> None:
     said = case(done, "clock")
     assert said.count("terms: none changed") >= 2
-    assert re.search(r"killed after clocks were set: (s0\.\d)\n.*\] s0\.\d leads\n.*\] over after .* \1\n", said)
-    assert re.search(r"the clocks of m\.\d, s0\.\d, s1\.\d alone, which lead: an hour back", said)
+    assert re.search(
+        r"killed after the clock jumps: (s0\.\d)\n.*\] s0\.\d is the leader\n.*\] recovered after .* \1\n", said
+    )
+    assert re.search(r"the clocks of the leaders m\.\d, s0\.\d, s1\.\d: an hour back", said)
 
 
 def test_reads_of_a_server_that_stands_still() -> None:
@@ -162,7 +165,7 @@ def test_a_machine_without_anything_does_not_pass(
     monkeypatch.setattr(preload, "compiler", lambda: None)
     assert main(Machine, ["cases=sync,full,readonly"]) == 1
     assert capsys.readouterr().out.splitlines() == [
-        "Failed: this machine can run no case: no disks; no disks; "
+        "Failed: no case can run on this host: no disks; no disks; "
         "no C compiler (cc, gcc or clang) found: faults.c cannot be built",
         "Machine faults result: FAILED",
     ]
@@ -170,10 +173,10 @@ def test_a_machine_without_anything_does_not_pass(
 
 def test_why_there_are_no_disks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(disk.shutil, "which", lambda tool, path: None if tool.endswith("fsck") else tool)
-    assert disk.why_impossible() == "e2fsck is not here"
+    assert disk.why_impossible() == "e2fsck is not installed"
     monkeypatch.setattr(disk.shutil, "which", lambda tool, path: tool)
     monkeypatch.setattr(disk.os, "geteuid", lambda: 1000)
-    assert disk.why_impossible() == "only root may mount a file as a disk"
+    assert disk.why_impossible() == "loop mounts require root"
 
 
 def test_a_disk_is_made_only_where_nobody_else_sees_it(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Each target on all inputs that fuzzing has found worth keeping, and on those with a fault or two."""
+"""Replays each target's corpus, verbatim and with a few mutations."""
 
 import subprocess
 import sys
@@ -11,9 +11,9 @@ from tests.processes import ROOT
 from tools.fuzzing import corpus
 from tools.fuzzing.targets import TARGETS
 
-FAULTS_MAX = 3
-OBJECTS_MORE_MAX = 30
-"""What Python may come to keep by itself; less than a connection, or one object for each input."""
+MUTATIONS_MAX = 3
+LEAKED_OBJECTS_MAX = 30
+"""Allowance for the interpreter's own caches: less than one leaked connection, or one object per input."""
 COUNT = """
 import gc
 from twisted.logger import globalLogBeginner
@@ -32,71 +32,71 @@ for name, check in TARGETS.items():
     inputs = corpus.load(name)
     print(name, -objects_after(check, inputs, 2) + objects_after(check, inputs, 3))
 """
-PIECES = (b"\0", b"\xff", b"\0\0", b"\xff\xff", b"\0\0\0\1", b"\x7f" + b"\xff" * 7, b"\x80" + bytes(7), b"\n")
+FRAGMENTS = (b"\0", b"\xff", b"\0\0", b"\xff\xff", b"\0\0\0\1", b"\x7f" + b"\xff" * 7, b"\x80" + bytes(7), b"\n")
 
 
 @pytest.mark.parametrize("target", TARGETS)
-def test_inputs_that_were_kept(target: str) -> None:
+def test_target_passes_on_its_corpus(target: str) -> None:
     inputs = corpus.load(target)
-    assert inputs, "fuzz it, and keep what is found"
+    assert inputs, "empty corpus: run fuzz::run with --keep"
     for data in inputs:
         TARGETS[target](data)
 
 
 @pytest.mark.parametrize("target", TARGETS)
-def test_inputs_with_faults(target: str) -> None:
+def test_target_passes_on_mutated_inputs(target: str) -> None:
     inputs = corpus.load(target)
-    pieces = st.sampled_from(PIECES) | st.binary(max_size=12) | st.sampled_from(inputs)
+    fragments = st.sampled_from(FRAGMENTS) | st.binary(max_size=12) | st.sampled_from(inputs)
 
     @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])
     @given(
-        st.sampled_from(inputs), st.lists(st.tuples(st.integers(0), st.integers(0, 12), pieces), max_size=FAULTS_MAX)
+        st.sampled_from(inputs),
+        st.lists(st.tuples(st.integers(0), st.integers(0, 12), fragments), max_size=MUTATIONS_MAX),
     )
-    def check(data: bytes, faults: list[tuple[int, int, bytes]]) -> None:
-        for at, gone, piece in faults:
+    def check(data: bytes, mutations: list[tuple[int, int, bytes]]) -> None:
+        for at, removed, fragment in mutations:
             at %= len(data) + 1
-            data = data[:at] + piece + data[at + gone :]
+            data = data[:at] + fragment + data[at + removed :]
         TARGETS[target](data)
 
     check()
 
 
 @pytest.mark.full
-def test_nothing_is_kept() -> None:
-    """Whatever was said, nothing of it stays in memory when it is over.
-
-    In a process that logs: until logging begins, Twisted keeps what is logged, and with it whoever logs.
+def test_targets_leak_no_objects() -> None:
+    """The count runs in a subprocess with logging started, because until then Twisted buffers events and the objects
+    they refer to.
     """
     done = subprocess.run([sys.executable, "-c", COUNT], cwd=ROOT, capture_output=True, text=True, timeout=300)
     assert done.returncode == 0, done.stderr
-    kept = {name: int(more) for name, more in map(str.split, done.stdout.splitlines())}
-    assert kept.keys() == TARGETS.keys()
-    assert not {name: more for name, more in kept.items() if more >= OBJECTS_MORE_MAX}
+    leaked = {name: int(more) for name, more in map(str.split, done.stdout.splitlines())}
+    assert leaked.keys() == TARGETS.keys()
+    assert not {name: more for name, more in leaked.items() if more >= LEAKED_OBJECTS_MAX}
 
 
-def test_every_file_of_inputs_has_its_target() -> None:
+def test_corpus_files_match_the_targets() -> None:
     assert {path.stem for path in corpus.DIRECTORY.iterdir()} == TARGETS.keys()
 
 
-def test_a_line_that_is_no_input(tmp_path: object, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_malformed_corpus_line_is_rejected(tmp_path: object, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(corpus, "DIRECTORY", tmp_path)
     corpus.save("boxes", [b"b\n", b"", b"a\xff"])
     assert corpus.load("boxes") == [b"", b"a\xff", b"b\n"]
-    for wrong in ("'text'", "b'", "1 +"):
-        corpus.file_of("boxes").write_text(f"b''\n{wrong}\n")
+    for invalid in ("'text'", "b'", "1 +"):
+        corpus.file_of("boxes").write_text(f"b''\n{invalid}\n")
         with pytest.raises(ValueError, match="line 2: not a bytes literal"):
             corpus.load("boxes")
 
 
 @pytest.mark.full
-def test_the_command_without_fuzzing() -> None:
+def test_the_command_lists_targets_and_rejects_bad_arguments() -> None:
     listed = _fuzz("--list")
     assert [line.split()[0] for line in listed.stdout.splitlines()] == list(TARGETS)
-    for wrong, line in (
-        (("nothing",), "there is no target 'nothing'"),
+    for invalid, line in (
+        (("nothing",), "unknown target 'nothing'"),
         (("boxes", "seconds=0"), "seconds must be at least 1, not 0"),
     ):
-        done = _fuzz(*wrong)
+        done = _fuzz(*invalid)
         assert done.returncode == 2 and line in done.stderr
 
 

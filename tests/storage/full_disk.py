@@ -13,7 +13,7 @@ from pathlib import Path
 from madkv.errors import MadKVError
 from madkv.storage.directory import READERS_FILE
 from tests.processes import ROOT
-from tools.storage.crash import Expected, check_directory, check_that_it_goes_on, writer_command
+from tools.storage.crash import Expected, check_directory, check_writable, writer_command
 from tools.storage.writer import open_store
 
 SIZE, LARGER_SIZE = "500k", "64m"
@@ -68,7 +68,7 @@ def main(directory: str) -> int:
         mount(str(small), "-o", f"size={size}")
         opened(small / "new", f"a new one in {size}")
     steps = check_directory(store, Expected(SEED), acknowledged)
-    check_that_it_goes_on(store)
+    check_writable(store)
     print(f"with more room: opens, holds {steps} steps, and goes on")
     return 0
 

@@ -16,8 +16,8 @@ from tools.sim.fake_storage import FakeDisk, FakeStorage
 from tools.storage import crash, kill
 from tools.storage.crash import Expected, Lost, check_images, record
 from tools.storage.recording import Disk, Event, build, events
-from tools.storage.workload import FIRST_CONFIGURATION, Piece, Workload, differences, facts, take
-from tools.storage.writer import MISTAKE_VARIABLE
+from tools.storage.workload import FIRST_CONFIGURATION, Chunk, Workload, differences, facts, take
+from tools.storage.writer import MUTATION_VARIABLE
 
 IMAGES = 150
 KILLS = 4
@@ -40,15 +40,15 @@ def test_acknowledged_commits_survive_every_crash(recorder: Path, capsys: pytest
 @pytest.mark.parametrize("mistake", ["sync", "metasync"])
 def test_a_missing_sync_is_detected(recorder: Path, tmp_path: Path, mistake: str) -> None:
     """With LMDB's `sync` off nothing is synced; with `metasync` off the meta page is not."""
-    assert record(recorder, tmp_path, 1, 60, **{MISTAKE_VARIABLE: mistake}).returncode == 0
+    assert record(recorder, tmp_path, 1, 60, **{MUTATION_VARIABLE: mistake}).returncode == 0
     assert any(wrong for _, wrong in check_images(tmp_path, 1, range(40)))
 
 
 def test_an_image_that_kills_its_reader_fails_without_stopping_the_run(recorder: Path, tmp_path: Path) -> None:
     """LMDB aborts on an assertion for some unsynced files. Image 100 is one of them."""
-    assert record(recorder, tmp_path, 2, 200, **{MISTAKE_VARIABLE: "sync"}).returncode == 0
+    assert record(recorder, tmp_path, 2, 200, **{MUTATION_VARIABLE: "sync"}).returncode == 0
     found = dict(check_images(tmp_path, 2, range(99, 102)))
-    assert found[100] == "a process that opens it dies"
+    assert found[100] == "opening it crashes the process"
     assert all(found.values()) and found[101] != found[100], found
 
 
@@ -94,7 +94,7 @@ def test_the_disk_model_keeps_synced_writes_and_any_subset_of_the_rest() -> None
 
 
 def test_mapped_writes_are_rejected() -> None:
-    with pytest.raises(AssertionError, match="writes that the recorder does not see"):
+    with pytest.raises(AssertionError, match="writes that bypass the recorder"):
         Disk().take(Event(b"m", False, 0, b""))
 
 
@@ -113,7 +113,7 @@ def test_acknowledged_commits_survive_sigkill() -> None:
 def test_a_writer_that_exits_on_its_own_fails_the_run(tmp_path: Path) -> None:
     (tmp_path / "store").mkdir()
     (tmp_path / "store" / "thesis.tex").write_text("years of work")
-    with pytest.raises(Lost, match=r"ended by itself: madkv: .*/store holds thesis.tex but no IDENTITY"):
+    with pytest.raises(Lost, match=r"exited unexpectedly: madkv: .*/store holds thesis.tex but no IDENTITY"):
         kill.kill_once(tmp_path / "store", 1, [], 5)
 
 
@@ -129,13 +129,13 @@ def test_the_fake_store_keeps_its_commits_across_a_crash() -> None:
         expected = facts(store)
         if random.random() < 0.5:
             step = workload.next()
-            if not isinstance(step, Piece):
+            if not isinstance(step, Chunk):
                 if isinstance(step, Batch):
                     store.write(step)  # durable, but `written` is never called
                 else:
                     store.install(step)
                 workload.taken(step)
-                expected = facts(workload.twin)
+                expected = facts(workload.model)
         store = store.crash()
         workload.crashed()
         assert differences(facts(store), expected) == ""
@@ -160,7 +160,7 @@ def test_after_a_failed_sync_nothing_is_acknowledged(recorder: Path, tmp_path: P
     assert [event.type for event in history[last:]].count(b"a") <= 1, "the failed commit is not acknowledged"
     assert {wrong for _, wrong in check_images(tmp_path, 6, range(20), at_the_end=True)} == {""}
     crash.check_directory(tmp_path / "store", Expected(6), acknowledged)
-    crash.check_that_it_goes_on(tmp_path / "store")
+    crash.check_writable(tmp_path / "store")
 
 
 @pytest.mark.parametrize("nth", [1, 2, 7, 12])

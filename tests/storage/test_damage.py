@@ -16,7 +16,7 @@ from madkv.storage.records import Damaged, encode_entry, index_key
 from tests.needs import unmet
 from tests.processes import ROOT
 from tools.fixtures.stores import commit, entries, entry, opened, pieces_of
-from tools.storage.crash import Expected, check_directory, check_that_it_goes_on, writer_command
+from tools.storage.crash import Expected, check_directory, check_writable, writer_command
 from tools.storage.recording import PAGE_BYTES
 
 FLIPS = 60
@@ -68,7 +68,7 @@ def test_a_file_that_may_not_grow(tmp_path: Path) -> None:
     assert done.returncode == 1
     assert re.fullmatch(r"madkv: .* a commit failed: .*File too large.*\n", done.stderr)
     check_directory(store, Expected(2), int(done.stdout.split()[-1]))
-    check_that_it_goes_on(store)
+    check_writable(store)
 
 
 def test_flipped_bits_are_never_returned_as_data() -> None:

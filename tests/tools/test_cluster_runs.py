@@ -1,4 +1,4 @@
-"""Tools with clusters of their own: right clients pass, wrong ones do not, and nothing is left."""
+"""Tools that start their own clusters: correct clients pass, faulty ones fail, and nothing leaks."""
 
 import os
 import re
@@ -19,20 +19,20 @@ SECONDS_MAX = 150
 
 
 def environment(directory: Path) -> dict[str, str]:
-    """With scratch files in this directory."""
+    """Return a minimal environment with `directory` as TMPDIR."""
     checkout = {name: os.environ[name] for name in ("PYTHONPATH",) if name in os.environ}
     return {"PATH": os.defpath, "TMPDIR": str(directory), **checkout}
 
 
 def nothing_is_left(directory: Path) -> bool:
-    """Neither processes that were started with this directory for scratch files, nor files in it."""
+    """Return whether no process or scratch file associated with `directory` remains."""
     processes = [process.info["cmdline"] or [] for process in psutil.process_iter(["cmdline"])]
     files = [path.name for path in directory.iterdir() if path.name.startswith("madkv-")]
     return not files and not any(str(directory) in " ".join(words) for words in processes)
 
 
 def run(tool: str, directory: Path, lie: str, *words: str) -> subprocess.CompletedProcess[str]:
-    """Run a tool with clients that lie; nothing that it started may be left."""
+    """Run a tool with clients that have the given defect, and assert that it cleans up."""
     command = [sys.executable, "-m", tool, *words, "--just", just_script(directory, lie)]
     done = subprocess.run(
         command, cwd=ROOT, env=environment(directory), capture_output=True, text=True, timeout=SECONDS_MAX
@@ -42,7 +42,7 @@ def run(tool: str, directory: Path, lie: str, *words: str) -> subprocess.Complet
 
 
 @pytest.mark.parametrize(("module", "number"), [("p2", 1), ("p3", 4)])
-def test_right_clients_pass(tmp_path: Path, module: str, number: int) -> None:
+def test_correct_clients_pass(tmp_path: Path, module: str, number: int) -> None:
     log = tmp_path / "logs" / "test.log"
     done = run("madkv.testing.testcase", tmp_path, "nothing", str(number), "--module", module, "--log", str(log))
     assert (done.returncode, done.stderr) == (0, ""), done.stdout
@@ -52,29 +52,29 @@ def test_right_clients_pass(tmp_path: Path, module: str, number: int) -> None:
     assert log.read_text() == done.stdout
 
 
-def test_a_testcase_that_is_not_there_is_one_line(tmp_path: Path) -> None:
+def test_an_unknown_testcase_prints_a_one_line_error(tmp_path: Path) -> None:
     done = run("madkv.testing.testcase", tmp_path, "nothing", "2", "--module", "p2")
     assert (done.returncode, done.stderr) == (2, "testcase: error: p2 has testcases 1 to 1 (see --help)\n")
 
 
-def test_a_wrong_answer_among_garbage_is_found(tmp_path: Path) -> None:
-    log = tmp_path / "logs" / "storm.log"
+def test_a_stale_read_is_detected_during_port_fuzzing(tmp_path: Path) -> None:
+    log = tmp_path / "logs" / "garbage.log"
     done = run("tools.fuzzing.processes", tmp_path, "stale", "rf=0", "seconds=3", "--log", str(log))
     assert done.returncode == 1, done.stdout
     assert done.stdout.splitlines()[-1] == "Garbage result: FAILED"
     assert "connections with garbage; the nodes closed" in done.stdout
     assert "no order explains the answers" in done.stdout
-    assert "ended by itself" not in done.stdout and " said:\n" not in done.stdout
+    assert " unexpectedly" not in done.stdout and " logged:\n" not in done.stdout
     assert log.read_text() == done.stdout
 
 
-def test_an_interrupted_run_ends_what_it_started(tmp_path: Path) -> None:
-    """In the middle of a fault: all nodes are down, and the clients wait for them."""
+def test_an_interrupted_run_stops_its_processes(tmp_path: Path) -> None:
+    """The signal arrives during a fault, while all nodes are down and the clients are waiting for them."""
     command = [sys.executable, "-m", "madkv.testing.killall", "rf=0", "--just", just_script(tmp_path, "nothing")]
     tool = subprocess.Popen(command, cwd=ROOT, env=environment(tmp_path), stdout=subprocess.PIPE, text=True)
     assert tool.stdout
     for line in tool.stdout:
-        if "killed, everything" in line:
+        if "killed, all nodes" in line:
             tool.send_signal(signal.SIGTERM)
             break
     rest, _ = tool.communicate(timeout=SECONDS_MAX)
@@ -87,11 +87,11 @@ def test_an_interrupted_run_ends_what_it_started(tmp_path: Path) -> None:
 def test_the_demo_loses_nothing(tmp_path: Path, tls: str) -> None:
     done = run("tools.faults.demo", tmp_path, "nothing", f"tls={tls}")
     assert done.returncode == 0, done.stdout
-    assert re.search(r"the first one is killed .*\n.* the clients go on; the longest wait was ", done.stdout)
+    assert re.search(r"killing the first machine .*\n.* the clients continue; the longest wait was ", done.stdout)
     assert done.stdout.endswith("\nDemo result: PASSED\n")
 
 
-def test_a_store_that_grows_and_loses_machines(tmp_path: Path) -> None:
+def test_a_cluster_survives_growing_and_losing_machines(tmp_path: Path) -> None:
     done = run("tools.faults.growing", tmp_path, "nothing", "seconds=0")
     assert done.returncode == 0, done.stdout
-    assert "killed, with the leader: m." in done.stdout and done.stdout.endswith("\nGrowing result: PASSED\n")
+    assert "killed, including the leader: m." in done.stdout and done.stdout.endswith("\nGrowing result: PASSED\n")

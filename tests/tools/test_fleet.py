@@ -1,4 +1,4 @@
-"""Many line clients at once: their replies whole, their ends noticed, nobody left behind."""
+"""The fleet of line clients: reply reassembly, exit detection and process clean-up."""
 
 import os
 import select
@@ -22,7 +22,7 @@ for line in sys.stdin.buffer:
     for part in line.rstrip(b"\\n").partition(b" ")[2].split(b"|"):
         os.write(1, part.replace(b"~", b"\\n"))
 """
-"""Writes what follows the first word, `~` as an end of line, in as many writes as `|` cuts it into."""
+"""Echoes everything after the first word, with `~` for a newline and `|` separating writes."""
 
 
 @pytest.fixture
@@ -53,29 +53,29 @@ def completed(fleet: Fleet, count: int = 1) -> list[Completion]:
         (b"SCAN ERROR~", b"ERROR"),
     ],
 )
-def test_replies_come_whole(fleet: Fleet, line: bytes, reply: bytes) -> None:
+def test_split_replies_are_reassembled(fleet: Fleet, line: bytes, reply: bytes) -> None:
     fleet.send(1, line)
     (completion,) = completed(fleet)
     assert (completion.client, completion.reply) == (1, reply)
     assert completion.called_ns < completion.returned_ns
 
 
-def test_each_client_has_a_call_of_its_own(fleet: Fleet) -> None:
+def test_clients_have_independent_calls(fleet: Fleet) -> None:
     fleet.send(0, b"GET zero~")
     fleet.send(1, b"GET one~")
     replies = {completion.client: completion.reply for completion in completed(fleet, 2)}
     assert replies == {0: b"zero", 1: b"one"}
 
 
-def test_a_system_without_epoll(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Such as macOS."""
+def test_the_fleet_works_without_epoll(monkeypatch: pytest.MonkeyPatch) -> None:
+    """For example, macOS."""
     monkeypatch.delattr(select, "epoll", raising=False)
     monkeypatch.setattr(selectors, "DefaultSelector", selectors.PollSelector)
     with Fleet([sys.executable, "-S", "-c", ECHO], 2) as fleet:
-        test_each_client_has_a_call_of_its_own(fleet)
+        test_clients_have_independent_calls(fleet)
 
 
-def test_a_client_that_ended_completes_without_a_reply(fleet: Fleet) -> None:
+def test_a_call_to_an_exited_client_completes_without_a_reply(fleet: Fleet) -> None:
     fleet.send(0, b"GET |")
     fleet.clients[0].kill()
     (completion,) = completed(fleet)
@@ -83,28 +83,28 @@ def test_a_client_that_ended_completes_without_a_reply(fleet: Fleet) -> None:
     assert fleet.stop() == [-signal.SIGKILL, 0]
 
 
-def test_what_nobody_asked_for_is_kept() -> None:
+def test_unsolicited_output_is_recorded() -> None:
     with Fleet([sys.executable, "-S", "-c", "import os; os.write(2, b'hello\\n'); os.write(1, b'hm\\n')"], 1) as fleet:
         while not fleet.clients[0].ended:
             assert fleet.wait(SECONDS_MAX) == []
         assert fleet.clients[0].stray == b"hm\n"
-        assert fleet.clients[0].said == ["hello"]
+        assert fleet.clients[0].stderr_lines == ["hello"]
 
 
-def test_lines_on_stderr_are_whole_however_they_come() -> None:
-    talks = "import os; os.write(2, b'hel'); os.read(0, 9); os.write(2, b'lo\\nyou\\n')"
-    with Fleet([sys.executable, "-S", "-c", talks], 1) as fleet:
+def test_split_stderr_lines_are_reassembled() -> None:
+    script = "import os; os.write(2, b'hel'); os.read(0, 9); os.write(2, b'lo\\nyou\\n')"
+    with Fleet([sys.executable, "-S", "-c", script], 1) as fleet:
         (client,) = fleet.clients
-        while not client.said:
+        while not client.stderr_lines:
             assert fleet.wait(SECONDS_MAX) == []
-        assert client.said == ["hel"]
+        assert client.stderr_lines == ["hel"]
         os.write(client.stdin_fd, b"go on")
-        while len(client.said) < 2:
+        while len(client.stderr_lines) < 2:
             assert fleet.wait(SECONDS_MAX) == []
-        assert client.said == ["hello", "you"]
+        assert client.stderr_lines == ["hello", "you"]
 
 
-def test_a_failure_ends_all() -> None:
+def test_an_exception_kills_all_clients() -> None:
     with pytest.raises(RuntimeError), Fleet([sys.executable, "-S", "-c", ECHO], 2) as fleet:
         raise RuntimeError
     for client in fleet.clients:
@@ -112,11 +112,11 @@ def test_a_failure_ends_all() -> None:
             os.killpg(client.process.pid, 0)
 
 
-def test_the_first_word_of_waiting_is_passed_on(capsys: pytest.CaptureFixture[str]) -> None:
-    """And nothing else, once for all clients, with the recipe that would help."""
-    talks = "import os; [os.write(2, line) for line in (b'hello\\n', b'madkv: waiting for h:1: no\\n') * 2]"
-    with Fleet([sys.executable, "-S", "-c", talks, "p1::client"], 2) as fleet:
-        while not all(len(client.said) == 4 for client in fleet.clients):
+def test_the_first_waiting_notice_is_forwarded(capsys: pytest.CaptureFixture[str]) -> None:
+    """It is forwarded once for all clients, with a hint at the recipe to run. Other stderr lines are not forwarded."""
+    script = "import os; [os.write(2, line) for line in (b'hello\\n', b'madkv: waiting for h:1: no\\n') * 2]"
+    with Fleet([sys.executable, "-S", "-c", script, "p1::client"], 2) as fleet:
+        while not all(len(client.stderr_lines) == 4 for client in fleet.clients):
             assert fleet.wait(SECONDS_MAX) == []
     captured = capsys.readouterr()
     assert captured.out == ""
@@ -127,7 +127,7 @@ def test_the_first_word_of_waiting_is_passed_on(capsys: pytest.CaptureFixture[st
 
 
 def terminated(script: str, times: int) -> tuple[int, str, str]:
-    """Run a script that says a line for each SIGTERM that it wants; its status, and what it said then."""
+    """Run a script, sending SIGTERM each time it prints "ready". Return its status and remaining output."""
     with subprocess.Popen(
         [sys.executable, "-c", script], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
     ) as tool:
@@ -139,7 +139,7 @@ def terminated(script: str, times: int) -> tuple[int, str, str]:
     return tool.returncode, out, err
 
 
-def test_a_second_sigterm_does_not_break_the_ending_off() -> None:
+def test_a_second_sigterm_does_not_abort_clean_up() -> None:
     script = """
 import time
 from tools.common.entry_point import run_tool
@@ -163,7 +163,7 @@ run_tool("madkv tool", main)
     assert terminated(script, 2) == (130, "ended\n", "madkv tool: interrupted\n")
 
 
-def test_an_interrupt_waits_for_what_must_not_be_cut_in_two() -> None:
+def test_an_interrupt_is_deferred_in_a_critical_section() -> None:
     script = """
 import time
 from tools.common.entry_point import run_tool
@@ -186,52 +186,52 @@ run_tool("madkv tool", main)
 
 # --- STOP ------------------------------------------------------------------------------------------------------------
 STOPPING = "import os, sys; sys.stdin.readline(); "
-"""How a client begins that is told STOP and nothing else."""
+"""The prologue of a client that receives only STOP."""
 
 
 def dismissed(then: str, answer_seconds: float = SECONDS_MAX) -> dict[int, str]:
-    """What is wrong with two clients that are told STOP and then do this."""
+    """Return the problems reported for two clients that run `then` after receiving STOP."""
     with Fleet([sys.executable, "-S", "-c", STOPPING + then], 2) as fleet:
         return fleet.dismiss(answer_seconds)
 
 
-def test_stop_is_answered_and_then_the_clients_end() -> None:
+def test_clients_that_echo_stop_and_exit_pass() -> None:
     assert dismissed("os.write(1, b'STOP\\n')") == {}
 
 
 @pytest.mark.parametrize(
-    ("then", "fault"),
+    ("then", "problem"),
     [
         ("os.write(1, b'WHAT\\n')", "answered STOP with WHAT"),
         ("os.write(1, b'STOP\\nmore\\n')", "answered STOP with STOP\\nmore"),
         ("", "answered STOP with nothing"),
-        ("sys.exit('ouch')", "answered STOP with nothing; its last words: ouch"),
+        ("sys.exit('ouch')", "answered STOP with nothing; stderr: ouch"),
         ("os.write(1, b'STOP\\n'); sys.exit(4)", "exited with status 4 after STOP"),
-        ("os.write(1, b'STOP\\n'); sys.exit('ouch')", "exited with status 1 after STOP; its last words: ouch"),
+        ("os.write(1, b'STOP\\n'); sys.exit('ouch')", "exited with status 1 after STOP; stderr: ouch"),
     ],
 )
-def test_what_is_wrong_with_a_client_that_is_told_to_stop(then: str, fault: str) -> None:
-    assert dismissed(then) == {0: fault, 1: fault}
+def test_misbehaviour_after_stop_is_reported(then: str, problem: str) -> None:
+    assert dismissed(then) == {0: problem, 1: problem}
 
 
-def test_a_client_that_does_not_answer_stop_is_ended() -> None:
-    began = time.monotonic()
-    assert dismissed("sys.stdin.read()", 0.2) == dict.fromkeys((0, 1), "did not answer STOP: 0.2 s were not enough")
-    assert time.monotonic() - began < SECONDS_MAX
+def test_a_client_that_ignores_stop_is_killed() -> None:
+    started = time.monotonic()
+    assert dismissed("sys.stdin.read()", 0.2) == dict.fromkeys((0, 1), "did not answer STOP: timed out after 0.2 s")
+    assert time.monotonic() - started < SECONDS_MAX
 
 
-def test_a_client_that_ended_before_stop_is_not_waited_for() -> None:
+def test_a_client_that_exited_before_stop_is_not_awaited() -> None:
     with Fleet([sys.executable, "-S", "-c", "print('hm')"], 1) as fleet:
         while not fleet.clients[0].ended:
             fleet.wait(SECONDS_MAX)
-        began = time.monotonic()
-        assert fleet.dismiss(SECONDS_MAX) == {0: "did not answer STOP: it had ended before"}
-        assert time.monotonic() - began < SECONDS_MAX
+        started = time.monotonic()
+        assert fleet.dismiss(SECONDS_MAX) == {0: "did not answer STOP: it had already exited"}
+        assert time.monotonic() - started < SECONDS_MAX
 
 
-def test_what_nobody_asked_for_is_a_fault() -> None:
-    talks = "import os; os.write(1, b'hm\\n'); os.read(0, 9); os.write(1, b'STOP\\n')"
-    with Fleet([sys.executable, "-S", "-c", talks], 1) as fleet:
+def test_unsolicited_output_is_reported() -> None:
+    script = "import os; os.write(1, b'hm\\n'); os.read(0, 9); os.write(1, b'STOP\\n')"
+    with Fleet([sys.executable, "-S", "-c", script], 1) as fleet:
         while not fleet.clients[0].stray:
             assert fleet.wait(SECONDS_MAX) == []
-        assert fleet.dismiss() == {0: "wrote unasked: hm\\n"}
+        assert fleet.dismiss() == {0: "unsolicited output: hm\\n"}

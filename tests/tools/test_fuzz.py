@@ -89,7 +89,7 @@ def test_a_wrong_client_fails(server: ServerProcess, tmp_path: Path, lie: str, w
     ("lie", "words"),
     [
         ("dies", "exited with status 1 before it answered"),
-        ("dies", "its last words: the session of this client is too old"),
+        ("dies", "stderr: the session of this client is too old"),
         ("mumbles", "was answered ERROR"),
         ("confuses", " other "),
         ("chatters", "anything else?"),

@@ -1,4 +1,4 @@
-"""Networks that can be cut: nodes in namespaces of their own, where the machine allows them."""
+"""Network partitions between nodes in separate namespaces, on hosts that support them."""
 
 import subprocess
 import sys
@@ -43,21 +43,21 @@ def reached():
     return [each.returncode == 0 for each in done]
 
 print(reached())
-for cut, mend in ((network.pull, network.plug), (network.silence, network.unsilence)):
-    cut(one)
+for inject, heal in ((network.isolate, network.reconnect), (network.drop_outbound, network.restore_outbound)):
+    inject(one)
     print(reached())
-    mend(one)
+    heal(one)
     print(reached())
 server.kill()
 server.wait()
 """
 
 
-def test_a_node_is_cut_off_and_connected_again() -> None:
+def test_a_node_can_be_isolated_and_reconnected() -> None:
     need("network namespaces")
     command = [sys.executable, "-c", SCRIPT]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=SECONDS_MAX)
     assert done.returncode == 0, done.stderr
-    there, gone = "[True, True]", "[False, False]"
-    assert done.stdout.splitlines() == [there, gone, there, gone, there]
+    reachable, unreachable = "[True, True]", "[False, False]"
+    assert done.stdout.splitlines() == [reachable, unreachable, reachable, unreachable, reachable]
     assert "madkv" not in subprocess.run(["ip", "link"], capture_output=True, text=True, check=True).stdout

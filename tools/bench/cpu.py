@@ -61,7 +61,7 @@ def exchange(fleet: Fleet, lines: Sequence[list[bytes]]) -> None:
             raise CallFailed(f"no answer within {REPLY_SECONDS_MAX:g} s")
         for completion in completions:
             if completion.reply is None:
-                raise CallFailed(f"client {completion.client} ended: {fleet.clients[completion.client].said}")
+                raise CallFailed(f"client {completion.client} ended: {fleet.clients[completion.client].stderr_lines}")
             line = next(left[completion.client], None)
             if line is None:
                 active -= 1

@@ -202,7 +202,7 @@ class Bench:
             f"\n  client {client.number}: {line}"
             for client in self._fleet.clients
             if number in (None, client.number)
-            for line in client.said[-5:]
+            for line in client.stderr_lines[-5:]
         ]
         return ("; last on stderr:" + "".join(said[:20])) if said else "; it said nothing on stderr"
 

@@ -1,4 +1,5 @@
-"""Clusters of real processes under faults, while clients call them and every answer is checked.
+"""Fault-injection tests: real clusters under client load, with every response checked for linearizability.
 
-`case` runs a case from start to verdict. Each case is a module of its own, such as `killall`.
+Start with `case`, which runs a case through to its verdict, and `nemesis`, which injects the faults. Each case has its
+own module, such as `killall`.
 """

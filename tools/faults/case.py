@@ -1,8 +1,7 @@
-"""Run a cluster of real processes under faults while clients call it, and judge the result.
+"""Runs a fault-injection case against a real cluster under client load, and reports a verdict.
 
-A case says what goes wrong. The rest is the same for all cases: a cluster of its own, the clients of the fuzzer, whose
-calls are recorded and checked for linearizability, and a verdict. After each run of the clients, every key is read once
-more: so a lost write shows, if it was acknowledged.
+A case defines only the faults. All cases share the rest: a temporary cluster, the fuzzer's clients, and a
+linearizability check of their history. Each round ends by reading every key, which exposes any lost acknowledged write.
 """
 
 import argparse
@@ -21,66 +20,68 @@ from tools.common.transcript import Transcript
 from tools.common.verdict import end_in_verdict
 from tools.course import fuzz
 from tools.faults.figures import table
-from tools.faults.mischief import Mischief
+from tools.faults.nemesis import Nemesis
 from tools.harness.cluster import Cluster
 from tools.recipes import certificates
 
-UNFORESEEN = ("Traceback", "Unhandled", "unexpected", "not foreseen")
-"""Words in a node's log that no fault explains."""
+BUG_MARKERS = ("Traceback", "Unhandled", "unexpected", "not foreseen")
+"""Log fragments that indicate a bug, whatever fault was injected."""
 SIZES = {
-    "partitions": "partitions of the cluster",
-    "rf": "replicas of each partition",
-    "managers": "managers of the cluster",
-    "clients": "clients that call it",
+    "partitions": "number of partitions",
+    "rf": "replicas per partition",
+    "managers": "number of managers",
+    "clients": "number of clients",
 }
 
 
 class Case:
-    """The base of all cases. The docstring of a case is its help text."""
+    """Base class of all cases. A subclass's docstring is its help text."""
 
     command: ClassVar[str]
-    """How users start it."""
+    """The command that runs the case."""
     verdict: ClassVar[str]
-    """The last line; `{}` stands for PASSED or FAILED."""
+    """The last line of output, with `{}` for PASSED or FAILED."""
     partitions, rf, managers, clients = 2, 3, 3, 5
     sizes: ClassVar[Sequence[str]] = tuple(SIZES)
-    """Those of the four numbers above that are options."""
+    """Which of the four sizes above are command-line options."""
     replicas_min = 0
-    """The least value of `rf` and `managers`, if they are options. With `rf` 0, partitions are servers of project 2."""
+    """The minimum of the `rf` and `managers` options. With `rf` 0, each partition is an unreplicated project 2
+    server.
+    """
     keys: int | None = None
-    """The number of keys that clients call. None: the fuzzer chooses."""
+    """The number of keys that clients use, or None for the fuzzer's default."""
     has_tls = True
     memory_bytes_max = NODE_MEMORY_BYTES
 
     def __init__(self, options: argparse.Namespace) -> None:
-        """Prepare the run. This may start the program again, in a namespace of its own."""
+        """Prepare the run. A subclass may re-execute the program in a new namespace."""
         self.options = options
 
     @classmethod
     def add_options(cls, parser: argparse.ArgumentParser) -> None:
-        """Add the options that only this case has."""
+        """Add case-specific options."""
 
     @classmethod
     def check(cls, parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:
-        """Refuse options that make no sense, by `parser.error`."""
+        """Reject invalid options through `parser.error`."""
 
     def cluster(self, root: Path) -> AbstractContextManager[Cluster]:
-        """Return the cluster, which is started when it is entered."""
+        """Return the cluster as a context manager that starts it."""
         options = self.options
         managers = options.managers if options.rf else 1
         return Cluster.local(root, options.partitions, options.rf or None, managers, certificates.are_wanted(options))
 
-    def act(self, mischief: Mischief) -> Iterator[None]:
-        """Do the faults while clients call. Yield at the start, and where clients may begin again with new keys."""
+    def act(self, nemesis: Nemesis) -> Iterator[None]:
+        """Inject the faults. Yield at the start, and wherever the clients may start a new round with fresh keys."""
         raise NotImplementedError
 
-    def judge(self, mischief: Mischief, out: Transcript) -> bool:
-        """Report what only this case measures; return whether it is within its bounds."""
+    def judge(self, nemesis: Nemesis, out: Transcript) -> bool:
+        """Report case-specific measurements, and return whether they are within bounds."""
         return True
 
 
 def at_least_one(text: str) -> int:
-    """Read a whole number from 1 on."""
+    """Parse a positive integer."""
     number = whole(text)
     if number < 1:
         raise argparse.ArgumentTypeError(f"must be at least 1, not {number}")
@@ -88,7 +89,7 @@ def at_least_one(text: str) -> int:
 
 
 def parse_options(case: type[Case], argv: Sequence[str] | None) -> argparse.Namespace:
-    """Read the command line of a case; exit with a message if it makes no sense."""
+    """Parse a case's command line, or exit with a usage error."""
     parser = Parser(prog=case.command, description=inspect.getdoc(case))
     parser.set_defaults(
         module="p3", conflict="yes", ops=None, keys=case.keys, **{name: getattr(case, name) for name in SIZES}
@@ -104,7 +105,7 @@ def parse_options(case: type[Case], argv: Sequence[str] | None) -> argparse.Name
         if name in case.sizes and getattr(options, name) < case.replicas_min:
             parser.error(f"{name} must be at least {case.replicas_min}, not {getattr(options, name)}")
     if not case.has_tls and certificates.are_wanted(options):
-        parser.error("this case has no TLS: tls=no runs it without, whatever the environment says")
+        parser.error("this case does not support TLS; pass tls=no, which overrides the environment")
     case.check(parser, options)
     options.module = "p3" if options.rf else "p2"
     options.nclis = options.clients
@@ -114,57 +115,57 @@ def parse_options(case: type[Case], argv: Sequence[str] | None) -> argparse.Name
 
 
 def run(case: Case, root: Path, out: Transcript) -> bool:
-    """Run a case with a cluster in `root`; return whether it passed."""
+    """Run a case with its cluster in `root`, and return whether it passed."""
     options = case.options
     if (root / STATE).exists():
         raise ClusterError(f"there is already a cluster in {root}")
     passed = True
     with case.cluster(root) as cluster:
         out.say(f"{cluster}; seed={options.seed}")
-        mischief = Mischief(cluster, cluster.partition_map(), case.act, out.say)
-        while passed and not mischief.is_done:
+        nemesis = Nemesis(cluster, cluster.partition_map(), case.act, out.say)
+        while passed and not nemesis.is_done:
             options.address = cluster.address
-            passed = fuzz.fuzz(options, out, mischief.beside)
+            passed = fuzz.fuzz(options, out, nemesis.beside)
             options.run, options.seed = None, options.seed + 1
-        passed = _ends_well(cluster, out) and passed
-    if mischief.faults:
+        passed = _stop_and_check(cluster, out) and passed
+    if nemesis.faults:
         out.say("")
-        for line in table(mischief.faults):
+        for line in table(nemesis.faults):
             out.say(line)
-    if mischief.most_bytes:
-        node, most = max(mischief.most_bytes.items(), key=lambda item: item[1])
-        out.say(f"Most memory: {most / MIB:.0f} MiB, of {node}; allowed: {case.memory_bytes_max / MIB:.0f} MiB")
-        passed = passed and most <= case.memory_bytes_max
-    return mischief.is_done and case.judge(mischief, out) and passed
+    if nemesis.peak_bytes:
+        node, peak = max(nemesis.peak_bytes.items(), key=lambda item: item[1])
+        out.say(f"Peak memory: {peak / MIB:.0f} MiB ({node}); allowed: {case.memory_bytes_max / MIB:.0f} MiB")
+        passed = passed and peak <= case.memory_bytes_max
+    return nemesis.is_done and case.judge(nemesis, out) and passed
 
 
-def _ends_well(cluster: Cluster, out: Transcript) -> bool:
-    """End the cluster; return whether no node ended by itself, all ended in good order, and no log has a surprise."""
-    wrong = [f"{node} has ended by itself:\n{cluster.log_tail(node)}" for node in cluster.fallen()]
+def _stop_and_check(cluster: Cluster, out: Transcript) -> bool:
+    """Stop the cluster. Return False if a node crashed, failed to shut down, or logged an unexpected error."""
+    problems = [f"{node} exited unexpectedly:\n{cluster.log_tail(node)}" for node in cluster.fallen()]
     if not cluster.stop():
-        wrong.append("Not every node ended when it was asked to.")
+        problems.append("Some nodes did not shut down cleanly.")
     for node in cluster.shape.nodes():
         text = cluster.log(node).read_text(errors="backslashreplace")
-        at = min((place for word in UNFORESEEN if (place := text.find(word)) >= 0), default=None)
+        at = min((place for word in BUG_MARKERS if (place := text.find(word)) >= 0), default=None)
         if at is not None:
-            wrong.append(f"{node} said:\n{text[max(0, at - 300) : at + 2000]}")
-    for line in wrong:
+            problems.append(f"{node} logged:\n{text[max(0, at - 300) : at + 2000]}")
+    for line in problems:
         out.say(line)
-    return not wrong
+    return not problems
 
 
 def main(case: type[Case], argv: Sequence[str] | None = None) -> int:
-    """Run a case as a command; return its exit status, 0 if it passed."""
+    """Run a case as a command, and return the exit status: 0 if it passed."""
     options = parse_options(case, argv)
     prepared = case(options)
 
-    def run_there(out: Transcript) -> bool:
+    def run_in_root(out: Transcript) -> bool:
         with tempfile.TemporaryDirectory(prefix="madkv-cluster-") as scratch:
             return run(prepared, options.root or Path(scratch), out)
 
-    return end_in_verdict(options.log, run_there, case.verdict)
+    return end_in_verdict(options.log, run_in_root, case.verdict)
 
 
 def run_case(case: type[Case]) -> None:
-    """Run a case as this process, and end the process."""
+    """Run a case as the main program, and exit."""
     run_tool(case.command, lambda: main(case))

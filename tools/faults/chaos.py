@@ -1,4 +1,4 @@
-"""One random fault after another."""
+"""Injects a random sequence of faults."""
 
 import argparse
 import math
@@ -12,44 +12,45 @@ from pathlib import Path
 from madkv.local.cluster import ClusterError
 from madkv.topology import NodeId
 from tools.faults.case import Case, run_case
-from tools.faults.mischief import Mischief
+from tools.faults.nemesis import Nemesis
 from tools.harness import network
 from tools.harness.cluster import Cluster
 from tools.harness.network import Network, NetworkedCluster
 
-OUT_SECONDS = (0.2, 4.0)
-"""How long a fault lasts."""
-CALM_SECONDS = (0.5, 2.0)
-"""Between the end of one fault and the next one."""
+FAULT_SECONDS = (0.2, 4.0)
+"""Range of a fault's duration."""
+GAP_SECONDS = (0.5, 2.0)
+"""Range of the pause between faults."""
 
 Change = Callable[[NodeId], object]
 
 
 class Chaos(Case):
-    """Do one random fault after another to a cluster: kill, stop, end or disconnect nodes, lose their disks; one node,
-    a minority of each group, a whole group, or all. After each, the cluster must recover within a minute."""
+    """Inject random faults sequentially: kill, pause, terminate or isolate nodes, or wipe their disks. A fault hits one
+    node, a minority of each group, a whole group or all nodes. The cluster must recover from each within a minute.
+    """
 
     command = "./justw chaos::run"
     verdict = "Chaos result: {}"
 
     @classmethod
     def add_options(cls, parser: argparse.ArgumentParser) -> None:
-        """How long, and whether nodes can be disconnected."""
+        """Add options for the duration and for network faults."""
         parser.add_argument("--seconds", type=float, default=60.0, help="default: %(default)g")
         parser.add_argument(
             "--network",
             choices=("yes", "no"),
-            help="give each node a network of its own, and cut it (default: where this machine allows it)",
+            help="also inject network partitions, using network namespaces (default: yes if available)",
         )
 
     @classmethod
     def check(cls, parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:
-        """There must be some time."""
+        """Require a positive, finite duration."""
         if not 0 < options.seconds < math.inf:
             parser.error(f"seconds must be more than 0, not {options.seconds:g}")
 
     def __init__(self, options: argparse.Namespace) -> None:
-        """Enter a network namespace, if that is possible."""
+        """Enter a network namespace if network faults are enabled."""
         super().__init__(options)
         self._network: Network | None = None
         if options.network is None:
@@ -58,7 +59,7 @@ class Chaos(Case):
             network.enter()
 
     def cluster(self, root: Path) -> AbstractContextManager[Cluster]:
-        """Give the cluster a network."""
+        """Return the cluster, with a network namespace per node if network faults are enabled."""
         cluster = super().cluster(root)
         if self.options.network == "no":
             return cluster
@@ -66,79 +67,79 @@ class Chaos(Case):
         self._network = Network(cluster.shape.nodes())
         return NetworkedCluster(cluster.shape, root, self._network, cluster.tls)
 
-    def act(self, mischief: Mischief) -> Iterator[None]:
-        """Draw and do faults until the time is up."""
-        chance = random.Random(self.options.seed)
-        faults = self._faults(mischief, chance)
-        ends = time.monotonic() + self.options.seconds
-        while time.monotonic() < ends:
+    def act(self, nemesis: Nemesis) -> Iterator[None]:
+        """Inject random faults until the deadline."""
+        rng = random.Random(self.options.seed)
+        faults = self._faults(nemesis, rng)
+        deadline = time.monotonic() + self.options.seconds
+        while time.monotonic() < deadline:
             yield
-            chance.choice(faults)()
-            mischief.wait(chance.uniform(*CALM_SECONDS))
+            rng.choice(faults)()
+            nemesis.wait(rng.uniform(*GAP_SECONDS))
 
-    def _faults(self, mischief: Mischief, chance: random.Random) -> list[Callable[[], None]]:
-        cluster, shape = mischief.cluster, mischief.cluster.shape
+    def _faults(self, nemesis: Nemesis, rng: random.Random) -> list[Callable[[], None]]:
+        cluster, shape = nemesis.cluster, nemesis.cluster.shape
         replicated = [group for group in shape.groups if len(shape.nodes(group)) > 1]
 
         def one() -> list[NodeId]:
-            return [chance.choice(shape.nodes())]
+            return [rng.choice(shape.nodes())]
 
         def leader() -> list[NodeId]:
-            return [mischief.leader(chance.choice(shape.groups))]
+            return [nemesis.leader(rng.choice(shape.groups))]
 
         def group() -> list[NodeId]:
-            return shape.nodes(chance.choice(shape.groups))
+            return shape.nodes(rng.choice(shape.groups))
 
         def minorities() -> list[NodeId]:
             return [
                 node
                 for each in shape.groups
-                for node in chance.sample(shape.nodes(each), (len(shape.nodes(each)) - 1) // 2)
+                for node in rng.sample(shape.nodes(each), (len(shape.nodes(each)) - 1) // 2)
             ]
 
         def replica() -> list[NodeId]:
-            return [chance.choice(shape.nodes(chance.choice(replicated)))]
+            return [rng.choice(shape.nodes(rng.choice(replicated)))]
 
-        def fault(what: str, choose: Callable[[], list[NodeId]], strike: Callable[..., object], heal: Change) -> None:
+        def fault(what: str, choose: Callable[[], list[NodeId]], inject: Callable[..., object], heal: Change) -> None:
             nodes = choose()
 
             def heal_later() -> None:
-                mischief.wait(chance.uniform(*OUT_SECONDS))
+                nemesis.wait(rng.uniform(*FAULT_SECONDS))
                 for node in nodes:
                     heal(node)
 
-            mischief.fault(what, nodes, lambda: strike(*nodes), heal_later)
+            nemesis.fault(what, nodes, lambda: inject(*nodes), heal_later)
 
-        def end(node: NodeId) -> None:
+        def terminate(node: NodeId) -> None:
             if not cluster.terminate(node):
-                raise ClusterError(f"{node} did not end when it was asked to")
+                raise ClusterError(f"{node} did not shut down cleanly")
 
         def lose_disk(node: NodeId) -> None:
             cluster.kill(node)
             cluster.wipe(node)
 
         def replace_disk(node: NodeId) -> None:
-            # Refused for as long as another disk of the group is being replaced.
-            mischief.wait_until(lambda: cluster.replace_disk(node) is None, f"the replacement of {node}'s disk")
+            # The managers reject this while another disk in the group is being replaced.
+            nemesis.wait_until(lambda: cluster.replace_disk(node) is None, f"the replacement of {node}'s disk")
             cluster.start(node)
 
         kinds: list[tuple[str, Callable[[], list[NodeId]], Callable[..., object], Change]] = [
             ("killed", one, cluster.kill, cluster.start),
-            ("killed, a leader", leader, cluster.kill, cluster.start),
-            ("killed, a leader", leader, cluster.kill, cluster.start),
-            ("stopped (SIGSTOP)", one, cluster.pause, cluster.resume),
-            ("stopped (SIGSTOP), a leader", leader, cluster.pause, cluster.resume),
-            ("asked to end, a leader", leader, end, cluster.start),
-            ("killed, a whole group", group, cluster.kill, cluster.start),
-            ("killed, everything", shape.nodes, cluster.kill, cluster.start),
+            ("killed, leader", leader, cluster.kill, cluster.start),
+            ("killed, leader", leader, cluster.kill, cluster.start),
+            ("paused (SIGSTOP)", one, cluster.pause, cluster.resume),
+            ("paused (SIGSTOP), leader", leader, cluster.pause, cluster.resume),
+            ("terminated (SIGTERM), leader", leader, terminate, cluster.start),
+            ("killed, whole group", group, cluster.kill, cluster.start),
+            ("killed, all nodes", shape.nodes, cluster.kill, cluster.start),
         ]
         if shape.rf and shape.rf > 1:
-            kinds.append(("killed, a minority of each group", minorities, cluster.kill, cluster.start))
+            kinds.append(("killed, minority of each group", minorities, cluster.kill, cluster.start))
             kinds.append(("disk lost", replica, lose_disk, replace_disk))
-        if cables := self._network:
-            for choose, whose in ((one, ""), (leader, ", a leader")):
-                kinds.append((f"disconnected{whose}", choose, cables.pull, cables.plug))
-                kinds.append((f"hears and is not heard{whose}", choose, cables.silence, cables.unsilence))
+        if links := self._network:
+            for choose, suffix in ((one, ""), (leader, ", leader")):
+                kinds.append((f"isolated{suffix}", choose, links.isolate, links.reconnect))
+                kinds.append((f"outbound packets dropped{suffix}", choose, links.drop_outbound, links.restore_outbound))
         return [partial(fault, *kind) for kind in kinds]
 
 

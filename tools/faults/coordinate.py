@@ -1,4 +1,4 @@
-"""One random fault after another, while clients coordinate by transactions and locks."""
+"""Injects random faults while clients use transactions and locks."""
 
 import json
 import subprocess
@@ -15,28 +15,29 @@ from tools.common.transcript import Transcript
 from tools.faults.case import run_case
 from tools.faults.chaos import Chaos
 from tools.faults.coordinators import ACCOUNTS, FIRST_BALANCE, LOCK, LOCK_SECONDS, SHARED, counted, scanned_total
-from tools.faults.mischief import Mischief
+from tools.faults.nemesis import Nemesis
 from tools.harness.cluster import Cluster
 
 TELLERS, HOLDERS = 10, 20
-END_SECONDS_MAX = 60.0
-FREE_SECONDS_MAX = LOCK_SECONDS + 2 + 1
-"""How long a lock may be taken after its holder has been killed, when the cluster is well."""
+EXIT_SECONDS_MAX = 60.0
+RELEASE_SECONDS_MAX = LOCK_SECONDS + 2 + 1
+"""How long a lock may stay held after its holder is killed, in a healthy cluster."""
 
 
 class Coordinate(Chaos):
-    """Do one random fault after another, as chaos::run does. Meanwhile, ten clients move money between 50 accounts by
-    transactions, one makes backups, and twenty take turns with a lock; some stop for longer than it lives. No money may
-    be lost, also in a scan or a backup, each transfer counts once, also in a counter that all share, and what the lock
-    protects never accepts an earlier holder after a later one. In the end, no transaction is open."""
+    """Inject random faults as chaos::run does, while ten clients transfer money between 50 accounts in transactions,
+    one takes backups, and twenty contend for a lock, sometimes pausing past its TTL. The total balance must be
+    constant, including in scans and backups. Each transfer must count exactly once, including in a shared counter. The
+    fenced resource must never accept an earlier holder after a later one. No transaction may remain open at the end.
+    """
 
     command = "./justw chaos::coordinate"
     verdict = "Coordination result: {}"
     has_tls = False
 
-    def act(self, mischief: Mischief) -> Iterator[None]:
-        """Start the clients, do the faults, and end the clients."""
-        managers = mischief.cluster.address
+    def act(self, nemesis: Nemesis) -> Iterator[None]:
+        """Start the clients, inject the faults, and stop the clients."""
+        managers = nemesis.cluster.address
         with tempfile.TemporaryDirectory(prefix="madkv-coordinate-") as scratch:
             path = Path(scratch) / "protected"
             path.touch()
@@ -50,22 +51,22 @@ class Coordinate(Chaos):
                 for number, role in enumerate(roles)
             ]  # fmt: skip
             try:
-                yield from super().act(mischief)
+                yield from super().act(nemesis)
                 for client in clients:
                     assert client.stdin is not None
                     client.stdin.close()
-                    client.stdin = None  # for `communicate`
-                self._did = [client.communicate(timeout=END_SECONDS_MAX)[0] for client in clients]
+                    client.stdin = None  # otherwise `communicate` would flush the closed pipe
+                self._reports = [client.communicate(timeout=EXIT_SECONDS_MAX)[0] for client in clients]
                 self._statuses = [client.returncode for client in clients]
-                self._look(managers, path)
-                mischief.wait_until(lambda: not _open_transactions(mischief.cluster), "the end of all transactions")
+                self._read_final_state(managers, path)
+                nemesis.wait_until(lambda: not _open_transactions(nemesis.cluster), "all transactions to resolve")
             finally:
                 for client in clients:
                     client.kill()
                     client.wait()
 
-    def _look(self, managers: str, path: Path) -> None:
-        """Read what the store has in the end, and kill a holder of the lock."""
+    def _read_final_state(self, managers: str, path: Path) -> None:
+        """Read the final state, and time the lock's release after its holder is killed."""
         with BlockingClient(managers=managers) as store:
             self._total = scanned_total(store)
             self._counted = [counted(store, number) for number in range(TELLERS)]
@@ -75,46 +76,48 @@ class Coordinate(Chaos):
                 cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL,
             )  # fmt: skip
             while store.lock_holder(LOCK) is None:
-                time.sleep(0.01)  # between two looks at the lock
+                time.sleep(0.01)  # poll interval
             holder.kill()
             killed = time.monotonic()
             holder.wait()
             with store.lock(LOCK):
-                self._free_seconds = time.monotonic() - killed
+                self._release_seconds = time.monotonic() - killed
 
-    def judge(self, mischief: Mischief, out: Transcript) -> bool:
-        """Compare what the clients were told with what the store has."""
+    def judge(self, nemesis: Nemesis, out: Transcript) -> bool:
+        """Compare the clients' reports with the final state."""
         if any(self._statuses):
-            out.say("a client has failed; its error is above")
+            out.say("a client failed; see its error above")
             return False
-        did = [json.loads(line) for line in self._did]
-        tellers, holders, auditors = did[:TELLERS], did[TELLERS:-1], did[-1:]
+        reports = [json.loads(line) for line in self._reports]
+        tellers, holders, auditors = reports[:TELLERS], reports[TELLERS:-1], reports[-1:]
         for name, group in (("Transfers", tellers), ("Locks", holders), ("Backups", auditors)):
             sums: Counter[str] = sum((Counter(each) for each in group), Counter())
             out.say(f"{name}: {', '.join(f'{number:,} {what}' for what, number in sums.items())}")
-        out.say(f"Free after its holder was killed: {self._free_seconds:.1f} s; allowed: {FREE_SECONDS_MAX:g} s")
-        wrong = [
+        out.say(
+            f"Lock release after killing its holder: {self._release_seconds:.1f} s; allowed: {RELEASE_SECONDS_MAX:g} s"
+        )
+        miscounted = [
             number
             for number, (teller, count) in enumerate(zip(tellers, self._counted, strict=True))
             if not teller["made"] <= count <= teller["made"] + teller["unknown"]
         ]
-        for number in wrong:
-            out.say(f"teller {number} has made {tellers[number]['made']} transfers, and {self._counted[number]} count")
+        for number in miscounted:
+            out.say(f"teller {number} reported {tellers[number]['made']} transfers; {self._counted[number]} are stored")
         added, unknown = (sum(teller[what] for teller in tellers) for what in ("added", "unknown"))
         if not added <= self._shared <= added + unknown:
             out.say(f"the shared counter is {self._shared} after {added} additions and {unknown} unknown outcomes")
             return False
         if not auditors[0]["made"]:
-            out.say("no backup was made")
+            out.say("no backup succeeded")
             return False
         expected = FIRST_BALANCE * len(ACCOUNTS)
         if self._total != expected:
-            out.say(f"all accounts together have {self._total}, and not {expected}")
-        return not wrong and self._total == expected and self._free_seconds <= FREE_SECONDS_MAX
+            out.say(f"the total balance is {self._total}, expected {expected}")
+        return not miscounted and self._total == expected and self._release_seconds <= RELEASE_SECONDS_MAX
 
 
 def _open_transactions(cluster: Cluster) -> int:
-    """Return how many parts and decisions of transactions across partitions all servers have."""
+    """Return the number of prepared transactions and commit records on all servers."""
     return sum((status or {}).get("transactions", 0) for status in cluster.statuses().values())
 
 

@@ -1,9 +1,9 @@
-"""Clients that coordinate through a cluster: tellers of a bank, holders of a lock, and auditors, who make backups. Each
-is a process of its own.
+"""The client processes of `coordinate`: bank tellers, lock holders, and auditors that take backups.
 
     python -m tools.faults.coordinators teller|holder|auditor MANAGERS NUMBER FILE
 
-It goes on until its input ends, and prints what it did as a line of JSON. FILE is what the lock protects, or a backup.
+A client runs until EOF on stdin, then prints its counts as one line of JSON. FILE is the resource that the lock
+protects, or the backup file.
 """
 
 import fcntl
@@ -24,100 +24,100 @@ from madkv.errors import LockLost, OutcomeUnknown
 from madkv.operate.backup_file import BackupReader
 
 ACCOUNTS = [b"%d/account" % number for number in range(10, 60)]
-"""In a new cluster, each partition owns some of them."""
+"""In a new cluster, these keys span all partitions."""
 FIRST_BALANCE = 100
 LOCK = b"bank/lock"
 SHARED = b"bank/shared"
-"""A counter of all transfers, by `add`."""
+"""A counter of all transfers, incremented with `add`."""
 LOCK_SECONDS = 2.0
-PAUSE_CHANCE = 0.03
+PAUSE_PROBABILITY = 0.03
 PAUSE_SECONDS = LOCK_SECONDS + 2
-"""Longer than the lock lives: a holder that goes on after that has lost it."""
+"""Longer than the lock's TTL, so a holder has lost the lock when it resumes."""
 
 
 def balance(value: bytes | None) -> int:
-    """Return what is in an account."""
+    """Decode an account's balance."""
     return FIRST_BALANCE if value is None else int(value)
 
 
 def total(pairs: Iterable[tuple[bytes, bytes]]) -> int:
-    """Return what is in all accounts."""
+    """Return the total balance of all accounts."""
     found = dict(pairs)
     return sum(balance(found.get(account)) for account in ACCOUNTS)
 
 
 def scanned_total(store: BlockingClient) -> int:
-    """Return what is in all accounts at one point."""
+    """Return the total balance from one consistent scan."""
     return total(store.scan(ACCOUNTS[0], ACCOUNTS[-1]))
 
 
 def counted(store: BlockingClient, teller: int) -> int:
-    """Return how many transfers of a teller the store has."""
+    """Return a teller's stored transfer count."""
     return int(store.get(b"bank/teller%d" % teller) or 0)
 
 
-def tell(store: BlockingClient, number: int, goes_on: Callable[[], bool]) -> dict[str, int]:
-    """Move money from account to account, and count that in the same transaction."""
-    chance = random.Random(number)
-    made = unknown = tries = audits = added = highest = 0
+def run_teller(store: BlockingClient, number: int, is_running: Callable[[], bool]) -> dict[str, int]:
+    """Transfer money between random accounts, counting each transfer in the same transaction."""
+    rng = random.Random(number)
+    made = unknown = attempts = audits = added = highest = 0
 
     def transfer(transaction: BlockingTransaction) -> None:
-        nonlocal tries
-        tries += 1
-        (one, other), amount = chance.sample(ACCOUNTS, 2), chance.randrange(1, 20)
+        nonlocal attempts
+        attempts += 1
+        (one, other), amount = rng.sample(ACCOUNTS, 2), rng.randrange(1, 20)
         balances = balance(transaction.get(one)), balance(transaction.get(other))
         count = int(transaction.get(b"bank/teller%d" % number) or 0)
         transaction.put(one, b"%d" % (balances[0] - amount))
         transaction.put(other, b"%d" % (balances[1] + amount))
         transaction.put(b"bank/teller%d" % number, b"%d" % (count + 1))
 
-    while goes_on():
+    while is_running():
         try:
             store.transact(transfer)
             made += 1
             count = store.add(SHARED)
-            assert count > highest, f"the shared counter has given {count} after {highest}"
+            assert count > highest, f"the shared counter returned {count} after {highest}"
             added, highest = added + 1, count
         except OutcomeUnknown:
             unknown += 1
         if not made % 10:
             audits += 1
             found = scanned_total(store)
-            assert found == FIRST_BALANCE * len(ACCOUNTS), f"all accounts together have {found}"
-    return {"made": made, "unknown": unknown, "conflicts": tries - made - unknown, "audits": audits, "added": added}
+            assert found == FIRST_BALANCE * len(ACCOUNTS), f"the total balance is {found}"
+    return {"made": made, "unknown": unknown, "conflicts": attempts - made - unknown, "audits": audits, "added": added}
 
 
-def use(path: Path, token: int, holder: int) -> bool:
-    """Use what the lock protects, unless a later holder has used it; return whether it was used."""
+def use_resource(path: Path, token: int, holder: int) -> bool:
+    """Access the protected resource, unless it has seen a higher fencing token. Return whether it was accessed."""
     with open(path, "r+", encoding="ascii") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
-        highest, of = map(int, file.read().split() or (0, 0))
+        highest, owner = map(int, file.read().split() or (0, 0))
         if token < highest:
             return False
-        assert token > highest or holder == of, f"holders {holder} and {of} have the same token, {token}"
+        assert token > highest or holder == owner, f"holders {holder} and {owner} have the same token, {token}"
         file.seek(0)
         file.write(f"{token:20} {holder:20}")
     return True
 
 
-def hold(store: BlockingClient, number: int, path: Path, goes_on: Callable[[], bool]) -> dict[str, int]:
-    """Take the lock again and again; sometimes, stop for longer than it lives."""
-    chance = random.Random(number)
+def run_holder(store: BlockingClient, number: int, path: Path, is_running: Callable[[], bool]) -> dict[str, int]:
+    """Repeatedly acquire the lock, occasionally pausing past its TTL."""
+    rng = random.Random(number)
     taken = used = refused = lost = 0
-    while goes_on():
+    while is_running():
         with store.lock(LOCK, seconds=LOCK_SECONDS, value=b"%d" % number) as lock:
             taken += 1
-            for _ in range(chance.randrange(1, 5)):
-                if chance.random() < PAUSE_CHANCE:
+            for _ in range(rng.randrange(1, 5)):
+                if rng.random() < PAUSE_PROBABILITY:
                     subprocess.Popen(["sh", "-c", f"sleep {PAUSE_SECONDS}; kill -CONT {os.getpid()}"])
                     os.kill(os.getpid(), signal.SIGSTOP)
                 was_held = lock.is_held
-                if use(path, lock.token, number):
+                if use_resource(path, lock.token, number):
                     used += 1
                 else:
                     refused += 1
-                    assert not was_held or not lock.is_held, "a later holder has used it while the lock is held"
-                time.sleep(chance.uniform(0, 0.02))  # the work for which the lock is held
+                    assert not was_held or not lock.is_held, "fenced off by a later holder while holding the lock"
+                time.sleep(rng.uniform(0, 0.02))  # simulated work under the lock
             try:
                 lock.check()
             except LockLost:
@@ -125,45 +125,45 @@ def hold(store: BlockingClient, number: int, path: Path, goes_on: Callable[[], b
     return {"taken": taken, "used": used, "refused": refused, "lost": lost}
 
 
-def audit(managers: str, path: Path, goes_on: Callable[[], bool]) -> dict[str, int]:
-    """Make backups, and compare what clients have written one after the other."""
+def run_auditor(managers: str, path: Path, is_running: Callable[[], bool]) -> dict[str, int]:
+    """Take backups, and check that each preserves the total balance and the order of the clients' writes."""
     made = failed = 0
     command = [sys.executable, "-m", "madkv.cli", "backup", str(path), "--force", "--managers", managers]
-    while goes_on():
+    while is_running():
         done = subprocess.run(command, capture_output=True, text=True, check=False)
-        if done.returncode:  # it cannot wait for a partition that is away for long
+        if done.returncode:  # a backup fails if a partition is unavailable for too long
             failed += 1
             print(done.stderr, end="", file=sys.stderr)
             continue
         made += 1
         pairs = {key: value for page in BackupReader(path).pages() for key, value in page}
         found = total(pairs.items())
-        assert found == FIRST_BALANCE * len(ACCOUNTS), f"all accounts together have {found} in a backup"
+        assert found == FIRST_BALANCE * len(ACCOUNTS), f"the total balance is {found} in a backup"
         transfers = sum(int(value) for key, value in pairs.items() if key.startswith(b"bank/teller"))
         shared = int(pairs.get(SHARED, 0))
-        assert shared <= transfers, f"a backup has {transfers} transfers, and {shared} in the counter that follows them"
+        assert shared <= transfers, f"a backup has {transfers} transfers, but the trailing counter is {shared}"
     return {"made": made, "failed": failed}
 
 
 def main() -> None:
-    """Work until the input ends."""
+    """Run the given role until EOF on stdin."""
     role, managers, number, path = sys.argv[1:]
-    is_over = threading.Event()
+    stopping = threading.Event()
 
-    def wait_for_end() -> None:
+    def wait_for_eof() -> None:
         sys.stdin.read()
-        is_over.set()
+        stopping.set()
 
-    threading.Thread(target=wait_for_end, daemon=True).start()
+    threading.Thread(target=wait_for_eof, daemon=True).start()
     if role == "auditor":
-        print(json.dumps(audit(managers, Path(path), lambda: not is_over.is_set())))
+        print(json.dumps(run_auditor(managers, Path(path), lambda: not stopping.is_set())))
         return
     with BlockingClient(managers=managers, notice=lambda line: None) as store:
         if role == "teller":
-            did = tell(store, int(number), lambda: not is_over.is_set())
+            counts = run_teller(store, int(number), lambda: not stopping.is_set())
         else:
-            did = hold(store, int(number), Path(path), lambda: not is_over.is_set())
-    print(json.dumps(did))
+            counts = run_holder(store, int(number), Path(path), lambda: not stopping.is_set())
+    print(json.dumps(counts))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The fuzzer with a cluster of its own, some of whose servers are killed and started again."""
+"""Runs the fuzzer against a temporary cluster, killing and restarting some servers."""
 
 import argparse
 from collections.abc import Iterator
@@ -8,25 +8,26 @@ from madkv.topology import NodeId, Topology
 from tools.common.options import check_cluster, whole
 from tools.course import fuzz
 from tools.faults.case import Case, run_case
-from tools.faults.mischief import Mischief
+from tools.faults.nemesis import Nemesis
 
 DOWN_SECONDS = 4.0
-"""From the kill to the start."""
+"""Time from the kill to the restart."""
 
 
 def victims(text: str, shape: Topology) -> list[NodeId] | int:
-    """Read which nodes to kill: some by their ids, or a number of them. Raises InvalidArgument."""
+    """Parse the nodes to kill, given as ids or as a count. Raises InvalidArgument."""
     if not text.isdigit():
         return [shape.node(name) for name in text.split(",")]
     most = shape.partitions if shape.rf is None else shape.rf // 2
     if not 1 <= int(text) <= most:
-        raise InvalidArgument(f"{text} servers cannot be killed here, but 1 to {most}")
+        raise InvalidArgument(f"the number of servers to kill must be 1 to {most}, not {text}")
     return int(text)
 
 
 class CrashFuzz(Case):
-    """Run the fuzzer on a cluster of its own. Once a quarter of the calls are answered, kill some servers, and start
-    them again later."""
+    """Run the fuzzer against a temporary cluster. After a quarter of the calls, kill some servers and later restart
+    them.
+    """
 
     command = "crashfuzz"
     verdict = fuzz.VERDICT
@@ -34,17 +35,15 @@ class CrashFuzz(Case):
 
     @classmethod
     def add_options(cls, parser: argparse.ArgumentParser) -> None:
-        """The size of the cluster as the course project names it."""
+        """Add the cluster size arguments, in the course project's terms."""
         parser.add_argument("project", choices=("p2", "p3"))
-        parser.add_argument("count", type=whole, help="p2: servers; p3: replicas of each partition")
-        parser.add_argument(
-            "crash", nargs="?", help="how many to kill, or their ids (default: as many as the others can do without)"
-        )
-        parser.add_argument("--ops", type=whole, help="calls of each client, at least")
+        parser.add_argument("count", type=whole, help="p2: servers; p3: replicas per partition")
+        parser.add_argument("crash", nargs="?", help="number or ids of servers to kill (default: the largest minority)")
+        parser.add_argument("--ops", type=whole, help="minimum calls per client")
 
     @classmethod
     def check(cls, parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:
-        """Work out the shape, and which nodes to kill."""
+        """Derive the topology and the nodes to kill."""
         if options.project == "p2":
             options.partitions, options.rf = options.count, 0
         else:
@@ -57,26 +56,28 @@ class CrashFuzz(Case):
         except InvalidArgument as error:
             parser.error(str(error))
 
-    def act(self, mischief: Mischief) -> Iterator[None]:
-        """Kill them once. By number they are, in project 3, the leader of partition 0 and followers; else the first."""
+    def act(self, nemesis: Nemesis) -> Iterator[None]:
+        """Kill the victims once. A count selects partition 0's leader and then its followers in project 3, and the
+        first servers in project 2.
+        """
         yield
-        cluster, nodes = mischief.cluster, self.options.victims
+        cluster, nodes = nemesis.cluster, self.options.victims
         calls = self.options.clients * fuzz.calls_of(self.options)
-        mischief.tell(f"some servers are killed after a quarter of {calls:,} calls")
-        mischief.wait_for_calls(calls // 4)
+        nemesis.report(f"servers will be killed after a quarter of {calls:,} calls")
+        nemesis.wait_for_calls(calls // 4)
         if isinstance(nodes, int) and cluster.shape.rf is None:
             nodes = [NodeId(partition, None) for partition in range(nodes)]
         elif isinstance(nodes, int):
-            leader = mischief.leader("s0")
+            leader = nemesis.leader("s0")
             nodes = [leader, *(node for node in cluster.shape.nodes("s0") if node != leader)][:nodes]
 
         def start() -> None:
-            mischief.wait(DOWN_SECONDS)
+            nemesis.wait(DOWN_SECONDS)
             for node in nodes:
                 cluster.start(node)
 
-        mischief.fault("killed (SIGKILL)", nodes, lambda: cluster.kill(*nodes), start)
-        mischief.wait_for_calls(calls)
+        nemesis.fault("killed (SIGKILL)", nodes, lambda: cluster.kill(*nodes), start)
+        nemesis.wait_for_calls(calls)
 
 
 if __name__ == "__main__":

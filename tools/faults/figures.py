@@ -1,4 +1,4 @@
-"""Figures of a run under faults: how long writes paused, and how long calls took. Pure."""
+"""Statistics of a fault-injection run: write unavailability and call latency. No I/O."""
 
 import statistics
 from bisect import bisect_right
@@ -16,28 +16,32 @@ WRITES = ("PUT", "SWAP", "DELETE")
 
 @attrs.define
 class Fault:
-    """A fault: what it was, which nodes had it, and when (of the monotonic clock)."""
+    """An injected fault: its kind, the affected nodes, and its monotonic timestamps."""
 
     what: str
     nodes: tuple[NodeId, ...]
     began_ns: int
     healed_ns: int
-    """When the cause was gone: the nodes were started again, for example."""
+    """When the cause was removed, for example by restarting the nodes."""
     recovered_ns: int
     """When the nodes had caught up."""
     pause_seconds: float = 0.0
-    """The longest time without an acknowledged write in a partition that the fault struck."""
+    """The longest gap between acknowledged writes in an affected partition."""
     healed_pause_seconds: float = 0.0
-    """The same from the healing on."""
+    """The longest such gap, counted only from `healed_ns`."""
 
     def measure(self, partition_map: PartitionMap, history: Iterable[Operation]) -> None:
-        """Set the pauses. A fault that struck only managers counts for all partitions."""
+        """Compute the write gaps. A fault that hit only managers is measured across all partitions."""
         groups = {node.group for node in self.nodes}
-        struck = {int(group[1:]) for group in groups if group != "m"} or set(range(len(partition_map.replicas)))
-        times: dict[int, list[int]] = {partition: [] for partition in struck}
+        affected = {int(group[1:]) for group in groups if group != "m"} or set(range(len(partition_map.replicas)))
+        times: dict[int, list[int]] = {partition: [] for partition in affected}
         for each in history:
-            if each.kind in WRITES and each.returned_ns and (of := partition_map.partition_of(each.key)) in struck:
-                times[of].append(each.returned_ns)
+            if (
+                each.kind in WRITES
+                and each.returned_ns
+                and (partition_id := partition_map.partition_of(each.key)) in affected
+            ):
+                times[partition_id].append(each.returned_ns)
         longest_ns = healed_ns = 0
         for returned in times.values():
             returned.sort()
@@ -51,50 +55,56 @@ class Fault:
 
 
 def table(faults: Sequence[Fault]) -> list[str]:
-    """Return a line for each kind of fault: how often there was one, how long it lasted, how long writes paused."""
+    """Return a table with one row per kind of fault: its count, duration and write unavailability."""
     kinds: dict[str, list[Fault]] = {}
     for each in faults:
         kinds.setdefault(each.what, []).append(each)
     width = max((len(kind) for kind in kinds), default=0)
     lines = [f"{'longest, in seconds:':<{width}}  times  until healed  until recovered  no writes for  since healed"]
-    for kind, several in sorted(kinds.items()):
-        healed = max((fault.healed_ns - fault.began_ns) / 1e9 for fault in several)
-        recovered = max((fault.recovered_ns - fault.healed_ns) / 1e9 for fault in several)
-        pause, behind = max(each.pause_seconds for each in several), max(each.healed_pause_seconds for each in several)
-        numbers = f"{healed:>12.2f}  {recovered:>15.2f}  {pause:>13.2f}  {behind:>12.2f}"
-        lines.append(f"{kind:<{width}}  {len(several):>5}  {numbers}")
+    for kind, of_kind in sorted(kinds.items()):
+        healed = max((fault.healed_ns - fault.began_ns) / 1e9 for fault in of_kind)
+        recovered = max((fault.recovered_ns - fault.healed_ns) / 1e9 for fault in of_kind)
+        pause, healed_pause = (
+            max(each.pause_seconds for each in of_kind),
+            max(each.healed_pause_seconds for each in of_kind),
+        )
+        numbers = f"{healed:>12.2f}  {recovered:>15.2f}  {pause:>13.2f}  {healed_pause:>12.2f}"
+        lines.append(f"{kind:<{width}}  {len(of_kind):>5}  {numbers}")
     return lines
 
 
 class Calls:
-    """The answered calls that were under way in some stretch of time."""
+    """Latency statistics of the completed calls that overlap a time interval."""
 
     def __init__(self, history: Iterable[Operation], began_ns: int, ended_ns: int) -> None:
-        """Raises ValueError if there is none."""
-        took = [
+        """Collect the latencies. Raises ValueError if no completed call overlaps the interval."""
+        latencies = [
             (each.returned_ns - each.called_ns) / 1e9
             for each in history
             if each.returned_ns is not None and each.returned_ns >= began_ns and each.called_ns < ended_ns
         ]
-        if not took:
-            raise ValueError("no call was answered")
-        self.seconds = sorted(took)
-        self.rate = len(took) / ((ended_ns - began_ns) / 1e9)
+        if not latencies:
+            raise ValueError("no call completed")
+        self.seconds = sorted(latencies)
+        self.rate = len(latencies) / ((ended_ns - began_ns) / 1e9)
         """Calls per second."""
 
     @property
     def median(self) -> float:
-        """The median time of a call, in seconds."""
+        """The median latency, in seconds."""
         return statistics.median(self.seconds)
 
     @property
     def longest(self) -> float:
-        """The time of the slowest call, in seconds."""
+        """The maximum latency, in seconds."""
         return self.seconds[-1]
 
     def __str__(self) -> str:
-        shares = (("99 %", 0.99), ("99.9 %", 0.999))
-        parts = [f"{name} {1000 * self.seconds[int(share * (len(self.seconds) - 1))]:.1f}" for name, share in shares]
+        percentiles = (("99 %", 0.99), ("99.9 %", 0.999))
+        parts = [
+            f"{name} {1000 * self.seconds[int(fraction * (len(self.seconds) - 1))]:.1f}"
+            for name, fraction in percentiles
+        ]
         return (
             f"{len(self.seconds):,} calls, {self.rate:,.0f} per second, in ms: median {1000 * self.median:.1f}, "
             f"{', '.join(parts)}, longest {1000 * self.longest:.0f}"

@@ -1,4 +1,4 @@
-"""Write many pairs, with many calls in flight: `python -m tools.faults.filling MANAGERS WRITES BYTES [KEYS]`."""
+"""A pipelined bulk writer: `python -m tools.faults.filling MANAGERS WRITES BYTES [KEYS]`."""
 
 import asyncio
 import sys
@@ -10,13 +10,13 @@ IN_FLIGHT = 512
 
 
 def key(number: int) -> bytes:
-    """Return the key of a write. Consecutive ones are spread over the keyspace."""
+    """Return the key for a write number. Consecutive numbers are scattered over the keyspace."""
     place = number * 2_654_435_761 % 2**32
     return b"%s%010d" % (ALPHANUMERIC[place % len(ALPHANUMERIC)].encode(), number)
 
 
 async def fill(managers: str, writes: int, value_bytes: int, keys: int | None = None) -> None:
-    """Make all writes: each to another key, or in turn to so many keys."""
+    """Send all writes, each to a distinct key or round-robin over `keys` keys."""
     numbers = iter(range(writes))
     async with AsyncClient(managers=managers) as store, asyncio.TaskGroup() as group:
 

@@ -1,4 +1,4 @@
-"""Far too many connections and requests."""
+"""Tests admission control and backpressure under a flood of connections and requests."""
 
 import argparse
 import json
@@ -12,23 +12,24 @@ from tools.common.transcript import Transcript
 from tools.faults.case import Case, at_least_one, run_case
 from tools.faults.figures import Calls
 from tools.faults.flooding import Counts
-from tools.faults.mischief import Mischief
+from tools.faults.nemesis import Nemesis
 
-CALM_SECONDS = 10.0
-SHARE_MIN = 0.5
-"""Of the clients' rate before the flood: what they must reach during it."""
+BASELINE_SECONDS = 10.0
+THROUGHPUT_RATIO_MIN = 0.5
+"""The fraction of their baseline throughput that clients must keep during the flood."""
 
 
 def idle_possible(wanted: int) -> int:
-    """Return how many idle connections a process may have here, and the server takes."""
+    """Cap the number of idle connections to fit the open file limit and the server's connection limit."""
     _, files = resource.getrlimit(resource.RLIMIT_NOFILE)
-    room = CONNECTIONS_MAX if files == resource.RLIM_INFINITY else min(CONNECTIONS_MAX, files - FILES_RESERVED)
-    return max(1, min(wanted, room * 5 // 6))
+    capacity = CONNECTIONS_MAX if files == resource.RLIM_INFINITY else min(CONNECTIONS_MAX, files - FILES_RESERVED)
+    return max(1, min(wanted, capacity * 5 // 6))
 
 
 class Flood(Case):
-    """Open thousands of connections to a leader: idle ones, and others that flood it with the longest values, read no
-    answers, hold partial messages or say nothing. Meanwhile ten other clients must reach half of their usual rate."""
+    """Open thousands of connections to a leader. Most stay idle; others send maximum-size values, never read responses,
+    hold partial messages or send nothing. Ten regular clients must keep half of their baseline throughput.
+    """
 
     command = "./justw chaos::flood"
     verdict = "Flood result: {}"
@@ -39,8 +40,8 @@ class Flood(Case):
 
     @classmethod
     def add_options(cls, parser: argparse.ArgumentParser) -> None:
-        """How much."""
-        parser.add_argument("--seconds", type=at_least_one, default=30, help="of the flood (default: %(default)s)")
+        """Add options for the flood's duration and size."""
+        parser.add_argument("--seconds", type=at_least_one, default=30, help="duration (default: %(default)s)")
         parser.add_argument("--idle", type=at_least_one, default=10_000, help="idle connections (default: %(default)s)")
         parser.add_argument(
             "--half", type=at_least_one, default=500, help="connections with a partial message (default: %(default)s)"
@@ -48,22 +49,22 @@ class Flood(Case):
 
     @classmethod
     def check(cls, parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:
-        """As many managers as replicas."""
+        """Require Linux, and use as many managers as replicas."""
         need_linux(parser.prog, "epoll")
         options.managers = options.rf
 
-    def act(self, mischief: Mischief) -> Iterator[None]:
-        """Measure calls before the flood and during it."""
+    def act(self, nemesis: Nemesis) -> Iterator[None]:
+        """Measure throughput before and during the flood."""
         yield
-        options, shape = self.options, mischief.cluster.shape
-        leader, idle = mischief.leader("s0"), idle_possible(options.idle)
+        options, shape = self.options, nemesis.cluster.shape
+        leader, idle = nemesis.leader("s0"), idle_possible(options.idle)
         began_ns = time.monotonic_ns()
-        mischief.wait(CALM_SECONDS)
-        terms = mischief.terms()
-        self.calm = Calls(mischief.run.history, began_ns, time.monotonic_ns())
-        few = f" (not {options.idle:,}: this machine allows a process no more files)" if idle < options.idle else ""
-        mischief.tell(f"{idle:,} idle connections{few} to {leader}, which leads, and then the flood")
-        said = mischief.run_program(
+        nemesis.wait(BASELINE_SECONDS)
+        terms = nemesis.terms()
+        self.baseline = Calls(nemesis.run.history, began_ns, time.monotonic_ns())
+        note = f" (not {options.idle:,}: capped by the open file limit)" if idle < options.idle else ""
+        nemesis.report(f"opening {idle:,} idle connections{note} to the leader {leader}, then flooding it")
+        output = nemesis.run_program(
             "tools.faults.flooding",
             f"server={shape.address(leader)}",
             f"p2p={','.join([*shape.server_p2ps, *shape.manager_p2ps])}",
@@ -71,22 +72,22 @@ class Flood(Case):
             f"half={options.half}",
             f"seconds={options.seconds}",
         )
-        self.counts = Counts(**json.loads(said.splitlines()[-1]))
-        self.flooded = Calls(mischief.run.history, self.counts.began_ns, self.counts.ended_ns)
-        self.elected = mischief.elections(terms)
+        self.counts = Counts(**json.loads(output.splitlines()[-1]))
+        self.flooded = Calls(nemesis.run.history, self.counts.began_ns, self.counts.ended_ns)
+        self.elected = nemesis.elections(terms)
 
-    def judge(self, mischief: Mischief, out: Transcript) -> bool:
-        """Judge the clients' rate, and whether anybody else was disturbed."""
-        counts, share = self.counts, self.flooded.rate / self.calm.rate
+    def judge(self, nemesis: Nemesis, out: Transcript) -> bool:
+        """Check the clients' throughput, and that the flood caused no election and closed no idle connection."""
+        counts, ratio = self.counts, self.flooded.rate / self.baseline.rate
         out.say(f"Idle connections: {counts.idle:,}, of which {counts.idle_closed:,} were closed")
         out.say(f"Flood: {counts.puts:,} values of 1 MiB stored, {counts.puts_refused:,} refused")
         out.say(f"Closed for a partial message, a flood or unread answers: {counts.closed:,}")
-        out.say(f"Silent connections: {counts.storm:,}, of which {counts.storm_closed:,} were closed")
-        out.say(f"The other clients before: {self.calm}")
-        out.say(f"The other clients during it: {self.flooded}")
-        out.say(f"Their share: {share:.2f} of before; at least {SHARE_MIN:g} is required")
+        out.say(f"Silent connections: {counts.silent:,}, of which {counts.silent_closed:,} were closed")
+        out.say(f"Regular clients before: {self.baseline}")
+        out.say(f"Regular clients during the flood: {self.flooded}")
+        out.say(f"Throughput: {ratio:.2f} of the baseline; at least {THROUGHPUT_RATIO_MIN:g} is required")
         out.say(f"Terms: {', '.join(self.elected) or 'none changed'}")
-        return share >= SHARE_MIN and not self.elected and not counts.idle_closed
+        return ratio >= THROUGHPUT_RATIO_MIN and not self.elected and not counts.idle_closed
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
-"""Reads sent to a stopped node, on connections that were open before.
+"""Provokes stale reads from a paused leader, over connections that were established beforehand.
 
-On each connection, one read is sent right before the node stops, and others later, when its group has another leader.
-When the node goes on, it mostly handles the later reads before it learns of the new leader.
+Each connection sends one read just before the node is paused, and more after its group has elected a new leader. On
+resuming, the node usually handles those reads before it learns of the new leader.
 """
 
 import socket
@@ -16,22 +16,22 @@ from madkv.wire import codec
 from madkv.wire.boxes import ANSWER, ERROR, Box, field, parse_boxes
 from tools.linearizability.history import Operation
 
-ANSWER_SECONDS_MAX = 20.0
-"""How long a node may take to answer, refuse or close the connection when it goes on."""
+RESPONSE_SECONDS_MAX = 20.0
+"""Time allowed for a resumed node to respond or close the connection."""
 READ_BYTES = 1 << 16
 
 
 class FrozenReads:
-    """A connection to a node on which these keys are read again and again."""
+    """A connection that pipelines reads of the given keys, round-robin."""
 
     def __init__(self, address: str, keys: Sequence[bytes], client: int) -> None:
-        """Connect to a running node. In the history, each read has a client number of its own, from `client` on."""
+        """Connect to a running node. Each read gets its own client number in the history, starting at `client`."""
         self.refused: Counter[str] = Counter()
-        """The number of reads refused with each error, or by the end of their connection."""
+        """Rejected reads by error class; "nothing" counts those that got no response."""
         self._client = client
         self._keys = keys
         self._called_ns: list[int] = []
-        self._connection = socket.create_connection(parse_address(address), ANSWER_SECONDS_MAX)
+        self._connection = socket.create_connection(parse_address(address), RESPONSE_SECONDS_MAX)
 
     def __enter__(self) -> Self:
         return self
@@ -51,20 +51,20 @@ class FrozenReads:
         self._connection.sendall(codec.request(number, codec.GET, field(b"key", self._key(number))))
 
     def answers(self) -> list[Operation]:
-        """Wait until no read is outstanding; return those that were not refused."""
+        """Wait for all outstanding reads, and return the successful ones."""
         found: list[Operation] = []
         boxes: list[Box] = []
         data, waiting = b"", set(range(self.sent))
         while waiting:
             try:
-                piece = self._connection.recv(READ_BYTES)
+                chunk = self._connection.recv(READ_BYTES)
             except OSError:
-                piece = b""
+                chunk = b""
             returned_ns = time.monotonic_ns()
-            if not piece:
+            if not chunk:
                 self.refused["nothing"] += len(waiting)
                 break
-            data += piece
+            data += chunk
             data = data[parse_boxes(data, boxes) :]
             for box in boxes:
                 number = int(box.get(ANSWER) or box[ERROR])

@@ -1,22 +1,23 @@
-"""All processes of a cluster killed at once, again and again."""
+"""Repeatedly kills all nodes of a cluster simultaneously."""
 
 import argparse
 import random
 from collections.abc import Iterator
 
 from tools.faults.case import Case, at_least_one, run_case
-from tools.faults.mischief import Mischief
+from tools.faults.nemesis import Nemesis
 
 LOAD_SECONDS = (0.1, 1.5)
-"""From when the cluster has recovered until the next kill."""
-AGAIN_SHARE = 0.25
-AGAIN_SECONDS = (0.0, 2.5)
-"""In this share of rounds, the processes are killed once more, so long after their start."""
+"""Range of the time from recovery to the next kill."""
+SECOND_KILL_PROBABILITY = 0.25
+SECOND_KILL_SECONDS = (0.0, 2.5)
+"""With this probability, the nodes are killed a second time, after this delay from their restart."""
 
 
 class KillAll(Case):
-    """Kill all processes of a cluster at once, again and again. After each restart, clients read every key: no
-    acknowledged write may be lost."""
+    """Repeatedly kill all nodes simultaneously. After each restart, clients read every key: no acknowledged write may
+    be lost.
+    """
 
     command = "./justw chaos::killall"
     verdict = "Kill-all result: {}"
@@ -24,27 +25,27 @@ class KillAll(Case):
 
     @classmethod
     def add_options(cls, parser: argparse.ArgumentParser) -> None:
-        """How often."""
-        parser.add_argument("--rounds", type=at_least_one, default=10, help="how often (default: %(default)s)")
+        """Add the option for the number of rounds."""
+        parser.add_argument("--rounds", type=at_least_one, default=10, help="number of rounds (default: %(default)s)")
 
-    def act(self, mischief: Mischief) -> Iterator[None]:
-        """Kill, start, and read everything back."""
-        cluster, nodes = mischief.cluster, mischief.cluster.shape.nodes()
-        chance = random.Random(self.options.seed)
+    def act(self, nemesis: Nemesis) -> Iterator[None]:
+        """Kill and restart all nodes, then read every key back."""
+        cluster, nodes = nemesis.cluster, nemesis.cluster.shape.nodes()
+        rng = random.Random(self.options.seed)
 
         def start() -> None:
-            if chance.random() < AGAIN_SHARE:
+            if rng.random() < SECOND_KILL_PROBABILITY:
                 cluster.start_all()
-                mischief.wait(chance.uniform(*AGAIN_SECONDS))
-                mischief.tell("killed again while they start")
+                nemesis.wait(rng.uniform(*SECOND_KILL_SECONDS))
+                nemesis.report("killed again during start-up")
                 cluster.kill(*nodes)
             cluster.start_all()
-            mischief.run.read_back()
+            nemesis.run.read_back()
 
         for _ in range(self.options.rounds):
             yield
-            mischief.wait(chance.uniform(*LOAD_SECONDS))
-            mischief.fault("killed, everything", nodes, lambda: cluster.kill(*nodes), start)
+            nemesis.wait(rng.uniform(*LOAD_SECONDS))
+            nemesis.fault("killed, all nodes", nodes, lambda: cluster.kill(*nodes), start)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The leader of a partition killed again and again."""
+"""Measures failover time by repeatedly killing a partition's leader."""
 
 import argparse
 import statistics
@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from tools.common.transcript import Transcript
 from tools.faults.case import Case, at_least_one, run_case
-from tools.faults.mischief import Mischief
+from tools.faults.nemesis import Nemesis
 
 GROUP = "s0"
 MEDIAN_SECONDS_MAX = 1.5
@@ -14,7 +14,7 @@ PAUSE_SECONDS_MAX = 3.0
 
 
 class LeaderKills(Case):
-    """Kill the leader of a partition again and again, and measure for how long no write is acknowledged."""
+    """Repeatedly kill a partition's leader, and measure how long writes are unavailable."""
 
     command = "./justw cluster::leaderkills"
     verdict = "Leader kills result: {}"
@@ -24,36 +24,38 @@ class LeaderKills(Case):
 
     @classmethod
     def add_options(cls, parser: argparse.ArgumentParser) -> None:
-        """How often."""
-        parser.add_argument("--count", type=at_least_one, default=100, help="how many to kill (default: %(default)s)")
+        """Add the option for the number of kills."""
+        parser.add_argument("--count", type=at_least_one, default=100, help="number of kills (default: %(default)s)")
 
-    def act(self, mischief: Mischief) -> Iterator[None]:
-        """Start a leader again once another one serves."""
+    def act(self, nemesis: Nemesis) -> Iterator[None]:
+        """Kill each leader, and restart it once its successor is serving."""
         for _ in range(self.options.count):
             yield
-            _kill_the_leader(mischief)
+            _kill_leader(nemesis)
 
-    def judge(self, mischief: Mischief, out: Transcript) -> bool:
-        """Judge the pauses."""
-        return judge([fault.pause_seconds for fault in mischief.faults], out)
+    def judge(self, nemesis: Nemesis, out: Transcript) -> bool:
+        """Check the failover times."""
+        return judge([fault.pause_seconds for fault in nemesis.faults], out)
 
 
-def _kill_the_leader(mischief: Mischief) -> None:
-    mischief.let_them_call()
-    cluster, leader = mischief.cluster, mischief.leader(GROUP)
+def _kill_leader(nemesis: Nemesis) -> None:
+    nemesis.wait_for_progress()
+    cluster, leader = nemesis.cluster, nemesis.leader(GROUP)
 
     def start() -> None:
-        mischief.let_them_call()
+        nemesis.wait_for_progress()
         cluster.start(leader)
 
-    mischief.fault("killed, a leader", [leader], lambda: cluster.kill(leader), start)
+    nemesis.fault("killed, leader", [leader], lambda: cluster.kill(leader), start)
 
 
 def judge(pauses: Sequence[float], out: Transcript) -> bool:
-    """Report the pauses; return whether they are within their bounds. A single one has no median."""
+    """Report the write gaps, and return whether they are within bounds. A single gap is exempt from the median
+    bound.
+    """
     median, longest = statistics.median(pauses), max(pauses)
-    out.say(f"Without writes, in seconds: least {min(pauses):.2f}, median {median:.2f}, most {longest:.2f}")
-    out.say(f"Allowed: median {MEDIAN_SECONDS_MAX:g}, most {PAUSE_SECONDS_MAX:g}")
+    out.say(f"Write unavailability in seconds: min {min(pauses):.2f}, median {median:.2f}, max {longest:.2f}")
+    out.say(f"Allowed: median {MEDIAN_SECONDS_MAX:g}, max {PAUSE_SECONDS_MAX:g}")
     return longest <= PAUSE_SECONDS_MAX and (len(pauses) == 1 or median <= MEDIAN_SECONDS_MAX)
 
 

@@ -1,4 +1,4 @@
-"""A cluster on a machine with faults: full and failing disks, stopped leaders, wrong clocks."""
+"""Injects host-level faults: full and failing disks, paused leaders and clock jumps."""
 
 import argparse
 from collections.abc import Iterator
@@ -13,15 +13,15 @@ from tools.common.transcript import Transcript
 from tools.faults import disk
 from tools.faults.case import Case, run_case
 from tools.faults.disk import SmallDisk
-from tools.faults.machine_cases import CASES, NEED_DISKS, NEED_PRELOADING, Undecided
-from tools.faults.machine_disks import GROUP, MANAGERS, Stage
-from tools.faults.mischief import Mischief
+from tools.faults.machine_cases import CASES, NEED_DISKS, NEED_PRELOADING, Inconclusive
+from tools.faults.machine_disks import GROUP, MANAGERS, Context
+from tools.faults.nemesis import Nemesis
 from tools.harness.cluster import Cluster
-from tools.harness.rigged import RiggedCluster
+from tools.harness.fault_injection import FaultInjectingCluster
 
 
 def cases(text: str) -> list[str]:
-    """Read names of cases; return them in the order in which they run."""
+    """Parse a list of case names, and return them in execution order."""
     chosen = text.split(",")
     if not set(chosen) <= CASES.keys():
         raise argparse.ArgumentTypeError(f"{text!r}: cases are {', '.join(CASES)}")
@@ -29,8 +29,9 @@ def cases(text: str) -> list[str]:
 
 
 class Machine(Case):
-    """Run a cluster on a machine with faults: disks that are full, read-only or fail, leaders that stand still, clocks
-    that are wrong. A node whose disk fails must end with one line, and its group must go on."""
+    """Run a cluster under host-level faults: full, read-only or failing disks, paused leaders and clock jumps. A node
+    whose disk fails must exit with a one-line error, and its group must stay available.
+    """
 
     command = "./justw chaos::machine"
     verdict = "Machine faults result: {}"
@@ -41,48 +42,50 @@ class Machine(Case):
 
     @classmethod
     def add_options(cls, parser: argparse.ArgumentParser) -> None:
-        """Which faults, and how long."""
-        some = ",".join(CASES)
-        parser.add_argument("--cases", type=cases, default=[*CASES], help=f"some of {some}, with commas (default: all)")
+        """Add options for the cases and the pause duration."""
+        names = ",".join(CASES)
         parser.add_argument(
-            "--seconds", type=whole, default=10, help="how long leaders are stopped (default: %(default)s)"
+            "--cases", type=cases, default=[*CASES], help=f"comma-separated subset of {names} (default: all)"
+        )
+        parser.add_argument(
+            "--seconds", type=whole, default=10, help="how long leaders are paused (default: %(default)s)"
         )
 
     @classmethod
     def check(cls, parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:
-        """Leaders must stand still for long enough."""
+        """Require a pause long enough for an election."""
         if options.seconds < 2:
             parser.error(f"seconds must be at least 2, not {options.seconds}")
 
     def __init__(self, options: argparse.Namespace) -> None:
-        """Enter a mount namespace, if a case needs disks and this machine can have them."""
+        """Enter a mount namespace if a case needs disks and this host supports them."""
         super().__init__(options)
-        self._left_out: dict[str, str] = {}
-        """Cases that this machine cannot run, and why."""
-        self._undecided: list[str] = []
+        self._skipped: dict[str, str] = {}
+        """The cases that this host cannot run, with the reason."""
+        self._inconclusive: list[str] = []
         self._disks: dict[NodeId, SmallDisk] = {}
         if any(name in NEED_DISKS for name in options.cases):
             why = disk.why_impossible()
             if why is None:
                 disk.enter()
             else:
-                self._leave_out(NEED_DISKS, why)
+                self._skip(NEED_DISKS, why)
 
-    def _leave_out(self, names: tuple[str, ...], why: str) -> None:
-        self._left_out |= {name: why for name in self.options.cases if name in names}
+    def _skip(self, names: tuple[str, ...], why: str) -> None:
+        self._skipped |= {name: why for name in self.options.cases if name in names}
         self.options.cases = [name for name in self.options.cases if name not in names]
 
     @contextmanager
     def cluster(self, root: Path) -> Iterator[Cluster]:
-        """Give the nodes disks and clocks of their own. Raises ClusterError if this machine can run no case."""
+        """Give each node its own disk and clock. Raises ClusterError if this host cannot run any case."""
         options = self.options
-        cluster = RiggedCluster.local(root, options.partitions, options.rf, options.managers)
+        cluster = FaultInjectingCluster.local(root, options.partitions, options.rf, options.managers)
         try:
-            cluster.rig()
+            cluster.enable_faults()
         except NoCompiler as error:
-            self._leave_out(NEED_PRELOADING, str(error))
+            self._skip(NEED_PRELOADING, str(error))
         if not options.cases:
-            raise ClusterError(f"this machine can run no case: {'; '.join(self._left_out.values())}")
+            raise ClusterError(f"no case can run on this host: {'; '.join(self._skipped.values())}")
         with ExitStack() as stack:
             if any(name in NEED_DISKS for name in options.cases):
                 for node in (*cluster.shape.nodes(GROUP), *cluster.shape.nodes(MANAGERS)):
@@ -92,26 +95,26 @@ class Machine(Case):
             stack.enter_context(cluster.for_clients())
             yield cluster
 
-    def act(self, mischief: Mischief) -> Iterator[None]:
-        """Run one case after the other."""
-        cluster = mischief.cluster
-        assert isinstance(cluster, RiggedCluster)
+    def act(self, nemesis: Nemesis) -> Iterator[None]:
+        """Run the cases sequentially."""
+        cluster = nemesis.cluster
+        assert isinstance(cluster, FaultInjectingCluster)
         for name in self.options.cases:
             yield
-            mischief.let_them_call()
-            mischief.tell(f"case {name}: {(CASES[name].__doc__ or '').rstrip('.')}")
+            nemesis.wait_for_progress()
+            nemesis.report(f"case {name}: {(CASES[name].__doc__ or '').rstrip('.')}")
             try:
-                CASES[name](Stage(cluster, self._disks, mischief, self.options.seconds))
-            except Undecided as why:
-                self._undecided.append(f"Not decided: {name}: {why}")
+                CASES[name](Context(cluster, self._disks, nemesis, self.options.seconds))
+            except Inconclusive as why:
+                self._inconclusive.append(f"Inconclusive: {name}: {why}")
 
-    def judge(self, mischief: Mischief, out: Transcript) -> bool:
-        """A case without a decision has not passed. One that cannot run here is only named."""
-        for name, why in self._left_out.items():
-            out.say(f"Left out: {name}: {why}")
-        for line in self._undecided:
+    def judge(self, nemesis: Nemesis, out: Transcript) -> bool:
+        """Fail if a case was inconclusive. Skipped cases are only reported."""
+        for name, why in self._skipped.items():
+            out.say(f"Skipped: {name}: {why}")
+        for line in self._inconclusive:
             out.say(line)
-        return not self._undecided
+        return not self._inconclusive
 
 
 if __name__ == "__main__":

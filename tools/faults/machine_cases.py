@@ -1,7 +1,7 @@
-"""Faults of the machine under a cluster, one function per case.
+"""The pause and clock cases of `machine`, and the table of all its cases.
 
-Each function reports what it does and sees, and raises ClusterError if a node does something wrong. The answers of the
-clients are checked elsewhere.
+Each case reports its actions and observations, and raises ClusterError if a node misbehaves. The clients' history is
+checked separately.
 """
 
 import socket
@@ -16,156 +16,162 @@ from madkv.addresses import parse_address
 from madkv.local.cluster import ClusterError, listed
 from madkv.topology import NodeId
 from tools.faults.frozen import FrozenReads
-from tools.faults.machine_disks import GROUP, MANAGERS, Stage, full, readonly, sync
-from tools.faults.mischief import LOOK_SECONDS
-from tools.harness.rigged import CLIENTS, RiggedCluster
+from tools.faults.machine_disks import GROUP, MANAGERS, Context, full, readonly, sync
+from tools.faults.nemesis import POLL_SECONDS
+from tools.harness.fault_injection import CLIENTS, FaultInjectingCluster
 
 CONNECTIONS, READS = 4, 10
-"""Connections to each leader that is stopped, and the reads that are sent on each."""
+"""Connections per paused leader, and reads per connection."""
 READERS_FIRST = 1000
-"""Their number in the history, well above that of the clients."""
+"""The first client number for those reads in the history, well above the real clients' numbers."""
 HOUR_SECONDS = 3600
 HOLD_SECONDS = 2.5
-"""How long clocks are left wrong, and watched when they are right again: time for two elections."""
+"""How long clocks stay skewed, and how long the cluster is observed after their reset: enough for two elections."""
 SLACK_SECONDS = 600
-"""How far a clock that is an hour wrong may be from that, in the log."""
-STEADY_SECONDS = 0.25
-"""If this program did not run for so long, the machine is busy: that explains a slow call or an election, too."""
+"""Tolerance when checking the one-hour skew in a log timestamp."""
+STALL_SECONDS_MAX = 0.25
+"""If this process was descheduled for this long, host load could also explain a slow call or an election."""
 CALL_SECONDS_MAX = 1.0
-"""How long a call may take while clocks are set."""
+"""The latency bound during clock jumps."""
 GARBAGE = b"\xff" * 64
 
 
-# --- A process that stands still --------------------------------------------------------------------------------------
+# --- Paused processes -------------------------------------------------------------------------------------------------
 
 
-def frozen(stage: Stage) -> None:
-    """The leader of each partition stands still and is sent reads. Others take over, and then it goes on."""
-    mischief, cluster = stage.mischief, stage.cluster
+def frozen(context: Context) -> None:
+    """Pause every partition leader, send it reads, and resume it after a successor has taken over."""
+    nemesis, cluster = context.nemesis, context.cluster
     groups = [group for group in cluster.shape.groups if group != MANAGERS]
-    leaders = [mischief.leader(group) for group in groups]
+    leaders = [nemesis.leader(group) for group in groups]
     partition_map = cluster.partition_map()
     with ExitStack() as stack:
         reads: list[FrozenReads] = []
         for leader in leaders * CONNECTIONS:
-            keys = [key for key in mischief.run.keys if partition_map.partition_of(key) == leader.partition]
+            keys = [key for key in nemesis.run.keys if partition_map.partition_of(key) == leader.partition]
             address, first = cluster.shape.address(leader), READERS_FIRST + len(reads) * READS
             reads.append(stack.enter_context(FrozenReads(address, keys, first)))
 
-        def strike() -> None:
+        def inject() -> None:
             for number, leader in enumerate(leaders):
                 for each in reads[number :: len(leaders)]:
                     each.send()
                 cluster.pause(leader)
-                stack.callback(cluster.resume, leader)  # also after an error
+                stack.callback(cluster.resume, leader)  # resume even after an error
 
         def heal() -> None:
-            thaws = time.monotonic() + stage.seconds
-            others = [mischief.leader(group) for group in groups]
-            mischief.tell(f"{listed(others)} lead meanwhile")
+            resume_at = time.monotonic() + context.seconds
+            others = [nemesis.leader(group) for group in groups]
+            nemesis.report(f"new leaders: {listed(others)}")
             if set(others) & set(leaders):
-                raise ClusterError("a node that stands still is said to lead")
-            mischief.let_them_call()
-            pause = max(LOOK_SECONDS, (thaws - time.monotonic()) / (READS - 1))
+                raise ClusterError("a paused node is reported as the leader")
+            nemesis.wait_for_progress()
+            pause = max(POLL_SECONDS, (resume_at - time.monotonic()) / (READS - 1))
             for _ in range(1, READS):
                 for each in reads:
                     each.send()
-                mischief.wait(pause)
+                nemesis.wait(pause)
             for leader in leaders:
                 cluster.resume(leader)
             answers = [answer for each in reads for answer in each.answers()]
-            mischief.run.history.extend(answers)
+            nemesis.run.history.extend(answers)
             refused = sum([each.refused for each in reads], Counter())
-            mischief.tell(
-                f"{sum(each.sent for each in reads)} reads were sent to those that were stopped; when they went on, "
-                f"{len(answers)} were answered, and refused: "
+            nemesis.report(
+                f"{sum(each.sent for each in reads)} reads were sent to the paused leaders; after resuming, "
+                f"{len(answers)} succeeded; rejected: "
                 + (", ".join(f"{count} {name}" for name, count in refused.items()) or "none")
             )
 
-        mischief.fault(f"stopped (SIGSTOP) for {stage.seconds:g} s, every leader", leaders, strike, heal)
+        nemesis.fault(f"paused (SIGSTOP) for {context.seconds:g} s, every leader", leaders, inject, heal)
 
 
 # --- Clocks -----------------------------------------------------------------------------------------------------------
 
 
-class Undecided(Exception):
-    """The machine is too busy to tell whether the cluster did something wrong."""
+class Inconclusive(Exception):
+    """The host was too busy to tell whether the cluster misbehaved."""
 
 
-class Pulse(threading.Thread):
-    """Measures the longest time for which this program did not run."""
+class StallMonitor(threading.Thread):
+    """Measures the longest time for which this process was not scheduled."""
 
     def __init__(self) -> None:
-        super().__init__(name="pulse", daemon=True)
+        super().__init__(name="stall-monitor", daemon=True)
         self.longest_seconds = 0.0
-        self._is_over = threading.Event()
+        self._stopping = threading.Event()
 
-    def __enter__(self) -> "Pulse":
+    def __enter__(self) -> "StallMonitor":
         self.start()
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._is_over.set()
+        self._stopping.set()
         self.join()
 
     def run(self) -> None:
-        """Look at the clock again and again."""
-        looked = time.monotonic()
-        while not self._is_over.wait(LOOK_SECONDS):
+        """Sample the clock until stopped."""
+        sampled = time.monotonic()
+        while not self._stopping.wait(POLL_SECONDS):
             now = time.monotonic()
-            self.longest_seconds = max(self.longest_seconds, now - looked - LOOK_SECONDS)
-            looked = now
+            self.longest_seconds = max(self.longest_seconds, now - sampled - POLL_SECONDS)
+            sampled = now
 
 
-def clock(stage: Stage) -> None:
-    """Clocks are set an hour forward and back: those of leaders, then all. Then a leader is killed."""
-    mischief, cluster = stage.mischief, stage.cluster
-    mischief.wait_until(cluster.catching_up(cluster.shape.nodes()), "the whole cluster")
-    # The managers' group matters most: it gets no calls, so only timers keep it going.
-    leaders = [mischief.leader(group) for group in cluster.shape.groups]
-    _set_clocks(stage, [*map(str, leaders)], f"the clocks of {listed(leaders)} alone, which lead")
-    _set_clocks(stage, [*map(str, cluster.shape.nodes()), CLIENTS], "all clocks")
-    # If all timers had stopped, there would be no election at all.
-    leader = mischief.leader(GROUP)
+def clock(context: Context) -> None:
+    """Move clocks an hour forward and back, first on the leaders and then everywhere. Then kill a leader."""
+    nemesis, cluster = context.nemesis, context.cluster
+    nemesis.wait_until(cluster.catching_up(cluster.shape.nodes()), "the whole cluster")
+    # The manager group matters most: it receives no requests, so only timers drive it.
+    leaders = [nemesis.leader(group) for group in cluster.shape.groups]
+    _set_clocks(context, [*map(str, leaders)], f"the clocks of the leaders {listed(leaders)}")
+    _set_clocks(context, [*map(str, cluster.shape.nodes()), CLIENTS], "all clocks")
+    # Stalled timers would also have prevented elections, so check that one can still happen.
+    leader = nemesis.leader(GROUP)
 
-    def start_again() -> None:
-        mischief.tell(f"{mischief.leader(GROUP)} leads")
+    def restart() -> None:
+        nemesis.report(f"{nemesis.leader(GROUP)} is the leader")
         cluster.start(leader)
 
-    mischief.fault("killed after clocks were set", [leader], lambda: cluster.kill(leader), start_again)
+    nemesis.fault("killed after the clock jumps", [leader], lambda: cluster.kill(leader), restart)
 
 
-def _set_clocks(stage: Stage, names: list[str], what: str) -> None:
-    """Set clocks an hour forward, and back. Raises ClusterError for an election or a slow call, or Undecided if the
-    machine was so busy meanwhile that this may be the cause.
+def _set_clocks(context: Context, names: list[str], what: str) -> None:
+    """Move clocks an hour forward and back.
+
+    Raises ClusterError after an election or a slow call, or `Inconclusive` if host load could be the cause.
     """
-    mischief, cluster = stage.mischief, stage.cluster
-    before, calls = mischief.terms(), len(mischief.run.history)
-    with Pulse() as pulse:
-        mischief.tell(f"{what}: an hour forward")
+    nemesis, cluster = context.nemesis, context.cluster
+    before, calls = nemesis.terms(), len(nemesis.run.history)
+    with StallMonitor() as monitor:
+        nemesis.report(f"{what}: an hour forward")
         with _clocks(cluster, names):
-            mischief.wait(HOLD_SECONDS)
-            _see_the_clock(stage, next(node for node in cluster.shape.nodes(GROUP) if str(node) in names))
-        mischief.tell(f"{what}: an hour back")
-        mischief.wait(HOLD_SECONDS)
-        mischief.let_them_call()
-    elected = mischief.elections(before)
-    took = [(each.returned_ns - each.called_ns) / 1e9 for each in mischief.run.history[calls:] if each.returned_ns]
-    seen = f"terms: {', '.join(elected) or 'none changed'}; the longest of {len(took):,} calls took {max(took):.2f} s"
-    mischief.tell(seen)
-    judge_effect(bool(elected) or max(took) > CALL_SECONDS_MAX, pulse.longest_seconds, f"{what} were set; {seen}")
+            nemesis.wait(HOLD_SECONDS)
+            _verify_skew(context, next(node for node in cluster.shape.nodes(GROUP) if str(node) in names))
+        nemesis.report(f"{what}: an hour back")
+        nemesis.wait(HOLD_SECONDS)
+        nemesis.wait_for_progress()
+    elected = nemesis.elections(before)
+    latencies = [(each.returned_ns - each.called_ns) / 1e9 for each in nemesis.run.history[calls:] if each.returned_ns]
+    longest = max(latencies)
+    summary = (
+        f"terms: {', '.join(elected) or 'none changed'}; the longest of {len(latencies):,} calls took {longest:.2f} s"
+    )
+    nemesis.report(summary)
+    judge_effect(bool(elected) or longest > CALL_SECONDS_MAX, monitor.longest_seconds, f"{what} were set; {summary}")
 
 
-def judge_effect(has_effect: bool, still_seconds: float, what: str) -> None:
-    """Raise ClusterError for an effect, or Undecided if the machine was busy for so long that this may be the cause."""
-    if has_effect and still_seconds >= STEADY_SECONDS:
-        raise Undecided(f"{what}; but the machine was busy, and this program did not run for {still_seconds:.2f} s")
+def judge_effect(has_effect: bool, stall_seconds: float, what: str) -> None:
+    """If there was an effect, raise ClusterError, or `Inconclusive` if the host stalled for long enough to explain
+    it.
+    """
+    if has_effect and stall_seconds >= STALL_SECONDS_MAX:
+        raise Inconclusive(f"{what}; but the host was busy, and this process stalled for {stall_seconds:.2f} s")
     if has_effect:
         raise ClusterError(what)
 
 
 @contextmanager
-def _clocks(cluster: RiggedCluster, names: list[str]) -> Iterator[None]:
+def _clocks(cluster: FaultInjectingCluster, names: list[str]) -> Iterator[None]:
     cluster.set_clocks(names, HOUR_SECONDS)
     try:
         yield
@@ -173,25 +179,25 @@ def _clocks(cluster: RiggedCluster, names: list[str]) -> Iterator[None]:
         cluster.set_clocks(names, 0)
 
 
-def _see_the_clock(stage: Stage, node: NodeId) -> None:
-    """Check that a node has the wrong time: by the line that it logs about a connection that sends garbage."""
-    log = stage.cluster.log(node)
+def _verify_skew(context: Context, node: NodeId) -> None:
+    """Verify a node's clock skew from the timestamp of the line that it logs for a malformed request."""
+    log = context.cluster.log(node)
     before = log.stat().st_size
-    with socket.create_connection(parse_address(stage.cluster.shape.address(node))) as connection:
+    with socket.create_connection(parse_address(context.cluster.shape.address(node))) as connection:
         connection.sendall(GARBAGE)
 
-        def said() -> str:
+        def logged_line() -> str:
             text = log.read_bytes()[before:].decode(errors="backslashreplace")
             return next((line for line in text.splitlines() if "closed the connection" in line), "")
 
-        stage.mischief.wait_until(lambda: bool(said()), f"a word of {node} about garbage")
-    logged = datetime.strptime(said().split()[0], "%Y-%m-%dT%H:%M:%S%z")
+        context.nemesis.wait_until(lambda: bool(logged_line()), f"{node} to log the malformed request")
+    logged = datetime.strptime(logged_line().split()[0], "%Y-%m-%dT%H:%M:%S%z")
     ahead = (logged - datetime.now(UTC)).total_seconds()
     if abs(ahead - HOUR_SECONDS) > SLACK_SECONDS:
-        raise ClusterError(f"{node}'s clock is {ahead:.0f} s ahead, and not an hour: {said()}")
+        raise ClusterError(f"{node}'s clock is {ahead:.0f} s ahead instead of an hour: {logged_line()}")
 
 
-CASES: dict[str, Callable[[Stage], None]] = {
+CASES: dict[str, Callable[[Context], None]] = {
     "full": full,
     "readonly": readonly,
     "sync": sync,

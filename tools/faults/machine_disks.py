@@ -1,4 +1,4 @@
-"""Full, read-only and failing disks, first of a partition's replicas, and then of managers."""
+"""The disk cases of `machine`: full, read-only and failing disks, on a partition's replicas and then on managers."""
 
 import re
 import subprocess
@@ -16,154 +16,166 @@ from madkv.status.query import ask_map
 from madkv.topology import NodeId
 from tools.common.checkout import ROOT
 from tools.faults.disk import SmallDisk
-from tools.faults.mischief import Mischief
-from tools.harness.rigged import RiggedCluster
+from tools.faults.nemesis import Nemesis
+from tools.harness.fault_injection import FaultInjectingCluster
 
 GROUP, MANAGERS = "s0", "m"
-"""Whose disks fail."""
+"""The groups whose disks fail."""
 FAILED = 1
 """The exit status of a node whose disk failed."""
 CHECK_SECONDS_MAX = 60.0
-PRESS_SECONDS = 0.5
-"""How long a write waits for its acknowledgement, which may never come."""
+WRITE_TIMEOUT_SECONDS = 0.5
+"""Timeout of a triggering write, which may never be acknowledged."""
 
 
 @attrs.frozen
-class Stage:
-    """What a case works with."""
+class Context:
+    """The resources that a case uses."""
 
-    cluster: RiggedCluster
+    cluster: FaultInjectingCluster
     disks: dict[NodeId, SmallDisk]
-    mischief: Mischief
+    nemesis: Nemesis
     seconds: float
-    """How long leaders are stopped."""
+    """How long leaders are paused."""
 
 
 @attrs.frozen
 class DiskFault:
-    """A fault of a node's disk."""
+    """A disk fault: how to inject and repair it, and the error that it should cause."""
 
     what: str
-    strike: Callable[[NodeId], None]
-    mend: Callable[[NodeId], None]
-    said: str
-    """A pattern of the node's last line."""
-    said_at_start: str
-    """The same if the node is started while the disk still has the fault."""
+    inject: Callable[[NodeId], None]
+    heal: Callable[[NodeId], None]
+    error_pattern: str
+    """A regular expression for the node's final error line."""
+    startup_error_pattern: str
+    """The same, for a node that is started while the fault persists."""
 
 
-def full(stage: Stage) -> None:
-    """A disk that is full, until there is room again."""
-    said = r": a commit failed: .* \(its disk (is full|has [\d,]+ bytes free)\)$"
-    disks = stage.disks
-    befall(stage, DiskFault("disk full", lambda node: disks[node].fill(), lambda node: disks[node].empty(), said, said))
+def full(context: Context) -> None:
+    """Fill a disk, then free the space."""
+    error_pattern = r": a commit failed: .* \(its disk (is full|has [\d,]+ bytes free)\)$"
+    disks = context.disks
+    inject_everywhere(
+        context,
+        DiskFault(
+            "disk full", lambda node: disks[node].fill(), lambda node: disks[node].empty(), error_pattern, error_pattern
+        ),
+    )
 
 
-def readonly(stage: Stage) -> None:
-    """A disk that the system makes read-only because of a fault, until it is repaired."""
-    # The sync under way when the system finds the fault fails with the fault itself.
-    said = r": a commit failed: .*(Read-only file system|Input/output error)"
-    said_at_start = r"lock\.mdb cannot be created: Read-only file system"
-    disks = stage.disks
+def readonly(context: Context) -> None:
+    """Trigger a file system error that makes a disk read-only, then repair it."""
+    # A sync that is in progress when the error is triggered fails with EIO instead.
+    error_pattern = r": a commit failed: .*(Read-only file system|Input/output error)"
+    startup_error_pattern = r"lock\.mdb cannot be created: Read-only file system"
+    disks = context.disks
     fault = DiskFault(
         "disk read-only",
-        lambda node: disks[node].break_down(),
+        lambda node: disks[node].trigger_error(),
         lambda node: disks[node].repair(),
-        said,
-        said_at_start,
+        error_pattern,
+        startup_error_pattern,
     )
-    befall(stage, fault)
+    inject_everywhere(context, fault)
 
 
-def sync(stage: Stage) -> None:
-    """Syncs that fail for some time."""
-    said = r": a commit failed: .*Input/output error"
-    befall(stage, DiskFault("syncs fail", stage.cluster.fail_syncs, stage.cluster.let_sync, said, said))
+def sync(context: Context) -> None:
+    """Make disk syncs fail temporarily."""
+    error_pattern = r": a commit failed: .*Input/output error"
+    inject_everywhere(
+        context,
+        DiskFault(
+            "syncs fail", context.cluster.fail_syncs, context.cluster.restore_syncs, error_pattern, error_pattern
+        ),
+    )
 
 
-# --- What makes nodes write -------------------------------------------------------------------------------------------
+# --- Write loads ------------------------------------------------------------------------------------------------------
 
 
-class Use(Protocol):
-    """Something that makes a group write and acknowledge it."""
+class WriteLoad(Protocol):
+    """A source of acknowledged writes for one group."""
 
     group: str
-    one: str
-    """The word for a member."""
+    noun: str
+    """The noun for a member, used in messages."""
 
-    def begin(self) -> None:
-        """Prepare for `press`."""
+    def prepare(self) -> None:
+        """Prepare for `trigger_write`."""
 
-    def press(self) -> None:
-        """Request once something that members must write."""
+    def trigger_write(self) -> None:
+        """Send one request that the members must persist."""
 
-    def goes_on(self) -> None:
-        """Check that the group serves and has what it acknowledged before. Raises ClusterError."""
+    def check_serving(self) -> None:
+        """Check that the group is serving and has kept its acknowledged writes. Raises ClusterError."""
 
 
-class Calls:
-    """The clients' calls to a partition, whose answers are checked elsewhere."""
+class ClientWrites:
+    """Client writes to a partition. The clients' history is checked separately."""
 
-    group, one = GROUP, "one"
+    group, noun = GROUP, "replica"
 
-    def __init__(self, stage: Stage) -> None:
-        self._mischief = stage.mischief
-        found = ask_map(stage.cluster.address)
+    def __init__(self, context: Context) -> None:
+        self._nemesis = context.nemesis
+        found = ask_map(context.cluster.address)
         if found is None:
             raise ClusterError("no manager has a partition map")
-        # Below all keys of the clients, which begin with letters and digits.
+        # Sorts before all client keys, which start with a letter or digit.
         self._key = next(bytes([each]) for each in range(b"0"[0]) if f"s{found.partition_of(bytes([each]))}" == GROUP)
-        self._store = BlockingClient(managers=stage.cluster.address, notice=lambda line: None, timeout=PRESS_SECONDS)
+        self._store = BlockingClient(
+            managers=context.cluster.address, notice=lambda line: None, timeout=WRITE_TIMEOUT_SECONDS
+        )
 
-    def begin(self) -> None:
+    def prepare(self) -> None:
         """Do nothing."""
 
-    def press(self) -> None:
-        """Write to the partition. The clients' random keys may all belong to others."""
+    def trigger_write(self) -> None:
+        """Write to the partition explicitly, because the clients' random keys may all belong to other partitions."""
         try:
             self._store.put(self._key, b"")
         except TimedOut:
-            pass  # the members that are left cannot acknowledge it, but they write it
+            pass  # the remaining members cannot commit it, but they still write it
 
-    def goes_on(self) -> None:
-        """Wait for answers."""
-        self._mischief.let_them_call()
+    def check_serving(self) -> None:
+        """Wait for the clients to make progress."""
+        self._nemesis.wait_for_progress()
 
 
 class Replacements:
-    """A server loses its disk and comes back on an empty one, again and again: each time managers must write that the
-    old disk is given up, and that another has come.
+    """Repeated disk replacements of one server, each of which makes the managers persist the old disk's retirement and
+    the new disk's registration.
     """
 
-    group, one = MANAGERS, "a manager"
+    group, noun = MANAGERS, "manager"
 
-    def __init__(self, stage: Stage) -> None:
-        self._cluster, self._mischief = stage.cluster, stage.mischief
-        partition = stage.cluster.shape.groups[-1]
-        leader = stage.mischief.leader(partition)
-        self._server = next(node for node in stage.cluster.shape.nodes(partition) if node != leader)
+    def __init__(self, context: Context) -> None:
+        self._cluster, self._nemesis = context.cluster, context.nemesis
+        partition = context.cluster.shape.groups[-1]
+        leader = context.nemesis.leader(partition)
+        self._server = next(node for node in context.cluster.shape.nodes(partition) if node != leader)
         self._disk = self._slot()["disk"]
-        """Its disk, as managers have acknowledged."""
-        self._is_lost = self._is_given_up = False
-        """Whether that disk is lost, and the server down; whether managers have acknowledged that."""
+        """The server's disk id, as acknowledged by the managers."""
+        self._is_lost = self._is_retired = False
+        """Whether the server is down with its disk wiped, and whether the managers have acknowledged the retirement."""
 
-    def begin(self) -> None:
-        """Take the server's disk away."""
+    def prepare(self) -> None:
+        """Kill the server and wipe its disk."""
         if not self._is_lost:
-            self._see_that_managers_know()
+            self._wait_for_managers()
             self._cluster.kill(self._server)
             self._cluster.wipe(self._server)
             self._is_lost = True
 
-    def press(self) -> None:
-        """Ask to give up the disk. Each time, managers write an entry, even if the disk is given up already."""
-        self._is_given_up |= self._ask()
+    def trigger_write(self) -> None:
+        """Request the disk's retirement. The managers write an entry each time, even if it is already retired."""
+        self._is_retired |= self._request_retirement()
 
-    def goes_on(self) -> None:
-        """Start the server on an empty disk, and check that it can register and that clients can start and go on."""
-        self.begin()
-        self._see_that_managers_know()
-        self._mischief.wait_until(self._ask, f"the replacement of {self._server}'s disk")
+    def check_serving(self) -> None:
+        """Start the server on an empty disk. Check that it registers, and that new and running clients are served."""
+        self.prepare()
+        self._wait_for_managers()
+        self._nemesis.wait_until(self._request_retirement, f"the replacement of {self._server}'s disk")
         self._cluster.start(self._server)
 
         lost = self._disk
@@ -172,16 +184,16 @@ class Replacements:
             self._disk, status = self._slot()["disk"], self._cluster.statuses([self._server])[self._server]
             return self._disk != lost and status is not None and status.get("disk") == self._disk
 
-        self._mischief.wait_until(is_registered, f"the registration of {self._server}'s new disk")
-        self._is_lost = self._is_given_up = False
-        self._mischief.tell(f"{self._server} has registered on a new disk")
-        self._mischief.wait_until(lambda: ask_map(self._cluster.address) is not None, "what clients begin with")
-        self._mischief.let_them_call()
+        self._nemesis.wait_until(is_registered, f"the registration of {self._server}'s new disk")
+        self._is_lost = self._is_retired = False
+        self._nemesis.report(f"{self._server} has registered on a new disk")
+        self._nemesis.wait_until(lambda: ask_map(self._cluster.address) is not None, "the partition map")
+        self._nemesis.wait_for_progress()
 
-    def see_the_end(self) -> None:
-        """Wait until the server has its vote again, and all managers know of that."""
+    def wait_for_recovery(self) -> None:
+        """Wait until the server is a voter again and all managers agree on that."""
         cluster, server = self._cluster, self._server
-        self._mischief.wait_until(cluster.catching_up([server]), f"the catching up of {server}")
+        self._nemesis.wait_until(cluster.catching_up([server]), f"{server} to catch up")
 
         def agree() -> bool:
             known = [
@@ -190,112 +202,114 @@ class Replacements:
             slot = known[0].get(str(server), {})
             return slot.get("state") == "registered" and all(each == known[0] for each in known)
 
-        self._mischief.wait_until(agree, f"managers that know the same, and {server} as registered")
-        self._see_that_managers_know()
+        self._nemesis.wait_until(agree, f"all managers to list {server} as registered")
+        self._wait_for_managers()
 
-    def _ask(self) -> bool:
-        """Ask each manager, once, to give the disk up; whether one says that it is."""
+    def _request_retirement(self) -> bool:
+        """Ask each manager once to retire the disk, and return whether any confirmed it."""
         return self._cluster.replace_disk(self._server) is None
 
-    def _see_that_managers_know(self) -> None:
-        """Wait until the one that leads knows what was acknowledged: just elected, it may have to apply it yet."""
+    def _wait_for_managers(self) -> None:
+        """Wait until the leader reflects the acknowledged state. A new leader may not have applied it yet."""
 
-        def knows() -> bool:
+        def is_applied() -> bool:
             slot = self._slot()
-            return slot["disk"] == self._disk and (slot["state"] == "vacant" or not self._is_given_up)
+            return slot["disk"] == self._disk and (slot["state"] == "vacant" or not self._is_retired)
 
-        acknowledged = f"{self._server} is on disk {self._disk}{', which is given up' if self._is_given_up else ''}"
-        self._mischief.wait_until(knows, f"what managers have acknowledged, that {acknowledged}")
+        acknowledged = f"{self._server} is on disk {self._disk}{', which is retired' if self._is_retired else ''}"
+        self._nemesis.wait_until(is_applied, f"the managers to confirm that {acknowledged}")
 
     def _slot(self) -> dict[str, str]:
-        """Return what the managers' leader knows about the server."""
+        """Return the server's slot according to the manager leader."""
         found: list[dict[str, str]] = []
 
-        def look() -> bool:
-            leader = self._mischief.leader(MANAGERS)
+        def poll() -> bool:
+            leader = self._nemesis.leader(MANAGERS)
             status = self._cluster.statuses([leader])[leader] or {}
             found.extend(filter(None, [status.get("nodes", {}).get(str(self._server))]))
             return bool(found)
 
-        self._mischief.wait_until(look, "a word of the manager that leads")
+        self._nemesis.wait_until(poll, "the manager leader's status")
         return found[0]
 
 
 # --- Faults -----------------------------------------------------------------------------------------------------------
 
 
-def befall(stage: Stage, fault: DiskFault) -> None:
-    """Do it to replicas of a partition, and then to managers."""
-    befall_group(stage, fault, Calls(stage))
-    replacements = Replacements(stage)
-    befall_group(stage, fault, replacements)
-    replacements.see_the_end()
+def inject_everywhere(context: Context, fault: DiskFault) -> None:
+    """Inject a fault into a partition's replicas, and then into the managers."""
+    inject_into_group(context, fault, ClientWrites(context))
+    replacements = Replacements(context)
+    inject_into_group(context, fault, replacements)
+    replacements.wait_for_recovery()
 
 
-def befall_group(stage: Stage, fault: DiskFault, use: Use) -> None:
-    """Do it to a follower, then to the leader, then to a follower without which there is no majority."""
-    mischief, cluster, group = stage.mischief, stage.cluster, use.group
+def inject_into_group(context: Context, fault: DiskFault, load: WriteLoad) -> None:
+    """Inject a fault into a follower, then the leader, then a follower that is required for a quorum."""
+    nemesis, cluster, group = context.nemesis, context.cluster, load.group
     nodes = cluster.shape.nodes(group)
 
-    def strike_one(node: NodeId) -> None:
-        _ends(stage, fault, use, node, lambda: fault.strike(node), fault.said)
+    def inject_one(node: NodeId) -> None:
+        _expect_exit(context, fault, load, node, lambda: fault.inject(node), fault.error_pattern)
 
-    def mend_one(node: NodeId) -> None:
-        use.goes_on()  # without this one
-        _ends(stage, fault, use, node, lambda: cluster.start(node), fault.said_at_start)
-        fault.mend(node)
+    def heal_one(node: NodeId) -> None:
+        load.check_serving()  # the group must work without this node
+        _expect_exit(context, fault, load, node, lambda: cluster.start(node), fault.startup_error_pattern)
+        fault.heal(node)
         cluster.start(node)
 
-    for role in ("follows", "leads"):
-        leader = mischief.leader(group)
-        node = leader if role == "leads" else next(each for each in nodes if each != leader)
-        mischief.fault(
-            f"{fault.what}, {use.one} that {role}",
+    for role in ("follower", "leader"):
+        leader = nemesis.leader(group)
+        node = leader if role == "leader" else next(each for each in nodes if each != leader)
+        nemesis.fault(
+            f"{fault.what}, {load.noun} ({role})",
             [node],
-            lambda node=node: strike_one(node),  # type: ignore[misc]
-            lambda node=node: mend_one(node),  # type: ignore[misc]
+            lambda node=node: inject_one(node),  # type: ignore[misc]
+            lambda node=node: heal_one(node),  # type: ignore[misc]
         )
 
-    leader = mischief.leader(group)
-    needed, *others = [node for node in nodes if node != leader]
-    rest, left = others[: len(nodes) // 2], [leader, *others[len(nodes) // 2 :]]
+    leader = nemesis.leader(group)
+    required, *others = [node for node in nodes if node != leader]
+    rest, survivors = others[: len(nodes) // 2], [leader, *others[len(nodes) // 2 :]]
 
-    def strike_the_needed() -> None:
-        use.goes_on()  # whatever is acknowledged now is on the disks that are left
-        strike_one(needed)
+    def inject_required() -> None:
+        load.check_serving()  # whatever is acknowledged now is only on the remaining nodes' disks
+        inject_one(required)
 
-    def mend_without_the_leader() -> None:
-        cluster.kill(*left)
-        fault.mend(needed)
-        for node in (needed, *rest):
+    def heal_without_leader() -> None:
+        cluster.kill(*survivors)
+        fault.heal(required)
+        for node in (required, *rest):
             cluster.start(node)
-        mischief.tell(
-            f"{mischief.leader(group)} leads, without {listed(left)}: what was acknowledged is on {needed} alone"
+        nemesis.report(
+            f"{nemesis.leader(group)} is the leader without {listed(survivors)}; only {required} has the latest writes"
         )
-        use.goes_on()
-        for node in left:
+        load.check_serving()
+        for node in survivors:
             cluster.start(node)
 
     cluster.kill(*rest)
-    mischief.tell(f"{listed(rest)} killed: nothing can be acknowledged without {needed}")
-    mischief.fault(f"{fault.what}, {use.one} that is needed", nodes, strike_the_needed, mend_without_the_leader)
+    nemesis.report(f"{listed(rest)} killed: nothing can be acknowledged without {required}")
+    nemesis.fault(f"{fault.what}, {load.noun} (required for quorum)", nodes, inject_required, heal_without_leader)
 
 
-def _ends(stage: Stage, fault: DiskFault, use: Use, node: NodeId, cause: Callable[[], None], said: str) -> None:
-    """Check that a node ends because of its disk: with one line, status 1 and sound files."""
-    use.begin()
-    log = stage.cluster.log(node)
-    began, before = time.monotonic(), log.stat().st_size
+def _expect_exit(
+    context: Context, fault: DiskFault, load: WriteLoad, node: NodeId, cause: Callable[[], None], error_pattern: str
+) -> None:
+    """Check that a disk fault makes a node exit with status 1 and a one-line error, leaving its files intact."""
+    load.prepare()
+    log = context.cluster.log(node)
+    started, before = time.monotonic(), log.stat().st_size
     cause()
-    status = stage.mischief.wait_for_end(node, use.press)
-    took = time.monotonic() - began
+    status = context.nemesis.wait_for_exit(node, load.trigger_write)
+    took = time.monotonic() - started
     text = log.read_bytes()[before:].decode(errors="backslashreplace")
     lines = [line for line in text.splitlines() if not re.match(r"\d{4}-\d\d-\d\dT", line)]
-    if status != FAILED or len(lines) != 1 or not re.search(said, lines[0]) or "Traceback" in text:
-        raise ClusterError(f"{node} ended with status {status} ({fault.what}), and said:\n{text}")
-    stage.mischief.tell(f"{node} ended with status {status} after {took:.2f} s: {lines[0]}")
+    if status != FAILED or len(lines) != 1 or not re.search(error_pattern, lines[0]) or "Traceback" in text:
+        raise ClusterError(f"{node} exited with status {status} ({fault.what}); log:\n{text}")
+    context.nemesis.report(f"{node} exited with status {status} after {took:.2f} s: {lines[0]}")
     checked = subprocess.run(
-        [sys.executable, "-m", "madkv.cli", "check", str(stage.cluster.directory(node))],
+        [sys.executable, "-m", "madkv.cli", "check", str(context.cluster.directory(node))],
         cwd=ROOT,
         capture_output=True,
         text=True,
@@ -303,4 +317,4 @@ def _ends(stage: Stage, fault: DiskFault, use: Use, node: NodeId, cause: Callabl
         check=False,
     )
     if checked.returncode:
-        raise ClusterError(f"{node}'s directory is not sound:\n{checked.stdout}{checked.stderr}")
+        raise ClusterError(f"{node}'s directory is damaged:\n{checked.stdout}{checked.stderr}")

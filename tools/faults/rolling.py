@@ -1,4 +1,4 @@
-"""Every node restarted, one after the other."""
+"""Measures client latency during a rolling restart."""
 
 from collections.abc import Iterator
 
@@ -7,34 +7,34 @@ from madkv.topology import NodeId
 from tools.common.transcript import Transcript
 from tools.faults.case import Case, run_case
 from tools.faults.figures import Calls, Fault
-from tools.faults.mischief import Mischief
+from tools.faults.nemesis import Nemesis
 
 CALL_SECONDS_MAX = 2.0
 
 
 class Rolling(Case):
-    """Restart every node of a cluster, one after the other, while clients call it. No call may take long."""
+    """Restart every node sequentially under client load. Latency must stay bounded."""
 
     command = "./justw chaos::rolling"
     verdict = "Rolling restart result: {}"
     replicas_min = 3
 
-    def act(self, mischief: Mischief) -> Iterator[None]:
-        """Restart them as `cluster::rolling-restart` does."""
+    def act(self, nemesis: Nemesis) -> Iterator[None]:
+        """Restart the nodes as `cluster::rolling-restart` does."""
 
         yield
 
         def restarted(node: NodeId, began_ns: int, ended_ns: int) -> None:
-            mischief.faults.append(Fault("restarted", (node,), began_ns, ended_ns, ended_ns))
-            mischief.let_them_call()
+            nemesis.faults.append(Fault("restarted", (node,), began_ns, ended_ns, ended_ns))
+            nemesis.wait_for_progress()
 
-        mischief.let_them_call()
-        restart_all(mischief.cluster, mischief.tell, restarted)
+        nemesis.wait_for_progress()
+        restart_all(nemesis.cluster, nemesis.report, restarted)
 
-    def judge(self, mischief: Mischief, out: Transcript) -> bool:
-        """Judge the slowest call."""
-        calls = Calls(mischief.run.history, mischief.faults[0].began_ns, mischief.faults[-1].recovered_ns)
-        out.say(f"Meanwhile: {calls}; allowed: {1000 * CALL_SECONDS_MAX:.0f}")
+    def judge(self, nemesis: Nemesis, out: Transcript) -> bool:
+        """Check the maximum latency."""
+        calls = Calls(nemesis.run.history, nemesis.faults[0].began_ns, nemesis.faults[-1].recovered_ns)
+        out.say(f"During the restart: {calls}; allowed: {1000 * CALL_SECONDS_MAX:.0f}")
         return calls.longest <= CALL_SECONDS_MAX
 
 

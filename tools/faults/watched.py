@@ -1,4 +1,4 @@
-"""A copy that is kept by a watch, while leaders are killed and stopped."""
+"""Checks that a watch keeps an exact copy of the store while leaders are killed and paused."""
 
 import argparse
 import asyncio
@@ -24,21 +24,23 @@ from tools.recipes import certificates
 COMMAND = "./justw chaos::watch"
 GROUP = "s0"
 KEYS = 10_000
-"""So many that the writes in flight are never to the same key."""
+"""Enough that no two in-flight writes share a key."""
 assert KEYS > IN_FLIGHT
 VALUE_BYTES = 20
 FAULT_SECONDS = 8.0
-STOPPED_SECONDS = 3.0
-"""For how long a leader stands still: another one is elected meanwhile."""
+PAUSE_SECONDS = 3.0
+"""How long a leader is paused: enough for another to be elected."""
 QUIET_SECONDS_MAX = 60.0
-"""How long no change may come while changes are missing."""
+"""Timeout for the next change while changes are outstanding."""
 
 
 def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
-    """Read the command line."""
-    text = "Watch a cluster while its leaders are killed and stopped, and compare the copy with the store."
+    """Parse the command line."""
+    text = "Watch a cluster while its leaders are killed and paused, and compare the copy with the store."
     parser = Parser(prog=COMMAND, description=text)
-    parser.add_argument("--changes", type=at_least_one, default=1_000_000, help="how many (default: %(default)s)")
+    parser.add_argument(
+        "--changes", type=at_least_one, default=1_000_000, help="number of changes (default: %(default)s)"
+    )
     parser.add_argument("--rf", type=whole, default=3, help="replicas of the partition (default: %(default)s)")
     add_shared(parser, "log", "tls")
     options = parser.parse_args(argv)
@@ -49,23 +51,23 @@ def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
 
 
 class Copy:
-    """The latest value of each key, and whether each change came once and in order."""
+    """Tracks each key's latest value, and checks that changes arrive exactly once and in order."""
 
     def __init__(self, changes: int) -> None:
         self.missing = changes
-        """Changes that were not told yet."""
+        """The number of changes not yet delivered."""
         self.starts = 0
         self.pairs: dict[bytes, bytes] = {}
-        self.wrong = ""
-        """The first change that should not have come when it did."""
+        self.violation = ""
+        """A description of the first unexpected change."""
         self._is_new: set[bytes] = set()
         self._latest: dict[bytes, int] = {}
         self._all = changes
 
     async def follow(self, store: AsyncClient) -> None:
-        """Apply changes until none is missing. Raises TimeoutError if they do not come."""
+        """Apply changes until all have arrived. Raises TimeoutError if they stall."""
         watch = store.watch()
-        while self.missing and not self.wrong:
+        while self.missing and not self.violation:
             async with asyncio.timeout(QUIET_SECONDS_MAX):
                 change = await anext(watch)
             if change.key is None:
@@ -73,49 +75,49 @@ class Copy:
                 self.pairs.clear()
                 self._is_new = set(map(key, range(KEYS)))
             elif change.value is None:
-                self.wrong = f"{change.key!r} was told to be deleted"
+                self.violation = f"{change.key!r} was reported as deleted"
             else:
-                self._take(change.key, change.value)
+                self._apply(change.key, change.value)
 
-    def _take(self, name: bytes, value: bytes) -> None:
+    def _apply(self, name: bytes, value: bytes) -> None:
         number, latest = int(value), self._latest.get(name)
-        # A key gets every KEYS-th write. Only a new start may leave some out, or tell the last one again.
+        # Each key receives every KEYS-th write. Only a watch reset may skip some or repeat the last one.
         expected = int(name[1:]) if latest is None else latest + KEYS
         if name in self._is_new:
             self._is_new.discard(name)
-            is_right = number >= expected - KEYS
+            is_valid = number >= expected - KEYS
         else:
-            is_right = number == expected
-        if not is_right:
-            self.wrong = f"{name!r} was told to be {number} after {latest}"
+            is_valid = number == expected
+        if not is_valid:
+            self.violation = f"{name!r} was reported as {number} after {latest}"
         self.missing -= (number - expected) // KEYS + 1
         self._latest[name] = number
         self.pairs[name] = value
 
 
-def disturb(cluster: Cluster, number: int, out: Transcript) -> None:
-    """Kill the leader, or let it stand still for a while."""
+def inject_fault(cluster: Cluster, number: int, out: Transcript) -> None:
+    """Kill or pause the leader, alternating by `number`."""
     cluster.wait_until(lambda: cluster.leader(GROUP) is not None, f"a leader of {GROUP}")
     leader = cluster.leader(GROUP)
     if leader is None:
         return
     if number % 2:
-        out.say(f"{leader} stands still for {STOPPED_SECONDS:g} s")
+        out.say(f"pausing {leader} for {PAUSE_SECONDS:g} s")
         cluster.pause(leader)
         try:
-            time.sleep(STOPPED_SECONDS)
+            time.sleep(PAUSE_SECONDS)
         finally:
             cluster.resume(leader)
     else:
-        out.say(f"{leader} is killed, and started again")
+        out.say(f"killing and restarting {leader}")
         cluster.kill(leader)
         cluster.start(leader)
     cluster.wait_until_caught_up(leader)
 
 
 async def watch(cluster: Cluster, changes: int, out: Transcript) -> bool:
-    """Let another process write, and follow it; return whether the copy is right."""
-    copy, began = Copy(changes), time.monotonic()
+    """Watch the writes of another process, and return whether the copy is correct."""
+    copy, started = Copy(changes), time.monotonic()
     words = cluster.address, str(changes), str(VALUE_BYTES), str(KEYS)
     async with AsyncClient(managers=cluster.address) as store:
         following = asyncio.create_task(copy.follow(store))
@@ -125,23 +127,23 @@ async def watch(cluster: Cluster, changes: int, out: Transcript) -> bool:
                     await asyncio.wait([following], timeout=FAULT_SECONDS)
                     if following.done():
                         break
-                    await asyncio.to_thread(disturb, cluster, number, out)
+                    await asyncio.to_thread(inject_fault, cluster, number, out)
                 await following
                 status = await asyncio.to_thread(writer.wait)
             finally:
                 following.cancel()
                 writer.kill()
-        seconds = time.monotonic() - began
+        seconds = time.monotonic() - started
         out.say(f"{changes - copy.missing:,} changes in {seconds:.0f} s, {number} faults, {copy.starts} starts")
-        if copy.wrong:
-            out.say(f"WRONG: {copy.wrong}")
+        if copy.violation:
+            out.say(f"WRONG: {copy.violation}")
         is_equal = dict(await store.scan(b"", b"~")) == copy.pairs
         out.say(f"The copy {'equals' if is_equal else 'DIFFERS FROM'} the store: {len(copy.pairs):,} pairs")
-        return is_equal and not copy.wrong and not status
+        return is_equal and not copy.violation and not status
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run the command; return its exit status, 0 if it passed."""
+    """Run the command, and return the exit status: 0 if it passed."""
     options = parse_options(argv)
 
     def run(out: Transcript) -> bool:

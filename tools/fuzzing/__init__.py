@@ -1,6 +1,6 @@
-"""Doors of MadKV under fuzzing: one target for each decoder and each port, a corpus for each, and what runs them.
+"""Fuzz targets for every decoder and port, their corpora, and the runner. Start with `targets` and `run`.
 
-A target takes bytes. It makes of them whatever its door takes, hands that over, and returns; what it raises is a bug.
-The contract of every door: garbage is refused with an error that it declares, or costs its own connection, and nothing
-else; what is taken means one thing.
+A target builds structured input from the fuzzer's bytes and feeds it to production code; any exception is a bug. Every
+target checks the same contract: malformed input raises a declared error or closes its own connection, with no other
+effect, and accepted input is unambiguous.
 """

@@ -1,4 +1,4 @@
-"""Targets for the client's own doors: what servers may answer it, what people may type, what a command line may say."""
+"""Fuzz targets for client input (server responses and the line interface), node statuses and command lines."""
 
 import asyncio
 import contextlib
@@ -36,14 +36,14 @@ from tools.fixtures.dialogue import Dialogue
 from tools.fuzzing.draw import Draw, refused
 from tools.fuzzing.wire import drawn_box
 
-# --- Answers ----------------------------------------------------------------------------------------------------------
+# --- Responses --------------------------------------------------------------------------------------------------------
 
 
 def client_connections(data: bytes) -> None:
-    """The answers to a call on all three clients' connections, which take them alike."""
+    """Response handling, on which the connections of all three clients must agree."""
     draw = Draw(data)
     chunk = draw.byte() + 1
-    answer = _answer(draw) if draw.byte() % 2 else draw.rest()
+    answer = _draw_response(draw) if draw.byte() % 2 else draw.rest()
     deferred = _deferred(answer, chunk)
     assert _same(deferred, _asynchronous(answer, chunk))
     blocking = _blocking(answer)
@@ -54,8 +54,8 @@ def client_connections(data: bytes) -> None:
         assert _same(deferred, blocking)
 
 
-def _answer(draw: Draw) -> bytes:
-    """Boxes that begin like an answer to the call."""
+def _draw_response(draw: Draw) -> bytes:
+    """Draw boxes that resemble a response to the request."""
     answer = b""
     while draw.more and len(answer) < 200_000:
         box = drawn_box(draw)
@@ -67,7 +67,7 @@ def _answer(draw: Draw) -> bytes:
 
 
 def _same(one: Box | Exception, other: Box | Exception) -> bool:
-    """Whether two clients make the same of an answer; when there was none, each has its own words for that."""
+    """Return whether two clients interpreted a response alike. Each has its own error for a lost connection."""
     if isinstance(one, Exception) or isinstance(other, Exception):
         lost = DeferredCallLost, AsyncCallLost
         return (isinstance(one, lost) and isinstance(other, lost)) or (type(one), str(one)) == (type(other), str(other))
@@ -87,7 +87,8 @@ def _deferred(answer: bytes, chunk: int) -> Box | Exception:
     protocol.connectionLost()
     assert not clock.getDelayedCalls()
     (result,) = results
-    return result.value if isinstance(result, Failure) else result
+    outcome: Any = result.value if isinstance(result, Failure) else result
+    return outcome
 
 
 @cache
@@ -96,7 +97,7 @@ def _loop() -> asyncio.AbstractEventLoop:
 
 
 class _Transport:
-    """What asyncio gives a protocol: a real socket, which is never written to."""
+    """A fake asyncio transport. Its socket is real, but is never written to."""
 
     def __init__(self) -> None:
         self.is_aborted = False
@@ -158,33 +159,52 @@ def _send(server: socket.socket, answer: bytes) -> None:
         server.sendall(answer)
         server.shutdown(socket.SHUT_WR)
     except OSError:
-        pass  # the client has heard enough
+        pass  # the client has stopped reading
 
 
-# --- What operators see -----------------------------------------------------------------------------------------------
+# --- Node statuses ----------------------------------------------------------------------------------------------------
 
-_SAID = ("node", "role", "term", "leader", "commit", "applied", "data_bytes", "version", "waiting", "nodes")
-_PARTS = ("m", "m.0", "s0", "leader", "registered", "vacant", "127.0.0.1:1", "x\ny", 0, 7, -1, 1.5, None, True, [], {})
+_STATUS_FIELDS = ("node", "role", "term", "leader", "commit", "applied", "data_bytes", "version", "waiting", "nodes")
+_STATUS_VALUES: tuple[object, ...] = (
+    "m",
+    "m.0",
+    "s0",
+    "leader",
+    "registered",
+    "vacant",
+    "127.0.0.1:1",
+    "x\ny",
+    0,
+    7,
+    -1,
+    1.5,
+    None,
+    True,
+    [],
+    {},
+)
 
 
 def statuses(data: bytes) -> None:
-    """What the nodes of a cluster say of themselves, and what operators are shown of it."""
+    """Node statuses, and the health report derived from them."""
     draw = Draw(data)
     read_status(draw.take(draw.byte()) if draw.byte() % 2 else b"[" * 100_000)
     found: dict[NodeId, Any] = {}
     for node in (NodeId(None, None), NodeId(0, 0), NodeId(0, 1)):
-        said: dict[str, Any] = {}
+        status: dict[str, Any] = {}
         for _ in range(draw.byte() % 16):
-            said[draw.choice(_SAID)] = draw.choice(_PARTS)
+            status[draw.choice(_STATUS_FIELDS)] = draw.choice(_STATUS_VALUES)
         if draw.byte() % 2:
-            said["nodes"] = {
-                str(draw.choice(_PARTS)): {name: draw.choice(_PARTS) for name in ("state", "address", "disk")}
+            status["nodes"] = {
+                str(draw.choice(_STATUS_VALUES)): {
+                    name: draw.choice(_STATUS_VALUES) for name in ("state", "address", "disk")
+                }
             }
-        found[node] = read_status(json.dumps(said).encode())
-    ailing = health.ailments(found, None)
-    lines = [*health.table(found), *ailing]
+        found[node] = read_status(json.dumps(status).encode())
+    problems = health.ailments(found, None)
+    lines = [*health.table(found), *problems]
     assert all(line.isprintable() for line in lines)
-    json.dumps(facts(ClusterStatus(0.0, found, None, ailing, health.warnings(found))))
+    json.dumps(facts(ClusterStatus(0.0, found, None, problems, health.warnings(found))))
     for node in found:
         health.slot_state(found, node)
 
@@ -193,7 +213,7 @@ def statuses(data: bytes) -> None:
 
 
 class _Store:
-    """What stands behind the lines: a client's checks, and a dict."""
+    """The line interface's backend: a dict with the client's argument validation."""
 
     def __init__(self) -> None:
         self.pairs: dict[bytes, bytes] = {}
@@ -222,13 +242,13 @@ class _Store:
 
 
 _READ_BYTES, _LINE_BYTES_MAX = 64, 600
-"""Bounds of the line interface while it is under fuzzing, so that they come within reach."""
+"""Reduced limits for the line interface, so that short inputs reach them."""
 _VERBS = b"PUT", b"SWAP", b"GET", b"DELETE", b"SCAN", b"STOP"
-_MARK = b"\xef\xbb\xbf"
+_BOM = b"\xef\xbb\xbf"
 
 
 def lines(data: bytes) -> None:
-    """The line interface, from standard input to standard output, beside a plain account of what it is to do."""
+    """The line interface, from stdin to stdout, compared with a reference model."""
     names = {"STDIN": 0, "STDOUT": 0, "STDERR": 0, "READ_BYTES": _READ_BYTES, "LINE_BYTES_MAX": _LINE_BYTES_MAX}
     before = {name: getattr(line, name) for name in names}
     with contextlib.ExitStack() as stack:
@@ -240,22 +260,22 @@ def lines(data: bytes) -> None:
         vars(line).update(names)
         stack.callback(vars(line).update, before)
         status = line.LineInterface(_Store()).run()
-        printed, complained = (os.pread(names[name], 1 << 24, 0) for name in ("STDOUT", "STDERR"))
-    answers, complaints = _expected(data)
+        printed, stderr = (os.pread(names[name], 1 << 24, 0) for name in ("STDOUT", "STDERR"))
+    answers, error_count = _expected(data)
     if status == line.EXIT_REFUSED:
-        assert b": the input is UTF-" in complained.splitlines()[-1]
+        assert b": the input is UTF-" in stderr.splitlines()[-1]
         assert answers.startswith(printed)
         return
     assert status == line.EXIT_OK
     assert printed == answers
-    assert complained.count(b"\n") == len(complained.splitlines()) == complaints
-    assert all(each.startswith(b"madkv: line ") for each in complained.splitlines())
+    assert stderr.count(b"\n") == len(stderr.splitlines()) == error_count
+    assert all(each.startswith(b"madkv: line ") for each in stderr.splitlines())
 
 
 def _expected(data: bytes) -> tuple[bytes, int]:
-    """What is printed, and how many complaints there are."""
+    """Return the expected stdout and the number of error lines."""
     pairs: dict[bytes, bytes] = {}
-    printed, complaints, begin = b"", 0, 0
+    printed, error_count, begin = b"", 0, 0
     if b"\n" not in data and len(data) <= _LINE_BYTES_MAX and any(b"\r" + verb in data for verb in _VERBS):
         data = data.replace(b"\r", b"\n")
     while begin < len(data):
@@ -263,19 +283,19 @@ def _expected(data: bytes) -> tuple[bytes, int]:
         last_read = len(data) if end < 0 else end // _READ_BYTES * _READ_BYTES
         words = [word for word in data[begin : len(data) if end < 0 else end].removesuffix(b"\r").split(b" ") if word]
         if last_read - begin > _LINE_BYTES_MAX:
-            complaints += 1
+            error_count += 1
             words = []
-        if words and words[0].startswith(_MARK) and not words[0].startswith(_MARK + _MARK):
-            words[0] = words[0].removeprefix(_MARK)
+        if words and words[0].startswith(_BOM) and not words[0].startswith(_BOM + _BOM):
+            words[0] = words[0].removeprefix(_BOM)
             words = [word for word in words if word]
         if words and words[0] == b"STOP":
-            return printed + b"STOP\n", complaints
+            return printed + b"STOP\n", error_count
         if words and not words[0].startswith(b"#"):
             answer = _expected_answer(pairs, words)
-            complaints += answer is None
+            error_count += answer is None
             printed += answer or b""
         begin = len(data) if end < 0 else end + 1
-    return printed, complaints
+    return printed, error_count
 
 
 def _expected_answer(pairs: dict[bytes, bytes], words: list[bytes]) -> bytes | None:
@@ -303,7 +323,7 @@ def _expected_answer(pairs: dict[bytes, bytes], words: list[bytes]) -> bytes | N
 
 
 def options(data: bytes) -> None:
-    """Command lines of servers and managers, and addresses in them; words are separated by zero bytes."""
+    """Server and manager command lines and the addresses in them, as NUL-separated arguments."""
     words = [word.decode(errors="surrogateescape") for word in data[1:].split(b"\0")]
     tap = (server_tap, manager_tap)[data[0] % 2 if data else 0]
     with contextlib.redirect_stdout(io.StringIO()):
@@ -311,8 +331,8 @@ def options(data: bytes) -> None:
             tap.Options().parseOptions(words)
         except usage.UsageError as error:
             assert str(error)
-        except SystemExit as ending:
-            assert not ending.code  # --help, --version
+        except SystemExit as exit_request:
+            assert not exit_request.code  # --help, --version
     for word in words:
         address = refused(InvalidArgument, lambda: parse_address(word))  # noqa: B023 called at once
         if address is not None:

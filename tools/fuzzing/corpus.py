@@ -1,7 +1,6 @@
-"""What is kept of the inputs that fuzzing has found: for each target a file, of Python bytes literals, one a line.
+"""The fuzzing corpus: one file per target, with one Python bytes literal per line, shortest first.
 
-Short ones come first. An input is added by adding its line; `fuzz::minimise` leaves out those that reach nothing that
-others do not reach.
+To add an input, add its line. `fuzz::minimise` drops inputs that add no coverage.
 """
 
 import ast
@@ -12,12 +11,12 @@ DIRECTORY = Path(__file__).resolve().parent / "corpus"
 
 
 def file_of(target: str) -> Path:
-    """Where the inputs of a target are."""
+    """Return the path of a target's corpus."""
     return DIRECTORY / f"{target}.txt"
 
 
 def load(target: str) -> list[bytes]:
-    """All inputs of a target. Raises ValueError for a line that is none."""
+    """Return a target's corpus. Raises ValueError for a line that is not a bytes literal."""
     found: list[bytes] = []
     path = file_of(target)
     for number, line in enumerate(path.read_text().splitlines() if path.exists() else [], 1):
@@ -32,7 +31,7 @@ def load(target: str) -> list[bytes]:
 
 
 def save(target: str, inputs: Iterable[bytes]) -> None:
-    """Replace them."""
+    """Replace a target's corpus."""
     lines = [f"{data!r}\n" for data in sorted(set(inputs), key=lambda data: (len(data), data))]
     DIRECTORY.mkdir(exist_ok=True)
     file_of(target).write_text("".join(lines))

@@ -1,4 +1,4 @@
-"""Targets for what is read off a disk: records under their checksums, the identity file, LMDB's own pages."""
+"""Fuzz targets for on-disk data: checksummed records, the identity file and LMDB pages."""
 
 import atexit
 import shutil
@@ -20,7 +20,7 @@ from tools.fuzzing.draw import accepted, refused
 
 
 def stored_records(data: bytes) -> None:
-    """Records of the log and about the whole, damaged and under a checksum that fits; and a log index made of them."""
+    """Log and metadata records, with bad and with valid checksums, and the log index built from them."""
     key, content = data[:8], data[8:]
     refused(records.Damaged, lambda: records.unseal(key, content))
     assert records.unseal(key, records.seal(key, content)) == content
@@ -44,7 +44,7 @@ def _index(entry: Entry) -> None:
 
 
 def identity(data: bytes) -> None:
-    """IDENTITY and CREATING, which people can edit."""
+    """The IDENTITY and CREATING files, which operators can edit."""
     text = data.decode("utf-8", "surrogateescape")
     found = refused((ValueError, WrongDirectory), lambda: Identity.from_json(text))
     if found is not None:
@@ -55,15 +55,15 @@ def identity(data: bytes) -> None:
     assert disk is None or len(disk) == DISK_ID_BYTES
 
 
-# --- LMDB's pages -----------------------------------------------------------------------------------------------------
+# --- LMDB pages -------------------------------------------------------------------------------------------------------
 
 _PAGE_BYTES = 4096
-_FIELDS = struct.Struct(">BHB")  # page, where in it, how many bytes
+_FIELDS = struct.Struct(">BHB")  # page number, offset in the page, byte count
 
 
 @cache
 def _image() -> bytes:
-    """A small data file with branches, long values, a list of free pages and a table that is not in force."""
+    """Return a small data file with branch pages, long values, a free list and an inactive table."""
     with tempfile.TemporaryDirectory(prefix="madkv-fuzz-") as name:
         store = opened(f"{name}/store")
         pairs = {b"%03d" % number: b"v" * 100 for number in range(100)} | {b"long": b"v" * 10_000}
@@ -76,7 +76,7 @@ def _image() -> bytes:
 
 @cache
 def _scratch() -> Path:
-    """A file in memory, for this process alone."""
+    """Return the path of a per-process scratch file, on tmpfs if available."""
     memory = Path("/dev/shm")
     directory = tempfile.mkdtemp(prefix="madkv-fuzz-", dir=memory if memory.is_dir() else None)
     atexit.register(shutil.rmtree, directory)
@@ -84,7 +84,7 @@ def _scratch() -> Path:
 
 
 def pages(data: bytes) -> None:
-    """A data file of LMDB's with some bytes changed: its pages are looked through, whatever they say."""
+    """The page checker, on an LMDB data file with a few corrupted bytes."""
     image, is_same = bytearray(_image()), True
     for at in range(0, len(data) - _FIELDS.size, _FIELDS.size + 8):
         page, offset, count = _FIELDS.unpack_from(data, at)
@@ -96,8 +96,8 @@ def pages(data: bytes) -> None:
     data_file.write_bytes(image)
     try:
         if used_bytes(data_file) > len(image):
-            return  # `check_data` finds that out first, and does not look at pages
-    except struct.error:  # nor does LMDB open such a file
+            return  # `check_data` detects truncation first, and then skips the page check
+    except struct.error:  # LMDB would not open this file either
         assert not is_same
         return
     report = Report()

@@ -1,4 +1,4 @@
-"""What targets share: structured input out of a fuzzer's bytes, and what counts as a refusal."""
+"""Helpers for fuzz targets: draw structured input from bytes, and tell rejections from bugs."""
 
 from collections.abc import Callable, Sequence
 from typing import TypeVar
@@ -9,11 +9,11 @@ T = TypeVar("T")
 
 
 def refused(declared: type[Exception] | tuple[type[Exception], ...], decode: Callable[[], T]) -> T | None:
-    """What a decoder gives, or None when it refused; anything but an error that it declares passes through."""
+    """Return the decoder's result, or None if it raised a declared error. Any other error propagates."""
     try:
         return decode()
     except declared as error:
-        # A MadKVError is a line for people as it is; a ValueError is put into one by whoever asked.
+        # A MadKVError is shown to users verbatim, so it must be one line. Callers wrap a ValueError themselves.
         assert not isinstance(error, MadKVError) or (str(error) and "\n" not in str(error)), repr(error)
         return None
 
@@ -24,9 +24,9 @@ def accepted(declared: type[Exception] | tuple[type[Exception], ...], check: Cal
 
 
 class Draw:
-    """Takes choices off the front of the bytes: the same bytes are always the same choices.
+    """Derives choices deterministically by consuming the fuzzer's bytes.
 
-    When they are used up, every choice is the first, every number 0 and every text empty.
+    Once the bytes are exhausted, every choice is the first option, every number is 0 and every text is empty.
     """
 
     def __init__(self, data: bytes) -> None:
@@ -35,33 +35,33 @@ class Draw:
 
     @property
     def more(self) -> bool:
-        """Whether anything is left."""
+        """Whether any bytes remain."""
         return self._at < len(self._data)
 
     def take(self, count: int) -> bytes:
-        """That many bytes, or all that are left."""
+        """Consume up to `count` bytes."""
         found = self._data[self._at : self._at + count]
         self._at += len(found)
         return found
 
     def rest(self) -> bytes:
-        """All that are left."""
+        """Consume all remaining bytes."""
         return self.take(len(self._data))
 
     def byte(self) -> int:
-        """0 to 255."""
+        """Draw an integer from 0 to 255."""
         return (self.take(1) or b"\0")[0]
 
     def number(self, size_bytes: int) -> int:
-        """A whole number of that many bytes at most."""
+        """Draw an unsigned integer of up to `size_bytes` bytes."""
         return int.from_bytes(self.take(size_bytes))
 
     def choice(self, options: Sequence[T]) -> T:
-        """One of at most 256 options."""
+        """Draw one of at most 256 options."""
         return options[self.byte() % len(options)]
 
     def text(self) -> bytes:
-        """Bytes of any length; a first byte of 252 or more stands for a long one, so that bounds come within reach."""
+        """Draw a byte string. A length byte of 252 or more yields a long one, near the key or AMP value limit."""
         size = self.byte()
         if size < 252:
             return self.take(size)

@@ -1,6 +1,6 @@
-"""One target under atheris, for `tools.fuzzing.run`: the first word is its name, all others go to libFuzzer.
+"""Runs one target under atheris for `tools.fuzzing.run`. Arguments after the target's name go to libFuzzer.
 
-Coverage is counted in `madkv` alone: what the target itself does is no news.
+Only `madkv` is instrumented, because coverage of the target's own code is irrelevant.
 """
 
 import os
@@ -13,8 +13,8 @@ with atheris.instrument_imports(include=["madkv"]):
     from tools.fuzzing.targets import TARGETS
 
 if __name__ == "__main__":
-    # Until logging begins, Twisted keeps what is logged, and with it whoever logs: memory would seem to grow.
+    # Until logging starts, Twisted buffers events and the objects they refer to, which would look like a leak.
     globalLogBeginner.beginLoggingTo([], redirectStandardIO=False)
     _, target, *words = sys.argv
-    atheris.Setup([os.environ["MADKV_FUZZ"], *words], TARGETS[target])  # by which libFuzzer starts itself again
+    atheris.Setup([os.environ["MADKV_FUZZ"], *words], TARGETS[target])  # libFuzzer re-executes argv[0]
     atheris.Fuzz()

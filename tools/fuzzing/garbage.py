@@ -1,11 +1,10 @@
-"""Garbage on real sockets, for a while: a process of its own, so that who talks sense beside it is not held up.
+"""Sends malformed traffic over real sockets. It runs as a separate process, so that it does not stall the real clients.
 
-    python -m tools.fuzzing.garbage SEED SECONDS DOOR=HOST:PORT ...         DOOR: client, manager or peer
+    python -m tools.fuzzing.garbage SEED SECONDS KIND=HOST:PORT ...         KIND: client, manager or peer
 
-Ends with status 0, having printed how many connections there were and how many of them the other side closed.
-
-What it leaves out is what is no garbage: commands of operators, a server's or a replica's true name, the session of
-somebody else. Whoever may connect may use those.
+Prints the number of connections opened and the number that the nodes closed, and exits with status 0. It never sends
+operator commands, a real server's or replica's identity, or another client's session: those are legitimate input from
+anyone who may connect.
 """
 
 import socket
@@ -20,35 +19,35 @@ from madkv.addresses import parse_address
 from madkv.wire import codec
 from madkv.wire.boxes import blob, field
 
-THREADS_PER_DOOR = 2
+THREADS_PER_PORT = 2
 IO_SECONDS_MAX = 2.0
 READ_BYTES = 1 << 16
 SESSION = 2**62
-"""The session of nobody."""
+"""A session id that belongs to no client."""
 INTERESTING = (b"\0", b"\xff", b"\0\0", b"\xff\xff", b"\0\0\0\1", b"\1\0", b"_ask", b"_error", b"value", b".1")
 
 
-class Talk:
-    """What one connection says, drawn by a seed."""
+class Payload:
+    """Generates the bytes for one connection from a seeded RNG."""
 
-    def __init__(self, random: Random, door: str) -> None:
+    def __init__(self, random: Random, kind: str) -> None:
         self._random = random
-        self._door = door
+        self._kind = kind
         self._tag = 0
 
     def data(self) -> bytes:
-        """All that it says."""
-        ways: tuple[Callable[[], bytes], ...] = (
+        """Return everything that the connection sends."""
+        generators: tuple[Callable[[], bytes], ...] = (
             self._noise,
             self._greeting,
             self._mutated,
             self._mutated,
-            self._half,
+            self._truncated,
             self._huge,
             self._tiny,
             self._out_of_order,
         )
-        return self._random.choice(ways)()
+        return self._random.choice(generators)()
 
     def _noise(self) -> bytes:
         return self._random.randbytes(self._random.choice((1, 7, 100, 5000, 200_000)))
@@ -64,23 +63,23 @@ class Talk:
         return self._random.choice(greetings)
 
     def _mutated(self) -> bytes:
-        """A conversation with a fault or a few."""
-        said = bytearray(self._conversation())
+        """Return a valid conversation with one to four mutations."""
+        payload = bytearray(self._conversation())
         for _ in range(self._random.randint(1, 4)):
-            at = self._random.randrange(len(said) + 1)
-            gone = self._random.choice((0, 0, 1, 2, 9))
-            said[at : at + gone] = self._random.choice((*INTERESTING, self._random.randbytes(3), b""))
-        return bytes(said)
+            at = self._random.randrange(len(payload) + 1)
+            removed = self._random.choice((0, 0, 1, 2, 9))
+            payload[at : at + removed] = self._random.choice((*INTERESTING, self._random.randbytes(3), b""))
+        return bytes(payload)
 
-    def _half(self) -> bytes:
-        said = self._conversation()
-        return said[: self._random.randrange(1, len(said))]
+    def _truncated(self) -> bytes:
+        payload = self._conversation()
+        return payload[: self._random.randrange(1, len(payload))]
 
     def _huge(self) -> bytes:
-        """A box of which there is no end, or one in which something is as long as it may be, or a bit longer."""
-        piece = field(b"n", bytes(65_535))
-        ways = (
-            lambda: piece * 40,
+        """Return an unterminated box, or one that is at or just over a size limit."""
+        long_field = field(b"n", bytes(65_535))
+        generators = (
+            lambda: long_field * 40,
             lambda: b"".join(field(b"%d" % number, bytes(65_535)) for number in range(31)) + b"\0\0",
             lambda: field(b"f", b"") * 200,
             lambda: self._call(codec.PUT, field(b"key", b"garbage") + blob(b"value", bytes((1 << 20) + 1))),
@@ -90,15 +89,15 @@ class Talk:
             lambda: self._call(codec.REGISTER, self._registration("é." * 10_000)),
             lambda: b"\0\1x\xff\xff",
         )
-        return self._random.choice(ways)()
+        return self._random.choice(generators)()
 
     def _tiny(self) -> bytes:
-        """Many of the shortest boxes."""
+        """Return many minimal boxes."""
         return self._random.choice((b"\0\1a\0\0\0\0", self._call(codec.GET, field(b"key", b"g")))) * 5000
 
     def _out_of_order(self) -> bytes:
-        """What is good in another place."""
-        ways = (
+        """Return messages that would be valid in another context."""
+        generators = (
             lambda: codec.answer(b"1", field(b"value", b"v")) + self._conversation(),
             lambda: field(b"_command", codec.RAFT) + blob(b"message", self._random.randbytes(90)) + b"\0\0",
             lambda: self._hello() * 2,
@@ -107,10 +106,10 @@ class Talk:
             lambda: self._call(codec.HELLO, codec.integer(b"version", 2)),
             lambda: field(b"_error", b"1") + field(b"_error_code", b"BUSY") + b"\0\0",
         )
-        return self._random.choice(ways)()
+        return self._random.choice(generators)()
 
     def _conversation(self) -> bytes:
-        """Some calls that are as they should be, for this door or for another."""
+        """Return a few well-formed requests, not necessarily meant for this kind of port."""
         value = blob(b"value", self._random.randbytes(self._random.choice((0, 10, 1000, 70_000))))
         key = field(b"key", b"garbage.%d" % self._random.randrange(9))
         calls = (
@@ -133,7 +132,7 @@ class Talk:
         return codec.request(self._tag, command, fields)
 
     def _registration(self, peers: str) -> bytes:
-        """Of a server that no cluster has."""
+        """Return the registration fields of a server that belongs to no cluster."""
         return (
             field(b"cluster", self._random.choice((b"", b"nobody's\n")))
             + codec.integer(b"partition", 49)
@@ -146,7 +145,7 @@ class Talk:
         )
 
     def _hello(self) -> bytes:
-        """Of a replica that no cluster has."""
+        """Return the handshake of a replica that belongs to no cluster."""
         return self._call(
             codec.PEER_HELLO,
             codec.fields(
@@ -161,43 +160,43 @@ class Talk:
         )
 
 
-def talk(door: str, address: tuple[str, int], random: Random, until: float, counts: Counter[str]) -> None:
-    """Connect, say something, hear some of the answer, and again."""
+def fuzz_port(kind: str, address: tuple[str, int], random: Random, until: float, counts: Counter[str]) -> None:
+    """Repeatedly connect, send a payload and read part of the response, until the deadline."""
     while time.monotonic() < until:
         counts["connections"] += 1
-        said = Talk(random, door).data()
+        payload = Payload(random, kind).data()
         with socket.create_connection(address, IO_SECONDS_MAX) as connection:
             try:
                 if random.random() < 0.3:
                     connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
-                for at in range(0, len(said), chunk := random.choice((11, 4096, 1 << 20))):
-                    connection.sendall(said[at : at + chunk])
+                for at in range(0, len(payload), chunk := random.choice((11, 4096, 1 << 20))):
+                    connection.sendall(payload[at : at + chunk])
                     if at > 100 * chunk:
                         break
-                ending = random.random()
-                if ending < 0.3:
+                roll = random.random()
+                if roll < 0.3:
                     connection.shutdown(socket.SHUT_WR)
-                connection.settimeout(IO_SECONDS_MAX if ending < 0.3 else 0.02)
+                connection.settimeout(IO_SECONDS_MAX if roll < 0.3 else 0.02)
                 while connection.recv(READ_BYTES):
-                    # A long answer comes slowly where so little of it is taken at once.
+                    # With a small receive buffer, a long response can outlast the deadline.
                     if time.monotonic() >= until:
-                        raise TimeoutError("it has heard enough")
+                        raise TimeoutError("deadline reached")
                 counts["closed"] += 1
             except TimeoutError:
-                pass  # it waits for the rest of a box, or has nothing to say, or waits to be heard
+                pass  # the node awaits the rest of a box, has nothing to send, or is blocked on writing
             except OSError:
                 counts["closed"] += 1
 
 
-def main(seed: int, seconds: float, doors: list[str]) -> None:
-    """The command."""
+def main(seed: int, seconds: float, ports: list[str]) -> None:
+    """Fuzz the given ports and print the counts."""
     until = time.monotonic() + seconds
     counts: Counter[str] = Counter()
     threads = []
-    for number, each in enumerate(doors * THREADS_PER_DOOR):
-        door, _, where = each.partition("=")
-        arguments = door, parse_address(where), Random(f"{seed} {number}"), until, counts
-        threads.append(threading.Thread(target=talk, args=arguments))
+    for number, each in enumerate(ports * THREADS_PER_PORT):
+        kind, _, where = each.partition("=")
+        arguments = kind, parse_address(where), Random(f"{seed} {number}"), until, counts
+        threads.append(threading.Thread(target=fuzz_port, args=arguments))
     for thread in threads:
         thread.start()
     for thread in threads:

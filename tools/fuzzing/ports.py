@@ -1,7 +1,7 @@
-"""Targets for ports: whole conversations with servers, managers and replicas, and with clients that call them.
+"""Fuzz targets for ports: entire conversations with servers, managers and replicas.
 
-Each runs the production protocol on a transport in memory, and beside whoever talks garbage somebody honest, who must
-notice nothing. After every conversation nothing may be left: no call in flight, no timer, no failure in the log.
+Each runs the production protocol over an in-memory transport, with a fuzzed connection next to an honest one that must
+be unaffected. A conversation must leave no request in flight, no timer and no logged failure.
 """
 
 from collections.abc import Iterator
@@ -40,10 +40,10 @@ CODES = {name: {*command.errors.values()} for name, command in COMMANDS.items()}
 
 
 @contextmanager
-def nothing_unforeseen() -> Iterator[None]:
-    """No failure goes to the log meanwhile: those are what nobody foresaw."""
+def no_logged_failures() -> Iterator[None]:
+    """Assert that no failure is logged within the context. A logged failure is an unexpected exception."""
     failures: list[LogEvent] = []
-    observer = lambda event: failures.append(event) if event.get("log_failure") is not None else None  # noqa: E731
+    observer: Any = lambda event: failures.append(event) if event.get("log_failure") is not None else None  # noqa: E731
     globalLogPublisher.addObserver(observer)
     try:
         yield
@@ -52,8 +52,8 @@ def nothing_unforeseen() -> Iterator[None]:
     assert not failures, failures[0]["log_failure"].getTraceback()
 
 
-class Talker:
-    """One connection to a door."""
+class Connection:
+    """An in-memory connection to a protocol factory."""
 
     def __init__(self, factory: Any) -> None:
         self._factory = factory
@@ -62,11 +62,11 @@ class Talker:
         self.connect()
 
     def connect(self) -> None:
-        """A new connection in the place of the one there is."""
+        """Replace the current connection with a new one."""
         self.close()
         self.protocol, self.transport = self._factory.buildProtocol(None), StringTransport()
         self.protocol.makeConnection(self.transport)
-        self.is_half = False
+        self.is_desynchronised = False
 
     def close(self) -> None:
         if self.protocol is not None and self.protocol.open:
@@ -76,13 +76,13 @@ class Talker:
     def is_dropped(self) -> bool:
         return self.transport.disconnecting
 
-    def say(self, data: bytes) -> None:
-        """Send bytes as long as anybody reads them."""
+    def send(self, data: bytes) -> None:
+        """Deliver bytes, unless the protocol has paused reading or closed the connection."""
         if not self.is_dropped and self.transport.producerState != "paused":
             self.protocol.dataReceived(data)
 
-    def heard(self) -> list[Box]:
-        """What was answered since the last time: whole boxes, whatever was said."""
+    def responses(self) -> list[Box]:
+        """Return the responses since the last call. They must be complete boxes, whatever the input was."""
         found: list[Box] = []
         data = self.transport.value()
         self.transport.clear()
@@ -90,46 +90,46 @@ class Talker:
         return found
 
     def call(self, command: bytes, fields: bytes = b"") -> Box:
-        """One honest call; its answer."""
+        """Send a well-formed request and return its response."""
         self.tag += 1
-        self.say(codec.request(self.tag, command, fields))
-        (answer,) = self.heard()
+        self.send(codec.request(self.tag, command, fields))
+        (answer,) = self.responses()
         assert answer.get(b"_answer") == b"%d" % self.tag, answer
         return answer
 
 
-class Garbage(Talker):
-    """The connection of somebody who says anything, and what must be true of the answers."""
+class FuzzedConnection(Connection):
+    """A connection that sends arbitrary input and validates the responses."""
 
     def __init__(self, factory: Any) -> None:
-        self._asked: dict[bytes, bytes] = {}
+        self._pending: dict[bytes, bytes] = {}
         super().__init__(factory)
 
     def connect(self) -> None:
         super().connect()
-        self._asked.clear()
+        self._pending.clear()
 
-    def ask(self, command: bytes, fields: bytes, *, tagged: bool = True, last: int | None = None) -> bytes:
-        """Say a call; its tag. `last`: only so many bytes of it."""
+    def request(self, command: bytes, fields: bytes, *, tagged: bool = True, last: int | None = None) -> bytes:
+        """Send a request and return its tag. `last` truncates it to that many bytes."""
         self.tag += 1
         tag = b"%d" % self.tag
         box = (field(b"_ask", tag) if tagged else b"") + field(b"_command", command) + fields + b"\0\0"
-        self.is_half = self.is_half or last is not None
-        if tagged and not self.is_half:
-            self._asked[tag] = command
-        self.say(box[:last])
+        self.is_desynchronised = self.is_desynchronised or last is not None
+        if tagged and not self.is_desynchronised:
+            self._pending[tag] = command
+        self.send(box[:last])
         return tag
 
-    def judge(self) -> dict[bytes, Box]:
-        """The answers by their tags: each to a call that was made, in the words that its command declares."""
+    def check_responses(self) -> dict[bytes, Box]:
+        """Return the responses by tag, asserting that each matches a request and uses only declared error codes."""
         found: dict[bytes, Box] = {}
-        for box in self.heard():
+        for box in self.responses():
             tag = box.get(b"_answer") or box.get(b"_error") or b""
             code = box.get(b"_error_code")
             assert code != b"INTERNAL_ERROR", box
-            if self.is_half and tag not in self._asked:
-                continue  # to what other bytes have made of that half
-            command = self._asked.pop(tag)
+            if self.is_desynchronised and tag not in self._pending:
+                continue  # later bytes completed a partial box into a request that is unknown here
+            command = self._pending.pop(tag)
             found[tag] = box
             if code is not None:
                 assert code in CODES.get(command, ()) or code in (b"UNHANDLED", b"REFUSED"), (command, box)
@@ -138,7 +138,7 @@ class Garbage(Talker):
         return found
 
 
-def _check_ended(factory: RPCServerFactory, clock: Clock) -> None:
+def _check_no_leaks(factory: RPCServerFactory, clock: Clock) -> None:
     assert (factory.in_flight.count, factory.in_flight.size_bytes, len(factory.connections)) == (0, 0, 0)
     assert not clock.getDelayedCalls(), clock.getDelayedCalls()
 
@@ -151,14 +151,14 @@ HONEST = b"honest"
 
 
 def solo_server(data: bytes) -> None:
-    """A server without a manager, at its port for clients."""
+    """The client port of a server without a manager."""
     clock: Any = Clock()
     replica = started_replica(MemoryStore(), clock)
     _server(data, clock, replica, ServerFactory(clock, replica, b"s0", b"boot"))
 
 
 def clustered_server(data: bytes) -> None:
-    """A server of a cluster, which owns some keys, at its port for clients."""
+    """The client port of a clustered server that owns part of the keyspace."""
     clock: Any = Clock()
     alone = Alone(clock)
     machine, replica = alone.machine, alone.replica
@@ -168,65 +168,65 @@ def clustered_server(data: bytes) -> None:
 
 def _server(data: bytes, clock: Clock, replica: Replica, factory: ServerFactory) -> None:
     if HONEST in data or b"session" in data:
-        return  # whoever guesses another's key or session is as good as that client: neither is a secret
+        return  # keys and session ids are not secrets, so input that guesses them may act as the honest client
     factory.scan_page_pairs = 2
     draw = Draw(data)
     pairs: dict[bytes, bytes] = {}
     factory.watches.attach(replica, b"")
     factory.lock_waits.attach(replica.state_machine)
-    with nothing_unforeseen():
-        garbage, honest = Garbage(factory), Talker(factory)
+    with no_logged_failures():
+        fuzzed, honest = FuzzedConnection(factory), Connection(factory)
         session = codec.take_answer_integer(honest.call(codec.OPEN_SESSION, field(b"client_id", b"h" * 16)), b"session")
         sequence, seconds_left = 0, SessionLimits().unused_ms / 1000
         while draw.more:
-            what = draw.byte() % 16
-            if what < 8:
-                _simple_call(draw, garbage, pairs, OWNED if factory.ownership else None)
-            elif what < 11:
+            action = draw.byte() % 16
+            if action < 8:
+                _simple_call(draw, fuzzed, pairs, OWNED if factory.ownership else None)
+            elif action < 11:
                 command = draw.choice((*COMMANDS, b"None", b""))
                 box = drawn_box(draw)
                 if box.get(b"session") == b"%d" % session:
                     continue
-                is_whole = draw.byte() < 200
+                is_complete = draw.byte() < 200
                 names = sorted(box, key=lambda name: name in (b"_ask", b"_command"))
                 fields = b"".join(field(name, box[name]) for name in names if name not in (b"_ask", b"_command"))
-                garbage.ask(command, fields, tagged=draw.byte() < 200, last=None if is_whole else draw.byte())
+                fuzzed.request(command, fields, tagged=draw.byte() < 200, last=None if is_complete else draw.byte())
                 pairs = _all_pairs(honest)
-            elif what == 11:
-                garbage.is_half = True
-                garbage.say(draw.text())
+            elif action == 11:
+                fuzzed.is_desynchronised = True
+                fuzzed.send(draw.text())
                 pairs = _all_pairs(honest)
-            elif what == 12:
+            elif action == 12:
                 seconds = min(draw.byte(), seconds_left)
                 seconds_left -= seconds
                 clock.advance(seconds)
-            elif what == 13:
-                garbage.protocol.pauseProducing()
-                garbage.ask(codec.GET, field(b"key", b"a"))
-                garbage.protocol.resumeProducing()
+            elif action == 13:
+                fuzzed.protocol.pauseProducing()
+                fuzzed.request(codec.GET, field(b"key", b"a"))
+                fuzzed.protocol.resumeProducing()
             else:
                 sequence += 1
                 fields = field(b"key", HONEST) + blob(b"value", b"%d" % sequence)
                 answer = honest.call(codec.SWAP, fields + codec.session_fields(session, sequence, sequence))
                 assert codec.take_value(answer) == (b"%d" % (sequence - 1) if sequence > 1 else None)
-            garbage.judge()
-            if garbage.is_dropped:
-                garbage.connect()
-        if garbage.is_half:
+            fuzzed.check_responses()
+            if fuzzed.is_dropped:
+                fuzzed.connect()
+        if fuzzed.is_desynchronised:
             clock.advance(BOX_SECONDS_MAX)
             clock.advance(1)
         assert not honest.is_dropped
         expected = None if not sequence else b"%d" % sequence
         assert codec.take_value(honest.call(codec.GET, field(b"key", HONEST))) == expected
-        garbage.close()
+        fuzzed.close()
         honest.close()
         replica.stop()
     assert not len(factory.cursors)
-    _check_ended(factory, clock)
+    _check_no_leaks(factory, clock)
 
 
-def _all_pairs(honest: Talker) -> dict[bytes, bytes]:
-    """All pairs of others than the honest client, by an honest scan of what the server owns."""
+def _all_pairs(honest: Connection) -> dict[bytes, bytes]:
+    """Scan the server's ranges over the honest connection, and return all pairs but that client's own."""
     found: list[tuple[bytes, bytes]] = []
     fields = field(b"start", b"") + field(b"end", b"\xff" * 511)
     cursor: bytes | None = None
@@ -240,20 +240,20 @@ def _all_pairs(honest: Talker) -> dict[bytes, bytes]:
             return {key: value for key, value in found if key != HONEST}
 
 
-def _simple_call(draw: Draw, garbage: Garbage, pairs: dict[bytes, bytes], owned: Ownership | None) -> None:
-    """A call that has what it needs: its answer is known, unless something before it was garbage."""
+def _simple_call(draw: Draw, fuzzed: FuzzedConnection, pairs: dict[bytes, bytes], owned: Ownership | None) -> None:
+    """Send a well-formed request and check its response against the model, unless the stream is desynchronised."""
     command = draw.choice((codec.PUT, codec.SWAP, codec.GET, codec.DELETE, codec.SCAN))
     key, value = draw.choice(KEYS), draw.text()
-    garbage.judge()
+    fuzzed.check_responses()
     if command == codec.SCAN:
-        tag = garbage.ask(command, field(b"start", key[:511]) + field(b"end", draw.choice(KEYS)[:511]))
+        tag = fuzzed.request(command, field(b"start", key[:511]) + field(b"end", draw.choice(KEYS)[:511]))
     else:
         has_value = command in (codec.PUT, codec.SWAP)
-        tag = garbage.ask(command, field(b"key", key) + (blob(b"value", value) if has_value else b""))
-    answer = garbage.judge().get(tag)
-    if garbage.is_half:
+        tag = fuzzed.request(command, field(b"key", key) + (blob(b"value", value) if has_value else b""))
+    answer = fuzzed.check_responses().get(tag)
+    if fuzzed.is_desynchronised:
         return
-    assert answer is not None and not garbage.is_dropped
+    assert answer is not None and not fuzzed.is_dropped
     if command == codec.SCAN:
         assert b"_error" not in answer or answer[b"_error_code"] == b"WRONG_PARTITION"
         return
@@ -283,56 +283,57 @@ def _simple_call(draw: Draw, garbage: Garbage, pairs: dict[bytes, bytes], owned:
 
 
 def manager(data: bytes) -> None:
-    """A manager of three, at its port for clients, servers and operators."""
+    """The port for clients, servers and operators of one manager in a group of three."""
     draw = Draw(data)
-    with nothing_unforeseen():
-        door = Manager()
+    with no_logged_failures():
+        fixture = Manager()
         if draw.byte() % 8:
-            door.found()
-            door.register_all(*range(draw.byte() % 3))
-        clock, factory = door.factory._clock, door.factory
-        garbage, honest = Garbage(factory), Talker(factory)
-        door.client.protocol.connectionLost()
-        honest.call(codec.STATUS)  # whoever says nothing at all is soon taken for nobody
-        first_configurations = dict(door.machine.first_configurations)
+            fixture.found()
+            fixture.register_all(*range(draw.byte() % 3))
+        factory = fixture.factory
+        clock: Any = factory._clock
+        fuzzed, honest = FuzzedConnection(factory), Connection(factory)
+        fixture.client.protocol.connectionLost()
+        honest.call(codec.STATUS)  # a connection that never sends a request is soon closed
+        first_configurations = dict(fixture.machine.first_configurations)
         while draw.more:
-            what = draw.byte() % 8
-            if what < 3:
-                garbage.ask(codec.REGISTER, _registration(draw))
-            elif what == 3:
+            action = draw.byte() % 8
+            if action < 3:
+                fuzzed.request(codec.REGISTER, _registration(draw))
+            elif action == 3:
                 node = draw.choice((b"m.1", b"s0.0", b"s1", b"m", b""))
-                garbage.ask(codec.REPLACE_DISK, field(b"node", node or draw.text()[:65_535]))
-            elif what < 6:
+                fuzzed.request(codec.REPLACE_DISK, field(b"node", node or draw.text()[:65_535]))
+            elif action < 6:
                 box = drawn_box(draw)
                 fields = b"".join(field(name, box[name]) for name in box if name not in (b"_ask", b"_command"))
-                is_whole = draw.byte() < 200
+                is_complete = draw.byte() < 200
                 command = draw.choice((*COMMANDS, b"None"))
-                garbage.ask(command, fields, tagged=draw.byte() < 200, last=None if is_whole else draw.byte())
-            elif what == 6:
-                garbage.is_half = True
-                garbage.say(draw.text())
+                fuzzed.request(command, fields, tagged=draw.byte() < 200, last=None if is_complete else draw.byte())
+            elif action == 6:
+                fuzzed.is_desynchronised = True
+                fuzzed.send(draw.text())
             else:
                 clock.advance(draw.byte())
-            garbage.judge()
-            if garbage.is_dropped:
-                garbage.connect()
+            fuzzed.check_responses()
+            if fuzzed.is_dropped:
+                fuzzed.connect()
             assert b"status" in honest.call(codec.STATUS)
         for partition, first in first_configurations.items():
-            assert door.machine.first_configurations[partition] == first, "how a group began never changes"
-        for (partition, replica), slot in door.machine.slots.items():
-            assert door.machine.group_size(partition) > replica and len(slot.disk) == 16
+            assert fixture.machine.first_configurations[partition] == first, "a group's initial configuration changed"
+        for (partition, replica), slot in fixture.machine.slots.items():
+            assert fixture.machine.group_size(partition) > replica and len(slot.disk) == 16
         assert not honest.is_dropped
-        garbage.close()
+        fuzzed.close()
         honest.close()
-        door.replica.stop()
-    _check_ended(factory, clock)
+        fixture.replica.stop()
+    _check_no_leaks(factory, clock)
 
 
 REGISTER_NAMES = ("cluster", "disk", "api_port", "p2p_port", "peers", "rf", "has_vote", "partition", "replica")
 
 
 def _registration(draw: Draw) -> bytes:
-    """A server that fits, but for some of what it says."""
+    """Draw a valid registration with up to three fields altered."""
     changed: dict[str, Any] = {}
     for _ in range(draw.byte() % 4):
         name = draw.choice(REGISTER_NAMES)
@@ -347,59 +348,59 @@ _MANAGERS = (1000, 1001, 1002)
 
 
 def peers(data: bytes) -> None:
-    """The p2p port of a replica that has two peers, or of a manager that looks for the others."""
+    """The peer port of a replica with two peers, or of a manager during bootstrap."""
     draw = Draw(data)
     clock: Any = MemoryReactorClock()
     received: list[Message] = []
-    with nothing_unforeseen():
-        introduction = Bootstrap(
+    with no_logged_failures():
+        bootstrap = Bootstrap(
             clock, member(0), SETTINGS, _MANAGERS, lambda peer, claim: Deferred(), lambda first: None, lambda why: None
         )
 
         async def introduce(box: Box) -> bytes:
-            return introduction.respond(IntroduceRequest.read(box)).fields()
+            return bootstrap.respond(IntroduceRequest.read(box)).fields()
 
         factory = PeerFactory(clock, introduce)
         addresses = {1: ("127.0.0.1", 1001), 2: ("127.0.0.1", 1002)}
         links = PeerLinks(clock, CLUSTER, "s0", member(0), 1000, addresses, received.append, lambda why: None)
         if draw.byte() % 8:
             factory.attach(links)
-        garbage, honest = Garbage(factory), Talker(factory)
+        fuzzed, honest = FuzzedConnection(factory), Connection(factory)
         sent = 0
         if factory.links is not None:
             honest.call(codec.PEER_HELLO, hello_fields(replica=2, disk=b"h" * 16))
         while draw.more:
-            what = draw.byte() % 8
-            if what < 2:
-                garbage.ask(codec.PEER_HELLO, hello_fields(**_hello(draw)))
-            elif what == 2:
-                garbage.say(field(b"_command", codec.RAFT) + blob(b"message", draw.text()) + b"\0\0")
-            elif what == 3:
-                garbage.say(_message(draw))
-            elif what == 4:
+            action = draw.byte() % 8
+            if action < 2:
+                fuzzed.request(codec.PEER_HELLO, hello_fields(**_hello(draw)))
+            elif action == 2:
+                fuzzed.send(field(b"_command", codec.RAFT) + blob(b"message", draw.text()) + b"\0\0")
+            elif action == 3:
+                fuzzed.send(_message(draw))
+            elif action == 4:
                 claim = IntroduceRequest(member(draw.byte() % 4), _MANAGERS, draw.byte(), SETTINGS).fields()
-                garbage.ask(codec.INTRODUCE, claim[: len(claim) - draw.byte() % 2 * draw.byte()])
-            elif what == 5:
+                fuzzed.request(codec.INTRODUCE, claim[: len(claim) - draw.byte() % 2 * draw.byte()])
+            elif action == 5:
                 box = drawn_box(draw)
                 fields = b"".join(field(name, box[name]) for name in box if name not in (b"_ask", b"_command"))
-                garbage.ask(draw.choice((*COMMANDS, b"None")), fields)
-            elif what == 6:
-                garbage.is_half = True
-                garbage.say(draw.text())
+                fuzzed.request(draw.choice((*COMMANDS, b"None")), fields)
+            elif action == 6:
+                fuzzed.is_desynchronised = True
+                fuzzed.send(draw.text())
             elif sent < 8 and factory.links is not None:
                 sent += 1
-                honest.say(raft_box(Heartbeat(Member(2, b"h" * 16), member(0), sent, 0, 0)))
-            garbage.judge()
-            if garbage.is_dropped:
-                garbage.connect()
+                honest.send(raft_box(Heartbeat(Member(2, b"h" * 16), member(0), sent, 0, 0)))
+            fuzzed.check_responses()
+            if fuzzed.is_dropped:
+                fuzzed.connect()
         assert [each.term for each in received if each.sender == Member(2, b"h" * 16)] == list(range(1, sent + 1))
         assert all(each.to == member(0) and each.sender.replica in (1, 2) for each in received)
         assert len(links.incoming) <= 2
         assert not honest.is_dropped
         clock.advance(UNIDENTIFIED_SECONDS_MAX + BOX_SECONDS_MAX)
-        garbage.close()
+        fuzzed.close()
         honest.close()
-        introduction.stop()
+        bootstrap.stop()
     assert not links.incoming and not factory.connections
     assert not clock.getDelayedCalls()
 
@@ -413,7 +414,7 @@ def _hello(draw: Draw) -> dict[str, Any]:
 
 
 def _message(draw: Draw) -> bytes:
-    """A message that a peer may say, or with a changed byte."""
+    """Draw a valid Raft message, possibly with one corrupted byte."""
     sender, to = member(draw.byte() % 4, draw.choice((b"d", b"x"))), member(0, draw.choice((b"d", b"x")))
     heartbeat = Heartbeat(sender, to, draw.number(8), draw.number(8), draw.number(8))
     box = bytearray(raft_box(heartbeat if draw.byte() % 2 else snapshot_piece(sender.replica, 0, draw.take(9))))

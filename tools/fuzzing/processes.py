@@ -1,4 +1,4 @@
-"""Garbage at every port of real processes. `garbage` makes it."""
+"""Fuzzes every port of a real cluster under client load, with traffic from `garbage`."""
 
 import argparse
 import sys
@@ -10,64 +10,65 @@ from tools.common.entry_point import run_tool
 from tools.common.transcript import Transcript
 from tools.faults.case import Case, at_least_one, main
 from tools.faults.figures import Calls
-from tools.faults.mischief import Mischief
+from tools.faults.nemesis import Nemesis
 
-CALM_SECONDS_MAX = 5.0
+BASELINE_SECONDS_MAX = 5.0
 SLOWDOWN_MAX, SLOWDOWN_SECONDS = 20.0, 0.1
-"""The median time of a call may be this many times the usual one, and this much more."""
+"""The median latency may rise to this multiple of the baseline, plus this margin."""
 CALL_SECONDS_MAX = 10.0
 
 
-class Storm(Case):
-    """Send garbage to every port of a cluster while clients call it. They must notice little, and no process may end,
-    take much memory, or log an error that it did not foresee."""
+class PortFuzzing(Case):
+    """Send garbage to every port of a cluster under client load. Latency must stay bounded, and no process may exit,
+    exceed its memory limit or log an unexpected error.
+    """
 
     command = "./justw fuzz::processes"
     verdict = "Garbage result: {}"
     partitions, clients = 1, 2
     memory_bytes_max = 160 << 20
-    """What a process has at first, two messages on each connection, and what is parsed of them."""
+    """A process's baseline, plus two messages per connection and their parsed form."""
 
     @classmethod
     def add_options(cls, parser: argparse.ArgumentParser) -> None:
-        """How long."""
-        parser.add_argument("--seconds", type=at_least_one, default=60, help="of garbage (default: %(default)s)")
+        """Add the duration option."""
+        parser.add_argument("--seconds", type=at_least_one, default=60, help="duration (default: %(default)s)")
 
-    def act(self, mischief: Mischief) -> Iterator[None]:
-        """Measure calls before the garbage and next to it."""
+    def act(self, nemesis: Nemesis) -> Iterator[None]:
+        """Record a baseline, then send the garbage."""
         yield
-        shape, seconds = mischief.cluster.shape, self.options.seconds
-        doors = {
+        shape, seconds = nemesis.cluster.shape, self.options.seconds
+        ports = {
             "client": shape.servers,
             "manager": shape.managers,
             "peer": (*shape.server_p2ps, *(shape.manager_p2ps if len(shape.managers) > 1 else ())),
         }
         self.began_ns = time.monotonic_ns()
-        mischief.wait(min(seconds, CALM_SECONDS_MAX))
-        self.struck_ns = time.monotonic_ns()
-        words = [f"{door}={address}" for door, addresses in doors.items() for address in addresses]
-        said = mischief.run_program("tools.fuzzing.garbage", str(self.options.seed), str(seconds), *words)
+        nemesis.wait(min(seconds, BASELINE_SECONDS_MAX))
+        self.injected_ns = time.monotonic_ns()
+        words = [f"{kind}={address}" for kind, addresses in ports.items() for address in addresses]
+        output = nemesis.run_program("tools.fuzzing.garbage", str(self.options.seed), str(seconds), *words)
         self.ended_ns = time.monotonic_ns()
-        connections, closed = map(int, said.split())
-        mischief.tell(f"{connections:,} connections with garbage; the nodes closed {closed:,} of them")
+        connections, closed = map(int, output.split())
+        nemesis.report(f"{connections:,} connections with garbage; the nodes closed {closed:,} of them")
         if not closed:
-            raise ClusterError("no node refused any garbage")
+            raise ClusterError("no node rejected any garbage")
 
-    def judge(self, mischief: Mischief, out: Transcript) -> bool:
-        """Judge how long calls took."""
-        before = Calls(mischief.run.history, self.began_ns, self.struck_ns)
-        during = Calls(mischief.run.history, self.struck_ns, self.ended_ns)
+    def judge(self, nemesis: Nemesis, out: Transcript) -> bool:
+        """Compare latency under garbage with the baseline."""
+        before = Calls(nemesis.run.history, self.began_ns, self.injected_ns)
+        during = Calls(nemesis.run.history, self.injected_ns, self.ended_ns)
         out.say(f"Before: {before}")
         out.say(f"During: {during}")
-        is_quick = during.median <= SLOWDOWN_MAX * before.median + SLOWDOWN_SECONDS
-        return is_quick and during.longest <= CALL_SECONDS_MAX
+        is_fast = during.median <= SLOWDOWN_MAX * before.median + SLOWDOWN_SECONDS
+        return is_fast and during.longest <= CALL_SECONDS_MAX
 
 
-def storms(argv: list[str] | None = None) -> int:
-    """Run the case with a server that has no replicas, and with a cluster that has; return the exit status."""
+def run_both(argv: list[str] | None = None) -> int:
+    """Run the case against an unreplicated server and then a replicated cluster. Return the exit status."""
     words = sys.argv[1:] if argv is None else argv
-    return main(Storm, ["rf=0", *words]) or main(Storm, words)
+    return main(PortFuzzing, ["rf=0", *words]) or main(PortFuzzing, words)
 
 
 if __name__ == "__main__":
-    run_tool(Storm.command, storms)
+    run_tool(PortFuzzing.command, run_both)

@@ -1,4 +1,4 @@
-"""Targets for what stands in logs, in rows and in snapshots: operations, configurations, sessions, slots, pieces."""
+"""Fuzz targets for replicated state: operations, configurations, sessions, slots and snapshot chunks."""
 
 from madkv.errors import InvalidArgument, MadKVError, ProtocolError
 from madkv.levels import LATEST
@@ -20,12 +20,12 @@ from tools.fixtures.writes import entry
 from tools.fuzzing.draw import Draw, accepted, refused
 from tools.sim.fake_storage import FakeDisk, FakeStorage
 
-NOBODY = Configuration(frozenset())
+NO_MEMBERS = Configuration(frozenset())
 WRITE_BATCH = 25
 
 
 def operations(data: bytes) -> None:
-    """Payloads of entries: one way to write each, but for the text of a cluster's settings."""
+    """Log entry payloads. The encoding is canonical, except for the text of the cluster settings."""
     decoded = refused(ValueError, lambda: decode(data))
     if decoded is not None:
         payload = encode(*decoded, level=2 if data[1] == WRITE_BATCH else 1)
@@ -34,7 +34,7 @@ def operations(data: bytes) -> None:
 
 
 def configurations(data: bytes) -> None:
-    """Configurations of a group, and what a group owns: one way to write each."""
+    """Group configurations and range ownership. Both encodings are canonical."""
     configuration = refused(ValueError, lambda: Configuration.decode(data))
     assert configuration is None or configuration.encode() == data
     ownership = refused(ValueError, lambda: Ownership.decode(data))
@@ -46,7 +46,7 @@ def configurations(data: bytes) -> None:
 
 
 def sessions(data: bytes) -> None:
-    """Rows of a server's sessions: what is taken up goes on working, and ends with nothing left over."""
+    """Stored session rows. Restored sessions must work, and must leave nothing behind once closed."""
     draw = Draw(data)
     rows: dict[bytes, bytes] = {}
     while draw.more:
@@ -68,7 +68,7 @@ def sessions(data: bytes) -> None:
 
 
 def coordination(data: bytes) -> None:
-    """Values of transactions, leases and range deletes: what a server takes, each replica can execute and store."""
+    """Transactions, leases and range deletes. Every replica must be able to apply and store what a server accepts."""
     kind, value = TRANSACT + data[0] % 6 if data else TRANSACT, data[1:]
     if not accepted(InvalidArgument, lambda: check_values(single(kind, b"k", value))):
         return
@@ -107,7 +107,7 @@ def _session_row(draw: Draw) -> bytes:
 
 
 def cluster_rows(data: bytes) -> None:
-    """Rows of the managers' state, and names of nodes."""
+    """Stored rows of the managers' state, and node names."""
     draw = Draw(data)
     name = draw.take(draw.byte() % 12).decode("latin-1")
     node = refused(InvalidArgument, lambda: parse_node(name))
@@ -143,7 +143,7 @@ def _cluster_key(draw: Draw) -> bytes:
 
 
 def settings(data: bytes) -> None:
-    """A cluster's settings, as managers tell each other and keep them."""
+    """Cluster settings, as managers exchange and store them."""
     found = refused(ValueError, lambda: Settings.decode(data))
     if found is not None:
         assert Settings.decode(found.encode()) == found
@@ -151,30 +151,30 @@ def settings(data: bytes) -> None:
 
 
 def snapshots(data: bytes) -> None:
-    """A snapshot on its way, in pieces: staged whole or refused, never half a piece, and the same whatever the cuts."""
+    """Snapshot chunks. Each is staged or rejected atomically, and the result does not depend on chunk boundaries."""
     draw = Draw(data)
-    storage = FakeStorage(FakeDisk(), NOBODY)
+    storage = FakeStorage(FakeDisk(), NO_MEMBERS)
     stream, taken = -1, b""
     while draw.more:
         offset, number = draw.byte() - 250, draw.byte() % 2
         offset = len(taken) if offset < 0 else offset
-        piece = draw.take(draw.byte() << draw.byte() % 3)
-        head = SnapshotHead(1, 1, NOBODY, (1, number))
-        staged = refused(ProtocolError, lambda: storage.stage(head, offset, piece))  # noqa: B023 called at once
+        chunk = draw.take(draw.byte() << draw.byte() % 3)
+        head = SnapshotHead(1, 1, NO_MEMBERS, (1, number))
+        staged = refused(ProtocolError, lambda: storage.stage(head, offset, chunk))  # noqa: B023 called at once
         if number != stream:
             if offset:
                 assert staged == 0
                 continue
             stream, taken = number, b""
         if staged is not None:
-            taken += piece if offset == len(taken) else b""
+            taken += chunk if offset == len(taken) else b""
             assert staged == len(taken)
     found = refused(ProtocolError, lambda: list(records_of(taken)))
-    assert found is not None, "what was staged can be read"
+    assert found is not None, "the staged snapshot is unreadable"
     tables = [[(key, value) for table, key, value in found if table == number] for number in (0, SESSIONS)]
-    reader = SnapshotReader(SnapshotHead(1, 1, NOBODY), tables, 64)
-    pieces = [reader.chunk]
+    reader = SnapshotReader(SnapshotHead(1, 1, NO_MEMBERS), tables, 64)
+    chunks = [reader.chunk]
     while not reader.done:
         reader.next()
-        pieces.append(reader.chunk)
-    assert sorted(found) == sorted(record for piece in pieces for record in records_of(piece))
+        chunks.append(reader.chunk)
+    assert sorted(found) == sorted(record for chunk in chunks for record in records_of(chunk))

@@ -1,4 +1,4 @@
-"""All targets by name."""
+"""The registry of fuzz targets."""
 
 from collections.abc import Callable
 

@@ -1,4 +1,4 @@
-"""Targets for what is read off the wire, apart from any connection: boxes, arguments, answers, messages, the map."""
+"""Fuzz targets for wire decoders, without connections: boxes, arguments, responses, Raft messages and the map."""
 
 from twisted.protocols import amp
 
@@ -18,7 +18,7 @@ from tools.fuzzing.draw import Draw, refused
 
 
 def boxes(data: bytes) -> None:
-    """Bytes of a connection: parsed at once, in pieces, and by stock AMP."""
+    """AMP framing. Parsing in one pass, in chunks and with stock AMP must agree."""
     draw = Draw(data)
     chunk, bytes_max = draw.byte() + 1, 64 << draw.byte() % 8
     stream = draw.rest()
@@ -27,21 +27,21 @@ def boxes(data: bytes) -> None:
     if consumed is not None:
         assert [dict(box) for box in amp.parseString(stream[:consumed])] == whole
     pieces: list[Box] = []
-    rest, needed, is_refused = b"", 0, False
+    rest, needed, is_rejected = b"", 0, False
     for at in range(0, len(stream), chunk):
         rest += stream[at : at + chunk]
         before = len(pieces)
         taken = refused(ProtocolError, lambda: parse_boxes(rest, pieces, bytes_max))  # noqa: B023 called at once
         if taken is None:
-            is_refused = True
+            is_rejected = True
             break
-        assert len(rest) >= needed or len(pieces) == before, "parsed before it was of any use"
+        assert len(rest) >= needed or len(pieces) == before, "a box was parsed before the predicted length had arrived"
         if taken:
             rest = rest[taken:]
         needed = next_field_end(rest) if rest else 0
-        assert not rest or needed > len(rest), "what waits waits for something"
-    if is_refused:
-        assert consumed is None, "pieces are refused, and the whole is not"
+        assert not rest or needed > len(rest), "buffered bytes must be waiting for more input"
+    if is_rejected:
+        assert consumed is None, "rejected in chunks but accepted in one pass"
     else:
         assert consumed is not None and pieces == whole and len(stream) - len(rest) == consumed
 
@@ -63,7 +63,7 @@ VALUES = (
 
 
 def drawn_box(draw: Draw) -> Box:
-    """A box with fields of known and of other names, with likely and with other values."""
+    """Draw a box that mixes known and random field names with plausible and random values."""
     box: Box = {}
     for _ in range(draw.byte() % 16):
         name = draw.choice((*NAMES, b""))
@@ -83,7 +83,7 @@ _WRITES: tuple[type[amp.Command], ...] = (commands.Put, commands.Swap, commands.
 
 
 def arguments(data: bytes) -> None:
-    """Arguments of calls, as the hot path takes them and as the declared commands do."""
+    """Request arguments. The fast decoders must agree with the declared AMP commands."""
     box = drawn_box(Draw(data))
     for command in _WRITES:
         write = refused(InvalidArgument, lambda: _take_write(box, command is not commands.Delete))  # noqa: B023
@@ -102,10 +102,10 @@ def arguments(data: bytes) -> None:
         assert all(0 < port < 65_536 for port in claim.register.ports)
     keys = refused(InvalidArgument, lambda: take_keys(data))
     assert keys is None or encode_keys(keys) == data
-    introducing = refused(InvalidArgument, lambda: IntroduceRequest.read(box))
-    if introducing is not None:
-        again = parsed(introducing.fields())
-        assert IntroduceRequest.read(again) == introducing
+    request = refused(InvalidArgument, lambda: IntroduceRequest.read(box))
+    if request is not None:
+        again = parsed(request.fields())
+        assert IntroduceRequest.read(again) == request
 
 
 def _take_write(box: Box, has_value: bool) -> tuple[bytes, bytes | None, tuple[int, int, int]]:
@@ -115,7 +115,7 @@ def _take_write(box: Box, has_value: bool) -> tuple[bytes, bytes | None, tuple[i
 
 
 def parsed(fields: bytes) -> Box:
-    """The one box of these fields."""
+    """Parse encoded fields as a single box."""
     found: list[Box] = []
     assert parse_boxes(fields + b"\0\0", found) == len(fields) + 2
     (box,) = found
@@ -123,24 +123,24 @@ def parsed(fields: bytes) -> Box:
 
 
 def answers(data: bytes) -> None:
-    """Answers, as clients, servers and managers read them."""
+    """Responses, as clients, servers and managers decode them."""
     draw = Draw(data)
     command = draw.choice((codec.GET, codec.PUT, codec.SCAN, codec.HELLO))
     box = drawn_box(draw)
     for take in (codec.take_boot, codec.take_found, codec.take_value):
-        refused(MadKVError, lambda: take(box))  # type: ignore[arg-type,return-value]  # noqa: B023
+        refused(MadKVError, lambda: take(box))  # noqa: B023
     page = refused(ProtocolError, lambda: codec.take_page(box))
     if page is not None:
         assert codec.encode_pairs(page[0]) == join_blob(box, b"pairs")
     for name in (b"session", b"leader", b"epoch"):
         refused(ProtocolError, lambda: codec.take_answer_integer(box, name))  # noqa: B023
     refused(MadKVError, lambda: codec.raise_if_error(box, command))
-    place = refused(ProtocolError, lambda: Assignment.read(box))
-    if place is not None:
-        assert all(len(member.disk) == 16 for member in place.wanted.members)
-    introduced = refused(ProtocolError, lambda: IntroduceResponse.read(box))
-    if introduced is not None:
-        assert IntroduceResponse.read(parsed(introduced.fields())) == introduced
+    assignment = refused(ProtocolError, lambda: Assignment.read(box))
+    if assignment is not None:
+        assert all(len(member.disk) == 16 for member in assignment.wanted.members)
+    response = refused(ProtocolError, lambda: IntroduceResponse.read(box))
+    if response is not None:
+        assert IntroduceResponse.read(parsed(response.fields())) == response
     rest = draw.rest()
     changes = refused(ProtocolError, lambda: decode_changes(rest))
     assert changes is None or encode_changes(changes) == rest
@@ -149,7 +149,7 @@ def answers(data: bytes) -> None:
 
 
 def peer_messages(data: bytes) -> None:
-    """Raft's messages between replicas: one way to write each."""
+    """Raft messages between replicas. The encoding is canonical."""
     message = refused(ProtocolError, lambda: peer.decode(data))
     if message is not None:
         assert peer.Encoder().encode(message) == data
@@ -157,7 +157,7 @@ def peer_messages(data: bytes) -> None:
 
 
 def partition_map(data: bytes) -> None:
-    """The partition map, as managers give it to clients."""
+    """The partition map that managers send to clients."""
     found = refused(ProtocolError, lambda: PartitionMap.decode(data))
     if found is not None:
         assert PartitionMap.decode(found.encode()) == found

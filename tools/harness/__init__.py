@@ -1,1 +1,1 @@
-"""Clusters of real processes, for tools and tests."""
+"""Runs real clusters and line clients as subprocesses, for tools and tests. Start with `cluster` and `fleet`."""

@@ -1,4 +1,4 @@
-"""A cluster of real processes under a tool or a test, which can pause its nodes, too."""
+"""A local cluster for tools and tests: a context manager whose nodes can also be paused."""
 
 import os
 import signal
@@ -20,14 +20,14 @@ from tools.common.entry_point import complain
 
 
 class Cluster(cluster.Cluster):
-    """A cluster that a `with` statement starts and ends. Inside, the cluster serves.
+    """A cluster that is serving on entry to a `with` block, and is stopped on exit.
 
-    From the start of the first node until the `with` statement ends, the environment of this process names the
-    certificates of the cluster, or none if it has none. So clients in this process and in its children find them.
+    From the first node's start until the block exits, this process's environment points to the cluster's certificates
+    (or to none, without TLS), so that clients here and in child processes find them.
     """
 
     p2p = True
-    """As nodes of the first versions need it."""
+    """Early releases require separate peer ports."""
     _environment: dict[str, str] | None = None
 
     def __enter__(self) -> Self:
@@ -46,10 +46,10 @@ class Cluster(cluster.Cluster):
             os.environ.update(self._environment)
 
     def __str__(self) -> str:
-        return f"A cluster of its own: {listed(self.shape.nodes())}"
+        return f"Temporary cluster: {listed(self.shape.nodes())}"
 
     def prepare(self) -> None:
-        """Prepare the start, and the environment."""
+        """Prepare the cluster, and point the environment at its certificates."""
         super().prepare()
         self._environment = dict(os.environ)
         names = authority.environment(self.certificates)
@@ -59,34 +59,34 @@ class Cluster(cluster.Cluster):
             os.environ.update(names)
 
     def start_all(self) -> None:
-        """Start all nodes that do not run."""
+        """Start all nodes that are not running."""
         for node in self.shape.nodes():
             if not self.is_running(node):
                 self.start(node)
 
     def process(self, node: NodeId) -> subprocess.Popen[bytes]:
-        """Return the process of a node that this object has started, also after it has ended by itself."""
+        """Return the process of a node that this object started, even if it has exited."""
         process = self._processes[node]
         assert isinstance(process, subprocess.Popen)
         return process
 
     def pause(self, node: NodeId) -> None:
-        """Stop a node's process (SIGSTOP), which keeps its connections."""
+        """Pause a node with SIGSTOP. Its connections stay open."""
         self._processes[node].send_signal(signal.SIGSTOP)
 
     def resume(self, node: NodeId) -> None:
-        """Continue a paused process."""
+        """Resume a paused node."""
         self._processes[node].send_signal(signal.SIGCONT)
 
     def partition_map(self) -> PartitionMap:
-        """Return the partition map of a cluster that serves."""
+        """Return the partition map. The cluster must be serving."""
         partition_map = ask_map(self.address)
-        assert partition_map is not None, "a cluster that serves has a map"
+        assert partition_map is not None, "the cluster is not serving"
         return partition_map
 
 
 def measure_on_cluster(name: str, rf: int, measure: Callable[[Cluster], bool], partitions: int = 1) -> int:
-    """Measure something on a new cluster. Return the exit status: 1 if a bound is not kept."""
+    """Run a measurement on a new cluster. Return the exit status: 1 if a bound is missed."""
     interrupt_on_terminate()
     try:
         with (

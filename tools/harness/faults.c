@@ -1,10 +1,10 @@
-/* Preloaded into a process: what it asks of the system fails, or is told wrong, when files say so.
+/* LD_PRELOAD library that injects sync failures and wall-clock skew, controlled by files.
 
-   MADKV_FAILING_SYNC  while this file is there, every sync fails with EIO and nothing of it is done: fsync, fdatasync,
-                       msync, syncfs, sync_file_range, and each write through a descriptor with O_DSYNC or O_SYNC, since
-                       LMDB's page that says what is in force goes that way
-   MADKV_CLOCK         eight bytes, a number of seconds in the machine's order: by so much the clock that people set is
-                       wrong; they may change at any time. Clocks that only go on are left alone */
+   MADKV_FAILING_SYNC  while this file exists, every sync fails with EIO and has no effect: fsync, fdatasync, msync,
+                       syncfs, sync_file_range, and writes through an O_DSYNC or O_SYNC descriptor, because LMDB writes
+                       its meta page that way
+   MADKV_CLOCK         a file with the wall-clock offset in seconds (int64, native byte order), which may change at any
+                       time. Monotonic clocks are unaffected */
 
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -21,7 +21,7 @@
 
 static const char *failing;
 static const volatile int64_t *shift;
-static int (*right_clock)(clockid_t, struct timespec *);
+static int (*real_clock)(clockid_t, struct timespec *);
 
 __attribute__((constructor)) static void begin(void) {
     const char *path = getenv("MADKV_CLOCK");
@@ -33,7 +33,7 @@ __attribute__((constructor)) static void begin(void) {
             shift = bytes;
         close(file);
     }
-    right_clock = (int (*)(clockid_t, struct timespec *))dlsym(RTLD_NEXT, "clock_gettime");
+    real_clock = (int (*)(clockid_t, struct timespec *))dlsym(RTLD_NEXT, "clock_gettime");
 }
 
 /* --- Syncs ------------------------------------------------------------------------------------------------------ */
@@ -83,7 +83,7 @@ ssize_t pwritev64(int fd, const struct iovec *parts, int count, off_t at) { retu
 /* --- Clocks ----------------------------------------------------------------------------------------------------- */
 
 int clock_gettime(clockid_t which, struct timespec *at) {
-    int failed = right_clock ? right_clock(which, at) : (int)syscall(SYS_clock_gettime, which, at);
+    int failed = real_clock ? real_clock(which, at) : (int)syscall(SYS_clock_gettime, which, at);
     if (!failed && shift && (which == CLOCK_REALTIME || which == CLOCK_REALTIME_COARSE || which == CLOCK_TAI))
         at->tv_sec += *shift;
     return failed;

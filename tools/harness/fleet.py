@@ -1,9 +1,9 @@
-"""Runs many line clients as processes, and exchanges lines with all of them in one loop.
+"""Runs many line clients as subprocesses, and multiplexes their pipes in one loop.
 
-Each client is started by a command, such as `just p1::client ADDRESS`, in its own process group. It reads one call at a
-time from stdin, and answers on stdout. An answer to SCAN ends with the line `SCAN END`; any other answer is one line.
-The time of a call starts just before its line is written to the pipe, and ends just after the last part of the answer
-was read.
+Each client is started by a command such as `just p1::client ADDRESS`, in its own process group. It reads one call at a
+time from stdin and replies on stdout. A SCAN reply ends with the line `SCAN END`; any other reply is one line.
+
+A call is timed from just before its line is written until just after the last byte of the reply is read.
 """
 
 import os
@@ -19,17 +19,17 @@ from tools.common.transcript import Progress
 from tools.linearizability.lines import show
 
 STOP_SECONDS = 10.0
-"""How long a client may take to answer STOP, and again to exit."""
+"""Time allowed for a client to reply to STOP, and again for it to exit."""
 READ_BYTES = 1 << 16
-"""The size of a pipe's buffer. A larger one here would cost page faults at each read, even of a few bytes."""
+"""The pipe buffer size. A larger read buffer would cause page faults on every read, however short."""
 STDERR_BYTES_KEPT = 4096
 SCAN_END = b"\nSCAN END\n"
 WAITING = "waiting for"
-"""A part of the line that a client writes to stderr if it gets no answer."""
+"""Identifies the stderr line of a client that gets no response."""
 
 
 class Completion(NamedTuple):
-    """A finished call. `reply` is the answer without its last newline, or None if the client has ended instead."""
+    """A completed call. `reply` excludes the final newline, and is None if the client exited instead."""
 
     client: int
     called_ns: int
@@ -61,17 +61,17 @@ class ClientProcess:
         self.received: list[bytes] = []
         self.tail = b""
         self.stray = b""
-        """The last data that the client wrote to stdout without a call."""
+        """The client's most recent unsolicited output on stdout."""
         self.ended = False
 
     @property
-    def said(self) -> list[str]:
-        """Return the last lines that the client wrote to stderr."""
+    def stderr_lines(self) -> list[str]:
+        """The client's most recent stderr lines."""
         return self.stderr_tail.decode(errors="backslashreplace").splitlines()
 
     def log_tail(self) -> str:
-        """Return the last lines from stderr, as the end of a message about the client; empty if there are none."""
-        return "; its last words: " + " / ".join(self.said[-3:]) if self.said else ""
+        """Format the last stderr lines as a suffix for an error message, or return an empty string."""
+        return "; stderr: " + " / ".join(self.stderr_lines[-3:]) if self.stderr_lines else ""
 
     def kill(self) -> None:
         """Kill the whole process group, because the recipe runs a shell, which runs the client."""
@@ -83,19 +83,18 @@ class ClientProcess:
 
 
 class Fleet:
-    """Line clients with the numbers from 0 on, usually all started with the same command.
+    """Line clients numbered from 0, usually all started by the same command.
 
-    If a client waits for an unreachable service, this prints a line to stderr, once. With `expected_to_wait`, it does
-    not.
+    Unless `expected_to_wait` is set, the first report of an unreachable service is forwarded to stderr.
     """
 
     def __init__(self, command: Sequence[str], count: int, expected_to_wait: bool = False) -> None:
         self._selector = selectors.DefaultSelector()
-        """Stdout and stderr of all clients that still run, with the client as their data."""
+        """Watches stdout and stderr of all running clients; each key's data is the client."""
         self.clients: list[ClientProcess] = []
         recipe = next((word for word in command if word.endswith("::client")), "")
         self._hint = f" (`./justw {recipe.removesuffix('client')}service` starts a service)" if recipe else ""
-        self._waiting_is_told = expected_to_wait
+        self._waiting_reported = expected_to_wait
         self._command = command
         try:
             for _ in range(count):
@@ -105,7 +104,7 @@ class Fleet:
             raise
 
     def add(self, command: Sequence[str] | None = None) -> ClientProcess:
-        """Start another client, by the same command as the others or by `command`."""
+        """Start another client, with the default command or with `command`."""
         client = ClientProcess(len(self.clients), self._command if command is None else command)
         for fd in (client.stdout_fd, client.stderr_fd):
             self._selector.register(fd, selectors.EVENT_READ, client)
@@ -119,7 +118,7 @@ class Fleet:
         self.stop(grace_seconds=STOP_SECONDS if error is None else 0)
 
     def send(self, number: int, line: bytes) -> None:
-        """Send a line, given without its newline, to a client without a current call. The call's time starts here."""
+        """Send a line, given without its newline, to an idle client, and start timing the call."""
         client = self.clients[number]
         assert not client.pending, "one call at a time"
         client.pending = True
@@ -131,10 +130,10 @@ class Fleet:
             while written < len(data):
                 written += os.write(client.stdin_fd, data[written:])
         except BrokenPipeError:
-            pass  # the client has ended, and the end of its stdout will complete the call
+            pass  # the client has exited; EOF on its stdout will complete the call
 
     def wait(self, timeout_seconds: float) -> list[Completion]:
-        """Return the calls that have completed; empty after a time-out. If a client has ended, its reply is None."""
+        """Return the completed calls, or an empty list on timeout. The reply of a client that exited is None."""
         completions: list[Completion] = []
         for (_, fd, _, client), _ in self._selector.select(timeout_seconds):
             is_stdout = fd == client.stdout_fd
@@ -148,17 +147,17 @@ class Fleet:
                         completions.append(Completion(client.number, client.called_ns, time.monotonic_ns(), None))
             elif not is_stdout:
                 client.stderr_tail = (client.stderr_tail + data)[-STDERR_BYTES_KEPT:]
-                if not self._waiting_is_told and data.endswith(b"\n"):
-                    self._tell_waiting(client)
+                if not self._waiting_reported and data.endswith(b"\n"):
+                    self._report_waiting(client)
             else:
                 self._received(client, data, completions)
         return completions
 
-    def _tell_waiting(self, client: ClientProcess) -> None:
-        """Print the line of the first client that waits. Otherwise all might wait for ever without any message."""
-        for line in client.said:
+    def _report_waiting(self, client: ClientProcess) -> None:
+        """Forward the first report of an unreachable service. Otherwise the run could hang silently forever."""
+        for line in client.stderr_lines:
             if WAITING in line:
-                self._waiting_is_told = True
+                self._waiting_reported = True
                 Progress().clear()
                 complain(f"{line}{self._hint}")
                 return
@@ -171,14 +170,14 @@ class Fleet:
             return
         client.received.append(data)
         if client.scanning and len(client.received) == 1 and b"\n" in data:
-            client.scanning = data.partition(b"\n")[0].endswith(b" BEGIN")  # otherwise this is not an answer to a SCAN
+            client.scanning = data.partition(b"\n")[0].endswith(b" BEGIN")  # otherwise this is not a SCAN reply
         if client.scanning:
             # The end marker may arrive in two reads. Data after it stays in the reply, which is then malformed.
-            has_ended = SCAN_END in data or SCAN_END in client.tail + data[: len(SCAN_END)]
+            is_complete = SCAN_END in data or SCAN_END in client.tail + data[: len(SCAN_END)]
             client.tail = (client.tail + data[-len(SCAN_END) :])[-len(SCAN_END) :]
         else:
-            has_ended = data.endswith(b"\n")
-        if not has_ended:
+            is_complete = data.endswith(b"\n")
+        if not is_complete:
             return
         client.tail = b""
         reply = b"".join(client.received)
@@ -189,7 +188,7 @@ class Fleet:
         else:
             client.stray = reply
 
-    def _end(self, client: ClientProcess) -> None:
+    def _reap(self, client: ClientProcess) -> None:
         client.kill()
         client.process.wait()
         for fd in (client.stdout_fd, client.stderr_fd):
@@ -204,32 +203,32 @@ class Fleet:
         client.ended = True
 
     def dismiss(self, answer_seconds: float = STOP_SECONDS) -> dict[int, str]:
-        """End all clients with STOP. Each must answer it, write nothing else, and exit with 0.
+        """Send STOP to all clients. Each must echo it, write nothing else and exit with status 0.
 
-        Return the faults by the client's number; empty if there are none. Clients that do not end are killed.
+        Return the problems by client number. Clients that do not exit are killed.
         """
-        faults: dict[int, str] = {}
+        problems: dict[int, str] = {}
         for client in self.clients:
             self.send(client.number, b"STOP")
         deadline = time.monotonic() + answer_seconds
         while any(client.pending and not client.ended for client in self.clients) and time.monotonic() < deadline:
             for number, _, _, reply in self.wait(max(0.0, deadline - time.monotonic())):
                 if reply != b"STOP":
-                    faults[number] = f"answered STOP with {'nothing' if reply is None else show(reply)}"
+                    problems[number] = f"answered STOP with {'nothing' if reply is None else show(reply)}"
         for client in self.clients:
             if client.pending:
-                when = "it had ended before" if client.ended else f"{answer_seconds:g} s were not enough"
-                faults[client.number] = f"did not answer STOP: {when}"
+                reason = "it had already exited" if client.ended else f"timed out after {answer_seconds:g} s"
+                problems[client.number] = f"did not answer STOP: {reason}"
                 client.kill()
         for client, status in zip(self.clients, self.stop(), strict=True):
             if status:
-                faults.setdefault(client.number, f"exited with status {status} after STOP")
+                problems.setdefault(client.number, f"exited with status {status} after STOP")
             elif client.stray:
-                faults.setdefault(client.number, f"wrote unasked: {show(client.stray)}")
-        return {number: fault + self.clients[number].log_tail() for number, fault in sorted(faults.items())}
+                problems.setdefault(client.number, f"unsolicited output: {show(client.stray)}")
+        return {number: problem + self.clients[number].log_tail() for number, problem in sorted(problems.items())}
 
     def stop(self, grace_seconds: float = STOP_SECONDS) -> list[int]:
-        """Close the stdin of all clients, wait for them, and kill those that are left.
+        """Close every client's stdin, wait for the clients to exit, and kill the remaining ones.
 
         Return the exit statuses, which are negative for signals.
         """
@@ -246,8 +245,8 @@ class Fleet:
             except subprocess.TimeoutExpired:
                 client.kill()
         if self._selector.get_map():
-            self.wait(0)  # read their last output
+            self.wait(0)  # drain their remaining output
         for client in self.clients:
-            self._end(client)
+            self._reap(client)
         self._selector.close()
         return [client.process.returncode for client in self.clients]

@@ -1,4 +1,4 @@
-"""A store that grows, under a tool: each of its machines is a process of `madkv start` on this one."""
+"""A growable cluster for tools, in which each machine is a local `madkv start` process."""
 
 import subprocess
 import sys
@@ -15,26 +15,26 @@ from madkv.topology import NodeId, Topology
 from tools.harness.cluster import Cluster
 
 CERTIFICATE = "machines"
-"""All machines share this one."""
+"""The name of the certificate that all machines share."""
 
 
 class Machines(Cluster):
-    """Machines go by names of managers: `m.1` is the second one of the shape. When entered, the first one serves."""
+    """Machines are identified by manager ids: `m.1` is the second. On entry, only the first one is serving."""
 
     def __init__(self, root: Path, count: int, tls: bool = False) -> None:
-        """Describe a store that can grow to this number of machines."""
+        """Define a cluster that can grow to `count` machines."""
         addresses = tuple(f"{LOOPBACK}:{port}" for port in free_ports(count))
         super().__init__(Topology(addresses, (), count, addresses, ()), root, tls=tls)
         self.machines = self.shape.nodes("m")
         self._host = self.machines[0]
-        """The machine that others join."""
+        """The machine that new machines join through."""
 
     def __str__(self) -> str:
-        return f"A store of its own: {self.told(self.machines[0])}"
+        return f"Temporary cluster: {self.user_command(self.machines[0])}"
 
     @property
     def address(self) -> str:
-        """Return the addresses that clients need: those of the machines that run."""
+        """The addresses of the running machines, for clients."""
         return ",".join(self.shape.address(each) for each in self.machines if self.is_running(each))
 
     def directory(self, node: NodeId) -> Path:
@@ -46,24 +46,24 @@ class Machines(Cluster):
         return self.root / f"kv{node.replica}.log"
 
     def prepare(self) -> None:
-        """Make the certificates, too."""
+        """Also issue the machines' certificate."""
         super().prepare()
         if self.tls:
-            # Only operators may let a machine join.
+            # Joining requires operator permissions.
             operator, *nodes = f"{SCHEME}{OPERATOR}/{CERTIFICATE}", *map(name_of, map(str, self.shape.nodes()))
             authority = certificates.Authority(self.certificates)
             authority.issue(self.certificates, CERTIFICATE, operator, [LOOPBACK], also=nodes)
 
-    def told(self, machine: NodeId) -> str:
-        """Return the command that starts a machine, as users type it. A new machine joins those that run."""
+    def user_command(self, machine: NodeId) -> str:
+        """Return a machine's start command as a user would type it, with `--join` if the machine is new."""
         directory = self.directory(machine)
         join = "" if directory.exists() or machine == self._host else f" --join {self.shape.address(self._host)}"
         return f"madkv start {self.shape.address(machine)} --dir {directory}{join}"
 
     def command(self, node: NodeId) -> list[str]:
-        """Return the same for this installation."""
+        """Return a machine's start command for this interpreter."""
         files = certificates.options_of(self.certificates, CERTIFICATE) if self.tls else ()
-        return [sys.executable, "-m", "madkv.cli", *self.told(node).split()[1:], *files]
+        return [sys.executable, "-m", "madkv.cli", *self.user_command(node).split()[1:], *files]
 
     def start_all(self) -> None:
         """Start the first machine."""
@@ -74,14 +74,14 @@ class Machines(Cluster):
         self.wait_until(lambda: ask_map(self.address, self.operator) is not None, "the first machine")
 
     def grow(self, size: int) -> None:
-        """Let machines join until there are so many, and wait until most of them can replace the others."""
+        """Add machines until there are `size`, and wait until the cluster tolerates the loss of any minority."""
         for machine in self.machines[:size]:
             if not self.is_running(machine):
                 self.start(machine)
-        self.wait_until(lambda: self.survives((size - 1) // 2), f"a store on {size} machines")
+        self.wait_until(lambda: self.survives((size - 1) // 2), f"the cluster to grow to {size} machines")
 
     def remove(self, machine: NodeId) -> None:
-        """Remove a machine that was killed from the store, and its directory. Raises ClusterError."""
+        """Remove a killed machine from the cluster, and delete its directory. Raises ClusterError."""
         words = "remove", self.shape.address(machine), "--managers", self.address
         files = () if self.operator is None else certificates.words(self.operator)
         command = [sys.executable, "-m", "madkv.cli", *words, *files]
@@ -91,17 +91,19 @@ class Machines(Cluster):
         self.wipe(machine)
         self._host = next(each for each in self.machines if self.is_running(each))
 
-    def leading(self) -> NodeId | None:
-        """Return the machine on which the data has its leader. Its number in the store may be another one."""
-        statuses = self._look()
+    def leader_machine(self) -> NodeId | None:
+        """Return the machine that hosts the data leader. Its replica number in the cluster may differ from its id
+        here.
+        """
+        statuses = self._statuses()
         leader = leader_of(group_of(statuses, "s0"))
         addresses = {name: slot["address"] for name, slot in slots_of(statuses).items()}
         known = {self.shape.address(machine): machine for machine in self.machines}
         return known.get(addresses.get(str(leader), ""))
 
     def survives(self, count: int) -> bool:
-        """Return whether this number of machines may fail."""
-        return spare_machines(self._look()) == count
+        """Return whether the cluster tolerates exactly `count` machine failures."""
+        return spare_machines(self._statuses()) == count
 
-    def _look(self) -> dict[NodeId, Status | None]:
+    def _statuses(self) -> dict[NodeId, Status | None]:
         return survey_cluster(self.address, self.operator, require_all=False).statuses

@@ -1,8 +1,8 @@
-"""Gives each node of a cluster its own network, so that it can be cut off while it runs. This needs Linux and root.
+"""Runs each node in its own network namespace, so that it can be isolated while running. Requires Linux and root.
 
-`enter` restarts the tool in a new network namespace, which has a bridge. Each node gets a namespace with one cable (a
-veth pair) to the bridge. Everything is removed when the tool ends. A pulled cable loses packets and neither side is
-told, as with a switch that has lost power.
+`enter` re-executes the tool in a new network namespace with a bridge, to which each node's namespace is attached by a
+veth pair. Everything disappears when the tool exits. A disconnected node's packets are dropped silently in both
+directions, as when a switch loses power.
 """
 
 import shutil
@@ -39,13 +39,13 @@ def is_entered() -> bool:
 
 
 def enter() -> None:
-    """Restart this program in a new network namespace. There, this returns at once."""
+    """Re-execute this program in a new network namespace, or return immediately if it is already in one."""
     prepare = f"mkdir -p {NAMESPACES} && mount -t tmpfs none {NAMESPACES} && ip link set lo up"
     namespace.enter(MARK, ["--net", "--mount"], prepare)
 
 
 class Network:
-    """The bridge with a cable to each node, in the namespace that `enter` created."""
+    """A bridge with a veth pair to each node, in the namespace that `enter` created."""
 
     def __init__(self, nodes: Iterable[NodeId]) -> None:
         assert is_entered(), "enter() first"
@@ -69,21 +69,21 @@ class Network:
         """Return a command prefix that runs a command in the namespace of a node."""
         return ["ip", "netns", "exec", str(node)]
 
-    def pull(self, node: NodeId) -> None:
-        """Cut a node off from all others, including clients."""
+    def isolate(self, node: NodeId) -> None:
+        """Isolate a node from all other nodes and clients."""
         _ip("link", "set", f"n{self._numbers[node]}", "nomaster")
 
-    def plug(self, node: NodeId) -> None:
-        """Connect a node again after `pull`."""
+    def reconnect(self, node: NodeId) -> None:
+        """Undo `isolate`."""
         _ip("link", "set", f"n{self._numbers[node]}", "master", BRIDGE)
 
-    def silence(self, node: NodeId) -> None:
-        """Lose all packets that a node sends. It still receives those of the others."""
+    def drop_outbound(self, node: NodeId) -> None:
+        """Drop all packets that a node sends. It still receives packets."""
         for other in self._others(node):
             _ip("-n", str(node), "route", "add", "blackhole", f"{other}/32")
 
-    def unsilence(self, node: NodeId) -> None:
-        """Undo `silence`."""
+    def restore_outbound(self, node: NodeId) -> None:
+        """Undo `drop_outbound`."""
         for other in self._others(node):
             _ip("-n", str(node), "route", "del", "blackhole", f"{other}/32")
 

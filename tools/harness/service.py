@@ -1,4 +1,4 @@
-"""Starts a service for a tool, with the same recipes as users, on free ports."""
+"""Starts a service for a tool on free ports, through the same recipes that users run."""
 
 import os
 import signal
@@ -14,12 +14,12 @@ from madkv.ports import free_ports
 
 START_SECONDS_MAX = 60.0
 STOP_SECONDS_MAX = 10.0
-LOOK_SECONDS = 0.02
+POLL_SECONDS = 0.02
 SERVICE_LINES_SHOWN = 15
 
 
 class ServiceError(MadKVError):
-    """The service has not started, or has ended."""
+    """The service failed to start, or has exited."""
 
 
 class Service:
@@ -43,7 +43,7 @@ class Service:
                         start_new_session=True,
                     )
                 )
-            self._wait_until_it_listens()
+            self._wait_until_listening()
         except OSError as error:
             self.stop()
             raise ServiceError(f"the service cannot be started: {error}") from error
@@ -55,44 +55,44 @@ class Service:
     def __exit__(self, *_: object) -> None:
         self.stop()
 
-    def _wait_until_it_listens(self) -> None:
+    def _wait_until_listening(self) -> None:
         deadline = time.monotonic() + START_SECONDS_MAX
         for port in self._ports:
             while not is_listening(port):
                 if any(process.poll() is not None for process in self._processes):
-                    raise ServiceError(f"the service ended at once; it said:\n{self.said()}")
+                    raise ServiceError(f"the service exited during start-up; output:\n{self.said()}")
                 if time.monotonic() > deadline:
-                    raise ServiceError(f"nothing listens on port {port}; the service said:\n{self.said()}")
-                time.sleep(LOOK_SECONDS)
+                    raise ServiceError(f"nothing is listening on port {port}; service output:\n{self.said()}")
+                time.sleep(POLL_SECONDS)
 
     @classmethod
     def solo(cls, just: str) -> Self:
-        """Return a service with one server in memory, on a free port."""
+        """Return a service with one in-memory server on a free port."""
         (port,) = free_ports(1)
         return cls([just], [["p1::server", f"127.0.0.1:{port}"]], [port])
 
     @property
     def address(self) -> str:
-        """Return the address for clients."""
+        """The address for clients."""
         return f"127.0.0.1:{self._ports[0]}"
 
     @property
     def pids(self) -> list[int]:
-        """Return the process ids of the recipes. Their children are the nodes."""
+        """The process ids of the recipes. Their children are the nodes."""
         return [process.pid for process in self._processes]
 
     def said(self) -> str:
-        """Return the last lines that the processes have written."""
+        """Return the last lines of the processes' output."""
         self._output.seek(0)
         lines = self._output.read().decode(errors="backslashreplace").splitlines()
         return "\n".join(f"  {line}" for line in lines[-SERVICE_LINES_SHOWN:])
 
     def stop(self) -> None:
-        """Terminate all processes, and kill those that do not end."""
+        """Terminate all processes, and kill those that do not exit in time."""
         deadline = time.monotonic() + STOP_SECONDS_MAX
         for with_signal in (signal.SIGTERM, signal.SIGKILL):
             for process in self._processes:
-                # Send the signal even if the recipe has ended, because other processes of its group may still run.
+                # Signal the group even if the recipe has exited, because its children may still be running.
                 try:
                     os.killpg(process.pid, with_signal)
                 except ProcessLookupError:

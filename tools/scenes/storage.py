@@ -29,7 +29,7 @@ from tools.scenes.sandbox import GuaranteeViolated, Sandbox
 from tools.sim.fake_storage import FakeDisk, FakeStorage
 from tools.storage.crash import Lost, check_directory, expected_of, record
 from tools.storage.recording import Disk, build, events, write_image
-from tools.storage.workload import FIRST_CONFIGURATION, Piece, Step, Workload, take
+from tools.storage.workload import FIRST_CONFIGURATION, Chunk, Step, Workload, take
 from tools.storage.writer import open_store
 from tools.trace.describe import shown, span
 from tools.trace.events import Kind
@@ -102,7 +102,7 @@ def _tell_steps(sandbox: Sandbox, workload: Workload, acknowledged: int) -> None
 
 
 def _text_of(step: Step) -> str:
-    if isinstance(step, Piece):
+    if isinstance(step, Chunk):
         return f"receives a chunk of a snapshot up to entry {step.head.last_index}"
     if not isinstance(step, Batch):
         return f"switches to the snapshot up to entry {step.last_index}"
@@ -140,7 +140,7 @@ def _expected(seed: int, steps: int) -> Any:
     workload = Workload(seed)
     for _ in range(steps):
         workload.taken(workload.next())
-    return workload.twin
+    return workload.model
 
 
 def _compared(store: Any, expected: Any, next_one: Any) -> tuple[str, ...]:
@@ -217,7 +217,7 @@ def snapshot_of_a_newer_level_is_installed(sandbox: Sandbox) -> None:
     take(source, Batch(entries=(*ENTRIES, RAISING), sessions={LEVEL_KEY: encode_level(2)}, applied_index=3))
     reader = source.open_snapshot()
     store = open_store(sandbox.path / "store", sync=False)
-    take(store, Piece(reader.head, 0, reader.chunk))
+    take(store, Chunk(reader.head, 0, reader.chunk))
     sandbox.tell("receives a snapshot of format level 2", Kind.SNAPSHOT)
     take(store, reader.head)
     sandbox.tell("switches to the snapshot", Kind.SNAPSHOT)

@@ -1,1 +1,5 @@
-"""Crash tests and measurements of the LMDB store."""
+"""Crash tests and benchmarks of the LMDB store.
+
+`workload` defines the steps and the expected state. `crash` (power loss), `kill` (SIGKILL) and `flips` (bit rot) check
+a store against it, and `measure` checks performance bounds.
+"""

@@ -1,13 +1,12 @@
-"""Crash a store at random points of its life, in every way that a power cut could, and see that nothing is lost.
+"""Simulate power loss at random points of a workload, and check that no acknowledged write is lost.
 
     ./justw storage::crash IMAGES [seed=SEED] [first=NUMBER]
 
-A process takes a store through a workload (tools/storage/workload.py) while each of its writes and syncs is recorded.
-From that recording data files are made as a crash could have left them (tools/storage/recording.py). Each must open,
-and hold what had been acknowledged: exactly that, or that and the whole of the step under way. Then it must go on.
+A writer process runs a workload (tools/storage/workload.py) while its writes and syncs are recorded. The recording
+yields crash images: data files that a power loss could have left (tools/storage/recording.py). Each image must open,
+contain exactly the acknowledged steps and possibly the entire step in progress, and accept a new commit.
 
-Images are numbered; with its seed and number one can be made again. IMAGES_PER_WORKLOAD of them come from one workload,
-the next from that of the next seed.
+An image is reproducible from its seed and number. After IMAGES_PER_WORKLOAD images, the next seed's workload is used.
 """
 
 import shutil
@@ -46,17 +45,17 @@ FAILURES_SHOWN = 5
 
 
 class Lost(AssertionError):
-    """A store does not hold what was acknowledged."""
+    """A store has lost acknowledged data."""
 
 
 def writer_command(directory: Path, seed: int, steps: int, crashed_at: Sequence[int] = ()) -> list[str]:
-    """How to start the writer."""
+    """Return the command that starts the writer."""
     numbers = map(str, (seed, steps, *crashed_at))
     return [sys.executable, "-m", "tools.storage.writer", str(directory), *numbers]
 
 
 def record(library: Path, scratch: Path, seed: int, steps: int, **more: str) -> subprocess.CompletedProcess[str]:
-    """Run the writer in `scratch`/store, recorded in `scratch`/recording."""
+    """Run the writer on `scratch`/store, recording to `scratch`/recording."""
     store, recording = scratch / "store", scratch / "recording"
     more[RECORDING_VARIABLE] = str(recording)
     return subprocess.run(
@@ -71,7 +70,7 @@ def record(library: Path, scratch: Path, seed: int, steps: int, **more: str) -> 
 
 
 class Expected:
-    """What a store must say after each number of steps, from the last crash on."""
+    """The expected state of a store after each step since the last crash."""
 
     def __init__(self, seed: int, crashed_at: Sequence[int] = ()) -> None:
         self._workload = Workload(seed)
@@ -80,35 +79,35 @@ class Expected:
             while self._taken < crash:
                 self._take_one()
             self._workload.crashed()
-        self._facts = {self._taken: facts(self._workload.twin)}
+        self._facts = {self._taken: facts(self._workload.model)}
 
     def _take_one(self) -> None:
         self._workload.taken(self._workload.next())
         self._taken += 1
 
     def after(self, steps: int) -> Facts:
-        """After so many."""
+        """Return the expected state after this many steps."""
         while self._taken < steps:
             self._take_one()
-            self._facts[self._taken] = facts(self._workload.twin)
+            self._facts[self._taken] = facts(self._workload.model)
         return self._facts[steps]
 
     def check(self, found: Facts, acknowledged: int) -> int:
-        """How many steps a store took that says this, `acknowledged` or one more. Raises Lost."""
+        """Return the step count that matches `found`: `acknowledged` or one more. Raises Lost."""
         for steps in (acknowledged, acknowledged + 1):
             if found == self.after(steps):
                 return steps
-        wrong = differences(found, self.after(acknowledged))
-        raise Lost(f"it holds neither the {acknowledged} acknowledged steps nor the one under way: {wrong}")
+        problem = differences(found, self.after(acknowledged))
+        raise Lost(f"the store matches neither {acknowledged} acknowledged steps nor one more: {problem}")
 
 
 expected_of = cache(Expected)
-"""One for all images of a workload: it remembers what it worked out."""
+"""Shared by all images of a workload, so that each expected state is computed once."""
 
 
 def check_directory(path: Path, expected: Expected, acknowledged: int) -> int:
-    """Look through what a crash left, and open it; how many steps are in it. Raises Lost."""
-    check_that_it_is_sound(path)
+    """Verify and open a crashed store, and return the number of steps that it contains. Raises Lost."""
+    check_integrity(path)
     try:
         store = open_store(path, sync=False)
         try:
@@ -119,39 +118,39 @@ def check_directory(path: Path, expected: Expected, acknowledged: int) -> int:
         raise Lost(f"after {acknowledged} acknowledged steps: {error}") from None
 
 
-def check_that_it_is_sound(path: Path) -> None:
-    """By what `madkv check` finds in it. Raises Lost."""
+def check_integrity(path: Path) -> None:
+    """Run the checks of `madkv check`. Raises Lost."""
     report = identify(path)
     if report.identity is not None:
         check_data(path, report, rows_of, lambda table, done, total: None)
     if report.damage:
-        raise Lost(f"called damaged: {'; '.join(map(str, report.damage.values()))}")
+        raise Lost(f"madkv check reports damage: {'; '.join(map(str, report.damage.values()))}")
 
 
-def check_that_it_goes_on(path: Path) -> None:
-    """Commit to what a crash left, and find that in it. Raises Lost."""
+def check_writable(path: Path) -> None:
+    """Check that a crashed store accepts a commit and reads it back. Raises Lost."""
     try:
         store = open_store(path, sync=False)
         try:
             found = facts(store)
             following = Batch(hard_state=store.hard_state._replace(term=store.hard_state.term + 1))
             take(store, following)
-            wrong = differences(facts(store), found | {"hard state": following.hard_state})
+            problem = differences(facts(store), found | {"hard state": following.hard_state})
         finally:
             store.close()
     except MadKVError as error:
-        wrong = str(error)
-    if wrong:
-        raise Lost(f"it does not go on: {wrong}")
+        problem = str(error)
+    if problem:
+        raise Lost(f"a commit after recovery failed: {problem}")
 
 
 def images(
     recording: Path, seed: int, numbers: range, at_the_end: bool = False
 ) -> Iterator[tuple[int, int, bytearray, int]]:
-    """Image number, steps acknowledged at that point, the file's bytes and its length.
+    """Yield each image's number, acknowledged step count, contents and file length.
 
-    A point is chosen by the image's own random numbers, so that it is the same one whichever others are made; or all
-    are of the recording's end.
+    Each image draws its crash point from its own RNG, so it does not depend on which other images are generated. With
+    `at_the_end`, all crash at the end of the recording.
     """
     history = list(events(recording))
     begin = next(at for at, event in enumerate(history) if event.type == b"a")
@@ -170,11 +169,11 @@ def images(
 
 
 def check_images(scratch: Path, seed: int, numbers: range, at_the_end: bool = False) -> Iterator[tuple[int, str]]:
-    """Check images of one recording; for each its number, and what is wrong with it if something is.
+    """Check images of one recording, and yield each one's number and problem (empty if there is none).
 
-    Another process opens them: LMDB trusts its pages, so a file that lacks some can end whoever reads it.
+    A subprocess opens them, because LMDB trusts its pages and a missing one can crash the reader.
     """
-    # An interrupt is for this process, which then ends the other.
+    # Only this process handles an interrupt; it then shuts the reader down.
     ignore_interrupts = partial(signal.signal, signal.SIGINT, signal.SIG_IGN)
     start_reader = partial(ProcessPoolExecutor, 1, get_context("spawn"), ignore_interrupts)
     directory = scratch / "image"
@@ -185,28 +184,28 @@ def check_images(scratch: Path, seed: int, numbers: range, at_the_end: bool = Fa
             shutil.copy(scratch / "store" / IDENTITY_FILE, directory)
             write_image(directory / DATA_FILE, image, length)
             try:
-                yield number, reader.submit(what_is_wrong, directory, seed, acknowledged).result()
+                yield number, reader.submit(image_problem, directory, seed, acknowledged).result()
             except BrokenProcessPool:
                 reader = start_reader()
-                yield number, "a process that opens it dies"
+                yield number, "opening it crashes the process"
             shutil.rmtree(directory)
     finally:
         reader.shutdown()
 
 
-def what_is_wrong(directory: Path, seed: int, acknowledged: int) -> str:
-    """Check one image; empty when nothing is wrong with it."""
+def image_problem(directory: Path, seed: int, acknowledged: int) -> str:
+    """Check one image and return its problem, or an empty string."""
     try:
         check_directory(directory, expected_of(seed), acknowledged)
-        check_that_it_goes_on(directory)
+        check_writable(directory)
     except Lost as error:
         return str(error)
     return ""
 
 
 def run(count: int, seed: int, first: int) -> int:
-    """The command; its exit status."""
-    began, done, failed = time.monotonic(), 0, 0
+    """Check `count` images and return the exit status."""
+    started, done, failed = time.monotonic(), 0, 0
     with tempfile.TemporaryDirectory(prefix="madkv-crash-") as name:
         library = build(Path(name))
         for workload in range(first // IMAGES_PER_WORKLOAD, (first + count - 1) // IMAGES_PER_WORKLOAD + 1):
@@ -218,29 +217,31 @@ def run(count: int, seed: int, first: int) -> int:
             if recorded.returncode:
                 complain(f"madkv: the writer failed: {recorded.stderr.strip()}")
                 return 1
-            for number, wrong in check_images(scratch, seed + workload, numbers):
+            for number, problem in check_images(scratch, seed + workload, numbers):
                 done += 1
-                if wrong:
+                if problem:
                     failed += 1
-                if wrong and failed <= FAILURES_SHOWN:
-                    print(f"image {number}: {wrong}\n  again: ./justw storage::crash 1 seed={seed} first={number}")
+                if problem and failed <= FAILURES_SHOWN:
+                    print(
+                        f"image {number}: {problem}\n  reproduce: ./justw storage::crash 1 seed={seed} first={number}"
+                    )
                 if done % SHOW_EVERY == 0:
-                    print(f"{done} of {count} images, {failed} failed, {time.monotonic() - began:.0f} s", flush=True)
+                    print(f"{done} of {count} images, {failed} failed, {time.monotonic() - started:.0f} s", flush=True)
             shutil.rmtree(scratch)
-    verdict = f"{failed} FAILED" if failed else "each holds what was acknowledged"
-    print(f"{done} images, seed {seed}: {verdict} ({time.monotonic() - began:.1f} s)")
+    verdict = f"{failed} FAILED" if failed else "no acknowledged write was lost"
+    print(f"{done} images, seed {seed}: {verdict} ({time.monotonic() - started:.1f} s)")
     return 1 if failed else 0
 
 
 def main() -> int:
     parser = Parser(prog="./justw storage::crash", description=__doc__.splitlines()[0])
-    parser.add_argument("images", type=whole, help="how many data files to make and open")
-    parser.add_argument("--seed", type=whole, default=1, help="the workload of the first image (default: %(default)s)")
+    parser.add_argument("images", type=whole, help="number of crash images to check")
+    parser.add_argument("--seed", type=whole, default=1, help="workload seed of the first image (default: %(default)s)")
     parser.add_argument("--first", type=whole, default=0, help="the number of the first image (default: %(default)s)")
     options = parser.parse_args()
     if options.images < 1 or options.first < 0:
-        parser.error("there must be at least one image, and they are numbered from 0")
-    need_linux(parser.prog, "a recorder that is loaded into the writer")
+        parser.error("images must be at least 1, and first at least 0")
+    need_linux(parser.prog, "LD_PRELOAD, to record the writer")
     interrupt_on_terminate()
     try:
         return run(options.images, options.seed, options.first)

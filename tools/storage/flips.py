@@ -1,13 +1,18 @@
-"""Flip bits of a data file, one at a time, and see what a process that opens it and reads all of it makes of them.
+"""Flips single bits in a data file, and classifies what happens when a process opens it and reads everything.
 
     python -m tools.storage.flips FLIPS [SEED]
 
-Half of them hit LMDB's own structure, which has no checksums. Prints how often each of these came of it: `same`
-(nothing that is read had that bit), `refused` (one clear line), `signal` (LMDB trusted a page, and that ended the
-process), `unwritable` (a commit of the start failed: LMDB's list of free pages, or what it throws away, had that
-bit), `different` (other data, and no word of it), `error` (anything else). `madkv check` looks at each as well:
-`found` counts what it called damaged, `missed` what it called sound although it was not `same`.
-Exit status 1 when there are any `different`, `error` or `missed`.
+Half of the flips hit LMDB's own structures, which have no checksums. The output counts these outcomes:
+
+* `same`: the bit is in nothing that is read
+* `refused`: a one-line error
+* `signal`: LMDB trusted a corrupt page and the process crashed
+* `unwritable`: a commit during start-up failed, because the bit is in LMDB's free list or in data being dropped
+* `different`: wrong data was returned silently
+* `error`: anything else
+
+`madkv check` also examines each file: `found` counts those it reports as damaged, and `missed` those it passes although
+the outcome is not `same`. The exit status is 1 if there is any `different`, `error` or `missed`.
 """
 
 import os
@@ -32,7 +37,7 @@ OUTCOMES = ("same", "refused", "unwritable", "different", "error")
 
 
 def make(path: Path) -> Facts:
-    """A store with something of everything; what it says."""
+    """Create a store with every kind of record, and return its state."""
     store, workload = open_store(path, sync=False), Workload(3)
     for _ in range(STEPS):
         step = workload.next()
@@ -44,7 +49,7 @@ def make(path: Path) -> Facts:
 
 
 def outcome(path: Path, expected: Facts) -> str:
-    """What becomes of reading it in a process of its own."""
+    """Read the store in a child process and classify the outcome."""
     child = os.fork()
     if child == 0:
         result = "error"
@@ -64,7 +69,7 @@ def outcome(path: Path, expected: Facts) -> str:
 
 
 def main(flips: int, seed: int) -> int:
-    """The command; its exit status."""
+    """Run the flips and return the exit status."""
     data_file.FILE_AHEAD_BYTES = FILE_AHEAD_BYTES
     random, counts = Random(seed), Counter[str]()
     with tempfile.TemporaryDirectory(prefix="madkv-flips-") as name:
@@ -75,7 +80,7 @@ def main(flips: int, seed: int) -> int:
         used = len(data.rstrip(b"\0"))
         for _ in range(flips):
             at, bit = random.randrange(used), 1 << random.randrange(8)
-            if random.random() < 0.5:  # where LMDB's own structure begins
+            if random.random() < 0.5:  # aim at an LMDB page header
                 at = at // PAGE_BYTES * PAGE_BYTES + random.randrange(PAGE_HEAD_BYTES)
             copy.mkdir()
             shutil.copy(path / IDENTITY_FILE, copy)

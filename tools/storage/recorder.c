@@ -1,13 +1,13 @@
-/* Preloaded into a process: records what it does to one file, and makes one sync of it fail.
+/* LD_PRELOAD library that records a process's writes to one file, and injects sync failures.
 
-   MADKV_DATA_FILE   the file
-   MADKV_RECORDING   where the record goes; not recorded without it
-   MADKV_FAIL_SYNC   the n-th sync of the file fails with EIO, and so does each one after it. A write through a
-                     descriptor with O_DSYNC or O_SYNC is a sync too: LMDB's page that says what is in force goes that way
-   MADKV_FAIL_WRITES with it, a write that fails in that way has reached the file all the same
+   MADKV_DATA_FILE   the file to watch
+   MADKV_RECORDING   the output file; nothing is recorded if unset
+   MADKV_FAIL_SYNC   the n-th sync and all later ones fail with EIO. A write through an O_DSYNC or O_SYNC descriptor
+                     counts as a sync, because LMDB writes its meta page that way
+   MADKV_FAIL_WRITES if set, a write that fails this way still reaches the file
 
-   A record: type (1 byte), whether it is synced by itself (1), offset or length (8), bytes that follow (8), those.
-   Types: w a write, t the file's length, s a sync. The system is called directly, so that nothing is recorded twice. */
+   Record layout: type (1 byte), durable flag (1), offset or file length (8), payload length (8), payload.
+   Types: w write, t truncate, s sync. Raw system calls are used, so that nothing is recorded twice. */
 
 #define _GNU_SOURCE
 #include <errno.h>
@@ -58,7 +58,7 @@ static void put(const void *data, size_t length) {
     while (length > 0) {
         ssize_t done = syscall(SYS_write, recording, data, length);
         if (done <= 0)
-            abort(); /* a recording with holes would prove nothing */
+            abort(); /* an incomplete recording is useless */
         data = (const char *)data + done;
         length -= done;
     }
@@ -155,7 +155,7 @@ int fsync(int fd) { return sync_fd(fd, SYS_fsync); }
 
 int fdatasync(int fd) { return sync_fd(fd, SYS_fdatasync); }
 
-/* LMDB calls it only where it writes through its map, which cannot be recorded: noted, so that it does not go unseen. */
+/* LMDB calls msync only after writing through its map. Such writes cannot be recorded, so flag them. */
 int msync(void *address, size_t length, int flags) {
     note('m', 0, 0, 0);
     return syscall(SYS_msync, address, length, flags);

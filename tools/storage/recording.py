@@ -1,9 +1,8 @@
-"""What a process did to its data file, and the files that a crash could have left of it.
+"""Replays a recording of a process's writes, and generates the data files that a power loss could have left.
 
-Theory. What was synced is on the disk. Of what was written since, the system may have written any page back and any
-not, each as it stood at some moment since the sync; and a page that was being written when the power went may be old in
-some sectors and new in others, but a sector is written whole (LMDB relies on that: what it writes of the page that says
-what is in force lies in one). The file's length may be the synced one or any since.
+Crash model: synced data is durable. Each page written since the last sync may be lost, or persist in any of its
+versions since then. A page may be torn, but sector writes are atomic (LMDB relies on this: a meta page update fits in
+one sector). The file length may be the synced one or any later one.
 """
 
 import os
@@ -25,17 +24,17 @@ _SOURCE = Path(__file__).with_name("recorder.c")
 
 
 def build(directory: Path) -> Path:
-    """Build the recorder into a directory. Raises NoCompiler."""
+    """Compile the recorder into a directory. Raises NoCompiler."""
     return preload.build(_SOURCE, directory)
 
 
 def environment(library: Path, data_file: Path, **more: str) -> dict[str, str]:
-    """The environment of a process that is recorded, or fails."""
+    """Return the environment for a process with the recorder preloaded."""
     return os.environ | {"LD_PRELOAD": str(library), "MADKV_DATA_FILE": str(data_file)} | more
 
 
 def acknowledgement(count: int) -> bytes:
-    """What the process itself puts into the recording: `count` steps are acknowledged."""
+    """Return the record that the writer appends once `count` steps are acknowledged."""
     return _EVENT.pack(_ACKNOWLEDGED, 0, count, 0)
 
 
@@ -50,7 +49,7 @@ class Event:
 
 
 def events(path: Path) -> Iterator[Event]:
-    """All records, in the order in which they happened."""
+    """Yield all records in chronological order."""
     with open(path, "rb") as file:
         while head := file.read(_EVENT.size):
             kind, durable, at, length = _EVENT.unpack(head)
@@ -58,19 +57,19 @@ def events(path: Path) -> Iterator[Event]:
 
 
 class Disk:
-    """The data file as it is on the disk for certain, and what was written to it since the last sync."""
+    """A model of the data file: its durable contents, and the writes since the last sync."""
 
     def __init__(self) -> None:
         self.synced = bytearray()
-        """Up to the last byte that is not a hole."""
+        """The durable contents, without a trailing hole."""
         self.lengths = [0]
-        """That of the file when it was synced, and those since."""
+        """The file length at the last sync, and every length since."""
         self.unsynced: dict[int, list[bytes]] = {}
-        """Page number -> the page as it stood after each write since the last sync."""
+        """Page number -> the page's contents after each write since the last sync."""
         self.acknowledged: int | None = None
 
     def take(self, event: Event) -> None:
-        """Something happened."""
+        """Apply one recorded event."""
         match event.type:
             case b"w":
                 self._write(event)
@@ -82,7 +81,7 @@ class Disk:
             case b"a":
                 self.acknowledged = event.at
             case kind:
-                raise AssertionError(f"writes that the recorder does not see: {kind!r}")
+                raise AssertionError(f"writes that bypass the recorder: {kind!r}")
 
     def _write(self, event: Event) -> None:
         end = event.at + len(event.data)
@@ -96,7 +95,7 @@ class Disk:
             self.unsynced.setdefault(number, []).append(bytes(page))
         if end > self.lengths[-1]:
             self.lengths.append(end)
-        if event.durable:  # it alone, and what the file's length must be for it
+        if event.durable:  # an O_DSYNC write persists only itself and the file length that it needs
             self._sync(range(first, last + 1))
             self.lengths = [length for length in self.lengths if length >= end]
 
@@ -113,7 +112,7 @@ class Disk:
         return bytes(self.synced[number * PAGE_BYTES : (number + 1) * PAGE_BYTES]).ljust(PAGE_BYTES, b"\0")
 
     def image(self, random: Random) -> tuple[bytearray, int]:
-        """One of the files that a crash now could leave: its bytes up to a hole at its end, and its length."""
+        """Return one possible crash image: its contents without a trailing hole, and its length."""
         image = bytearray(self.synced)
         kept, torn = random.choice((0.0, 0.1, 0.5, 0.9, 1.0)), random.choice((0.0, 0.0, 0.3))
         for number, versions in self.unsynced.items():
@@ -132,7 +131,7 @@ class Disk:
 
 
 def write_image(path: Path, image: bytes | bytearray, length: int) -> None:
-    """Make it a file."""
+    """Write a crash image to a file."""
     with open(path, "wb") as file:
         file.write(image)
         file.truncate(length)

@@ -1,14 +1,14 @@
-"""What a store goes through while it is being crashed: steps from a seed, and what must be there after each of them.
+"""The seeded workload of the crash tests, and the expected state after each step.
 
-The steps are those of a replica's life: entries appended and applied, term and vote, a suffix in conflict replaced, the
-log cut, a snapshot staged piece by piece and installed. They are drawn from a seed and from a `FakeStorage` that takes
-them too, so two processes that know the seed know what the store of one of them must hold.
+The steps mimic a replica: appending and applying entries, updating the term and vote, replacing a conflicting suffix,
+compacting the log, and staging and installing snapshots. They derive from the seed and from a `FakeStorage` that
+executes them too, so any process that knows the seed can compute what the writer's store must contain.
 """
 
 import hashlib
 from collections.abc import Iterable, Iterator
 from random import Random
-from typing import Protocol
+from typing import Protocol, cast
 from unittest import mock
 
 import attrs
@@ -24,13 +24,13 @@ CHUNK_BYTES = 4096
 KEYS = 150
 SESSIONS = 12
 VALUE_BYTES = (0, 20, 200, 900, 900, 6000)
-"""The largest takes pages of its own in LMDB."""
+"""The largest size needs LMDB overflow pages."""
 
 Facts = dict[str, object]
 
 
 class Store(Protocol):
-    """DurableStorage and FakeStorage."""
+    """The common interface of DurableStorage and FakeStorage."""
 
     hard_state: HardState
 
@@ -55,20 +55,20 @@ class Store(Protocol):
 
 
 @attrs.frozen
-class Piece:
-    """One piece of a snapshot to be staged."""
+class Chunk:
+    """A snapshot chunk to stage."""
 
     head: SnapshotHead
     offset: int
     data: bytes
 
 
-Step = Batch | Piece | SnapshotHead
-"""A commit, a piece to stage, or a staged snapshot to install."""
+Step = Batch | Chunk | SnapshotHead
+"""A commit, a chunk to stage, or a staged snapshot to install."""
 
 
 def configuration(replicas: Iterable[int]) -> Configuration:
-    """A configuration of these replicas, with disk ids made of their numbers."""
+    """Return a configuration of these replicas, with disk ids derived from their numbers."""
     return Configuration(frozenset(Member(replica, bytes([replica]) * 16) for replica in replicas))
 
 
@@ -76,11 +76,11 @@ FIRST_CONFIGURATION = configuration((1, 2, 3))
 
 
 def take(store: Store, step: Step) -> None:
-    """Have a store do one step; when this returns, it is acknowledged."""
+    """Execute one step on a store. The step is acknowledged when this returns."""
     if isinstance(step, Batch):
         store.write(step)
         store.written(step)
-    elif isinstance(step, Piece):
+    elif isinstance(step, Chunk):
         staged = store.stage(step.head, step.offset, step.data)
         assert staged == step.offset + len(step.data)
     else:
@@ -89,7 +89,7 @@ def take(store: Store, step: Step) -> None:
 
 
 def facts(store: Store) -> Facts:
-    """Everything that a store says about itself; long parts as digests."""
+    """Return a store's entire observable state, with digests for the large parts."""
     log: list[Entry] = []
     if store.last_index > store.snapshot_index:
         log = store.entries(store.snapshot_index + 1, store.last_index, 1 << 62)
@@ -100,13 +100,13 @@ def facts(store: Store) -> Facts:
         "applied index": store.applied_index,
         "configurations": [*store.configurations],
         "log": _digest(repr((entry.index, entry.term, entry.kind)).encode() + entry.payload for entry in log),
-        "pairs": _digest(b"%b=%b" % pair for pair in store.walk()),
+        "pairs": _digest(key + b"=" + cast(bytes, value) for key, value in store.walk()),
         "sessions": _digest(key + b"=" + row for key, row in store.sessions()),
     }
 
 
 def differences(found: Facts, expected: Facts) -> str:
-    """Where two sets of facts differ; empty when they do not."""
+    """Describe the differences between two states, or return an empty string."""
     return ", ".join(
         f"{name} is {found[name]}, not {expected[name]}" for name in expected if found[name] != expected[name]
     )
@@ -121,21 +121,21 @@ def _digest(parts: Iterable[bytes]) -> tuple[int, str]:
 
 
 class Workload:
-    """Steps from one seed. Call `next`, have the store take the step, call `taken`; after a crash, `crashed`."""
+    """Generates steps from a seed. Call `next`, execute the step, then call `taken`. Call `crashed` after a crash."""
 
     def __init__(self, seed: int) -> None:
         self._random = Random(f"storage/{seed}")
         self._term = 1
-        self._incoming: list[Piece | SnapshotHead] = []
-        self.twin = FakeStorage(FakeDisk(), FIRST_CONFIGURATION)
+        self._incoming: list[Chunk | SnapshotHead] = []
+        self.model = FakeStorage(FakeDisk(), FIRST_CONFIGURATION)
 
     def next(self) -> Step:
-        """The step that follows."""
+        """Return the next step."""
         random = self._random
         if self._incoming and random.random() < 0.8:
             following = self._incoming[0]
-            head = following.head if isinstance(following, Piece) else following
-            if head.last_index > self.twin.applied_index:
+            head = following.head if isinstance(following, Chunk) else following
+            if head.last_index > self.model.applied_index:
                 return following
             self._incoming = []
         if not self._incoming and random.random() < 0.08:
@@ -143,39 +143,39 @@ class Workload:
         return self._batch()
 
     def taken(self, step: Step) -> None:
-        """The store took it."""
+        """Record that the store has executed a step."""
         if self._incoming and step is self._incoming[0]:
             del self._incoming[0]
-        take(self.twin, step)
+        take(self.model, step)
 
     def crashed(self) -> None:
-        """The store was closed or killed, and is opened again: what was staged is gone."""
+        """Record that the store was closed or killed. Reopening discards any staged snapshot."""
         self._incoming = []
-        self.twin = self.twin.crash()
+        self.model = self.model.crash()
 
     def _batch(self) -> Batch:
-        random, twin = self._random, self.twin
+        random, model = self._random, self.model
         hard_state = None
         if random.random() < 0.1:
             self._term += 1
             hard_state = HardState(self._term, random.choice((None, Member(2, b"v" * 16))))
-        first = twin.last_index + 1
+        first = model.last_index + 1
         if random.random() < 0.15:
-            first = random.randint(twin.applied_index + 1, first)
-            self._term += first <= twin.last_index  # a conflict: another leader's entries
+            first = random.randint(model.applied_index + 1, first)
+            self._term += first <= model.last_index  # overwriting a suffix implies a new leader
         entries = tuple(self._entry(index) for index in range(first, first + random.choice((0, 1, 1, 2, 5, 12))))
-        if entries and self._term > (hard_state or twin.hard_state).term:
+        if entries and self._term > (hard_state or model.hard_state).term:
             hard_state = HardState(self._term)  # a replica's term is never behind its log
-        last = entries[-1].index if entries else twin.last_index
+        last = entries[-1].index if entries else model.last_index
         applied: int | None = None
         pairs: Table = {}
         sessions: Table = {}
         if random.random() < 0.7:
-            applied = random.randint(twin.applied_index, last)
-            pairs, sessions = self._pairs(applied - twin.applied_index), self._sessions(applied)
+            applied = random.randint(model.applied_index, last)
+            pairs, sessions = self._pairs(applied - model.applied_index), self._sessions(applied)
         compact_to = None
         if random.random() < 0.15:
-            compact_to = random.randint(twin.snapshot_index, twin.applied_index)
+            compact_to = random.randint(model.snapshot_index, model.applied_index)
         return Batch(hard_state, entries, pairs, sessions, applied, compact_to)
 
     def _entry(self, index: int) -> Entry:
@@ -206,11 +206,11 @@ class Workload:
             table[record] = None if random.random() < 0.4 else self._value()[:900]
         return table
 
-    def _snapshot(self) -> list[Piece | SnapshotHead]:
-        """The pieces of a snapshot from somewhere else, and its installation."""
-        twin = self.twin
-        index = max(twin.applied_index + 1, twin.last_index + self._random.randint(-5, 20))
-        term = twin.term_of(index)
+    def _snapshot(self) -> list[Chunk | SnapshotHead]:
+        """Return the steps that stage and install a snapshot from another replica."""
+        model = self.model
+        index = max(model.applied_index + 1, model.last_index + self._random.randint(-5, 20))
+        term = model.term_of(index)
         if term is None or self._random.random() < 0.4:
             self._term += 1
             term = self._term
@@ -219,8 +219,8 @@ class Workload:
         tables = [[(key, value) for key, value in sorted(table.items()) if value is not None] for table in made]
         with mock.patch.object(snapshot, "CHUNK_BYTES", CHUNK_BYTES):
             reader = SnapshotReader(head, tables)
-            steps: list[Piece | SnapshotHead] = [Piece(head, reader.offset, reader.chunk)]
+            steps: list[Chunk | SnapshotHead] = [Chunk(head, reader.offset, reader.chunk)]
             while not reader.done:
                 reader.next()
-                steps.append(Piece(head, reader.offset, reader.chunk))
+                steps.append(Chunk(head, reader.offset, reader.chunk))
         return [*steps, head]

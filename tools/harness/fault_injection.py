@@ -1,6 +1,6 @@
-"""A cluster whose nodes can have failing disk syncs, and a wrong system clock.
+"""A cluster with injectable sync failures and wall-clock skew.
 
-Each node has `faults.c` preloaded, which reads files in `<root>/faults`. So do clients that are started within
+Each node preloads `faults.c`, which is controlled by files in `<root>/faults`. So do clients started within
 `for_clients`.
 """
 
@@ -19,12 +19,12 @@ CLIENTS = "clients"
 _SECONDS = struct.Struct("=q")
 
 
-class RiggedCluster(Cluster):
-    """A cluster whose nodes are started with the preloaded library after `rig`."""
+class FaultInjectingCluster(Cluster):
+    """A cluster whose nodes preload the fault-injection library once `enable_faults` has been called."""
 
     _library: Path | None = None
 
-    def rig(self) -> None:
+    def enable_faults(self) -> None:
         """Build the library, and preload it into all nodes that start from now on. Raises preload.NoCompiler."""
         self._faults.mkdir(parents=True)
         self._library = preload.build(SOURCE, self._faults)
@@ -52,11 +52,12 @@ class RiggedCluster(Cluster):
             os.environ.update(before)
 
     def set_clocks(self, names: Iterable[str], seconds: int) -> None:
-        """Set the error of the clocks of some nodes, or of CLIENTS."""
+        """Set the wall-clock offset of the named nodes, or of CLIENTS."""
         for name in names:
             file = os.open(self._clock(name), os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o644)
             try:
-                os.pwrite(file, _SECONDS.pack(seconds), 0)  # one write and no truncation, since it is mapped
+                # A single write without truncation, because the file is mapped
+                os.pwrite(file, _SECONDS.pack(seconds), 0)
             finally:
                 os.close(file)
 
@@ -64,7 +65,7 @@ class RiggedCluster(Cluster):
         """Make all disk syncs of a node fail."""
         self._trigger(str(node)).touch()
 
-    def let_sync(self, node: NodeId) -> None:
+    def restore_syncs(self, node: NodeId) -> None:
         """Undo `fail_syncs`."""
         self._trigger(str(node)).unlink()
 

@@ -1,4 +1,4 @@
-"""The thread that does the faults of a case while clients call the cluster."""
+"""The nemesis: a thread that injects a case's faults while clients run."""
 
 import subprocess
 import sys
@@ -19,67 +19,69 @@ from tools.course.fuzz import FuzzFailed, Run
 from tools.faults.figures import Fault
 from tools.harness.cluster import Cluster
 
-LOOK_SECONDS = 0.02
+POLL_SECONDS = 0.02
 MEMORY_SECONDS = 0.1
-"""Between two looks at the memory of the nodes."""
+"""The sampling interval for node memory."""
 RECOVER_SECONDS_MAX = 60.0
-"""From the end of a fault until its nodes have caught up; and until a group has a leader."""
+"""Time allowed for nodes to catch up after a fault, and for a group to elect a leader."""
 CALLS_AFTER_FAULT = 50
-"""Calls that are answered after one fault before the next one begins."""
+"""Calls that must complete between consecutive faults."""
 ROUND_SECONDS = 60.0
-"""After this time the answers are checked at the next opportunity, and clients go on with new keys."""
+"""After this long, a round finishes at the next opportunity: its history is checked, and clients restart with new
+keys.
+"""
 
 
-class _Over(Exception):
-    """The run has ended."""
+class _Cancelled(Exception):
+    """Unwinds `act` when the client run is over."""
 
 
-class Mischief(AbstractContextManager["Mischief"]):
-    """Runs `act` on a thread while clients call the cluster (see `fuzz.fuzz`, `beside`).
+class Nemesis(AbstractContextManager["Nemesis"]):
+    """Runs `act` on a thread alongside the clients (see the `beside` argument of `fuzz.fuzz`).
 
-    `act` may take several runs of the clients: a run that has lasted for ROUND_SECONDS ends where `act` yields next.
-    When `act` fails, so does the run. When the run breaks off, so does `act`, at its next wait.
+    `act` may span several client runs: after ROUND_SECONDS, a run finishes at the next yield. A failure in `act` fails
+    the run, and an aborted run aborts `act` at its next wait.
     """
 
     def __init__(
         self,
         cluster: Cluster,
         partition_map: PartitionMap,
-        act: Callable[["Mischief"], Iterator[None]],
+        act: Callable[["Nemesis"], Iterator[None]],
         say: Callable[[str], None],
     ) -> None:
         self.cluster = cluster
         self.faults: list[Fault] = []
-        self.most_bytes: dict[NodeId, int] = {}
-        """The most memory that each node was seen to use, without the pages of files."""
+        self.peak_bytes: dict[NodeId, int] = {}
+        """The peak memory sampled for each node, excluding file-backed pages."""
         self.is_done = False
-        """Whether `act` has come to its end."""
+        """Whether `act` has finished."""
         self.run: Run
         self._map = partition_map
         self._steps = act(self)
-        self._say = say
-        self._over = threading.Event()
+        self._print = say
+        self._cancelled = threading.Event()
         self._thread: threading.Thread
         self._began_ns = time.monotonic_ns()
         self._measured = 0
         self._memory_due = 0.0
 
     def beside(self, run: Run) -> Self:
-        """Go on next to this run, when entered."""
+        """Attach to a client run. Entering the context resumes `act`."""
         self.run = run
         return self
 
     def __enter__(self) -> Self:
-        self._thread = threading.Thread(target=self._work, name="mischief")
+        self._thread = threading.Thread(target=self._work, name="nemesis")
         self._thread.start()
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        self._over.set()
+        self._cancelled.set()
         self._thread.join()
         if kind is None and self.run.broken:
             raise FuzzFailed(self.run.broken)
-        self._over.clear()
+        self._cancelled.clear()
         for fault in self.faults[self._measured :]:
             fault.measure(self._map, self.run.history)
         self._measured = len(self.faults)
@@ -89,104 +91,104 @@ class Mischief(AbstractContextManager["Mischief"]):
         self._thread.join()
 
     def _work(self) -> None:
-        ends = time.monotonic() + ROUND_SECONDS
+        deadline = time.monotonic() + ROUND_SECONDS
         try:
             for _ in self._steps:
-                if time.monotonic() >= ends:
+                if time.monotonic() >= deadline:
                     break
             else:
                 self.is_done = True
             self.run.enough = True
-        except _Over:
+        except _Cancelled:
             pass
         except ClusterError as error:
             self.run.broken = str(error)
-        except Exception as error:  # a mistake in `act`; it must not be lost with its thread
+        except Exception as error:  # a bug in `act`, which would otherwise be lost with the thread
             self.run.broken = repr(error)
 
-    # --- For `act` ----------------------------------------------------------------------------------------------------
+    # --- Helpers for `act` --------------------------------------------------------------------------------------------
 
     def wait(self, seconds: float) -> None:
-        """Let time pass. Raises ClusterError when a node has ended by itself."""
-        ends = time.monotonic() + seconds
+        """Sleep while monitoring the nodes. Raises ClusterError if one exits unexpectedly."""
+        deadline = time.monotonic() + seconds
         while True:
-            left = ends - time.monotonic()
-            if self._over.wait(max(0.0, min(left, MEMORY_SECONDS))):
-                raise _Over
-            self.cluster.check("by itself")
-            self._look_at_memory()
-            if left <= MEMORY_SECONDS:
+            remaining = deadline - time.monotonic()
+            if self._cancelled.wait(max(0.0, min(remaining, MEMORY_SECONDS))):
+                raise _Cancelled
+            self.cluster.check("unexpectedly")
+            self._sample_memory()
+            if remaining <= MEMORY_SECONDS:
                 return
 
-    def _look_at_memory(self) -> None:
+    def _sample_memory(self) -> None:
         if time.monotonic() < self._memory_due:
             return
         self._memory_due = time.monotonic() + MEMORY_SECONDS
         for node in self.cluster.shape.nodes():
             if pid := self.cluster.pid(node):
-                self.most_bytes[node] = max(self.most_bytes.get(node, 0), _memory_bytes(pid))
+                self.peak_bytes[node] = max(self.peak_bytes.get(node, 0), _memory_bytes(pid))
 
     def wait_until(self, holds: Callable[[], bool], what: str, seconds: float = RECOVER_SECONDS_MAX) -> None:
-        """Wait for something at the cluster. Raises ClusterError when it takes too long."""
+        """Poll until a condition holds. Raises ClusterError on timeout."""
 
-        def holds_or_over() -> bool:
+        def holds_unless_cancelled() -> bool:
             self.wait(0)
             return holds()
 
-        self.cluster.wait_until(holds_or_over, what, seconds)
+        self.cluster.wait_until(holds_unless_cancelled, what, seconds)
 
     def wait_for_calls(self, count: int) -> None:
-        """Wait until clients have this many answers in all."""
+        """Wait until the clients have completed `count` calls in total."""
         while len(self.run.history) < count:
-            self.wait(LOOK_SECONDS)
+            self.wait(POLL_SECONDS)
 
-    def let_them_call(self) -> None:
-        """Wait until clients have CALLS_AFTER_FAULT more answers."""
+    def wait_for_progress(self) -> None:
+        """Wait until the clients have completed CALLS_AFTER_FAULT more calls."""
         self.wait_for_calls(len(self.run.history) + CALLS_AFTER_FAULT)
 
-    def let_each_call(self, clients: int) -> None:
-        """Wait until each of these clients has the answer to a call that it has made from now on."""
+    def wait_for_each_client(self, clients: int) -> None:
+        """Wait until every client has completed a call that started after now."""
         now_ns = time.monotonic_ns()
 
         def have_called() -> bool:
             return len({each.client for each in self.run.history if each.called_ns > now_ns}) >= clients
 
-        self.wait_until(have_called, "a call of each client")
+        self.wait_until(have_called, "a call from each client")
 
-    def wait_for_end(self, node: NodeId, press: Callable[[], None]) -> int:
-        """Return the exit status of a node that should end by itself. Raises ClusterError if it goes on.
+    def wait_for_exit(self, node: NodeId, trigger_write: Callable[[], None]) -> int:
+        """Wait for a node to exit unprompted, calling `trigger_write` repeatedly, and return its exit status.
 
-        `press` is called again and again meanwhile.
+        Raises ClusterError if it keeps running.
         """
         process = self.cluster.process(node)
         deadline = time.monotonic() + RECOVER_SECONDS_MAX
         while self.cluster.is_running(node):
-            press()
-            if self._over.wait(LOOK_SECONDS):
-                raise _Over
+            trigger_write()
+            if self._cancelled.wait(POLL_SECONDS):
+                raise _Cancelled
             if time.monotonic() > deadline:
-                raise ClusterError(f"{node} goes on, but should have ended:\n{self.cluster.log_tail(node)}")
+                raise ClusterError(f"{node} should have exited, but is still running:\n{self.cluster.log_tail(node)}")
         status = process.wait()
-        self.cluster.kill(node)  # so that it counts as ended by the case
+        self.cluster.kill(node)  # mark the exit as expected
         return int(status)
 
     def leader(self, group: str) -> NodeId:
-        """Return the leader of a group; wait until it has one."""
+        """Return a group's leader, waiting for an election if necessary."""
         found: list[NodeId] = []
 
-        def look() -> bool:
+        def poll() -> bool:
             found.extend(filter(None, [self.cluster.leader(group)]))
             return bool(found)
 
-        self.wait_until(look, f"a leader of {group}")
+        self.wait_until(poll, f"a leader of {group}")
         return found[0]
 
     def terms(self) -> dict[NodeId, int | None]:
-        """Return the term of each node; None if it does not answer."""
+        """Return each node's term, or None for a node that does not respond."""
         return {node: (status or {}).get("term") for node, status in self.cluster.statuses().items()}
 
     def elections(self, before: dict[NodeId, int | None]) -> list[str]:
-        """Return the nodes whose term has changed since, and how."""
+        """Describe each node whose term differs from `before`."""
         return [
             f"{node} {before[node]} to {term}"
             for node, term in self.terms().items()
@@ -194,7 +196,9 @@ class Mischief(AbstractContextManager["Mischief"]):
         ]
 
     def run_program(self, module: str, *words: str) -> str:
-        """Run a Python module next to the clients until it ends; return its output. Raises ClusterError if it fails."""
+        """Run a Python module to completion alongside the clients, and return its output. Raises ClusterError on
+        failure.
+        """
         with (
             tempfile.TemporaryFile() as output,
             subprocess.Popen(
@@ -208,7 +212,7 @@ class Mischief(AbstractContextManager["Mischief"]):
         ):
             try:
                 while process.poll() is None:
-                    self.wait(LOOK_SECONDS)
+                    self.wait(POLL_SECONDS)
             finally:
                 process.kill()
             output.seek(0)
@@ -217,36 +221,36 @@ class Mischief(AbstractContextManager["Mischief"]):
             raise ClusterError(f"{module} failed: {text.splitlines()[-1] if text else f'status {process.returncode}'}")
         return text
 
-    def tell(self, text: str) -> None:
-        """Say what happens, with the time and the number of answers so far."""
+    def report(self, text: str) -> None:
+        """Print an event with the elapsed time and the number of completed calls."""
         seconds = (time.monotonic_ns() - self._began_ns) / 1e9
-        self._say(f"  [{seconds:6.2f} s, {len(self.run.history):,} calls answered] {text}")
+        self._print(f"  [{seconds:6.2f} s, {len(self.run.history):,} calls completed] {text}")
 
     def fault(
         self,
         what: str,
         nodes: Sequence[NodeId],
-        strike: Callable[[], object],
+        inject: Callable[[], object],
         heal: Callable[[], object],
         seconds: float = RECOVER_SECONDS_MAX,
     ) -> None:
-        """Do something to nodes, undo it (`heal` lets time pass first), and wait until they have caught up."""
+        """Inject a fault, heal it, and wait until the nodes have caught up. `heal` decides how long the fault lasts."""
         named = listed(nodes)
-        self.tell(f"{what}: {named}")
+        self.report(f"{what}: {named}")
         began_ns = time.monotonic_ns()
-        strike()
+        inject()
         heal()
         healed_ns = time.monotonic_ns()
-        self.wait_until(self.cluster.catching_up(nodes), f"the catching up of {named}", seconds)
+        self.wait_until(self.cluster.catching_up(nodes), f"{named} to catch up", seconds)
         recovered_ns = time.monotonic_ns()
         self.faults.append(Fault(what, tuple(nodes), began_ns, healed_ns, recovered_ns))
-        self.tell(f"over after {(recovered_ns - began_ns) / 1e9:.2f} s: {named}")
-        # So that the clients' recovery counts for this fault and not for the next one.
-        self.let_them_call()
+        self.report(f"recovered after {(recovered_ns - began_ns) / 1e9:.2f} s: {named}")
+        # Attribute the clients' recovery to this fault rather than the next.
+        self.wait_for_progress()
 
 
 def _memory_bytes(pid: int) -> int:
-    """Return the memory of a process, without the pages of files if the system tells them apart; 0 if it has ended."""
+    """Return a process's memory, without file-backed pages where the OS reports them, or 0 if it has exited."""
     try:
         memory = psutil.Process(pid).memory_info()
     except psutil.Error:

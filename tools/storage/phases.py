@@ -1,9 +1,9 @@
-"""What `storage::measure` has measured: one phase a process, its facts as JSON on stdout.
+"""The phases of `storage::measure`. Each runs as a process and prints its measurements as JSON.
 
-    python -m tools.storage.measured PHASE DIRECTORY KEYS
+    python -m tools.storage.phases PHASE DIRECTORY KEYS
 
-Every commit is that of a group of one with 64 writers of 1 KB: the log's entries of 64 writes, and with it the pairs of
-the 64 before (which were applied meanwhile), their sessions and the index that they go up to.
+Each commit models a single replica with 64 writers of 1 KB: log entries for 64 writes, plus the pairs, sessions and
+applied index of the previous 64, which were applied in the meantime.
 """
 
 import json
@@ -28,26 +28,26 @@ from tools.storage.writer import open_store
 
 VALUE_BYTES = 1000
 WRITERS = 64
-LOADED_AT_ONCE = 512
+LOAD_BATCH = 512
 LOG_KEPT = 50_000
-"""Entries that stay in the log, so that a restart has to read them."""
+"""Log entries retained, which a restart has to read."""
 COMPACT_EVERY = 1_000
 THROUGHPUT_COMMITS = 1_500
-ALONE_COMMITS = 300
+BASELINE_COMMITS = 300
 MIB = 1 << 20
 _STRIDE = 0x9E3779B1
-"""Odd and large: keys come in no order."""
+"""A large odd multiplier that scatters the key order."""
 
-Measured = dict[str, float]
+Results = dict[str, float]
 
 
 def key_of(number: int) -> bytes:
-    """The key with that number."""
+    """Return the key with this number."""
     return b"usertable_user%010d" % number
 
 
 class Writers:
-    """A store under the writes of 64 writers, a commit at a time."""
+    """Drives a store with the load of 64 writers, one commit at a time."""
 
     def __init__(self, store: DurableStorage, keys: int, seed: int = 0) -> None:
         self.store = store
@@ -58,7 +58,7 @@ class Writers:
         self.commits = 0
 
     def commit(self, numbers: Iterator[int] | None = None, count: int = WRITERS) -> None:
-        """One commit; the keys are `numbers`' next ones, or random ones."""
+        """Commit one batch, with the next keys from `numbers` or random ones."""
         store, first = self.store, self.store.last_index + 1
         chosen = [self._random.randrange(self._keys) if numbers is None else next(numbers) for _ in range(count)]
         changes: dict[bytes, bytes | None] = {key_of(number): self._random.randbytes(VALUE_BYTES) for number in chosen}
@@ -72,56 +72,56 @@ class Writers:
         if applied // COMPACT_EVERY != (applied - count) // COMPACT_EVERY:
             compact_to = store.compaction_target(store.applied_index - LOG_KEPT)
         batch = Batch(HardState(1), entries, self._applied, sessions, applied, compact_to)
-        began = time.perf_counter()
+        started = time.perf_counter()
         store.write(batch)
         store.written(batch)
-        self.slowest_ms = max(self.slowest_ms, (time.perf_counter() - began) * 1e3)
+        self.slowest_ms = max(self.slowest_ms, (time.perf_counter() - started) * 1e3)
         self._applied = changes
         self.commits += 1
 
 
-def load(path: Path, keys: int) -> Measured:
+def load(path: Path, keys: int) -> Results:
     """Fill a store."""
     store = open_store(path)
     writers = Writers(store, keys)
-    began = time.perf_counter()
+    started = time.perf_counter()
     numbers = ((number * _STRIDE) % keys for number in range(keys))
-    for at in range(0, keys, LOADED_AT_ONCE):
-        writers.commit(numbers, min(LOADED_AT_ONCE, keys - at))
-    writers.commit()  # what was applied last
-    seconds = time.perf_counter() - began
+    for at in range(0, keys, LOAD_BATCH):
+        writers.commit(numbers, min(LOAD_BATCH, keys - at))
+    writers.commit()  # flush the last applied batch
+    seconds = time.perf_counter() - started
     with store._env.begin() as txn:
         held = txn.stat(store._pairs_table)["entries"]
     store.close()
     return {"seconds": seconds, "pairs": held, "MB/s": keys * VALUE_BYTES / 1e6 / seconds}
 
 
-def restart(path: Path, keys: int) -> Measured:
-    """Open it, nothing of it being in the system's cache."""
+def restart(path: Path, keys: int) -> Results:
+    """Time opening the store with a cold page cache."""
     with open(path / DATA_FILE, "rb") as file:
         os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-    began = time.perf_counter()
+    started = time.perf_counter()
     store = open_store(path)
     store.sessions()
     store.get(key_of(keys // 2))
-    seconds = time.perf_counter() - began
+    seconds = time.perf_counter() - started
     entries = store.last_index - store.snapshot_index
     store.close()
     return {"seconds": seconds, "entries": entries}
 
 
-def snapshot(path: Path, keys: int) -> Measured:
-    """Read the whole of it while writers go on, on a thread of its own, without a pause; then once more, alone."""
-    os.sync()  # what the phases before left to be written is not ours to wait for
+def snapshot(path: Path, keys: int) -> Results:
+    """Read a snapshot at full speed on a separate thread under write load, and then again without the load."""
+    os.sync()  # so that the timing excludes writeback from earlier phases
     store = open_store(path)
     writers = Writers(store, keys, seed=1)
-    for _ in range(ALONE_COMMITS):
+    for _ in range(BASELINE_COMMITS):
         writers.commit()
     alone_ms, writers.slowest_ms = writers.slowest_ms, 0.0
     read: list[float] = []
 
     def read_all() -> None:
-        seconds, size = _read_snapshot(store, lambda piece: None)
+        seconds, size = _read_snapshot(store, lambda chunk: None)
         read.append(size / MIB / seconds)
 
     reader = threading.Thread(target=read_all)
@@ -129,8 +129,8 @@ def snapshot(path: Path, keys: int) -> Measured:
     while reader.is_alive():
         writers.commit()
     reader.join()
-    stall_ms, commits = writers.slowest_ms, writers.commits - ALONE_COMMITS
-    seconds, size = _read_snapshot(store, lambda piece: None)
+    stall_ms, commits = writers.slowest_ms, writers.commits - BASELINE_COMMITS
+    seconds, size = _read_snapshot(store, lambda chunk: None)
     store.close()
     return {
         "MB/s": size / MIB / seconds,
@@ -142,7 +142,7 @@ def snapshot(path: Path, keys: int) -> Measured:
 
 
 def _read_snapshot(store: DurableStorage, take: Callable[[bytes], object]) -> tuple[float, int]:
-    began, size = time.perf_counter(), 0
+    started, size = time.perf_counter(), 0
     reader = store.open_snapshot()
     while True:
         take(reader.chunk)
@@ -151,15 +151,15 @@ def _read_snapshot(store: DurableStorage, take: Callable[[bytes], object]) -> tu
             break
         reader.next()
     reader.close()
-    return time.perf_counter() - began, size
+    return time.perf_counter() - started, size
 
 
-def send(path: Path, keys: int) -> Measured:
-    """Hand a snapshot on to stdout: each piece behind its length."""
+def send(path: Path, keys: int) -> Results:
+    """Stream a snapshot to stdout as length-prefixed chunks."""
     store = open_store(path)
 
-    def put(piece: bytes) -> None:
-        sys.stdout.buffer.write(len(piece).to_bytes(8, "big") + piece)
+    def put(chunk: bytes) -> None:
+        sys.stdout.buffer.write(len(chunk).to_bytes(8, "big") + chunk)
 
     _read_snapshot(store, put)
     store.close()
@@ -167,10 +167,10 @@ def send(path: Path, keys: int) -> Measured:
     return {}
 
 
-def install(path: Path, keys: int) -> Measured:
-    """Install the snapshot that stdin brings over a store that is as large, a commit of writers after each piece.
+def install(path: Path, keys: int) -> Results:
+    """Install the snapshot from stdin over a store of equal size, with one commit after each chunk.
 
-    Then the first piece of another one comes, which throws the replaced generation away.
+    Then stage the first chunk of another snapshot, which drops the replaced generation.
     """
     os.sync()
     store = open_store(path)
@@ -179,42 +179,42 @@ def install(path: Path, keys: int) -> Measured:
     head = SnapshotHead(index, 1, FIRST_CONFIGURATION)
     stall_ms = staging = 0.0
     size, first = 0, b""
-    for piece in _pieces(sys.stdin.buffer):
-        first = first or piece
-        began = time.perf_counter()
-        store.stage(head, size, piece)
+    for chunk in _chunks(sys.stdin.buffer):
+        first = first or chunk
+        started = time.perf_counter()
+        store.stage(head, size, chunk)
         staged = time.perf_counter()
         writers.commit()
-        stall_ms = max(stall_ms, (time.perf_counter() - began) * 1e3)
-        staging += staged - began
-        size += len(piece)
-    began = time.perf_counter()
+        stall_ms = max(stall_ms, (time.perf_counter() - started) * 1e3)
+        staging += staged - started
+        size += len(chunk)
+    started = time.perf_counter()
     store.install(head)
     store.installed(head)
-    installing = time.perf_counter() - began
-    facts = {"MB/s": size / MIB / (staging + installing), "stall ms": max(stall_ms, installing * 1e3)}
-    facts |= {"commits": writers.commits, "slowest commit ms": writers.slowest_ms}
+    installing = time.perf_counter() - started
+    results = {"MB/s": size / MIB / (staging + installing), "stall ms": max(stall_ms, installing * 1e3)}
+    results |= {"commits": writers.commits, "slowest commit ms": writers.slowest_ms}
     other = SnapshotHead(index + 10_000_000, 1, configuration((1, 2)))
     after = Writers(store, keys, seed=3)
-    began = time.perf_counter()
+    started = time.perf_counter()
     store.stage(other, 0, first)
-    facts["dropping ms"] = (time.perf_counter() - began) * 1e3
-    began = time.perf_counter()
+    results["dropping ms"] = (time.perf_counter() - started) * 1e3
+    started = time.perf_counter()
     for _ in range(200):
         after.commit()
-    facts["ms a commit after dropping"] = (time.perf_counter() - began) * 1e3 / 200
-    facts["slowest commit after dropping ms"] = after.slowest_ms
+    results["ms a commit after dropping"] = (time.perf_counter() - started) * 1e3 / 200
+    results["slowest commit after dropping ms"] = after.slowest_ms
     store.close()
-    return facts
+    return results
 
 
-def _pieces(stream: BinaryIO) -> Iterator[bytes]:
+def _chunks(stream: BinaryIO) -> Iterator[bytes]:
     while length := stream.read(8):
         yield stream.read(int.from_bytes(length, "big"))
 
 
-def throughput(path: Path, keys: int) -> Measured:
-    """Commits of 64 writes of 1 KB: in a store, and in LMDB alone with the same keys and values in one table."""
+def throughput(path: Path, keys: int) -> Results:
+    """Compare commits of 64 writes of 1 KB in a store with the same pairs in a single raw LMDB table."""
     store = open_store(path / "store")
     writers = Writers(store, keys)
     ours = _rate(writers.commit)
@@ -233,16 +233,16 @@ def throughput(path: Path, keys: int) -> Measured:
 
 
 def _rate(commit: Callable[[], None]) -> float:
-    began = time.perf_counter()
+    started = time.perf_counter()
     for _ in range(THROUGHPUT_COMMITS):
         commit()
-    return THROUGHPUT_COMMITS / (time.perf_counter() - began)
+    return THROUGHPUT_COMMITS / (time.perf_counter() - started)
 
 
 PHASES = {each.__name__: each for each in (load, restart, snapshot, send, install, throughput)}
 
 if __name__ == "__main__":
     name, directory, number = sys.argv[1:]
-    facts = PHASES[name](Path(directory), int(number))
-    if facts:
-        print(json.dumps(facts))
+    results = PHASES[name](Path(directory), int(number))
+    if results:
+        print(json.dumps(results))
