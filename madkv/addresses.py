@@ -1,4 +1,4 @@
-"""Parses and formats network addresses of the form HOST:PORT."""
+"""Parses and formats network addresses of the form HOST:PORT. No I/O."""
 
 from collections.abc import Mapping
 

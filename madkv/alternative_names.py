@@ -1,4 +1,4 @@
-"""Parses the subject alternative names of a certificate individually.
+"""Parses the subject alternative names of a certificate individually. No I/O.
 
 The parsers in `cryptography` and `ssl` reject the whole list if one name is malformed, such as a DNS name in Latin-1.
 Here, a name that MadKV does not use cannot affect the others.

@@ -1,4 +1,4 @@
-"""Validates keys, values and range bounds, on clients and servers alike. All checks raise InvalidArgument."""
+"""Validates keys, values and range bounds, on clients and servers alike. All checks raise InvalidArgument. No I/O."""
 
 from madkv.errors import InvalidArgument
 from madkv.limits import KEY_BYTES_MAX, KEY_BYTES_MIN, VALUE_BYTES_MAX

@@ -1,4 +1,4 @@
-"""The errors that MadKV raises to its users. A violated internal invariant raises AssertionError instead.
+"""The errors that MadKV raises to its users. A violated internal invariant raises AssertionError instead. No I/O.
 
 Errors with a `code` cross the wire: a server responds with the code and a one-line description as a declared AMP error,
 and the client raises the same class (`from_code`).

@@ -1,4 +1,5 @@
 """Format levels: what a group's log, tables and messages may contain, and the limits that affect replicated outcomes.
+No I/O.
 
 Each group has a level in its replicated state. Level 1 is the format of commit e9d9a0f, and a newer version behaves
 identically in a group at that level. A group can therefore mix versions, and each node can be rolled back. Once all

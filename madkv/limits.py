@@ -1,4 +1,6 @@
-"""All non-configurable limits, with their units. The assertions at the end check how they depend on each other."""
+"""All non-configurable limits, with their units. The assertions at the end check how they depend on each other. No
+I/O.
+"""
 
 KIB = 1024
 MIB = 1024 * KIB

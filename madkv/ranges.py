@@ -1,4 +1,4 @@
-"""Key ranges, and the set of ranges that a group owns."""
+"""Key ranges, and the set of ranges that a group owns. No I/O."""
 
 import struct
 from bisect import bisect_right

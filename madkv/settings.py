@@ -1,4 +1,4 @@
-"""The immutable settings that a cluster is bootstrapped with."""
+"""The immutable settings that a cluster is bootstrapped with. No I/O."""
 
 import json
 from collections.abc import Iterator, Sequence

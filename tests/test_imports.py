@@ -125,6 +125,14 @@ def test_no_import_cycles_between_files() -> None:
     TopologicalSorter(graph()).prepare()  # raises CycleError
 
 
+def test_modules_that_promise_no_io_are_pure() -> None:
+    """A module of an impure package can make that promise in its docstring."""
+    docstrings = {module: ast.get_docstring(ast.parse(modules()[module].read_text())) or "" for module in graph()}
+    pure = [module for module, text in docstrings.items() if "No I/O" in " ".join(text.split())]
+    assert {"madkv.limits", "madkv.manager.placement", "madkv.client.coordination.locks"} <= set(pure)
+    assert [(module, each) for module in pure for each in graph()[module] if each.partition(".")[0] in IMPURE] == []
+
+
 def test_every_package_has_a_row_and_a_docstring() -> None:
     packages = {module: path for module, path in modules().items() if path.name == "__init__.py"}
     assert [name for name in packages if name.count(".") == 1 and name not in LAYERS] == []

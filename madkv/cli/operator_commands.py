@@ -89,9 +89,9 @@ def _replace_disk(commands: Commands) -> None:
         commands,
         "replace-disk",
         "operate.admin:replace_disk node managers",
-        "give up a node's lost disk, so that the node can rejoin with an empty one",
+        "retire a node's lost disk, so that the node can rejoin with an empty one",
         "A majority of the managers must respond, and all that respond must belong to one cluster.",
-        f"0 the disk was given up; 1 {UNCHANGED}; 2 the outcome is unknown",
+        f"0 the disk was retired; 1 {UNCHANGED}; 2 the outcome is unknown",
     )
     command.add_argument("node", metavar="NODE", help="s0.1 for replica 1 of partition 0, m.1 for manager 1")
     add_managers(command)

@@ -1,4 +1,4 @@
-"""The base class of all clients: settings, copying, and the API reference.
+"""The base class of all clients: settings, copying, and the API reference. No I/O.
 
 Most methods are implemented by each client but documented here, where `help(store.put)` finds them for all clients.
 Methods marked `@for_all_clients` are implemented here, once.

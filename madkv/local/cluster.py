@@ -205,7 +205,7 @@ class Cluster:
     def replace_disk(self, node: NodeId) -> str | None:
         """Tell the managers that a node's disk is lost. Return None if they recorded it, else the reason.
 
-        The node must be stopped, so that a retried request cannot give up its new disk.
+        The node must be stopped, so that a retried request cannot retire its new disk.
         """
         try:
             fields = field(b"node", str(node).encode())

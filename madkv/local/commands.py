@@ -212,7 +212,7 @@ def rolling_restart(options: argparse.Namespace) -> int:
 
 
 def replace_disk(options: argparse.Namespace) -> int:
-    """Give up a node's disk, restart the node on an empty one, and wait until it has caught up."""
+    """Retire a node's disk, restart the node on an empty one, and wait until it has caught up."""
     cluster = _load(options.root)
     node = cluster.shape.node(options.node)
     if why := why_needed(node, cluster.statuses(cluster.shape.nodes(node.group))):
@@ -226,7 +226,7 @@ def replace_disk(options: argparse.Namespace) -> int:
         raise ClusterError(why)
     cluster.wipe(node)
     cluster.start(node)
-    say(f"the disk of {node} is given up; waiting until the new one has caught up")
+    say(f"the disk of {node} is retired; waiting until the new one has caught up")
     has_caught_up = cluster.catching_up([node])
     cluster.wait_until(
         lambda: has_caught_up() and slot_state(cluster.statuses(cluster.shape.nodes("m")), node) == "registered",

@@ -18,7 +18,7 @@ COMMANDS = {
     "status": "show the state of every node, and any problems",
     "kill-node": "kill a node (SIGKILL)",
     "start-node": "start a node again, and wait until it has caught up",
-    "replace-disk": "give up the disk of a node, and wait until the node has caught up on an empty one",
+    "replace-disk": "retire the disk of a node, and wait until the node has caught up on an empty one",
     "rolling-restart": "restart the nodes one at a time, without a failed call",
     "down": "stop all nodes, and remove the cluster's files",
 }

@@ -1,10 +1,11 @@
-"""The cluster state that the managers replicate, with its queries and validation. `placement` applies changes to it.
+"""The cluster state that the managers replicate, with its queries and validation. `placement` applies changes to it. No
+I/O.
 
 It holds the settings, the partition map, and a *slot* for each replica number of each partition and of the managers
 (`MANAGERS`), which records that replica's disk.
 
-A group's *first configuration* is fixed when its last slot registers, and never changes. Only its disks may start
-with an empty log: any other disk could have lost votes and acknowledged entries.
+A group's *first configuration* is fixed when its last slot registers, and never changes. Only its disks may start with
+an empty log: any other disk could have lost votes and acknowledged entries.
 """
 
 from collections.abc import Collection, Mapping

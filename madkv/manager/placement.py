@@ -1,4 +1,5 @@
-"""The managers' state machine: applies placement and membership operations to the cluster state, and persists it.
+"""The managers' state machine: applies placement and membership operations to the cluster state, and persists it. No
+I/O.
 
 `ClusterFSM` is to the managers' group what `StateMachine` is to a server group: only log entries change it, identically
 on every manager. A slot (see `cluster_state`) goes through these states:

@@ -1,4 +1,4 @@
-"""A slot: the managers' record of one replica's disk."""
+"""A slot: the managers' record of one replica's disk. No I/O."""
 
 import struct
 

@@ -95,17 +95,17 @@ def replace_disk(node: str, managers: str) -> int:
         if is_node(node) and (why := why_not(parse_node(node), groups.cluster_status)):
             raise MadKVError(why)
         fields = field(b"node", node.encode(errors="surrogateescape"))
-        # Not idempotent: a retry after a lost response might give up the new disk too.
+        # Not idempotent: a retry after a lost response might retire the new disk too.
         groups.call(MANAGERS, codec.REPLACE_DISK, fields, repeats=False)
-        return f"the disk of {node} is given up: start {node} on an empty directory"
+        return f"the disk of {node} is retired: start {node} on an empty directory"
 
     return run("replace-disk", work, ResponseLost)
 
 
 def why_not(node: NodeId, cluster: ClusterStatus) -> str | None:
-    """Return why a node's disk must not be given up: its group needs it, or it is in use.
+    """Return why a node's disk must not be retired: its group needs it, or it is in use.
 
-    Return None if it may be given up, and in the cases that the managers reject themselves: an unknown node, a group's
+    Return None if it may be retired, and in the cases that the managers reject themselves: an unknown node, a group's
     only replica, or incomplete registration. Raises ClusterUnreachable if the group's state is unknown.
     """
     if not any(status and "nodes" in status for status in cluster.statuses.values()):

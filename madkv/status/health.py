@@ -160,7 +160,7 @@ def ailments(statuses: Statuses, partition_map: PartitionMap | None) -> list[str
         if slot["state"] == "catching up":
             found.append(f"{name} is catching up on an empty disk")
         elif slot["state"] == "vacant":
-            found.append(f"the disk of {name} was given up: start {name} on an empty directory")
+            found.append(f"the disk of {name} was retired: start {name} on an empty directory")
     if waiting := leading_manager(statuses).get("waiting"):
         found.append(waiting if waiting.startswith("waiting") else f"waiting {waiting}")
     if partition_map is None:

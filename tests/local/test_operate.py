@@ -301,7 +301,7 @@ def test_slots_that_are_not_as_they_should_be_are_said() -> None:
     well: dict[NodeId, Status | None] = {parse_node("m.0"): manager, parse_node("s0.0"): leads}
     assert health.ailments(well, ONE) == [
         "s0.1 is catching up on an empty disk",
-        "the disk of s0.2 was given up: start s0.2 on an empty directory",
+        "the disk of s0.2 was retired: start s0.2 on an empty directory",
     ]
     assert health.slot_state(well, parse_node("s0.1")) == "catching up"
     assert health.slot_state(well, parse_node("s7.1")) is None
@@ -370,7 +370,7 @@ def test_a_disk_that_the_others_can_do_without_is_replaced(
     for node in (leader, other):
         assert operate.main(["replace-disk", str(node), f"root={cluster.root}"]) == 0
         assert capsys.readouterr().out.splitlines() == [
-            f"the disk of {node} is given up; waiting until the new one has caught up",
+            f"the disk of {node} is retired; waiting until the new one has caught up",
             f"{node} has caught up on an empty disk",
         ]
         assert operate.main(["status", f"root={cluster.root}"]) == 0, capsys.readouterr().out

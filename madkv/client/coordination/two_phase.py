@@ -1,4 +1,5 @@
-"""The client side of two-phase commit, for cross-partition transactions. `madkv.wire.two_phase` has the messages.
+"""The client side of two-phase commit, for cross-partition transactions. `madkv.wire.two_phase` has the messages. No
+I/O.
 
 One group is the coordinator. The client first reserves a sequence number there for its COMMIT, which serves as the
 transaction id. It then sends PREPARE to each participant, which validates its reads and locks its keys. Once all are

@@ -1,4 +1,4 @@
-"""A condition variable for the coroutines of one client."""
+"""A condition variable for the coroutines of one client. No I/O."""
 
 from collections.abc import Callable
 from functools import partial
