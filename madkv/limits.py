@@ -1,6 +1,4 @@
-"""All non-configurable limits, with their units. The assertions at the end check how they depend on each other. No
-I/O.
-"""
+"""All non-configurable limits, with their units. Assertions at the end check their interdependencies. No I/O."""
 
 KIB = 1024
 MIB = 1024 * KIB

@@ -53,8 +53,6 @@ LAYERS = {
     "tools.model": "attrs",
     "tools.harness": "attrs psutil",
     "tools.sim": "attrs sortedcontainers twisted zope",
-    "tools.trace": "attrs twisted zope",
-    "tools.sim.__main__": "",
     "tools.lab": "attrs twisted",
     "tools.fixtures": "attrs twisted",
     "tools.storage": "attrs lmdb psutil",

@@ -5,7 +5,7 @@ from typing import Any
 
 from madkv.raft.core import RaftCore
 from madkv.raft.messages import Message
-from tools.trace.describe import message_text
+from tools.sim.trace.describe import message_text
 
 LINES_MAX = 150
 

@@ -25,12 +25,12 @@ from tools.linearizability.checker import check
 from tools.linearizability.explain import shortest
 from tools.linearizability.history import Operation
 from tools.sim.group_simulation import GroupSimulation
-from tools.trace.calls import page_of_violation
-from tools.trace.describe import objection, operation_text, shown
-from tools.trace.events import Kind, Lane, Trace
-from tools.trace.page import page_of
-from tools.trace.recorder import Recorder
-from tools.trace.text import lines_of
+from tools.sim.trace.calls import page_of_violation
+from tools.sim.trace.describe import objection, operation_text, shown
+from tools.sim.trace.events import Kind, Lane, Trace
+from tools.sim.trace.page import page_of
+from tools.sim.trace.recorder import Recorder
+from tools.sim.trace.text import lines_of
 
 SEED = 9
 

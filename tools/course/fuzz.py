@@ -36,7 +36,7 @@ from tools.linearizability.explain import in_words, shortest
 from tools.linearizability.history import KINDS, Operation, Ours, read_history, write_history
 from tools.linearizability.lines import Call, MalformedReply, line, parse, show
 from tools.recipes import certificates
-from tools.trace.calls import page_of_violation
+from tools.sim.trace.calls import page_of_violation
 
 CALLS_PER_CLIENT = 10_000
 CALLS_MAX = 100_000

@@ -20,7 +20,7 @@ from tools.common.options import Parser, whole
 from tools.exercises.answer import Answer, AnswerFailed, compile_answer
 from tools.exercises.exercise import BadExercise, Exercise, exercises
 from tools.mutations.mutation import copy_project
-from tools.trace.output import add_options
+from tools.sim.trace.output import add_options
 
 ANSWERS = Path("exercises")
 ACCEPTED = ANSWERS / ".held"

@@ -18,8 +18,8 @@ from tools.mutations.replay import SCENES, SEEDS_TRIED, title_of
 from tools.scenes.scene import Scene
 from tools.sim.group_simulation import GroupSimulation
 from tools.sim.seeds import silence_logs
-from tools.trace.output import record, tell
-from tools.trace.recorder import Simulation
+from tools.sim.trace.output import record, tell
+from tools.sim.trace.recorder import Simulation
 
 SEARCH_SECONDS = 15.0
 

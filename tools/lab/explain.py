@@ -4,8 +4,8 @@ from madkv.raft.core import RaftCore, Role
 from madkv.raft.messages import PreVote
 from tools.lab.lab import ClientRequest, Lab, core_of
 from tools.sim.group import Machine
-from tools.trace.describe import objection
-from tools.trace.waits import waits_of
+from tools.sim.trace.describe import objection
+from tools.sim.trace.waits import waits_of
 
 
 def blockers(lab: Lab) -> list[str]:

@@ -3,8 +3,8 @@
 import attrs
 
 from madkv.raft.core import Role
+from tools.sim.trace.events import TRAFFIC, Event, Kind, Lane, State, Trace
 from tools.sim.world import World
-from tools.trace.events import TRAFFIC, Event, Kind, Lane, State, Trace
 
 LEADER, CANDIDATE = Role.LEADER.value, Role.CANDIDATE.value
 

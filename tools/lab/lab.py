@@ -16,11 +16,11 @@ from tools.lab.network import SlowNetwork
 from tools.lab.session import SECONDS_MAX, BadSession, Session, Step
 from tools.linearizability.history import Operation
 from tools.sim.group import Group, Machine
+from tools.sim.trace.describe import answer_text, call_text
+from tools.sim.trace.events import Kind, Trace
+from tools.sim.trace.recorder import Recorder
+from tools.sim.trace.violations import judge
 from tools.sim.world import World
-from tools.trace.describe import answer_text, call_text
-from tools.trace.events import Kind, Trace
-from tools.trace.recorder import Recorder
-from tools.trace.violations import judge
 
 KEY = b"x"
 DISK_SECONDS_MIN, DISK_SECONDS_MAX = 0.01, 0.02

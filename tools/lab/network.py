@@ -7,8 +7,8 @@ import attrs
 
 from madkv.raft.messages import Message
 from tools.lab.session import BadSession
+from tools.sim.trace.events import Arrow
 from tools.sim.world import Network, ScheduledCall, World
-from tools.trace.events import Arrow
 
 LATENCY_SECONDS_MIN, LATENCY_SECONDS_MAX = 0.04, 0.06
 """One-way latency, far below the election timeout of 1 to 2 s."""

@@ -13,7 +13,7 @@ from tools.lab.journal import LEADER
 from tools.lab.lab import Lab
 from tools.lab.script import Script
 from tools.lab.session import Session
-from tools.trace.events import Kind
+from tools.sim.trace.events import Kind
 
 
 @attrs.frozen

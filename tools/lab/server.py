@@ -21,7 +21,7 @@ from tools.lab.lab import Lab
 from tools.lab.scenarios import SCENARIOS
 from tools.lab.session import SECONDS_MAX, BadSession, Session, encode_session, read_session
 from tools.lab.view import view_of
-from tools.trace.page import TEMPLATE, page_of
+from tools.sim.trace.page import TEMPLATE, page_of
 
 PAGE = Path(__file__).with_name("page")
 ICON = Path(port.__file__).with_name("page") / "icon.svg"

@@ -11,7 +11,7 @@ from tools.lab.lab import Lab, core_of
 from tools.lab.network import Flight
 from tools.lab.scenarios import SCENARIOS
 from tools.sim.group import Machine
-from tools.trace.events import LogEntry, State
+from tools.sim.trace.events import LogEntry, State
 
 EVENTS_SHOWN = 60
 REQUESTS_SHOWN = 8

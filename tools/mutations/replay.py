@@ -30,10 +30,10 @@ from tools.scenes.sandbox import LEGEND as SANDBOX_LEGEND
 from tools.scenes.sandbox import SandboxScript, record_in_sandbox
 from tools.scenes.scene import Scene, Script
 from tools.sim.seeds import silence_logs
-from tools.trace.events import Trace
-from tools.trace.output import add_options, record, replay_seed, tell
-from tools.trace.text import LEGEND
-from tools.trace.violations import explain_rule_violation
+from tools.sim.trace.events import Trace
+from tools.sim.trace.output import add_options, record, replay_seed, tell
+from tools.sim.trace.text import LEGEND
+from tools.sim.trace.violations import explain_rule_violation
 
 SEEDS_TRIED = 12
 """Not every seed exposes a mutation."""

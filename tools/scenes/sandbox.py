@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from tools.trace.events import Kind, Lane, Trace, Violation
+from tools.sim.trace.events import Kind, Lane, Trace, Violation
 
 LEGEND = """\
 Each line shows the time and an event; a step counts as one millisecond. A step that the store has completed is

@@ -24,7 +24,7 @@ from madkv.wire.writes import GRANT, TRANSACT, single
 from tools.fixtures.connections import Client
 from tools.fixtures.replicas import Alone
 from tools.scenes.sandbox import GuaranteeViolated, Sandbox
-from tools.trace.events import Kind
+from tools.sim.trace.events import Kind
 
 ME = Member(0, bytes(16))
 COMPLETE = "A watch reports each change once and in order, or restarts"

@@ -27,12 +27,12 @@ from madkv.storage.snapshot import PAIRS, records_of
 from tools.common.entry_point import need_linux
 from tools.scenes.sandbox import GuaranteeViolated, Sandbox
 from tools.sim.fake_storage import FakeDisk, FakeStorage
+from tools.sim.trace.describe import shown, span
+from tools.sim.trace.events import Kind
 from tools.storage.crash import Lost, check_directory, expected_of, record
 from tools.storage.recording import Disk, build, events, write_image
 from tools.storage.workload import FIRST_CONFIGURATION, Chunk, Step, Workload, take
 from tools.storage.writer import open_store
-from tools.trace.describe import shown, span
-from tools.trace.events import Kind
 
 STEPS = 80
 STEPS_FIRST = 3

@@ -16,7 +16,7 @@ from tools.common.options import Parser, whole
 from tools.common.transcript import Progress
 from tools.sim.group_simulation import Outcome
 from tools.sim.seeds import CLUSTER_EVERY, attempt, silence_logs
-from tools.trace.output import add_options, replay_seed
+from tools.sim.trace.output import add_options, replay_seed
 
 SEEDS_PER_TASK = 5
 FAILURES_SHOWN_MAX = 5

@@ -11,9 +11,9 @@ import attrs
 from tools.linearizability.checker import Finding, check
 from tools.linearizability.explain import in_words, shortest
 from tools.linearizability.history import Operation
-from tools.trace.calls import LINEARIZABILITY
-from tools.trace.describe import OF_SESSION
-from tools.trace.events import Event, Kind, Lane, State, Trace, Violation
+from tools.sim.trace.calls import LINEARIZABILITY
+from tools.sim.trace.describe import OF_SESSION
+from tools.sim.trace.events import Event, Kind, Lane, State, Trace, Violation
 
 CHAIN_MAX = 16
 """Maximum number of events shown as the cause of a violation."""

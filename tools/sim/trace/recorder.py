@@ -14,9 +14,8 @@ from madkv.raft.messages import AppendReply, Heartbeat, HeartbeatReply, Message,
 from madkv.state.operations import Operation, Result
 from tools.linearizability.history import Operation as Recorded
 from tools.sim.group import Group
-from tools.sim.world import World
-from tools.trace.calls import add_calls
-from tools.trace.describe import (
+from tools.sim.trace.calls import add_calls
+from tools.sim.trace.describe import (
     GLOBAL_NOTES,
     IGNORED_NOTES,
     REPLICA_NOTES,
@@ -24,10 +23,11 @@ from tools.trace.describe import (
     message_text,
     objection,
 )
-from tools.trace.events import TRAFFIC, Arrow, Event, Kind, Lane, Trace
-from tools.trace.executed import Executed
-from tools.trace.replicas import ReplicaRecorder
-from tools.trace.rules import message_violation
+from tools.sim.trace.events import TRAFFIC, Arrow, Event, Kind, Lane, Trace
+from tools.sim.trace.executed import Executed
+from tools.sim.trace.replicas import ReplicaRecorder
+from tools.sim.trace.rules import message_violation
+from tools.sim.world import World
 
 KINDS_OF_NOTES = {
     "snapshots sent": Kind.SNAPSHOT,

@@ -7,9 +7,9 @@ import attrs
 from tools.linearizability.explain import Stretch, in_words
 from tools.linearizability.history import Operation
 from tools.linearizability.step import Step
-from tools.trace.describe import answer_text, call_text
-from tools.trace.events import Call, Event, Kind, Lane, Trace, Violation
-from tools.trace.page import page_of
+from tools.sim.trace.describe import answer_text, call_text
+from tools.sim.trace.events import Call, Event, Kind, Lane, Trace, Violation
+from tools.sim.trace.page import page_of
 
 LINEARIZABILITY = "Linearizability: each call takes effect once, between invocation and response (8)"
 

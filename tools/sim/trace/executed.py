@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from madkv.errors import MadKVError, StaleCall, UnknownSession, WrongPartition
 from madkv.state.operations import Operation, Result, WriteBatch
-from tools.trace.describe import error_text
+from tools.sim.trace.describe import error_text
 
 REASONS: dict[type[MadKVError], str] = {
     StaleCall: "a later request acknowledged its response, so this is a delayed duplicate (8)",

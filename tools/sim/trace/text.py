@@ -3,8 +3,8 @@
 from collections import Counter
 from collections.abc import Iterator, Sequence
 
-from tools.trace.describe import count, span
-from tools.trace.events import ROUTINE, TRAFFIC, Event, Kind, Trace
+from tools.sim.trace.describe import count, span
+from tools.sim.trace.events import ROUTINE, TRAFFIC, Event, Kind, Trace
 
 ROUTINE_SHOWN = 4
 """Number of consecutive routine events printed before the rest are summarised."""

@@ -11,7 +11,7 @@ import attrs
 from madkv.raft.configuration import Member
 from madkv.raft.core import RaftCore, Role
 from madkv.raft.leadership import Leadership
-from tools.trace.describe import NameOf, count, span
+from tools.sim.trace.describe import NameOf, count, span
 
 
 @attrs.frozen

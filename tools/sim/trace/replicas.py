@@ -18,10 +18,10 @@ from madkv.raft.messages import (
     VoteReply,
 )
 from tools.sim.group import Machine
-from tools.trace.describe import entry_text, shown, span
-from tools.trace.events import Kind, Lane, LogEntry, State, Trace
-from tools.trace.rules import commit_violation, compaction_violation
-from tools.trace.waits import Wait, waits_of
+from tools.sim.trace.describe import entry_text, shown, span
+from tools.sim.trace.events import Kind, Lane, LogEntry, State, Trace
+from tools.sim.trace.rules import commit_violation, compaction_violation
+from tools.sim.trace.waits import Wait, waits_of
 
 ALL_BYTES = 1 << 40
 WAIT_NS = 200_000_000

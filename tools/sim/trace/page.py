@@ -7,7 +7,7 @@ from collections.abc import Hashable
 from pathlib import Path
 from typing import Any
 
-from tools.trace.events import Arrow, Call, Event, Kind, State, Trace, Violation
+from tools.sim.trace.events import Arrow, Call, Event, Kind, State, Trace, Violation
 
 TEMPLATE = Path(__file__).with_name("template")
 SCRIPTS = ("data.js", "diagram.js", "moment.js", "page.js")

@@ -6,11 +6,11 @@ from pathlib import Path
 from typing import Any
 
 from tools.sim.seeds import silence_logs, simulation_for
-from tools.trace.events import Trace
-from tools.trace.page import page_of
-from tools.trace.recorder import Recorder, Simulation
-from tools.trace.text import LEGEND, ending_of, lines_of
-from tools.trace.violations import judge
+from tools.sim.trace.events import Trace
+from tools.sim.trace.page import page_of
+from tools.sim.trace.recorder import Recorder, Simulation
+from tools.sim.trace.text import LEGEND, ending_of, lines_of
+from tools.sim.trace.violations import judge
 
 
 def add_options(parser: ArgumentParser) -> None:
