@@ -1,21 +1,21 @@
 # Alerts for a MadKV cluster. In prometheus.yml: rule_files: [madkv.rules.yml]
-# The metrics are described in docs/monitoring.md. The names of the scrape jobs have to begin with `madkv`.
-# Rules for a whole group or cluster use the id of the cluster in madkv_info. Its label is `exported_cluster` if your
-# targets have a label `cluster` of their own.
+# docs/monitoring.md describes the metrics. Scrape job names must start with `madkv`.
+# Group-wide and cluster-wide rules use the cluster id from madkv_info. Its label is `exported_cluster` if your
+# targets already have a `cluster` label.
 groups:
   - name: madkv
-    interval: 5s # Prometheus's default is a minute, by which each alert would be late
+    interval: 5s # the default of one minute would delay every alert
     rules:
       - alert: MadKVNodeDown
         expr: up{job=~"madkv.*"} == 0
         for: 30s
         annotations:
-          summary: "{{ $labels.instance }} does not answer. If another replica of its group fails, the group may stop."
+          summary: "{{ $labels.instance }} is down. If another replica fails, its group may lose quorum."
       - alert: MadKVReplicaCutOff
         expr: madkv_raft_has_leader == 0
         for: 10s
         annotations:
-          summary: "{{ $labels.instance }} does not hear a leader of its group."
+          summary: "{{ $labels.instance }} has no contact with a leader."
       - alert: MadKVNoLeader
         expr: max by (cluster, exported_cluster, group) (madkv_raft_is_leader * on (job, instance) group_left (cluster, exported_cluster, group) madkv_info) == 0
         for: 5s
@@ -24,21 +24,21 @@ groups:
       - alert: MadKVLeaderChanges
         expr: increase(madkv_raft_leader_changes_total[10m]) > 6
         annotations:
-          summary: "The group of {{ $labels.instance }} changes its leader again and again: overload, a slow disk or a bad network."
+          summary: "The group of {{ $labels.instance }} changes leader frequently: overload, a slow disk or a bad network."
       - alert: MadKVReplicaBehind
         expr: max by (cluster, exported_cluster, group, replica) (madkv_raft_peer_lag_entries * on (job, instance) group_left (cluster, exported_cluster, group) madkv_info) > 1000
         for: 1m
         annotations:
-          summary: "{{ $labels.group }}.{{ $labels.replica }} stays {{ $value }} entries behind its leader. Its disk or network is slow, or it needs a snapshot."
+          summary: "{{ $labels.group }}.{{ $labels.replica }} is persistently {{ $value }} entries behind its leader. Its disk or network is slow, or it needs a snapshot."
       - alert: MadKVNoVote
         expr: madkv_raft_is_voter == 0
         for: 10m
         annotations:
-          summary: "{{ $labels.instance }} does not finish catching up on its new disk."
+          summary: "{{ $labels.instance }} is still catching up on its new disk."
       - alert: MadKVDiskGivenUp
         expr: max by (cluster, exported_cluster) (madkv_disks{state="vacant"} * on (job, instance) group_left (cluster, exported_cluster) madkv_info) > 0
         annotations:
-          summary: "A disk was given up, and its node has not been started on an empty directory yet."
+          summary: "A disk was declared lost, and its node has not yet been restarted on an empty directory."
       - alert: MadKVDiskSlow
         expr: histogram_quantile(0.99, rate(madkv_sync_seconds_bucket[5m])) > 0.1
         annotations:
@@ -46,28 +46,28 @@ groups:
       - alert: MadKVDiskStalled
         expr: madkv_disk_stalled_seconds > 1
         annotations:
-          summary: "The disk of {{ $labels.instance }} does nothing. The node can neither lead nor follow."
+          summary: "The disk of {{ $labels.instance }} has stalled. The node can neither lead nor follow."
       - alert: MadKVDiskFills
-        expr: predict_linear(madkv_store_bytes[6h], 86400 * 7) > 100e9 and present_over_time(madkv_store_bytes[1h] offset 5h) or madkv_store_bytes > 90e9 # the size of your disks, and nine tenths of it
+        expr: predict_linear(madkv_store_bytes[6h], 86400 * 7) > 100e9 and present_over_time(madkv_store_bytes[1h] offset 5h) or madkv_store_bytes > 90e9 # your disk size, and 90 % of it
         annotations:
-          summary: "The disk of {{ $labels.instance }} is nearly full, or will be full in a week if its data grows as in the last six hours."
+          summary: "The disk of {{ $labels.instance }} is nearly full, or will be full in a week at the growth rate of the last six hours."
       - alert: MadKVCallsSlow
         expr: histogram_quantile(0.99, sum by (cluster, exported_cluster, le, call) (rate(madkv_call_seconds_bucket[5m]) * on (job, instance) group_left (cluster, exported_cluster) madkv_info)) > 0.5
         annotations:
-          summary: "One {{ $labels.call }} in a hundred takes over half a second, without the network."
+          summary: "The server-side p99 latency of {{ $labels.call }} exceeds 500 ms."
       - alert: MadKVCallsRefused
         expr: rate(madkv_call_errors_total{error="Busy"}[5m]) > 1
         annotations:
-          summary: "{{ $labels.instance }} refuses calls, because it has more of them than it can answer."
+          summary: "{{ $labels.instance }} is overloaded and is rejecting requests."
       - alert: MadKVTransactionOpen
         expr: madkv_transactions_oldest_seconds >= 10
         annotations:
-          summary: "{{ $labels.instance }} cannot end a transaction, because another partition does not answer. Its keys may be locked."
+          summary: "{{ $labels.instance }} cannot resolve a transaction, because another partition is unavailable. Its keys may be locked."
       - alert: MadKVBug
         expr: increase(madkv_call_errors_total{error="InternalError"}[1h]) > 0
         annotations:
-          summary: "{{ $labels.instance }} failed in a way that was not foreseen. Its log has a traceback."
+          summary: "{{ $labels.instance }} had an internal error. Its log has a traceback."
       - alert: MadKVCertificateExpires
         expr: time() > madkv_certificate_due_timestamp_seconds
         annotations:
-          summary: "The certificate of {{ $labels.instance }} expires soon. Afterwards no other node and no client accepts it."
+          summary: "The certificate of {{ $labels.instance }} expires soon. Peers and clients will then reject it."

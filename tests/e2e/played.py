@@ -103,7 +103,7 @@ def main() -> None:
             "until madkv status >said && grep 'survives the loss of 1 machine' said; do sleep 0.2; done"
         )
         play(status, machines)
-        programs = sections["Let programs in"]
+        programs = sections["Connect clients"]
         play(programs, machines)
         (client,) = re.findall(r"`(BlockingClient\(.*?\))`", programs)
         program = f"from madkv.client.blocking import BlockingClient\nwith {client} as store: store.put(b'k', b'v')"

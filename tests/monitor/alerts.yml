@@ -1,4 +1,4 @@
-# What the alerts do, for `promtool test rules`: two clusters with a group s0 each, scraped by one Prometheus.
+# Alert tests for `promtool test rules`: two clusters with a group s0 each, scraped by one Prometheus.
 rule_files: [madkv.rules.yml]
 evaluation_interval: 5s
 tests:
@@ -46,9 +46,9 @@ tests:
         exp_alerts:
           - exp_labels: {job: madkv-a, instance: "n:1", cluster: prod}
             exp_annotations:
-              summary: "n:1 does not answer. If another replica of its group fails, the group may stop."
+              summary: "n:1 is down. If another replica fails, its group may lose quorum."
 
-  - name: a replica stays behind
+  - name: a replica is persistently behind
     interval: 5s
     input_series:
       - series: madkv_info{job="madkv", instance="a:1", group="s0", cluster="aaaa"}
@@ -63,7 +63,7 @@ tests:
         exp_alerts:
           - exp_labels: {cluster: aaaa, group: s0, replica: "1"}
             exp_annotations:
-              summary: "s0.1 stays 8649 entries behind its leader. Its disk or network is slow, or it needs a snapshot."
+              summary: "s0.1 is persistently 8649 entries behind its leader. Its disk or network is slow, or it needs a snapshot."
 
   - name: a transaction across partitions does not end
     interval: 5s
@@ -78,4 +78,4 @@ tests:
         exp_alerts:
           - exp_labels: {job: madkv, instance: "a:1"}
             exp_annotations:
-              summary: "a:1 cannot end a transaction, because another partition does not answer. Its keys may be locked."
+              summary: "a:1 cannot resolve a transaction, because another partition is unavailable. Its keys may be locked."

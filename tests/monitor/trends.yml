@@ -1,4 +1,4 @@
-# The alert that looks at hours, for `promtool test rules`. Its test has it evaluated once a minute, which is quicker.
+# Disk growth alert test for `promtool test rules`. Evaluated once a minute to keep the test fast.
 rule_files: [madkv.rules.yml]
 evaluation_interval: 1m
 tests:
@@ -17,7 +17,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: madkv, instance: "old:1"}
             exp_annotations:
-              summary: "The disk of old:1 is nearly full, or will be full in a week if its data grows as in the last six hours."
+              summary: "The disk of old:1 is nearly full, or will be full in a week at the growth rate of the last six hours."
           - exp_labels: {job: madkv, instance: "full:1"}
             exp_annotations:
-              summary: "The disk of full:1 is nearly full, or will be full in a week if its data grows as in the last six hours."
+              summary: "The disk of full:1 is nearly full, or will be full in a week at the growth rate of the last six hours."

@@ -1,23 +1,23 @@
 "use strict";
-// Asks this node for the state of the cluster, once a second while the page is visible, and shows it. The answer is data:
-// it reaches the page as textContent and as values of attributes, never as markup.
+// Polls this node for the cluster status once a second while the page is visible. The response is untrusted:
+// it reaches the page as textContent and attribute values, never as markup.
 
 const PERIOD_MS = 1000, TIMEOUT_MS = 6000, WINDOW_S = 600, GAP_S = 20;
-// Behind a proxy the addresses of the other pages, as their nodes know them, may lead nowhere.
+// Behind a proxy the page addresses that other nodes advertise may be unreachable.
 const HAS_LINKS = location.protocol === "http:" && location.pathname === "/";
 const byId = (id) => document.getElementById(id);
 const number = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
 const known = (value) => value !== null && value !== undefined;
 
-function say(element, text) {
+function setText(element, text) {
   if (element.textContent !== text) element.textContent = text;
 }
 
-function put(element, name, value) {
+function setAttribute(element, name, value) {
   if (element.getAttribute(name) !== value) element.setAttribute(name, value);
 }
 
-/** Give `parent` one child for each item, in order. Children whose keys stay are kept. */
+/** Render one child of `parent` per item, in order, reusing children by key. */
 function sync(parent, items, keyOf, template, update) {
   const former = new Map([...parent.children].map((each) => [each.dataset.key, each]));
   items.forEach((item, at) => {
@@ -41,11 +41,11 @@ function count(value) {
   return known(value) ? number.format(value) : "–";
 }
 
-/** Show a count in short; the tooltip has all digits. */
-function sayShort(element, value) {
+/** Show an abbreviated count, with the exact value in the tooltip. */
+function setCount(element, value) {
   const text = !known(value) || value < 1e5 ? count(value) : value < 1e6 ? `${Math.floor(value / 1e3)} k` : `${(value / 1e6).toFixed(1)} M`;
-  say(element, text);
-  put(element, "title", known(value) ? count(value) : "");
+  setText(element, text);
+  setAttribute(element, "title", known(value) ? count(value) : "");
 }
 
 function rate(value) {
@@ -71,64 +71,64 @@ function span(seconds) {
 
 function times(found) {
   if (!known(found)) return "";
-  const [half, most] = found.map((each) => (each < 10 ? each.toFixed(1) : String(Math.round(each))));
-  return `p50 ${half} ms · p99 ${most} ms`;
+  const [p50, p99] = found.map((each) => (each < 10 ? each.toFixed(1) : String(Math.round(each))));
+  return `p50 ${p50} ms · p99 ${p99} ms`;
 }
 
 function showNode(row, parts, node) {
-  say(parts.node, node.node);
-  if (HAS_LINKS && !node.here && /^http:\/\//.test(node.page)) put(parts.node, "href", node.page);
+  setText(parts.node, node.node);
+  if (HAS_LINKS && !node.here && /^http:\/\//.test(node.page)) setAttribute(parts.node, "href", node.page);
   else parts.node.removeAttribute("href");
   parts.here.hidden = !node.here;
   const role = node.answers ? node.role || "unknown" : "no answer";
-  say(parts.role, role);
-  const look = { leader: "leader", follower: "", "no answer": "gone" };
-  put(parts.role, "class", `role ${role in look ? look[role] : "unsettled"}`.trim());
-  put(row, "class", node.answers ? "" : "gone");
-  sayShort(parts.lag, node.lag);
-  put(parts.lag, "class", node.lag > 1000 ? "n behind" : "n");
-  sayShort(parts.applied, node.applied);
-  say(parts.log, bytes(node.log_bytes));
-  put(parts.log, "title", `${count(node.log_entries)} entries`);
-  say(parts.data, bytes(node.data_bytes));
-  sayShort(parts.clients, node.connections);
-  say(parts.up, span(node.uptime));
+  setText(parts.role, role);
+  const styles = { leader: "leader", follower: "", "no answer": "gone" };
+  setAttribute(parts.role, "class", `role ${role in styles ? styles[role] : "unsettled"}`.trim());
+  setAttribute(row, "class", node.answers ? "" : "gone");
+  setCount(parts.lag, node.lag);
+  setAttribute(parts.lag, "class", node.lag > 1000 ? "n behind" : "n");
+  setCount(parts.applied, node.applied);
+  setText(parts.log, bytes(node.log_bytes));
+  setAttribute(parts.log, "title", `${count(node.log_entries)} entries`);
+  setText(parts.data, bytes(node.data_bytes));
+  setCount(parts.clients, node.connections);
+  setText(parts.up, span(node.uptime));
 }
 
-/** Draw one kind of calls: `points` are pairs of seconds in the window and calls a second. */
+/** Draw one series. `points` are [seconds into the window, requests per second]. */
 function drawLine(parts, name, points, peak) {
   let line = "", area = "", last = null;
   for (const [seconds, value] of points) {
     const x = ((seconds / WINDOW_S) * 120).toFixed(2), place = `${x} ${(38 - (value / peak) * 34).toFixed(2)}`;
-    const isNew = last === null || seconds - last.seconds > GAP_S;  // nothing is known of the time between
+    const isNew = last === null || seconds - last.seconds > GAP_S;  // gap in the data
     if (isNew && last !== null) area += `L${last.x} 40`;
     line += `${isNew ? "M" : "L"}${place}`;
     area += isNew ? `M${x} 40L${place}` : `L${place}`;
     last = { seconds, x };
   }
-  put(parts[`${name}-line`], "d", line);
-  if (name === "reads") put(parts["reads-area"], "d", last === null ? "" : `${area}L${last.x} 40`);
+  setAttribute(parts[`${name}-line`], "d", line);
+  if (name === "reads") setAttribute(parts["reads-area"], "d", last === null ? "" : `${area}L${last.x} 40`);
 }
 
 function showGroup(view, card, parts, group) {
   const isManagers = group.group === "m";
-  say(parts.title, isManagers ? "Managers" : `Partition ${group.group.slice(1)}`);
-  say(parts.group, group.group);
-  say(parts.leads, group.leader ? `${group.leader} leads` : "no leader");
-  say(parts.term, known(group.term) ? `term ${count(group.term)}` : "");
+  setText(parts.title, isManagers ? "Managers" : `Partition ${group.group.slice(1)}`);
+  setText(parts.group, group.group);
+  setText(parts.leads, group.leader ? `${group.leader} leads` : "no leader");
+  setText(parts.term, known(group.term) ? `term ${count(group.term)}` : "");
   const [all, short] = [group.owns, group.owns_in_short].map((text) => text.replace(`${group.group} `, ""));
   parts.owns.hidden = all !== short;
   parts.ranges.hidden = all === short;
-  say(parts.owns, all);
-  say(parts.count, short);
-  say(parts.all, all);
+  setText(parts.owns, all);
+  setText(parts.count, short);
+  setText(parts.all, all);
   card.classList.toggle("headless", !group.leader);
   parts.load.hidden = isManagers;
   if (!isManagers) {
-    say(parts.reads, rate(group.reads_per_second));
-    say(parts.writes, rate(group.writes_per_second));
-    say(parts["reads-ms"], times(group.reads_ms));
-    say(parts["writes-ms"], times(group.writes_ms));
+    setText(parts.reads, rate(group.reads_per_second));
+    setText(parts.writes, rate(group.writes_per_second));
+    setText(parts["reads-ms"], times(group.reads_ms));
+    setText(parts["writes-ms"], times(group.writes_ms));
     const lines = { reads: [], writes: [] };
     let peak = 0;
     const now = { at: view.at, rates: { [group.group]: [group.reads_per_second, group.writes_per_second] } };
@@ -141,7 +141,7 @@ function showGroup(view, card, parts, group) {
       peak = Math.max(peak, reads, writes);
     }
     for (const name of ["reads", "writes"]) drawLine(parts, name, lines[name], peak || 1);
-    say(parts.peak, peak ? `peak ${rate(peak)}/s` : "idle");
+    setText(parts.peak, peak ? `peak ${rate(peak)}/s` : "idle");
   }
   sync(parts.nodes, group.nodes, (node) => node.node, "node", showNode);
 }
@@ -149,10 +149,10 @@ function showGroup(view, card, parts, group) {
 const EVENTS = {
   leader: [(e) => `${e.node} leads in term ${count(e.term)}`, "good"],
   "no leader": [() => "no leader", "bad"],
-  lost: [(e) => `${e.node} stopped answering`, "bad"],
-  back: [(e) => `${e.node} answers again`, "good"],
-  "snapshot begun": [(e) => `${e.by} begins to send ${e.node} a snapshot`, ""],
-  "snapshot sent": [(e) => `${e.by} has sent ${e.node} a snapshot`, "good"],
+  lost: [(e) => `${e.node} stopped responding`, "bad"],
+  back: [(e) => `${e.node} is responding again`, "good"],
+  "snapshot begun": [(e) => `${e.by} started sending ${e.node} a snapshot`, ""],
+  "snapshot sent": [(e) => `${e.by} sent ${e.node} a snapshot`, "good"],
   "snapshot given up": [(e) => `${e.by} gave up sending ${e.node} a snapshot`, "bad"],
   "snapshot installed": [(e) => `${e.node} installed a snapshot`, ""],
 };
@@ -160,12 +160,12 @@ const EVENTS = {
 function showEvent(view, row, parts, event) {
   const [textOf, tone] = EVENTS[event.what] || [() => String(event.what), ""];
   const ago = Math.max(0, (view.at - event.at) / 1000);
-  say(parts.time, ago < 1.5 ? "just now" : `${span(ago)} ago`);
-  put(parts.time, "datetime", new Date(event.at).toISOString());
-  put(parts.time, "title", new Date(event.at).toLocaleString());
-  say(parts.group, event.group);
-  say(parts.text, textOf(event));
-  put(parts.text, "class", tone);
+  setText(parts.time, ago < 1.5 ? "just now" : `${span(ago)} ago`);
+  setAttribute(parts.time, "datetime", new Date(event.at).toISOString());
+  setAttribute(parts.time, "title", new Date(event.at).toLocaleString());
+  setText(parts.group, event.group);
+  setText(parts.text, textOf(event));
+  setAttribute(parts.text, "class", tone);
 }
 
 function showLines(list, lines) {
@@ -177,7 +177,7 @@ function showLines(list, lines) {
   }));
 }
 
-/** How the cluster is, in a few words. */
+/** Summarise the cluster's health. */
 function summary(view) {
   const silent = view.groups.flatMap((group) => group.nodes).filter((node) => !node.answers).length;
   if (silent) return `${silent} node${silent === 1 ? "" : "s"} unreachable`;
@@ -185,11 +185,11 @@ function summary(view) {
 }
 
 function show(view) {
-  say(byId("cluster"), view.cluster ? `cluster ${view.cluster}` : "");
-  say(byId("here"), `as ${view.here} sees it`);
+  setText(byId("cluster"), view.cluster ? `cluster ${view.cluster}` : "");
+  setText(byId("here"), `as seen by ${view.here}`);
   const health = byId("health");
-  say(health, summary(view));
-  put(health, "class", `health ${view.well ? "well" : "unwell"}`);
+  setText(health, summary(view));
+  setAttribute(health, "class", `health ${view.well ? "well" : "unwell"}`);
   showLines(byId("ailments"), view.ailments);
   showLines(byId("warnings"), view.warnings);
   sync(byId("groups"), view.groups, (group) => group.group, "group", (card, parts, group) => showGroup(view, card, parts, group));
@@ -200,35 +200,35 @@ function show(view) {
   document.title = `${view.well ? "" : "! "}MadKV ${view.here}`;
 }
 
-let lastSeen = null, timer = null, isAsking = false;
+let lastSeen = null, timer = null, isPolling = false;
 
-async function ask() {
-  if (isAsking) return;
-  isAsking = true;
-  const began = performance.now();
+async function poll() {
+  if (isPolling) return;
+  isPolling = true;
+  const started = performance.now();
   const live = byId("live"), gone = byId("gone");
   try {
-    const answer = await fetch("cluster.json", { signal: AbortSignal.timeout(TIMEOUT_MS) });
-    if (!answer.ok) throw new Error(`status ${answer.status}`);
-    show(await answer.json());
+    const response = await fetch("cluster.json", { signal: AbortSignal.timeout(TIMEOUT_MS) });
+    if (!response.ok) throw new Error(`status ${response.status}`);
+    show(await response.json());
     lastSeen = new Date();
-    say(live, "live");
-    put(live, "class", "live on");
+    setText(live, "live");
+    setAttribute(live, "class", "live on");
     gone.hidden = true;
   } catch (error) {
-    say(live, "no answer");
-    put(live, "class", "live");
-    say(byId("health"), "not known");
-    put(byId("health"), "class", "health");
-    const since = lastSeen ? `; this is how the cluster was at ${lastSeen.toLocaleTimeString()}` : "";
-    say(gone, `This node does not answer${since}. The page of any other node shows the same cluster.`);
+    setText(live, "no answer");
+    setAttribute(live, "class", "live");
+    setText(byId("health"), "not known");
+    setAttribute(byId("health"), "class", "health");
+    const since = lastSeen ? `; showing the cluster as of ${lastSeen.toLocaleTimeString()}` : "";
+    setText(gone, `This node does not answer${since}. The page of any other node shows the same cluster.`);
     gone.hidden = false;
   }
   byId("all").classList.toggle("stale", !gone.hidden);
-  isAsking = false;
+  isPolling = false;
   clearTimeout(timer);
-  if (!document.hidden) timer = setTimeout(ask, Math.max(100, PERIOD_MS - (performance.now() - began)));
+  if (!document.hidden) timer = setTimeout(ask, Math.max(100, PERIOD_MS - (performance.now() - started)));
 }
 
-document.addEventListener("visibilitychange", () => { if (!document.hidden) ask(); });
-ask();
+document.addEventListener("visibilitychange", () => { if (!document.hidden) poll(); });
+poll();
