@@ -1,16 +1,16 @@
-"""Tests of MadKV. What pytest and trial both must know stands here."""
+"""MadKV's tests. This module holds the setup that pytest and trial share."""
 
 import os
 import sys
 
 SEED = int(os.environ.get("MADKV_SEED", "0"))
-"""What random schedules and simulations begin from. `./justw test` sets another one each time, and prints it."""
+"""Seed for random schedules and simulations. `./justw test` picks and prints a new one for each run."""
 
-# Not in the many processes that tests start from modules in here: this import takes a quarter of a second.
+# Skip this in the many subprocesses that tests start from this package: the import takes a quarter of a second.
 if {"pytest", "twisted.trial"} & sys.modules.keys():
     from hypothesis import settings
 
-    # Examples run on busy machines and under coverage: how long one takes says nothing. They are new in each run, also
-    # where CI is set: `./justw test` gives pytest the seed.
+    # No deadline, because examples run on loaded hosts and under coverage. Examples differ in each run, even on CI:
+    # `./justw test` passes the seed to pytest.
     settings.register_profile("madkv", deadline=None, derandomize=False)
     settings.load_profile("madkv")

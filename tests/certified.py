@@ -1,4 +1,4 @@
-"""Certificates for tests, good ones and bad ones, and line clients that show them."""
+"""Valid and invalid test certificates, and line clients that present them."""
 
 import shlex
 import sys
@@ -15,7 +15,7 @@ NODES = ("s0", "s0.0", "s0.1", "s0.2", "m.0")
 
 
 class Certificates:
-    """A directory of them: of some nodes, a client and an operator; one that has expired, and those of another CA."""
+    """Certificates for some nodes, a client and an operator, plus an expired one and a set from another CA."""
 
     def __init__(self, root: Path, nodes: Iterable[str] = NODES) -> None:
         self.directory = root / "certificates"
@@ -26,15 +26,15 @@ class Certificates:
         authority.make(other, {"s0": [LOOPBACK]}, ["client"])
         theirs, mine = files(other, "client"), self.of("client")
         self.of_another_ca = TLSFiles(mine.ca, theirs.certificate, theirs.key)
-        """It trusts the CA of the rest."""
+        """Signed by another CA, but trusts this one."""
         self.trusting_another_ca = TLSFiles(theirs.ca, mine.certificate, mine.key)
 
     def of(self, name: str) -> TLSFiles:
-        """The files of a node or client."""
+        """Return the TLS files of a node or client."""
         return files(self.directory, name)
 
     def words(self, name: str) -> list[str]:
-        """The same as options."""
+        """Return those files as command-line options."""
         return authority.options_of(self.directory, name)
 
     def issue(
@@ -46,7 +46,7 @@ class Certificates:
         is_node: bool = True,
         age_days: int = 1,
     ) -> TLSFiles:
-        """Make one more certificate of the same CA."""
+        """Issue another certificate from the same CA."""
         self._authority.issue(self.directory, file, uri, hosts, days, is_node, age_days)
         return self.of(file)
 
@@ -59,12 +59,12 @@ class Certificates:
 
 
 def options(tls: TLSFiles) -> list[str]:
-    """Files as options of the command line."""
+    """Format TLS files as command-line options."""
     return ["--tls-ca", tls.ca, "--tls-cert", tls.certificate, "--tls-key", tls.key]
 
 
 def line_client(scratch: Path, *words: str) -> Process:
-    """A line client that makes one call, and says on stderr what keeps it waiting."""
+    """Start a line client that makes one call and reports on stderr what it is waiting for."""
     lines = scratch / "lines"
     lines.write_text("GET key\n")
     command = shlex.join([sys.executable, "-m", "madkv.client", *words])

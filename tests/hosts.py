@@ -1,4 +1,4 @@
-"""Hosts for tests: ports with any behaviour, a name with several addresses, and an address that does not answer."""
+"""Test hosts: scripted ports, a name with several addresses, and an unresponsive address."""
 
 import socket
 import threading
@@ -11,18 +11,18 @@ from madkv.addresses import Address
 
 TWO = "two.example:1"
 LACKING = 99
-"""A family of addresses that the system lacks, as machines without IPv6 do."""
+"""An unsupported address family, like IPv6 on a host without it."""
 
 
 def resolve(monkeypatch: pytest.MonkeyPatch, *found: tuple[Address, int]) -> None:
-    """Give every name these addresses, each with its family."""
+    """Resolve every name to these addresses and families."""
     answer = [(family, socket.SOCK_STREAM, 6, "", address) for address, family in found]
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: answer)
 
 
 @contextmanager
 def silent_address() -> Iterator[Address]:
-    """An address that does not answer, as if packets were lost: its queue of connections is full."""
+    """Yield an address that drops connection attempts, because its accept queue is full."""
     with socket.create_server(("127.0.0.2", 0), backlog=0) as full, ExitStack() as fillers:
         for _ in range(3):
             filler = fillers.enter_context(socket.socket())
@@ -33,7 +33,7 @@ def silent_address() -> Iterator[Address]:
 
 @contextmanager
 def port_that(behave: Callable[[socket.socket], None], address: Address = ("127.0.0.1", 0)) -> Iterator[str]:
-    """Return the address of a port. Each connection to it is passed to `behave`, one after another, and then closed."""
+    """Yield the address of a port that passes each connection to `behave`, sequentially, and then closes it."""
     listening = socket.create_server(address)
 
     def serve() -> None:

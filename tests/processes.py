@@ -1,7 +1,7 @@
-"""Real processes for tests: started on a free port, waited for by what they say, always ended by their own id.
+"""Real processes for tests: started on a free port, awaited by their output, and always terminated by pid.
 
-`Process` is any command. `ServerProcess` is `twistd -n madkv-server`; the fixture `server` in conftest.py shares one
-over the whole session, for tests that do not mind the pairs of others (so use keys of your own).
+`Process` runs any command. `ServerProcess` runs `twistd -n madkv-server`. The `server` fixture in conftest.py shares
+one across the session, so tests that use it need their own keys.
 """
 
 import os
@@ -28,13 +28,13 @@ SAY_SECONDS_MAX = 60.0
 STOP_SECONDS_MAX = 60.0
 COMMAND_SECONDS_MAX = 120.0
 LOOK_SECONDS = 0.02
-"""Between two looks at something that has no event. The processes that start meanwhile need the processor."""
+"""Poll interval for conditions without an event. Leaves CPU time for starting processes."""
 RUN_HERE = ("status", "transfer-leader", "replace-disk", "remove", "move", "finish-upgrade", "invite")
-"""Commands that `madkv` runs in the test's own process. Otherwise, to start Python would take most of their time."""
+"""Commands that `madkv` runs in the test process, because interpreter start-up would dominate their run time."""
 
 
 class Process:
-    """A process with its output read by threads, so that it never waits for us. Use it in a `with` statement."""
+    """A process whose output is drained by threads, so that it never blocks on a pipe. Use it as a context manager."""
 
     def __init__(self, command: Sequence[str | Path], env: Mapping[str, str] | None = None) -> None:
         self.lines: dict[str, list[str]] = {"stdout": [], "stderr": []}
@@ -72,22 +72,22 @@ class Process:
 
     @property
     def pid(self) -> int:
-        """The process's id."""
+        """The process id."""
         return self._process.pid
 
     @property
     def is_running(self) -> bool:
-        """Whether it has not ended yet."""
+        """Whether the process is still running."""
         return self._process.poll() is None
 
     @property
     def output(self) -> str:
-        """Everything it has written so far, stdout before stderr."""
+        """All output so far, stdout before stderr."""
         with self._said:
             return "\n".join(self.lines["stdout"] + self.lines["stderr"])
 
     def wait_for(self, pattern: str, seconds: float = SAY_SECONDS_MAX) -> re.Match[str]:
-        """Wait until a line of its output matches; the match. An AssertionError with all output when it does not."""
+        """Wait for an output line to match, and return the match. Otherwise raise AssertionError with all output."""
         deadline = time.monotonic() + seconds
         seen = {"stdout": 0, "stderr": 0}
         with self._said:
@@ -104,23 +104,23 @@ class Process:
                 self._said.wait(min(seconds_left, 1.0))
 
     def signal(self, number: int) -> None:
-        """Send it a signal, if it still runs."""
+        """Send a signal, if the process is still running."""
         self._process.send_signal(number)
 
     def wait(self, seconds: float = STOP_SECONDS_MAX) -> int:
-        """Wait until it has ended by itself and all its output is here; its exit status."""
+        """Wait for the process to exit and its output to be drained. Return the exit status."""
         status = self._process.wait(seconds)
         for reader in self._readers:
             reader.join(seconds)
         return status
 
     def stop(self) -> int:
-        """Ask it to end (SIGTERM) and wait for it; its exit status."""
+        """Send SIGTERM, wait, and return the exit status."""
         self._process.terminate()
         return self.wait()
 
     def end(self) -> None:
-        """End it, by force if asking does not help."""
+        """Terminate the process, killing it if necessary."""
         if self.is_running:
             try:
                 self.stop()
@@ -129,14 +129,14 @@ class Process:
         self.wait()
 
     def memory_bytes(self) -> int:
-        """Its resident memory."""
+        """The resident set size."""
         return int(psutil.Process(self.pid).memory_info().rss)
 
 
 class ServerProcess(Process):
-    """`twistd -n madkv-server`, listening by the time the constructor returns; `address` is where, as HOST:PORT.
+    """`twistd -n madkv-server`, listening on `address` (HOST:PORT) once the constructor returns.
 
-    `files`: how many the system allows it.
+    `files` is its open file limit.
     """
 
     def __init__(
@@ -158,9 +158,9 @@ class ServerProcess(Process):
 
 
 class StoreProcess(Process):
-    """`madkv start`, serving by the time the constructor returns: at a free address, or at that of its last start.
+    """`madkv start`, serving once the constructor returns, on a free address or that of its previous start.
 
-    `files`: how many the system allows it.
+    `files` is its open file limit.
     """
 
     def __init__(self, directory: Path, *words: str, files: int | None = None) -> None:
@@ -175,12 +175,12 @@ class StoreProcess(Process):
 
 
 def madkv_command(*words: str | Path) -> list[str]:
-    """The `madkv` command, with this interpreter."""
+    """Return a `madkv` command line for this interpreter."""
     return [sys.executable, "-m", "madkv.cli", *map(str, words)]
 
 
 def madkv(*words: str | Path) -> subprocess.CompletedProcess[str]:
-    """Run `madkv` to its end; what it said, and its exit status."""
+    """Run `madkv` to completion, and return its output and exit status."""
     if words[0] in RUN_HERE:
         return _run_here(list(map(str, words)))
     return subprocess.run(
@@ -202,19 +202,19 @@ def _run_here(words: list[str]) -> subprocess.CompletedProcess[str]:
 
 
 def madkv_refusal(status: int, *words: str | Path) -> str:
-    """Run one that must end with this status; the last line it says on stderr, and nothing on stdout."""
+    """Run a command that must exit with `status` and an empty stdout. Return its last line on stderr."""
     done = madkv(*words)
     assert (done.returncode, done.stdout) == (status, ""), done
     return done.stderr.splitlines()[-1].removeprefix(f"madkv {words[0]}: ")
 
 
 def status(address: str) -> str:
-    """What `madkv status` says about the store to which this address belongs."""
+    """Return the output of `madkv status` for the store at this address."""
     return madkv("status", "--managers", address).stdout
 
 
 def wait_until_it_survives(address: str, machines: int = 1) -> None:
-    """Wait until a store goes on without any so many of its machines."""
+    """Wait until the store tolerates the loss of any `machines` machines."""
     ends = time.monotonic() + SAY_SECONDS_MAX
     while f"survives the loss of {machines} machine" not in (found := status(address)) or "unwell" in found:
         assert time.monotonic() < ends, found
@@ -222,22 +222,22 @@ def wait_until_it_survives(address: str, machines: int = 1) -> None:
 
 
 def server_command(*options: str) -> list[str]:
-    """The command that runs a server in the foreground, with this interpreter."""
+    """Return the command line of a foreground server for this interpreter."""
     return [sys.executable, str(TWISTD), "-n", "--pidfile=", "madkv-server", *options]
 
 
 def with_files(files: int, command: Sequence[str]) -> list[str]:
-    """The command, allowed so many open files."""
+    """Wrap a command to run with an open file limit."""
     return ["/bin/sh", "-c", f'ulimit -n {files} && exec "$@"', "sh", *command]
 
 
 def free_address() -> str:
-    """One on this machine at which nothing listens."""
+    """Return an unused local address."""
     return f"127.0.0.1:{free_ports(1)[0]}"
 
 
 def just_script(path: Path, *command: str) -> str:
-    """Write a program that stands for `just`: it runs this command, with what it is given behind it; its path."""
+    """Write a stand-in for `just` that runs `command` with its own arguments appended. Return its path."""
     path.write_text(f'#!/bin/sh\nexec {shlex.join(command)} "$@"\n')
     path.chmod(0o700)
     return str(path)

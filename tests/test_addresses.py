@@ -1,4 +1,4 @@
-"""HOST:PORT as users write it, and as other nodes say it."""
+"""Parsing of HOST:PORT from users and from other nodes."""
 
 import pytest
 from hypothesis import given
@@ -14,7 +14,7 @@ LONG_LABEL = "".join(chr(0x4E00 + number % 20_000) for number in range(AMP_VALUE
 
 
 @pytest.mark.parametrize("host", ["h", "a-b.example", "10.0.0.1", "::1", "fe80::1%eth0", "b\u00fccher.example"])
-def test_what_is_an_address(host: str) -> None:
+def test_valid_addresses(host: str) -> None:
     assert parse_address(show_address((host, 3777))) == (host, 3777)
 
 
@@ -40,30 +40,32 @@ def test_what_is_an_address(host: str) -> None:
         "h" * 64 + ":1",
     ],
 )
-def test_what_is_none(text: str) -> None:
+def test_invalid_addresses(text: str) -> None:
     with pytest.raises(InvalidArgument, match="is not an address; write HOST:PORT"):
         parse_address(text)
 
 
 @pytest.mark.parametrize("text", ["a:1,b:2", "a:1,b:2,", " a:1, b:2 , ", "a:1 ,\tb:2,\n"])
-def test_a_list_of_addresses_as_people_write_it(text: str) -> None:
+def test_address_lists_as_users_write_them(text: str) -> None:
     assert parse_addresses(text) == [("a", 1), ("b", 2)]
 
 
 @pytest.mark.parametrize("text", ["", ",", "a:1,,", ",a:1", "a:1,,b:2", "a:1,a:1,"])
-def test_a_list_with_a_gap_or_a_repetition_is_refused(text: str) -> None:
+def test_a_list_with_an_empty_or_duplicate_entry_is_refused(text: str) -> None:
     with pytest.raises(InvalidArgument):
         parse_addresses(text)
 
 
-def test_commands_for_operators_take_the_same_lists(capsys: pytest.CaptureFixture[str]) -> None:
+def test_operator_commands_accept_the_same_lists(capsys: pytest.CaptureFixture[str]) -> None:
     managers = [free_address(), free_address()]
     assert main(["transfer-leader", "s0.1", "--managers", ", ".join([*managers, ""])]) == 2
     assert capsys.readouterr().err == f"madkv transfer-leader: no manager answers at {','.join(managers)}\n"
 
 
-def test_a_name_is_no_longer_than_names_are() -> None:
-    """Others say addresses, too: one label that fits in a box would hold a manager up for two minutes."""
+def test_host_name_length_is_limited() -> None:
+    """Addresses also arrive from the network, and a label that fills an AMP box would stall a manager for two
+    minutes.
+    """
     longest = ("h" * 63 + ".") * 4
     assert parse_address(f"{longest[:HOST_CHARACTERS_MAX]}:1")[1] == 1
     for host in (longest, "\u00e9." * 20_000, LONG_LABEL):
@@ -72,7 +74,7 @@ def test_a_name_is_no_longer_than_names_are() -> None:
 
 
 @given(st.text(st.sampled_from("ab.:[]%,- 1"), max_size=12))
-def test_what_is_read_is_shown_as_something_that_reads_the_same(text: str) -> None:
+def test_parsing_and_formatting_round_trip(text: str) -> None:
     try:
         address = parse_address(text)
     except InvalidArgument:

@@ -1,4 +1,4 @@
-"""Ranges as callers describe them."""
+"""Range and prefix arguments."""
 
 import pytest
 from hypothesis import given
@@ -11,14 +11,14 @@ keys = st.lists(st.sampled_from([0, 97, 98, 254, 255]), max_size=4).map(bytes)
 
 
 @given(keys, st.none() | keys, st.none() | keys)
-def test_what_a_range_holds(key: bytes, start: bytes | None, end: bytes | None) -> None:
+def test_keys_in_a_range(key: bytes, start: bytes | None, end: bytes | None) -> None:
     first, before = range_of(start, end, None)
     is_in = first <= key and (before is None or key < before)
     assert is_in == ((start or b"") <= key and (end is None or key <= end))
 
 
 @given(keys, keys)
-def test_what_a_prefix_holds(key: bytes, prefix: bytes) -> None:
+def test_keys_under_a_prefix(key: bytes, prefix: bytes) -> None:
     first, before = range_of(None, None, prefix)
     assert (first <= key and (before is None or key < before)) == key.startswith(prefix)
 
@@ -34,6 +34,6 @@ def test_what_a_prefix_holds(key: bytes, prefix: bytes) -> None:
         ((None, None, b"a" * 512), "at most 511 bytes"),
     ],
 )
-def test_what_is_refused(arguments: tuple[bytes, bytes, bytes], words: str) -> None:
+def test_invalid_arguments_are_refused(arguments: tuple[bytes, bytes, bytes], words: str) -> None:
     with pytest.raises(InvalidArgument, match=words):
         range_of(*arguments)

@@ -1,4 +1,4 @@
-"""The fixture that holds for every test must itself catch what it is there for."""
+"""The autouse fixture catches the leftovers that it is meant to catch."""
 
 from pathlib import Path
 

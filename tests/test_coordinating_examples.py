@@ -1,4 +1,4 @@
-"""The examples of coordination do what their docstrings say when their processes are killed."""
+"""The coordination examples behave as documented when their processes are killed."""
 
 import re
 import signal
@@ -18,7 +18,7 @@ from tools.harness.cluster import Cluster
 
 SECONDS_MAX = 60
 ROUNDS, ROUND_SECONDS = 12, 5
-"""At the end of each round, the leader of a partition and two processes of the examples are killed."""
+"""Each round ends by killing a partition leader and two example processes."""
 
 
 @pytest.fixture
@@ -64,7 +64,7 @@ def test_no_job_is_lost_if_workers_are_killed(
     assert [command for _, command in store.pairs(prefix=b"jobs/failed/")] == [b"false"]
 
 
-def test_a_schedule_goes_on_if_its_leader_is_killed(durable_store: StoreProcess, store: BlockingClient) -> None:
+def test_a_schedule_continues_if_its_leader_is_killed(durable_store: StoreProcess, store: BlockingClient) -> None:
     with example("scheduler", durable_store) as first, example("scheduler", durable_store) as second:
         until(lambda: all(name in first.output + second.output for name in ("count", "report")))
         leader, other = (first, second) if "count" in first.output else (second, first)
@@ -79,7 +79,7 @@ def test_a_schedule_goes_on_if_its_leader_is_killed(durable_store: StoreProcess,
 
 
 def test_ten_requests_are_allowed(durable_store: StoreProcess, store: BlockingClient) -> None:
-    """The test may begin in one period and end in the next one."""
+    """The test may straddle two rate limit periods."""
     with example("rate_limiter", durable_store, "ada") as done:
         assert done.wait() == 0, done.output
         allowed = done.output.split().count("allowed")
@@ -90,7 +90,7 @@ def test_ten_requests_are_allowed(durable_store: StoreProcess, store: BlockingCl
 
 @pytest.mark.full
 def test_examples_for_a_minute_while_their_processes_and_the_leader_are_killed(tmp_path: Path) -> None:
-    """No job is lost, no run of the schedule begins twice, and no user makes more requests than are allowed."""
+    """No job is lost, no scheduled run starts twice, and no user exceeds the rate limit."""
     job_queue: dict[str, Any] = {}
     exec((ROOT / "examples/job_queue.py").read_text().partition("\nwith BlockingClient")[0], job_queue)
     done = tmp_path / "done"
@@ -101,7 +101,7 @@ def test_examples_for_a_minute_while_their_processes_and_the_leader_are_killed(t
             return stack.enter_context(example(name, cluster, *words))
 
         def replace(name: str, running: list[Process], *words: str) -> None:
-            """Kill the process that runs for the longest time."""
+            """Kill and replace the oldest process."""
             ended.append(running.pop(0))
             ended[-1].signal(signal.SIGKILL)
             killed[name] += 1
@@ -116,7 +116,7 @@ def test_examples_for_a_minute_while_their_processes_and_the_leader_are_killed(t
             while time.monotonic() < ends:
                 job_queue["add"](store, f"echo {jobs} >> {done}")
                 jobs += 1
-                time.sleep(0.1)  # ten jobs a second: the workers keep up with them
+                time.sleep(0.1)  # ten jobs per second, which the workers can sustain
             replace("job_queue", workers, "work")
             replace("scheduler", schedulers)
             if (leader := cluster.leader("s0")) is not None:

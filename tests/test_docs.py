@@ -1,4 +1,4 @@
-"""What the documentation shows is what happens: its Python examples run, against `madkv start`."""
+"""Checks the documentation against the product, and runs its Python examples against `madkv start`."""
 
 import ast
 import io
@@ -25,10 +25,10 @@ def programs(name: str, text: str) -> dict[str, str]:
 
 
 def released_programs(commit: str) -> dict[str, str]:
-    """Return those that the pages of a release showed."""
+    """Return the Python programs in a release's documentation."""
     command = ["git", "archive", commit, "README.md", "docs"]
     archive = subprocess.run(command, cwd=ROOT, capture_output=True, check=False).stdout
-    if not archive:  # a clone without its history
+    if not archive:  # shallow clone
         return {}
     found = {}
     with tarfile.open(fileobj=io.BytesIO(archive)) as pages:
@@ -47,7 +47,7 @@ for release in (released.SECOND, released.THIRD):
 
 @pytest.mark.parametrize("name", EXAMPLES)
 def test_the_examples_do_what_their_comments_say(name: str, durable_store: StoreProcess) -> None:
-    """A comment after a call of the store is what the call returns, and one after `print` is the printed line."""
+    """A comment after a store call gives its return value, and one after `print` gives the printed line."""
     code = EXAMPLES[name]
     printed = [text or said for said, text in re.findall(r'^ *print\((?:"(.*)"\)|.*\)  +# (.+))$', code, re.M)]
     code, returned = re.subn(
@@ -71,12 +71,12 @@ def test_the_examples_do_what_their_comments_say(name: str, durable_store: Store
 
 @pytest.mark.usefixtures("git_history")
 def test_the_released_examples_are_included() -> None:
-    """Without the history they are not collected. This makes that visible: a skip, or a failure on CI."""
+    """They are not collected without the Git history. This test makes that visible: it skips, or fails on CI."""
     assert released_programs(released.SECOND) and released_programs(released.THIRD)
 
 
 def words_of(text: str) -> set[str]:
-    """Return the words of a message that are no names, numbers or options."""
+    """Return the words of a message, excluding names, numbers and options."""
     text = re.sub(r"\b(client|server) [a-z]\S+", "", text)
     return set(re.findall(r"(?<![\w/.:-])[a-z']{2,}(?![\w/]|[.:-]\w)", text))
 
@@ -97,8 +97,8 @@ def messages() -> list[set[str]]:
     return found
 
 
-def test_the_tables_of_commands_name_all_fields() -> None:
-    """Except for those of the calls between nodes, which are not public."""
+def test_the_command_tables_list_all_fields() -> None:
+    """Internal RPCs between nodes are not public, and are excluded."""
     rows = dict(re.findall(r"^\| `([A-Z]\w+)` \|(.*)$", (ROOT / "docs/wire.md").read_text(), re.MULTILINE))
     private = {"PeerHello", "KnownLevel", "Raft", "Introduce"}
     assert rows.keys() >= {command.__name__ for command in COMMANDS} - private
@@ -109,8 +109,8 @@ def test_the_tables_of_commands_name_all_fields() -> None:
             assert not missing, command.__name__
 
 
-def test_the_messages_that_the_docs_explain_are_those_of_the_product() -> None:
-    """All words of each part of a message are in one string."""
+def test_documented_messages_exist_in_the_product() -> None:
+    """All words of each message fragment must occur in a single string."""
     rows = re.findall(r"^\| .*", (ROOT / "docs/messages.md").read_text(), re.M)
     quoted = re.findall(r"`([^`]+)`", "\n".join(rows))
     parts = {part: words_of(part) for message in quoted for part in re.split(r": |; | with ", message)}
@@ -121,8 +121,8 @@ def test_the_messages_that_the_docs_explain_are_those_of_the_product() -> None:
 
 
 @pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: path.name)
-def test_links_between_pages_lead_somewhere(document: Path) -> None:
-    """Every relative link names a file, and a heading of it where it names one."""
+def test_links_between_pages_resolve(document: Path) -> None:
+    """Every relative link points to an existing file and, if it has an anchor, to an existing heading."""
     for target in re.findall(r"\]\(([^)\s]+)\)", document.read_text()):
         if "://" in target:
             continue
@@ -145,7 +145,7 @@ def test_each_rule_of_raft_names_tests_that_exist() -> None:
 
 
 def test_the_tutorial_changes_a_line_that_exists() -> None:
-    """It plants a mistake by hand, and names the tests that find it."""
+    """The tutorial has the reader plant a bug, and names the tests that catch it."""
     text = (ROOT / "docs/tutorial.md").read_text()
     right, wrong = re.findall(r"^[-+]( +if index > .*:\n)", text, re.M)
     assert right != wrong

@@ -1,4 +1,4 @@
-"""The programs in examples/ do what their docstrings say, and those of a released version still do."""
+"""The programs in examples/ behave as documented, in both their current and their released versions."""
 
 import signal
 import sqlite3
@@ -22,7 +22,7 @@ CHANGED = subprocess.run(["git", "diff", "--quiet", SECOND, "--", "examples"], c
 
 @pytest.fixture(params=[None, SECOND] if CHANGED else [None], autouse=True)
 def version(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, durable_store: StoreProcess) -> None:
-    """The version whose examples run: today's, and the released one if its examples differ."""
+    """The version of the examples to run: the current one, and the released one if it differs."""
     monkeypatch.setitem(globals(), "released", request.param)
     with BlockingClient(durable_store.address) as store:
         store.delete_range(prefix=b"")
@@ -59,7 +59,7 @@ def test_a_worker_that_was_stopped_does_not_overwrite_a_newer_report(
             assert second.output == "saved"
         first.signal(signal.SIGCONT)
         first.wait()
-        # There can also be a line of the client, which says that the lock was lost.
+        # The client may also log that the lock was lost.
         assert "refused: another worker has had the lock since" in first.output.splitlines()
     (report,) = sqlite3.connect(path).execute("SELECT text FROM report")
     assert report == ("written by Bob",)

@@ -23,7 +23,7 @@ pytestmark = pytest.mark.ci
 
 @pytest.fixture(scope="module")
 def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Built from a copy: in the checkout, files of an earlier build might get into it."""
+    """Build the wheel from a copy, since stale build files in the checkout could leak into it."""
     copy, made = tmp_path_factory.mktemp("source"), tmp_path_factory.mktemp("wheel")
     for name in PACKAGED:
         if (ROOT / name).is_dir():
@@ -38,8 +38,9 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def programs(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The `bin` of an environment with the wheel. What MadKV depends on comes from the running environment, whose own
-    link to the checkout does not count there.
+    """The `bin` directory of an environment with the wheel installed.
+
+    Dependencies come from the running environment, but its link to the checkout does not apply.
     """
     environment = tmp_path_factory.mktemp("environment")
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", environment], check=True, timeout=SECONDS_MAX)
@@ -64,7 +65,7 @@ def programs(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def run(programs: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Run]:
-    """Run the installed `madkv` in an empty directory. A cluster that is there at the end is ended."""
+    """Run the installed `madkv` in an empty directory. Any remaining cluster is stopped on teardown."""
     for name in [*os.environ]:
         if name.startswith(("MADKV_", "PYTHON", "COVERAGE")):
             monkeypatch.delenv(name)
@@ -80,7 +81,7 @@ def run(programs: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iter
 
 
 def calls(run: Run, shell: str) -> list[str]:
-    """Write and read a pair by the line client, as the line after `clients: ` connects the shell."""
+    """Write and read a pair with the line client, using the connection options printed after `clients: `."""
     command, kind, *options = shell.split()
     assert (command, kind) == ("madkv", "shell")
     done = run("client", *options, given="PUT colour green\nGET colour\nSTOP\n")
@@ -104,7 +105,7 @@ def test_every_module_of_the_checkout_can_be_imported_from_the_wheel(programs: P
     assert len(names) > 200 and done.stdout.count(str(programs.parent)) == len(names)
 
 
-def test_a_cluster_on_this_machine(run: Run) -> None:
+def test_a_local_cluster(run: Run) -> None:
     up = run("cluster", "up", "--partitions", "1", "--managers", "1")
     assert up.returncode == 0, up.stderr
     (shell,) = re.findall(r"^clients: (.*)$", up.stdout, re.MULTILINE)

@@ -1,7 +1,7 @@
-"""docs/limits.md names the limits that the code has.
+"""The numbers in docs/limits.md match the code.
 
-TIED says where each number of the page comes from. A new row needs a line there: the beginning of the row, and the
-values of its numbers in their order, in bytes and seconds.
+TIED maps each row of the page to its constants. A new row needs an entry there: the start of the row, and the values of
+its numbers in order, in bytes and seconds.
 """
 
 # ruff: noqa: F403, F405
@@ -26,21 +26,21 @@ from tests.processes import ROOT
 GIB = 1024 * MIB
 UNITS = {"%": 0.01, "KiB": KIB, "MiB": MIB, "GiB": GIB, "TiB": 1024 * GIB, "ms": 0.001, "h": 3600, "day": 86_400}
 UNITS["days"] = UNITS["day"]
-"""All other words after a number count as 1."""
+"""Any other word after a number has a multiplier of 1."""
 NUMBER = re.compile(r"(?<![\w-])(\d{1,3}(?:,\d{3})+|\d+(?:\.\d+)?)(?: (%|\w+))?")
 SESSIONS = levels.SESSION_LIMITS[levels.LATEST]
 LEASES, PARTS = levels.LEASE_LIMITS, levels.PREPARE_LIMITS
 
 
 def read_bytes():
-    """What a read adds to a transaction, besides its key."""
+    """Return the overhead of one read in a transaction, excluding its key."""
     checks = Checks()
     checks.value_check(b"key", None)
     return len(encode_transaction(checks, [])) - len(encode_transaction(Checks(), [])) - len(b"key")
 
 
 def held(space_gib):
-    """What a data file can hold in an address space of this size, in whole GiB."""
+    """Return the capacity of a data file in an address space of this size, in whole GiB."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(environment, "_fits", lambda size: size <= space_gib * GIB)
         return FULL_FRACTION * environment.largest_map() // GIB * GIB
@@ -104,7 +104,7 @@ def blocks(text):
     return [block.lstrip("|* ") for block in re.split(r"\n\n|\n(?=[|*])", text) if NUMBER.search(block)]
 
 
-def test_each_number_of_the_page_is_that_of_the_code():
+def test_every_documented_number_matches_the_code():
     page = blocks((ROOT / "docs/limits.md").read_text())
     found = {}
     for block in page:
@@ -129,17 +129,17 @@ SAID = {
         f"up to {PARTITIONS_MAX} partitions, each of up to {environment.MAP_BYTES // GIB // 1024} TiB",
     ),
     "monitoring": (
-        f"gives each request {HTTP_REQUEST_SECONDS_MAX:g} s",
-        f"If there are {HTTP_CONNECTIONS_MAX} connections",
-        f"more than {READY_LAG_ENTRIES_MAX:,} entries behind",
-        f"Values may be {METRICS_SECONDS} s old",
+        f"times a request out after {HTTP_REQUEST_SECONDS_MAX:g} s",
+        f"At {HTTP_CONNECTIONS_MAX} connections",
+        f"lags by more than {READY_LAG_ENTRIES_MAX:,} entries",
+        f"Values are cached for up to {METRICS_SECONDS} s",
     ),
-    "operations": (f"more than {TRANSFER_LAG_ENTRIES_MAX:,} entries behind",),
+    "operations": (f"lags by more than {TRANSFER_LAG_ENTRIES_MAX:,} entries",),
 }
-"""Limits that other pages name."""
+"""Limits quoted on other pages."""
 
 
 @pytest.mark.parametrize("page", SAID)
-def test_other_pages_name_the_limits_of_the_code(page):
+def test_limits_quoted_on_other_pages_match_the_code(page):
     text = " ".join((ROOT / f"docs/{page}.md").read_text().split())
     assert [words for words in SAID[page] if words not in text] == []

@@ -1,4 +1,4 @@
-"""Files that belong to another user, as after one start of a daemon by root, and disks without space."""
+"""Errors for full disks, and for files owned by another user, as after starting a daemon as root."""
 
 import os
 import resource
@@ -21,7 +21,7 @@ from tests.needs import need
 from tools.fixtures.stores import opened
 
 USER = 54_321
-"""The number of a user without a name."""
+"""A uid without a user name."""
 THEIRS = "Permission denied: {} belongs to root, and this process runs as user 54321"
 
 
@@ -49,7 +49,7 @@ def node(tmp_path: Path) -> Path:
 
 
 def refusal(act: Callable[[], object]) -> str:
-    """Return the message with which something ends for another user."""
+    """Return the error message from running `act` as another user."""
     with as_another_user():
         try:
             act()
@@ -60,8 +60,8 @@ def refusal(act: Callable[[], object]) -> str:
     raise AssertionError("it was not refused")
 
 
-def test_a_nodes_files_name_their_owner(node: Path) -> None:
-    """Whichever are left after the operator has changed the owner of some."""
+def test_errors_name_the_owner_of_a_nodes_files(node: Path) -> None:
+    """The error names whichever files remain after the operator has fixed some."""
     (node / IDENTITY_FILE).chmod(0o600)
     assert refusal(lambda: opened(str(node))) == f"{node / IDENTITY_FILE} cannot be read: {THEIRS.format('it')}"
     os.chown(node / IDENTITY_FILE, USER, USER)
@@ -70,7 +70,7 @@ def test_a_nodes_files_name_their_owner(node: Path) -> None:
     assert refusal(lambda: opened(str(node))) == f"{node / DATA_FILE} cannot be opened: {THEIRS.format('it')}"
 
 
-def test_directories_name_their_owner(node: Path) -> None:
+def test_errors_name_the_owner_of_directories(node: Path) -> None:
     inside = node.parent / "other"
     assert refusal(lambda: opened(str(inside))) == (
         f"cannot use the directory {inside}: {THEIRS.format(inside.parent)}"
@@ -83,7 +83,7 @@ def test_directories_name_their_owner(node: Path) -> None:
     assert not (inside / CREATING_FILE).exists()
 
 
-def test_other_files_name_their_owner(node: Path) -> None:
+def test_errors_name_the_owner_of_other_files(node: Path) -> None:
     file = node.parent / "file"
     file.touch(0o600)
     assert refusal(lambda: read_pem("tls-key", str(file))) == f"--tls-key: {file}: {THEIRS.format('it')}"

@@ -1,4 +1,4 @@
-"""The partition map: whose a key is, what a scan has to ask for, and its encoding."""
+"""The partition map: key ownership, scan routing and encoding."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -21,22 +21,22 @@ def maps(draw: st.DrawFn) -> PartitionMap:
 
 
 class PartitionMapTest(SynchronousTestCase):
-    def test_a_key_belongs_to_the_range_that_begins_at_or_before_it(self) -> None:
+    def test_a_key_belongs_to_the_range_that_starts_at_or_before_it(self) -> None:
         for key, owner in ((b"", 0), (b"c~", 0), (b"d", 1), (b"lz", 1), (b"m", 0), (b"p", 2), (b"\xff" * 9, 2)):
             self.assertEqual(MAP.partition_of(key), owner, key)
 
-    def test_a_scan_asks_each_owner_for_its_piece(self) -> None:
+    def test_a_scan_is_split_by_owner(self) -> None:
         self.assertEqual(MAP.pieces(b"a", b"b"), [(0, b"a", None)])
         self.assertEqual(MAP.pieces(b"a", b"d"), [(0, b"a", b"d"), (1, b"d", None)])
         self.assertEqual(MAP.pieces(b"", b"z"), [(0, b"", b"d"), (1, b"d", b"m"), (0, b"m", b"p"), (2, b"p", None)])
         self.assertEqual(MAP.pieces(b"z", b"a"), [])
 
-    def test_neighbouring_ranges_of_one_owner_are_one_piece(self) -> None:
+    def test_adjacent_ranges_of_one_owner_are_merged(self) -> None:
         joined = PartitionMap(1, "", [b"", b"d", b"m"], [0, 0, 1], ADDRESSES)
         self.assertEqual(joined.pieces(b"a", b"z"), [(0, b"a", b"m"), (1, b"m", None)])
 
     @given(maps(), keys, keys, keys)
-    def test_every_key_of_a_scan_is_asked_for_once_and_of_its_owner(
+    def test_every_scanned_key_is_requested_once_from_its_owner(
         self, partitions: PartitionMap, start: bytes, end: bytes, key: bytes
     ) -> None:
         asked = [
@@ -47,11 +47,11 @@ class PartitionMapTest(SynchronousTestCase):
         self.assertEqual(asked, [partitions.partition_of(key)] if start <= key <= end else [])
 
     @given(maps())
-    def test_it_comes_back_from_its_encoding(self, partitions: PartitionMap) -> None:
+    def test_encoding_round_trip(self, partitions: PartitionMap) -> None:
         self.assertEqual(PartitionMap.decode(partitions.encode()), partitions)
 
     @given(st.integers(0, 200), st.integers(0, 255))
-    def test_garbage_is_no_map(self, at: int, byte: int) -> None:
+    def test_garbage_is_rejected(self, at: int, byte: int) -> None:
         data = MAP.encode()
         self.assertRaises(ProtocolError, PartitionMap.decode, data[: at % len(data)])
         self.assertRaises(ProtocolError, PartitionMap.decode, data + b"x")
@@ -62,6 +62,6 @@ class PartitionMapTest(SynchronousTestCase):
         except ProtocolError:
             pass
 
-    def test_what_does_not_fit_together_is_refused(self) -> None:
+    def test_an_inconsistent_map_is_rejected(self) -> None:
         for starts, owners in (([], []), ([b"a"], [0]), ([b"", b"b", b"b"], [0, 1, 2]), ([b""], [3]), ([b""], [])):
             self.assertRaises(ValueError, PartitionMap, 1, "", starts, owners, ADDRESSES)

@@ -1,7 +1,7 @@
-"""Numbers that MadKV promises, as a client or an operator meets them.
+"""Documented limits, as clients and operators observe them.
 
-Other tests take limits from the constants, so they would follow a constant that has changed by mistake. Here the
-numbers are those of docs/limits.md and docs/guarantees.md. `tests/released` keeps the limits of each format level.
+Other tests read limits from the constants, so they would not catch an accidental change. These use the literal numbers
+from docs/limits.md and docs/guarantees.md. `tests/released` pins the limits of each format level.
 """
 
 from types import SimpleNamespace
@@ -51,7 +51,7 @@ HOUR_MS = 3_600_000
 
 
 @pytest.mark.parametrize("level", range(1, LATEST + 1))
-def test_a_session_lives_for_an_hour_after_its_last_write(level):
+def test_a_session_expires_an_hour_after_its_last_write(level):
     group = Machine(level)
     session = group.apply(OpenSession(bytes(16)))
     assert group.apply(entry(PUT, b"k", b"", session, 1, 1)) is False
@@ -61,7 +61,7 @@ def test_a_session_lives_for_an_hour_after_its_last_write(level):
     assert isinstance(group.apply(entry(PUT, b"k", b"", session, 2, 2)), UnknownSession)
 
 
-def test_a_group_has_100_000_leases():
+def test_a_group_allows_100_000_leases():
     group = Machine()
     grant = entry(GRANT, b"k", encode_number(HOUR_MS))
     for _ in range(100_000):
@@ -86,7 +86,7 @@ def test_one_entry_deletes_1_000_keys_of_a_range_or_of_leases():
 
 
 def test_a_lock_is_not_held_too_long_if_the_clock_of_its_client_is_slow():
-    """By 0.1 %."""
+    """The clock runs 0.1 % slow."""
     steps = Played(Group())
     steps.now = lambda: steps.group.time * 0.999
     lock = enter(AsyncLock(lambda: steps, b"lock", 10, b"", 0))
@@ -97,7 +97,7 @@ def test_a_lock_is_not_held_too_long_if_the_clock_of_its_client_is_slow():
 
 
 def test_a_watch_leaves_a_dead_machine_after_about_twelve_seconds():
-    """But a server may wait for ten seconds before it answers that nothing has changed."""
+    """It cannot leave sooner, because a server may hold a long poll for ten seconds."""
     clock = Clock()
     connection = RPCClientProtocol(clock, FIRST_ATTEMPT_SECONDS)
     connection.makeConnection(StringTransport())
@@ -112,7 +112,7 @@ def test_a_watch_leaves_a_dead_machine_after_about_twelve_seconds():
 # --- Nodes ------------------------------------------------------------------------------------------------------------
 
 
-def test_16_384_watches_wait_for_a_change():
+def test_a_server_allows_16_384_pending_watches():
     clock = Clock()
     replica = started_replica(MemoryStore(), clock)
     never = SimpleNamespace(callLater=lambda seconds, do: SimpleNamespace(cancel=lambda: None))
@@ -134,7 +134,9 @@ def test_16_384_watches_wait_for_a_change():
 
 @pytest.mark.parametrize(("took", "others", "pause"), [(0.05, 1, 0.05), (0.05, 3, 0.15), (0.05, 9, 0.2), (1, 9, 0.5)])
 def test_the_pause_after_a_large_call(took, others, pause):
-    """As long as the call took, for each small call of others, up to four; but half a second at most."""
+    """The pause is the call's duration for each of up to four small calls from other clients, capped at half a
+    second.
+    """
     clock = Clock()
     calls = LargeRequestThrottle(clock)
     released = []
@@ -154,7 +156,7 @@ def test_the_pause_after_a_large_call(took, others, pause):
     assert released == [pytest.approx(took + pause, abs=0.011)]
 
 
-def test_16_idle_connections_give_way_in_a_second():
+def test_16_idle_connections_are_evicted_per_second():
     clock = Clock()
     admission = Admission(clock, 100)
     connections = []
@@ -164,7 +166,7 @@ def test_16_idle_connections_give_way_in_a_second():
         connections[-1].makeConnection(StringTransport(peerAddress=IPv4Address("TCP", HERE, 1)))
 
     def connected():
-        """How many get in at this moment."""
+        """Return how many connections are admitted right now."""
         before = len(connections)
         while admission.admits(HERE):
             connect()
@@ -181,7 +183,7 @@ def test_16_idle_connections_give_way_in_a_second():
             each.connectionLost()
 
 
-def test_all_connections_of_a_port_hold_128_mib():
+def test_a_port_buffers_128_mib_across_all_connections():
     closed = []
 
     class Connection:

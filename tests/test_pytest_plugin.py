@@ -1,4 +1,4 @@
-"""The fixtures for tests of users' programs."""
+"""The pytest fixtures that MadKV provides to applications."""
 
 import subprocess
 import sys

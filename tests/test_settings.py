@@ -1,4 +1,4 @@
-"""What a cluster is founded with: what is accepted, and the line for what is not."""
+"""Bootstrap settings: validation and error messages."""
 
 import json
 
@@ -23,7 +23,7 @@ def any_settings(draw: st.DrawFn) -> Settings:
 
 
 @given(any_settings())
-def test_they_travel(settings: Settings) -> None:
+def test_encoding_round_trip(settings: Settings) -> None:
     assert Settings.decode(settings.encode()) == settings
     assert settings.difference(settings) is None
 
@@ -35,7 +35,7 @@ any_json = st.recursive(st.none() | st.integers() | st.text(), st.lists, max_lea
     st.binary(max_size=60)
     | any_json.map(lambda value: json.dumps({"rf": value, "servers": value, "splits": value}).encode())
 )
-def test_garbage_is_none(data: bytes) -> None:
+def test_garbage_is_rejected(data: bytes) -> None:
     with pytest.raises(ValueError):
         Settings.decode(data)
 
@@ -57,13 +57,15 @@ def test_garbage_is_none(data: bytes) -> None:
         (1, servers(2), (b"a" * 512,), "a split key has 1 to 511 bytes"),
     ],
 )
-def test_what_cannot_be(rf: int, where: tuple[tuple[str, int], ...], splits: tuple[bytes, ...], line: str) -> None:
+def test_invalid_settings_are_rejected(
+    rf: int, where: tuple[tuple[str, int], ...], splits: tuple[bytes, ...], line: str
+) -> None:
     with pytest.raises(InvalidArgument) as caught:
         Settings(rf, where, splits)
     assert str(caught.value) == line
 
 
-def test_the_sizes_of_groups() -> None:
+def test_group_sizes() -> None:
     for size in (1, 3, 5, 7, 9):
         check_group_size(size)
     for size in (-1, 0, 2, 4, 10, 11):
@@ -71,7 +73,7 @@ def test_the_sizes_of_groups() -> None:
             check_group_size(size)
 
 
-def test_fifty_servers_and_nine_replicas_are_not_too_many() -> None:
+def test_fifty_servers_and_nine_replicas_are_accepted() -> None:
     assert Settings(1, servers(50)).partitions == 50
     assert Settings(9, servers(450)).partitions == 50
     assert Settings(3, servers(6)).addresses[1, 2] == ("host", 1005)
@@ -85,11 +87,11 @@ def test_fifty_servers_and_nine_replicas_are_not_too_many() -> None:
         (Settings(3, (*servers(2), ("else", 1))), "host:1002, not else:1, among --servers"),
     ],
 )
-def test_a_difference_in_words(other: Settings, line: str) -> None:
+def test_a_mismatch_is_described(other: Settings, line: str) -> None:
     assert Settings(3, servers(3)).difference(other) == line
 
 
-def test_a_difference_of_splits() -> None:
+def test_a_mismatch_of_splits_is_described() -> None:
     one, other = Settings(1, servers(3), (b"a", b"\xff")), Settings(1, servers(3))
     assert one.difference(other) == "--splits a,\\xff, not left out"
     assert "\n" not in str(Settings(1, servers(2), (b"a\nb",)).difference(Settings(1, servers(2))))

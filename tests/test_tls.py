@@ -1,4 +1,4 @@
-"""TLS's options and words, the certificates that recipes make, and all clients with them."""
+"""TLS options and error messages, certificate generation, and every client over TLS."""
 
 import asyncio
 import socket
@@ -79,11 +79,11 @@ def test_all_three_files_or_none() -> None:
 
 
 @pytest.mark.parametrize("command", ["shell", "client", "status --managers a:1", "replace-disk m.0 --managers a:1"])
-def test_commands_want_all_three_files(
+def test_commands_require_all_three_files(
     command: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for variable in VARIABLES:
-        monkeypatch.setenv(variable, "")  # so that what is set here goes when the test ends
+        monkeypatch.setenv(variable, "")  # so that the variable is restored after the test
     with pytest.raises(SystemExit) as ended:
         cli.main([*command.split(), "--tls-ca", "a", "--tls-cert", "b"])
     assert ended.value.code == 2
@@ -93,7 +93,7 @@ def test_commands_want_all_three_files(
     )
 
 
-def test_status_says_which_file_is_of_no_use(
+def test_status_names_the_unusable_file(
     certificates: Certificates, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for variable in VARIABLES:
@@ -106,8 +106,8 @@ def test_status_says_which_file_is_of_no_use(
     )
 
 
-def test_a_file_that_is_being_written_is_of_no_use(certificates: Certificates, tmp_path: Path) -> None:
-    """While CAs are changed it holds two: a node that took the first alone would refuse half of the cluster."""
+def test_a_partially_written_file_is_rejected(certificates: Certificates, tmp_path: Path) -> None:
+    """During CA rotation the file holds two CAs. A node that loaded only the first would reject half the cluster."""
     both = tmp_path / "both.pem"
     mine = certificates.of("s0")
     one, two = (Path(files.ca).read_bytes() for files in (mine, certificates.trusting_another_ca))
@@ -122,7 +122,7 @@ def test_a_file_that_is_being_written_is_of_no_use(certificates: Certificates, t
                 read(files)
 
 
-# --- Words ------------------------------------------------------------------------------------------------------------
+# --- Names and error messages -----------------------------------------------------------------------------------------
 
 
 def test_names() -> None:
@@ -149,7 +149,7 @@ def test_names() -> None:
     with pytest.raises(TLSError):
         check_hello(names, {})
     check_hello(frozenset(["madkv://manager/m.0"]), {b"node": b"m.0", b"role": b"manager"})
-    # By its own name it is let in, but not for what it is not: clients would take a partition map from it.
+    # It is accepted under its own name, but not as a manager, from which clients would take a partition map.
     with pytest.raises(TLSError, match=r"^s0\.1 shows .* server s0\.1, but claims to be a manager$"):
         check_hello(names, {b"node": b"s0.1", b"role": b"manager"})
     check_hello(None, {b"node": b"s0.1", b"role": b"manager"})
@@ -171,11 +171,11 @@ def test_names() -> None:
         ("no shared cipher", "TLS failed: no shared cipher"),
     ],
 )
-def test_reasons_of_openssl_become_lines(reason: str, line: str) -> None:
+def test_openssl_errors_become_readable_messages(reason: str, line: str) -> None:
     assert explain(reason) == line
 
 
-# --- Certificates that are made ---------------------------------------------------------------------------------------
+# --- Certificate generation -------------------------------------------------------------------------------------------
 
 
 def names_in(path: Path) -> list[str]:
@@ -219,7 +219,7 @@ def test_nothing_is_overwritten(tmp_path: Path, capsys: pytest.CaptureFixture[st
     assert {path: path.read_bytes() for path in directory.iterdir()} == before
 
 
-def test_later_certificates_of_the_same_ca(tmp_path: Path) -> None:
+def test_more_certificates_can_be_issued_from_the_same_ca(tmp_path: Path) -> None:
     first, second = tmp_path / "first", tmp_path / "second"
     assert make_certificates(["p2", f"dir={first}"]) == 0
     assert make_certificates(["p2", f"dir={second}", f"ca={first}", "days=10"]) == 0
@@ -242,7 +242,7 @@ def test_later_certificates_of_the_same_ca(tmp_path: Path) -> None:
         "p1 ca=/nowhere",
     ],
 )
-def test_what_cannot_be_made_leaves_nothing(words: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_failed_generation_leaves_no_files(words: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert make_certificates([*words.split(), f"dir={tmp_path / 'tls'}"]) == 1
     (line,) = capsys.readouterr().err.splitlines()
     assert line.startswith("madkv certificates: ")
@@ -263,7 +263,7 @@ def test_blocking_calls(server: ServerProcess, certificates: Certificates) -> No
         assert client.scan(b"blocking-", b"blocking-~") == [(b"blocking-%03d" % n, LARGE[:40_000]) for n in range(100)]
 
 
-def test_the_environment_has_the_files(
+def test_files_are_taken_from_the_environment(
     server: ServerProcess, certificates: Certificates, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name, path in zip(VARIABLES, certificates.words("client")[1::2], strict=True):
@@ -275,7 +275,7 @@ def test_the_environment_has_the_files(
 def test_a_connection_that_is_reset_before_the_handshake(
     certificates: Certificates, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The client retries. A proxy without a server behind it does this."""
+    """A proxy without a backend does this. The client retries."""
     is_connected, is_reset = threading.Event(), threading.Event()
 
     def reset(connection: socket.socket) -> None:
@@ -339,9 +339,7 @@ def bad(certificates: Certificates, which: str) -> TLSFiles:
 
 
 @pytest.mark.parametrize(("which", "line"), REFUSED)
-def test_asyncio_clients_that_are_refused(
-    server: ServerProcess, certificates: Certificates, which: str, line: str
-) -> None:
+def test_rejected_asyncio_clients(server: ServerProcess, certificates: Certificates, which: str, line: str) -> None:
     async def work() -> str:
         told = asyncio.get_running_loop().create_future()
         async with AsyncClient(server.address, notice=told.set_result, tls=bad(certificates, which)) as client:
@@ -356,7 +354,7 @@ def test_asyncio_clients_that_are_refused(
 
 @pytest.mark.parametrize(("which", "line"), REFUSED)
 @pytest_twisted.ensureDeferred
-async def test_deferred_clients_that_are_refused(
+async def test_rejected_deferred_clients(
     server: ServerProcess, certificates: Certificates, which: str, line: str
 ) -> None:
     told: list[str] = []
@@ -372,23 +370,23 @@ async def test_deferred_clients_that_are_refused(
 
 
 @pytest_twisted.ensureDeferred
-async def test_an_attempt_that_is_given_up_leaves_no_timer(certificates: Certificates) -> None:
+async def test_a_cancelled_attempt_leaves_no_timer(certificates: Certificates) -> None:
     clock = Clock()
-    with socket.create_server(("127.0.0.1", 0)) as silent:  # accepts connections, and says nothing
+    with socket.create_server(("127.0.0.1", 0)) as silent:  # accepts connections but never responds
         address = silent.getsockname()
         endpoint = HostnameEndpoint(network, b"127.0.0.1", address[1])
         secured = Credentials(certificates.of("client")).connecting(endpoint, clock, address)
         connecting = secured.connect(Factory.forProtocol(Protocol))
         connecting.addErrback(lambda failure: failure.trap(CancelledError))
-        while not clock.getDelayedCalls():  # until the handshake begins
+        while not clock.getDelayedCalls():  # until the handshake starts
             await deferLater(network, 0)
         connecting.cancel()
         assert clock.getDelayedCalls() == []
         await deferLater(network, 0)  # the reactor closes the socket
 
 
-def test_a_client_at_work_takes_up_new_files(server: ServerProcess, tmp_path: Path, certificates: Certificates) -> None:
-    """For its next connection: here it goes on with another certificate than the one it was made with."""
+def test_a_running_client_reloads_its_files(server: ServerProcess, tmp_path: Path, certificates: Certificates) -> None:
+    """The new certificate is used from the next connection on."""
     mine, theirs = certificates.of("client"), tmp_path / "mine.pem"
     theirs.write_bytes(Path(mine.certificate).read_bytes())
     with BlockingClient(server.address, tls=TLSFiles(mine.ca, str(theirs), mine.key)) as client:

@@ -1,4 +1,4 @@
-"""What a cluster's lists mean: node ids, which lists fit together, and each node's command line."""
+"""Cluster topology: node ids, validation of address lists, and each node's command line."""
 
 import subprocess
 import sys
@@ -39,7 +39,7 @@ P3 = Topology.project_3(MANAGERS, MANAGER_P2PS, "3", SERVERS, SERVER_P2PS)
         ("s1.2", NodeId(1, 2), "s1"),
     ],
 )
-def test_a_node_id_is_read_and_written(text: str, node: NodeId, group: str) -> None:
+def test_node_ids_are_parsed_and_formatted(text: str, node: NodeId, group: str) -> None:
     assert parse_node(text) == node
     assert (str(node), node.group) == (text, group)
 
@@ -47,7 +47,7 @@ def test_a_node_id_is_read_and_written(text: str, node: NodeId, group: str) -> N
 @pytest.mark.parametrize(
     "text", ["", "x", "s", "m0", "s0.", "s-1", "s0.1.2", "S0", " s0", "m.", "s٣", "s00000", "m.1\n"]
 )
-def test_what_is_no_node_id_is_refused(text: str) -> None:
+def test_invalid_node_ids_are_refused(text: str) -> None:
     with pytest.raises(InvalidArgument, match="is not a node; write"):
         parse_node(text)
 
@@ -86,7 +86,7 @@ def test_the_nodes_of_a_cluster() -> None:
         (MANAGERS, MANAGER_P2PS, "3", "h:1,h,h:2", "h:3,h:4,h:5", "servers: 'h' is not an address"),
     ],
 )
-def test_lists_that_do_not_fit_are_one_line(
+def test_inconsistent_lists_are_a_one_line_error(
     managers: str, manager_p2ps: str, rf: str, servers: str, server_p2ps: str, why: str
 ) -> None:
     with pytest.raises(InvalidArgument) as caught:
@@ -104,7 +104,7 @@ def test_project_2_has_one_manager_and_at_most_fifty_servers() -> None:
 
 @pytest.mark.parametrize("p2p", [False, True])
 @pytest.mark.parametrize(("partitions", "rf", "managers"), [(3, None, 1), (2, 3, 3), (1, 1, 1), (2, 5, 3)])
-def test_a_local_cluster_takes_every_port_once(partitions: int, rf: int | None, managers: int, p2p: bool) -> None:
+def test_a_local_cluster_uses_distinct_ports(partitions: int, rf: int | None, managers: int, p2p: bool) -> None:
     ports = range(100, 100 + Topology.ports_needed(partitions, rf, managers, p2p=p2p))
     shape = Topology.local(ports, partitions, rf, managers, p2p=p2p)
     assert bool(shape.server_p2ps) == bool(shape.manager_p2ps) == (p2p and rf is not None)
@@ -153,8 +153,8 @@ def test_the_command_line_of_a_node(shape: Topology, node: str, command: str) ->
     assert shape.command(parse_node(node), "D") == command.split()
 
 
-def test_a_cluster_that_shows_itself() -> None:
-    """A port for each node beside those that it has anyway; recipes take `http=` also right behind the node."""
+def test_a_cluster_with_http() -> None:
+    """Each node gets an additional port. Recipes also accept `http=` directly after the node."""
     shape = Topology.local(range(1, 28), 2, 3, 3, p2p=True)
     for at, node in enumerate(shape.nodes()):
         assert shape.command(node, "d")[-2:] == ["--http", f"127.0.0.1:{19 + at}"]
@@ -166,7 +166,7 @@ def test_a_cluster_that_shows_itself() -> None:
     ("option", "words"),
     [("http=yes", ["--http", "0"]), ("http=9100", ["--http", "9100"]), ("http=no", []), ("--http=7", ["--http=7"])],
 )
-def test_a_node_is_told_to_show_itself(option: str, words: list[str]) -> None:
+def test_the_http_option_is_passed_to_a_node(option: str, words: list[str]) -> None:
     lists = [MANAGERS, MANAGER_P2PS, "3", SERVERS, SERVER_P2PS, "./backer"]
     usual = node_tool.command("p3", ["s0.0", *lists])
     assert node_tool.command("p3", ["s0.0", *lists, option]) == [*usual, *words]
@@ -189,7 +189,7 @@ def test_a_node_keeps_its_files_under_the_prefix_and_its_id() -> None:
     assert node_tool.command("p3", words)[-2:] == ["--backer", "./backer.m.2"]
 
 
-def test_a_node_that_cannot_be_is_one_line() -> None:
+def test_an_invalid_node_is_a_one_line_error() -> None:
     command = [JUST, "p2::service", "s9"]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=SECONDS_MAX)
     assert (done.returncode, done.stdout, done.stderr.count("\n")) == (1, "", 1)
@@ -212,7 +212,7 @@ THREE_MANAGERS = "127.0.0.1:3666,127.0.0.1:3667,127.0.0.1:3668"
 
 
 def shown(*recipe: str) -> str:
-    """What a recipe would run, its words free of quotes."""
+    """Return the command that a recipe would run, without quotes."""
     command = [JUST, "--dry-run", *recipe]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True, timeout=SECONDS_MAX)
     return " ".join(done.stderr.replace("'", "").replace("\\\n", " ").split())
@@ -254,12 +254,12 @@ def shown(*recipe: str) -> str:
         (["p3::testcase", "4"], "--log /tmp/madkv-p3/tests/test4.log"),
     ],
 )
-def test_recipes_take_what_the_contract_says(recipe: list[str], words: str) -> None:
+def test_recipes_accept_the_specified_arguments(recipe: list[str], words: str) -> None:
     assert words in shown(*recipe)
 
 
-def test_help_is_no_address(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A recipe hands on what stands where its address may."""
+def test_help_is_not_parsed_as_an_address(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A recipe forwards whatever is in the position of its address argument."""
     became: list[list[str]] = []
     monkeypatch.setattr(node_tool, "become", lambda options: became.append(list(options)) or 0)
     for words in (["--listen", "--help"], ["--help"]):

@@ -1,4 +1,4 @@
-"""Command lines of a cluster's nodes with something changed, and how processes end that are refused."""
+"""Helpers for starting misconfigured nodes and checking how they exit."""
 
 import subprocess
 import sys
@@ -11,11 +11,11 @@ from tests.processes import ROOT
 from tools.harness.cluster import Cluster
 
 REFUSED_SECONDS_MAX = 60.0
-"""A few seconds, of which most go by until the interpreter has started, on a machine that has other things to do."""
+"""Normally a few seconds, mostly interpreter start-up on a loaded host."""
 
 
 def command(cluster: Cluster, node: str, directory: Path, **changed: object) -> list[str]:
-    """The command line of a node, with some options changed, or (None) left out."""
+    """Return a node's command line with some options overridden, or omitted if None."""
     words = cluster.shape.command(cluster.shape.node(node), str(directory))
     for name, value in changed.items():
         option = f"--{name.replace('_', '-')}"
@@ -28,7 +28,7 @@ def command(cluster: Cluster, node: str, directory: Path, **changed: object) -> 
 
 
 def refusal(words: list[str]) -> str:
-    """Run a daemon that must end with status 1 and one line on stderr; what that line says after the program's name."""
+    """Run a daemon that must exit with status 1 and one line on stderr. Return the line without the program name."""
     done = subprocess.run(
         words,
         cwd=ROOT,
@@ -47,7 +47,7 @@ def refusal(words: list[str]) -> str:
 
 
 def client_refusal(*words: str) -> str:
-    """Run a line client that must end with a status other than 0 and one line on stderr; what it says."""
+    """Run a line client that must fail with one line on stderr, and return that line."""
     done = subprocess.run(
         [sys.executable, "-m", "madkv.client", *words],
         cwd=ROOT,
@@ -65,7 +65,7 @@ def client_refusal(*words: str) -> str:
 
 @contextmanager
 def out_of_the_way(cluster: Cluster, name: str) -> Iterator[None]:
-    """End a node, so that others may be put where it was; start it again afterwards."""
+    """Stop a node so that another process can take its place, and restart it afterwards."""
     node = cluster.shape.node(name)
     assert cluster.terminate(node)
     try:

@@ -1,9 +1,9 @@
-"""Plays the commands of docs/deploy.md word for word, on machines that are namespaces of Linux:
+"""Run the commands of docs/deploy.md verbatim, with Linux namespaces as machines:
 
     python -m tests.e2e.played DIRECTORY INSTALLATION
 
-The page says on which machine each line runs, as `kv0$ madkv invite`. A `…` in a command stands for the secret of the
-last invitation. Lines without a machine are the output. All machines and processes are gone when this ends.
+The prompt names the machine, as in `kv0$ madkv invite`. A `…` in a command stands for the last invitation's secret.
+Lines without a prompt are expected output. All machines and processes are cleaned up on exit.
 """
 
 import re
@@ -46,7 +46,7 @@ class Machine:
         )
 
     def run(self, command: str) -> str:
-        """Run a command, which must succeed; what it says."""
+        """Run a command, which must succeed, and return its output."""
         self._shell.stdin.write(f'{command}\necho "ended $?"\n')
         self._shell.stdin.flush()
         said = ""
@@ -59,13 +59,13 @@ class Machine:
         return said
 
     def end(self) -> None:
-        """End the shell, and with it all processes of the machine."""
+        """Kill the shell, and with it all of the machine's processes."""
         self._shell.kill()
         self._shell.wait()
 
 
 def play(section: str, machines: dict[str, Machine], secret: str = "") -> str:
-    """Run the commands of a section, and compare what they say; return the last secret."""
+    """Run a section's commands and check their output. Return the last secret."""
     said, place = "", 0
     for name, text in LINE.findall(section):
         if name:

@@ -1,10 +1,10 @@
-"""A cluster on addresses of some kind, called by clients of every kind, also after a leader was killed.
+"""Exercise every client against a cluster with unusual addresses, before and after a leader is killed.
 
-Run in namespaces of its own (see test_reached.py), whose addresses and names it sets up:
+Runs in private namespaces (see test_reached.py), where it sets up the addresses and names:
 
     python -m tests.e2e.reached KIND DIRECTORY [tls]
 
-KIND is `ipv6`, where no IPv4 address exists, or `names`, where all nodes go by host names such as `madkv_s0--1`.
+KIND is `ipv6` (no IPv4 address exists) or `names` (all nodes use host names such as `madkv_s0--1`).
 """
 
 import asyncio
@@ -39,7 +39,7 @@ def run(*words: str) -> None:
 
 
 def hosts(kind: str, directory: Path, shape: Topology) -> dict[NodeId, str]:
-    """Give this namespace an address, or a name, for each node; those."""
+    """Configure an address or host name for each node in this namespace, and return them."""
     if kind == "ipv6":
         run("ip", "addr", "del", "127.0.0.1/8", "dev", "lo")
         found = {node: f"fd00::{number:x}" for number, node in enumerate(shape.nodes(), 1)}
@@ -54,7 +54,7 @@ def hosts(kind: str, directory: Path, shape: Topology) -> dict[NodeId, str]:
 
 
 def line_client(managers: str, key: bytes, value: bytes) -> bytes | None:
-    """Swap by a line client of its own."""
+    """Run one swap in a new line client."""
     done = subprocess.run(
         [sys.executable, "-m", "madkv.client", "--managers", managers],
         input=b"SWAP %s %s\nSTOP\n" % (key, value),
@@ -67,7 +67,7 @@ def line_client(managers: str, key: bytes, value: bytes) -> bytes | None:
 
 
 async def call_and_fail_over(cluster: Cluster, reactor: Any) -> None:
-    """Calls by all clients, before and after the leader of the partition is killed."""
+    """Call through every client, before and after killing the partition's leader."""
     managers = cluster.address
     deferred, aio, blocking = TwistedClient(reactor, managers=managers), AsyncClient(managers=managers), None
     blocking = BlockingClient(managers=managers)

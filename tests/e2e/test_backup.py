@@ -37,13 +37,13 @@ def put(cluster: Cluster, pairs: dict[bytes, bytes]) -> None:
 
 
 async def write(cluster: Cluster, kind: int, value: bytes, *keys: bytes) -> list[bytes]:
-    """Make the same write for each of these keys."""
+    """Apply the same write to each key."""
     async with AsyncClient(managers=cluster.address) as client:
         return [await client._written(kind, key, value) for key in keys]
 
 
 async def grant(cluster: Cluster, *keys: bytes) -> list[int]:
-    """Return the numbers of leases of an hour."""
+    """Grant one-hour leases and return their ids."""
     return list(map(decode_number, await write(cluster, GRANT, encode_number(3_600_000), *keys)))
 
 
@@ -54,7 +54,7 @@ def held(cluster: Cluster) -> dict[bytes, bytes]:
 
 @pytest.fixture(scope="module")
 def full(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """A manager, two partitions of three replicas, and in them PAIRS and a key that is bound to a lease."""
+    """One manager and two partitions of three replicas, holding PAIRS and a key attached to a lease."""
     with Cluster.local(tmp_path_factory.mktemp("full"), 2, 3, 1) as cluster:
         put(cluster, PAIRS)
         lease = asyncio.run(grant(cluster, b"lock"))[0]
@@ -65,7 +65,7 @@ def full(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 @pytest.fixture(scope="module")
 def file(full: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A backup of it."""
+    """A backup of the `full` cluster."""
     file = tmp_path_factory.mktemp("backup") / "file"
     done = madkv("backup", file, "--managers", full.address)
     assert done.returncode == 0, done
@@ -75,12 +75,12 @@ def file(full: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def empty(tmp_path: Path) -> Iterator[Cluster]:
-    """Of another shape: one manager, three partitions."""
+    """An empty cluster with a different topology: one manager, three partitions."""
     with Cluster.local(tmp_path / "empty", 3, 1, 1) as cluster:
         yield cluster
 
 
-def test_all_of_a_cluster_in_a_file(full: Cluster, file: Path) -> None:
+def test_backup_saves_the_whole_cluster(full: Cluster, file: Path) -> None:
     done = madkv("check", file, "--json")
     found = json.loads(done.stdout)
     assert (done.returncode, found["sound"], found["pairs"]) == (0, True, len(PAIRS))
@@ -97,7 +97,7 @@ def test_all_of_a_cluster_in_a_file(full: Cluster, file: Path) -> None:
 
 
 @pytest.mark.full
-def test_a_file_that_is_there(full: Cluster, file: Path, tmp_path: Path) -> None:
+def test_backup_to_an_existing_file(full: Cluster, file: Path, tmp_path: Path) -> None:
     path = tmp_path / "file"
     path.write_bytes(b"precious")
     words = ("backup", path, "--managers", full.address)
@@ -109,7 +109,7 @@ def test_a_file_that_is_there(full: Cluster, file: Path, tmp_path: Path) -> None
 
 
 @pytest.mark.full
-def test_what_is_no_file_is_not_replaced(full: Cluster, tmp_path: Path) -> None:
+def test_backup_replaces_only_regular_files(full: Cluster, tmp_path: Path) -> None:
     pipe, link = tmp_path / "pipe", tmp_path / "link"
     os.mkfifo(pipe)
     link.symlink_to("nowhere")
@@ -122,8 +122,8 @@ def test_what_is_no_file_is_not_replaced(full: Cluster, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("redirection", [">/dev/full", "2>/dev/full", "| true", "2>&-", ">&-"])
 @pytest.mark.full
-def test_what_nobody_reads_changes_nothing(full: Cluster, tmp_path: Path, redirection: str) -> None:
-    """The status says what was done."""
+def test_unread_output_does_not_affect_the_result(full: Cluster, tmp_path: Path, redirection: str) -> None:
+    """The exit status reflects what was done."""
     path, managers = tmp_path / "file", ("--managers", full.address)
     for words in (("backup", path, *managers), ("transfer-leader", "s0.1", *managers), ("status", *managers)):
         command = f"set -o pipefail; {shlex.join(map(str, madkv_command(*words)))} {redirection}"
@@ -134,7 +134,7 @@ def test_what_nobody_reads_changes_nothing(full: Cluster, tmp_path: Path, redire
     assert verify(path).pairs == len(PAIRS)
 
 
-def test_into_a_cluster_of_another_shape(full: Cluster, file: Path, empty: Cluster) -> None:
+def test_restore_into_a_different_topology(full: Cluster, file: Path, empty: Cluster) -> None:
     words = ("restore", file, "--managers", empty.address)
     assert madkv_refusal(2, *words, "--resume") == "no restore was interrupted in this cluster: leave out --resume"
     done = madkv(*words)
@@ -153,8 +153,8 @@ def test_into_a_cluster_of_another_shape(full: Cluster, file: Path, empty: Clust
 
 
 @pytest.mark.full
-def test_a_restore_that_is_broken_off(file: Path, empty: Cluster, tmp_path: Path) -> None:
-    """It is known for one, no backup is made of it, and the same one goes on; another does not."""
+def test_an_interrupted_restore_can_be_resumed(file: Path, empty: Cluster, tmp_path: Path) -> None:
+    """It is detected and blocks backups. It can be resumed only with the same file."""
     words = ("restore", file, "--managers", empty.address)
     with BlockingClient(managers=empty.address) as client, Process(madkv_command(*words)) as restoring:
         while client.get(min(PAIRS)) is None and restoring.is_running:
@@ -178,8 +178,8 @@ def test_a_restore_that_is_broken_off(file: Path, empty: Cluster, tmp_path: Path
 
 
 @pytest.mark.full
-def test_a_restore_that_was_held_up_until_another_had_done_it(file: Path, empty: Cluster) -> None:
-    """It puts nothing back over what clients have put since, but for the few pages that were under way."""
+def test_a_stalled_restore_stops_once_another_has_finished(file: Path, empty: Cluster) -> None:
+    """It does not overwrite later client writes, except with the few pages that were in flight."""
     words = ("restore", file, "--managers", empty.address)
     last = sorted(PAIRS)[-1000:]
     with BlockingClient(managers=empty.address) as client, Process(madkv_command(*words)) as restoring:
@@ -199,7 +199,7 @@ def test_a_restore_that_was_held_up_until_another_had_done_it(file: Path, empty:
 
 
 def group_of(key: bytes, cluster: Cluster) -> str:
-    """The group that owns a key, by the cluster's first cut."""
+    """Return the group that owns a key under the initial ranges."""
     return f"s{cluster.partition_map().partition_of(key)}"
 
 
@@ -211,7 +211,7 @@ def group_of(key: bytes, cluster: Cluster) -> str:
     ],
 )
 @pytest.mark.full
-def test_a_restore_that_was_held_up_before_it_began(
+def test_a_restore_that_stalls_before_writing_its_marker(
     file: Path,
     empty: Cluster,
     monkeypatch: pytest.MonkeyPatch,
@@ -219,7 +219,7 @@ def test_a_restore_that_was_held_up_before_it_began(
     key: bytes,
     why: str,
 ) -> None:
-    """Between its look for others and its mark another has begun, or is through and the cluster in use."""
+    """Between its check for other restores and its marker, another one starts, or finishes and clients move in."""
     scan, looks = AsyncClient.scan, []
 
     async def then_others_come(self: AsyncClient, start: bytes, end: bytes) -> list[tuple[bytes, bytes]]:
@@ -236,10 +236,10 @@ def test_a_restore_that_was_held_up_before_it_began(
 
 
 @pytest.mark.full
-def test_a_restore_that_was_killed_before_it_was_sure(
+def test_a_restore_killed_before_confirming_its_marker(
     file: Path, empty: Cluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """Clients use the cluster by then: to go on would put old values over theirs."""
+    """Clients are using the cluster by then, so resuming would overwrite their values with old ones."""
     scan, looks = AsyncClient.scan, list[dict[bytes, bytes]]()
 
     async def then_others_come(self: AsyncClient, start: bytes, end: bytes) -> list[tuple[bytes, bytes]]:
@@ -251,7 +251,7 @@ def test_a_restore_that_was_killed_before_it_was_sure(
     with monkeypatch.context() as patched:
         patched.setattr(AsyncClient, "scan", then_others_come)
         assert restore(file, empty.address) == 2
-    put(empty, looks[1])  # the mark, as it is when nobody is there any more to remove it
+    put(empty, looks[1])  # the marker that the killed restore leaves behind
     assert "a restore into this cluster is not complete" in madkv_refusal(
         1, "backup", tmp_path / "new", "--managers", empty.address
     )
@@ -263,7 +263,7 @@ def test_a_restore_that_was_killed_before_it_was_sure(
 
 
 @pytest.mark.full
-def test_ctrl_c_before_a_restore_has_put_anything(
+def test_ctrl_c_before_a_restore_has_written_anything(
     file: Path, empty: Cluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     scan, looks = AsyncClient.scan, []
@@ -285,8 +285,8 @@ def test_ctrl_c_before_a_restore_has_put_anything(
 
 
 @pytest.mark.full
-def test_restores_that_begin_at_once(empty: Cluster, tmp_path: Path) -> None:
-    """One of them is through, or none; what they say is so, and no mark stays by which a later one would go on."""
+def test_concurrent_restores(empty: Cluster, tmp_path: Path) -> None:
+    """At most one succeeds, each reports its outcome correctly, and no resumable marker is left."""
     put(empty, {b"%d" % number: b"old" for number in range(100)})
     file = tmp_path / "file"
     assert madkv("backup", file, "--managers", empty.address).returncode == 0
@@ -301,8 +301,10 @@ def test_restores_that_begin_at_once(empty: Cluster, tmp_path: Path) -> None:
 
 
 @pytest.mark.full
-def test_a_restore_whose_last_answer_is_lost(file: Path, empty: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nothing is left to resume then, so it makes that call again, as every other."""
+def test_a_restore_survives_losing_its_last_response(
+    file: Path, empty: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Nothing is left to resume at that point, so it retries the request like any other."""
     delete, asked = AsyncClient.delete, []
 
     async def lost(self: AsyncClient, key: bytes) -> bool:
@@ -332,8 +334,8 @@ def test_a_damaged_file_changes_nothing(file: Path, empty: Cluster, tmp_path: Pa
 
 
 @pytest.mark.full
-def test_a_leader_that_is_killed_meanwhile(full: Cluster, tmp_path: Path) -> None:
-    """Its group is read again, from whoever leads then."""
+def test_backup_survives_a_killed_leader(full: Cluster, tmp_path: Path) -> None:
+    """The group is read again from its new leader."""
     path = tmp_path / "file"
     leader = full.leader("s0")
     assert leader is not None
@@ -348,7 +350,7 @@ def test_a_leader_that_is_killed_meanwhile(full: Cluster, tmp_path: Path) -> Non
 
 
 @pytest.mark.full
-def test_no_manager_and_no_file(file: Path, tmp_path: Path) -> None:
+def test_missing_manager_and_missing_file(file: Path, tmp_path: Path) -> None:
     nobody = free_address()
     path = tmp_path / "file"
     assert madkv_refusal(2, "backup", path, "--managers", nobody) == f"no manager answers at {nobody}"

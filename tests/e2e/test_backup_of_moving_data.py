@@ -1,4 +1,4 @@
-"""A backup that is made under load is the state of all partitions at one moment, by the history of all clients."""
+"""A backup taken under load is a consistent snapshot of all partitions, as checked against the clients' history."""
 
 import asyncio
 import random
@@ -24,15 +24,15 @@ pytestmark = pytest.mark.full
 KEYS = [b"%c%d" % (letter, number) for letter in b"09AKZakz" for number in range(4)]
 CLIENTS = 4
 CALLS_BEFORE = 300
-"""Of all clients together: so that a backup does not begin before there is anything."""
+"""Total across all clients, so that the first backup has some data."""
 BACKUPS = 4
 SECONDS_MAX = 60.0
 BALLAST = {b"ballast%04d" % number: b"x" * 2000 for number in range(1000)}
-"""Pairs that nobody changes: several pages, so that a group is read for a while as it moves."""
+"""Static pairs that fill several pages, so that reading a group overlaps with writes to it."""
 
 
 class Clients:
-    """Callers of one store that write down what they are told, until they are to end."""
+    """Concurrent clients that record their history until they are stopped."""
 
     def __init__(self, managers: str) -> None:
         self._managers = managers
@@ -63,7 +63,7 @@ class Clients:
 
 
 async def madkv(*words: str) -> tuple[int, int]:
-    """Run a command that must succeed; when it began, and ended."""
+    """Run a command that must succeed, and return its start and end times."""
     began = time.monotonic_ns()
     process = await asyncio.create_subprocess_exec(sys.executable, "-m", "madkv.cli", *words, cwd=ROOT)
     assert await asyncio.wait_for(process.wait(), SECONDS_MAX) == 0
@@ -71,7 +71,7 @@ async def madkv(*words: str) -> tuple[int, int]:
 
 
 async def back_up_meanwhile(cluster: Cluster, directory: Path) -> tuple[list[Operation], list[tuple[Path, int, int]]]:
-    """The history of all calls, and backups with the times of their beginnings and ends."""
+    """Return the history of all calls, and the backups with their start and end times."""
     clients = Clients(cluster.address)
     async with AsyncClient(managers=cluster.address) as client:
         await asyncio.gather(*(client.put(key, value) for key, value in BALLAST.items()))
@@ -84,7 +84,7 @@ async def back_up_meanwhile(cluster: Cluster, directory: Path) -> tuple[list[Ope
                 await asyncio.sleep(0.01)
             path = directory / f"{number}.backup"
             backing_up = madkv("backup", str(path), "--managers", cluster.address)
-            if number == BACKUPS - 1:  # while leaders change
+            if number == BACKUPS - 1:  # during a leader change
                 to = [f"s{partition}.{number % 3}" for partition in (0, 1)]
                 handing_over = (madkv("transfer-leader", node, "--managers", cluster.address) for node in to)
                 (began, ended), *_ = await asyncio.gather(backing_up, *handing_over)
@@ -103,7 +103,7 @@ def read(path: Path) -> tuple[Summary, dict[bytes, bytes]]:
     return reader.summary, pairs
 
 
-def test_all_partitions_at_one_moment(tmp_path: Path) -> None:
+def test_a_backup_is_consistent_across_partitions(tmp_path: Path) -> None:
     with Cluster.local(tmp_path / "cluster", 2, 3, 1) as cluster:
         partition_map: PartitionMap = cluster.partition_map()
         history, backups = asyncio.run(back_up_meanwhile(cluster, tmp_path))
@@ -120,7 +120,7 @@ def test_all_partitions_at_one_moment(tmp_path: Path) -> None:
         states.append({key: pairs.get(key) for key in KEYS})
         assert any(began < operation.called_ns < ended for operation in history), "calls went on meanwhile"
     assert states[0] != states[-1], "the data moved"
-    # The judge is not blind: what is of two moments is of none.
+    # Sanity check of the checker: a mix of two snapshots must be rejected.
     (_, began, _), (_, _, ended) = backups[0], backups[-1]
     mixed = {key: value for key in KEYS if (value := states[KEYS.index(key) % 2 * (BACKUPS - 1)][key]) is not None}
     assert moments(history, mixed, KEYS, began, ended) == []

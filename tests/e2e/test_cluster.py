@@ -1,4 +1,4 @@
-"""Whole clusters of real processes, of both shapes: started, ended, killed, restarted, given new disks, under load."""
+"""Real clusters, with and without replication, under load: start, shutdown, kill, restart and disk replacement."""
 
 import asyncio
 import os
@@ -24,9 +24,9 @@ from tests.processes import free_address, madkv
 from tools.harness.cluster import Cluster
 
 PLACES = ("0", "M", "Zebra", "usertable_user7", "z")
-"""Of all partitions."""
+"""Key prefixes that cover all partitions."""
 ENDS = (b"0-swapped", b"z-swapped")
-"""One of the first partition and one of the last."""
+"""One key in the first partition and one in the last."""
 STRANDS = 20
 PAUSE_SECONDS = 0.02
 ASKERS = 10
@@ -36,15 +36,15 @@ GO_ON_SECONDS_MAX = 60.0
 
 
 class Worker:
-    """A client on a thread that swaps keys of its own, where each answer must be what it wrote before.
+    """A client thread that swaps its own keys and checks that each swap returns its previous write.
 
-    It pauses between calls: nodes that start beside it need the processor.
+    It pauses between calls to leave CPU time for starting nodes.
     """
 
     def __init__(self, managers: str) -> None:
         name = os.urandom(4).hex()
         self.longest = 0.0
-        """Of all calls since this was last set to 0, in seconds."""
+        """Highest call latency since the last reset, in seconds."""
         self.calls = 0
         self._wrong: list[str] = []
         self._written: dict[bytes, bytes | None] = {f"{place}-{name}".encode(): None for place in PLACES}
@@ -72,12 +72,12 @@ class Worker:
         self._written[key] = value
 
     def goes_on(self) -> None:
-        """Wait until it has an answer from everywhere to calls that it has made since now."""
+        """Wait until a new call has completed on every partition."""
         enough, deadline = self.calls + 2 * len(PLACES), time.monotonic() + GO_ON_SECONDS_MAX
         while self.calls < enough:
             assert not self._wrong, self._wrong
             assert time.monotonic() < deadline, "no call is answered"
-            time.sleep(0.01)  # between two looks; the deadline is above
+            time.sleep(0.01)  # poll interval
 
     def __enter__(self) -> "Worker":
         self._thread.start()
@@ -86,7 +86,7 @@ class Worker:
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         self._over.set()
         if kind is not None:
-            os.close(self._reader)  # nobody may be there to answer it any more
+            os.close(self._reader)  # the cluster may no longer be there to respond
         self._thread.join()
         if kind is None:
             os.close(self._reader)
@@ -104,7 +104,7 @@ def p3(root: Path) -> Cluster:
 
 @contextmanager
 def started(cluster: Cluster, order: Sequence[NodeId]) -> Iterator[Cluster]:
-    """Nodes started in this order, and a client before them all."""
+    """Start a client, and then the nodes in this order."""
     try:
         with Worker(cluster.address) as worker:
             for number, node in enumerate(order):
@@ -121,7 +121,7 @@ def started(cluster: Cluster, order: Sequence[NodeId]) -> Iterator[Cluster]:
 
 @pytest.fixture(scope="module", params=[p2, p3])
 def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """Started in an unusual order: the replicated one with its servers first, the other at random."""
+    """A cluster started in an unusual order: servers first if replicated, otherwise at random."""
     cluster = request.param(tmp_path_factory.mktemp("cluster"))
     nodes = cluster.shape.nodes()
     with started(cluster, nodes[::-1] if request.param is p3 else random.Random(5).sample(nodes, len(nodes))):
@@ -140,36 +140,36 @@ def worker(cluster: Cluster) -> Iterator[Worker]:
 
 
 def end_in_order(cluster: Cluster, *nodes: NodeId, meanwhile: Callable[[], None] = lambda: None) -> None:
-    """SIGTERM: all of them end with status 0, also when none is there for another."""
+    """Send SIGTERM and check that every node exits with status 0, even if its peers are gone."""
     daemons = [cluster.process(node) for node in nodes]
     for daemon in daemons:
         daemon.send_signal(signal.SIGTERM)
     meanwhile()
     statuses = [daemon.wait(END_SECONDS_MAX) for daemon in daemons]
-    cluster.kill(*nodes)  # forgets those that have ended, too
+    cluster.kill(*nodes)  # also reaps nodes that have already exited
     assert statuses == [0] * len(nodes)
     assert not [node for node in nodes if "the shutdown" in cluster.log(node).read_text()]
 
 
 def stands_still(worker: Worker) -> bool:
-    """Whether it gets no answer for a while that is longer than most calls."""
+    """Return whether the worker is blocked for longer than most calls take."""
     made = worker.calls
-    time.sleep(0.3)  # that nothing happens can only be seen by waiting; a caller looks until it is so
+    time.sleep(0.3)  # lack of progress can only be observed by waiting; callers poll this
     return worker.calls == made
 
 
-# --- Both shapes ------------------------------------------------------------------------------------------------------
+# --- With and without replication -------------------------------------------------------------------------------------
 
 
 @pytest.mark.full
-def test_everything_ends_in_order_and_starts_again(cluster: Cluster, worker: Worker) -> None:
+def test_graceful_shutdown_and_restart_of_all_nodes(cluster: Cluster, worker: Worker) -> None:
     end_in_order(cluster, *cluster.shape.nodes())
     cluster.start_all()
     worker.goes_on()
 
 
 @pytest.mark.parametrize("cluster", [p2], indirect=True)
-def test_questions_to_a_server_that_ends_leave_no_traceback(cluster: Cluster) -> None:
+def test_queries_during_shutdown_leave_no_traceback(cluster: Cluster) -> None:
     node = cluster.shape.nodes("s0")[0]
     host, port = parse_address(cluster.shape.address(node))
     asked = threading.Barrier(ASKERS + 1)
@@ -194,7 +194,7 @@ def test_questions_to_a_server_that_ends_leave_no_traceback(cluster: Cluster) ->
     cluster.wait_until_serving()
 
 
-def test_everything_is_killed_under_load(cluster: Cluster, worker: Worker) -> None:
+def test_killing_all_nodes_under_load(cluster: Cluster, worker: Worker) -> None:
     with Worker(cluster.address) as another:
         another.goes_on()
         cluster.kill(*cluster.shape.nodes())
@@ -211,7 +211,7 @@ def test_servers_serve_without_managers(cluster: Cluster, worker: Worker) -> Non
     for server in servers:
         cluster.start(server)
     worker.goes_on()
-    # They wait for managers, and end all the same.
+    # They shut down even while waiting for the managers.
     end_in_order(cluster, *servers)
     cluster.start_all()
     cluster.wait_until_serving()
@@ -227,8 +227,8 @@ def test_one_manager_comes_back(cluster: Cluster, worker: Worker) -> None:
         newcomer.goes_on()
 
 
-def test_it_ends_before_its_group_has_begun(tmp_path: Path) -> None:
-    """A manager that waits for other managers, and a server that waits for a manager."""
+def test_shutdown_before_bootstrap(tmp_path: Path) -> None:
+    """Covers a manager waiting for other managers, and a server waiting for a manager."""
     cluster = p3(tmp_path)
     nodes = [cluster.shape.node(name) for name in ("m.0", "s0.0")]
     for node in nodes:
@@ -242,7 +242,7 @@ def test_it_ends_before_its_group_has_begun(tmp_path: Path) -> None:
 
 @pytest.mark.alone
 @replicated
-def test_a_leader_that_is_asked_to_end_hands_over(cluster: Cluster) -> None:
+def test_a_leader_transfers_leadership_on_shutdown(cluster: Cluster) -> None:
     with Worker(cluster.address) as worker:
         for group in ("s0", "s1", "m"):
             leader = cluster.leader(group)
@@ -257,8 +257,8 @@ def test_a_leader_that_is_asked_to_end_hands_over(cluster: Cluster) -> None:
 
 
 @replicated
-def test_it_ends_when_its_peers_are_dead(cluster: Cluster) -> None:
-    """A leader that cannot hand over, with a call that it cannot answer."""
+def test_shutdown_with_dead_peers(cluster: Cluster) -> None:
+    """The leader cannot transfer leadership, and has a request that it cannot complete."""
     leader = cluster.leader("s0")
     assert leader is not None
     followers = [node for node in cluster.shape.nodes("s0") if node != leader]
@@ -272,14 +272,14 @@ def test_it_ends_when_its_peers_are_dead(cluster: Cluster) -> None:
 
 
 def replace_disk(cluster: Cluster, node: NodeId) -> str:
-    """Run `madkv replace-disk`; what it complains of."""
+    """Run `madkv replace-disk` and return its error output."""
     return madkv("replace-disk", node, "--managers", cluster.address).stderr
 
 
 @replicated
 @pytest.mark.parametrize("name", ["s0.1", pytest.param("m.1", marks=pytest.mark.full)])
-def test_a_lost_disk(cluster: Cluster, name: str) -> None:
-    """A blank one is refused until the old one is given up, and no other disk may be lost until it has caught up."""
+def test_a_lost_disk_is_replaced(cluster: Cluster, name: str) -> None:
+    """An empty disk is refused until the old one is declared lost. No other can be replaced until it has caught up."""
     node = cluster.shape.node(name)
     other = next(each for each in cluster.shape.nodes(node.group) if each != node)
     with Worker(cluster.address) as worker:
@@ -297,7 +297,7 @@ def test_a_lost_disk(cluster: Cluster, name: str) -> None:
             said = f"{node} has caught up, and has a vote on its new disk"
             cluster.wait_until(lambda: said in cluster.log(node).read_text(), "the line that operators wait for")
         assert f"{node} is running on its disk" in replace_disk(cluster, node)
-        # It counts: with it and one other there is a majority.
+        # The new disk is a voter: it forms a quorum with one other replica.
         cluster.kill(other)
         worker.goes_on()
         cluster.wait_until(lambda: cluster.leader(node.group) is not None, "a leader")
@@ -315,8 +315,8 @@ def transfer(*words: str) -> tuple[int, str, str]:
 
 @replicated
 @pytest.mark.parametrize("group", ["s0", "m"])
-def test_each_replica_in_turn(cluster: Cluster, group: str) -> None:
-    """It leads when the command has ended, and the others know."""
+def test_transfer_to_each_replica(cluster: Cluster, group: str) -> None:
+    """When the command returns, the target is the leader and its peers know it."""
     with BlockingClient(managers=cluster.address) as client:
         client.put(b"key", b"value")
         for node in cluster.shape.nodes(group):
@@ -330,14 +330,14 @@ def test_each_replica_in_turn(cluster: Cluster, group: str) -> None:
 
 
 @replicated
-def test_a_number_in_a_group(cluster: Cluster) -> None:
+def test_transfer_to_a_replica_number_in_a_group(cluster: Cluster) -> None:
     assert transfer("1", "--group", "s0", "--managers", cluster.address)[0] == 0
     assert cluster.leader("s0") == cluster.shape.node("s0.1")
     assert transfer("s0.0", "--group", "s0", "--managers", cluster.address)[0] == 0
 
 
 @replicated
-def test_who_cannot_lead(cluster: Cluster) -> None:
+def test_transfer_to_an_invalid_target_is_refused(cluster: Cluster) -> None:
     nobody = free_address()
     managers = ("--managers", cluster.address)
     for words, expected, why in (
@@ -361,13 +361,13 @@ def test_who_cannot_lead(cluster: Cluster) -> None:
 
 async def write_entries(cluster: Cluster, count: int) -> None:
     async with AsyncClient(managers=cluster.address) as client:
-        for number in range(count):  # one after another: writes that are made together share an entry
+        for number in range(count):  # sequential, because concurrent writes are batched into one entry
             await client.put(b"0", b"%d" % number)
 
 
 @replicated
-def test_one_that_is_behind_or_silent(cluster: Cluster) -> None:
-    """Nothing changes by that: who leads goes on."""
+def test_transfer_to_a_lagging_or_unreachable_replica_is_refused(cluster: Cluster) -> None:
+    """The current leader is unaffected."""
     leader = cluster.leader("s0")
     assert leader is not None
     slow = next(node for node in cluster.shape.nodes("s0") if node != leader)
@@ -391,7 +391,9 @@ def test_one_that_is_behind_or_silent(cluster: Cluster) -> None:
 
 
 class Swaps:
-    """Calls in flight on a few keys, each value written once: what was found tells whether each took effect once."""
+    """Concurrent swaps of unique values on a few keys. The returned values show whether each was applied exactly
+    once.
+    """
 
     def __init__(self, store: AsyncClient) -> None:
         self._store = store
@@ -409,16 +411,16 @@ class Swaps:
             self._found[place].append(await self._store.swap(place, value))
 
     async def go_on(self) -> None:
-        """Wait until calls that were made since now have been answered in each partition."""
+        """Wait until a new call has completed on each partition."""
         enough = {place: len(found) + 2 * STRANDS for place, found in self._found.items()}
         async with asyncio.timeout(GO_ON_SECONDS_MAX):
             while any(len(self._found[place]) < enough[place] for place in ENDS):
                 failed = [task for task in self._tasks if task.done()]
                 assert not failed, failed
-                await asyncio.sleep(0.01)  # between two looks; the deadline is above
+                await asyncio.sleep(0.01)  # poll interval
 
     async def end(self) -> None:
-        """Each value that was written was found by exactly one later Swap, but for the one that is there."""
+        """Check that every written value, except the final one, was returned by exactly one later swap."""
         self._over = True
         await asyncio.gather(*self._tasks)
         for place in ENDS:
@@ -446,7 +448,7 @@ def test_swaps_form_a_chain_through_killed_leaders(cluster: Cluster) -> None:
 
 
 def test_a_program_that_starts_before_its_cluster(tmp_path: Path) -> None:
-    """And is told in one line what it waits for."""
+    """The client logs one line about what it is waiting for."""
     cluster = Cluster.local(tmp_path, partitions=1, rf=1)
     notices: list[str] = []
 
@@ -454,7 +456,7 @@ def test_a_program_that_starts_before_its_cluster(tmp_path: Path) -> None:
         async with AsyncClient(managers=cluster.address, notice=notices.append) as store:
             swaps = asyncio.gather(*(store.swap(place, b"1") for place in ENDS))
             while not notices:
-                await asyncio.sleep(0.01)  # between two looks
+                await asyncio.sleep(0.01)  # poll interval
             await asyncio.to_thread(cluster.start_all)
             async with asyncio.timeout(GO_ON_SECONDS_MAX):
                 assert await swaps == [None] * len(ENDS)

@@ -1,4 +1,4 @@
-"""Recipes that change the cluster in one directory, several of them at a time."""
+"""Concurrent cluster recipes on the same directory."""
 
 import subprocess
 import sys
@@ -13,8 +13,8 @@ OPERATE = [sys.executable, "-m", "tools.recipes.operate"]
 SECONDS_MAX = 120
 
 
-def test_two_that_make_a_cluster_at_once_make_one(tmp_path: Path) -> None:
-    """The second waits, and finds it; both know all of its processes, and nothing is left of it in the end."""
+def test_two_concurrent_starts_create_one_cluster(tmp_path: Path) -> None:
+    """The second waits and finds the cluster. Both know all its processes, and nothing is left behind."""
     root = tmp_path / "cluster"
     words = ["up", f"root={root}", "partitions=1", "rf=1", "managers=1"]
     ups = [subprocess.Popen([*OPERATE, *words], cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)

@@ -1,4 +1,4 @@
-"""Transactions across the partitions of a real cluster, whose clients stop between the steps: the servers end them."""
+"""Servers of a real cluster resolve cross-partition transactions that clients abandon during two-phase commit."""
 
 import asyncio
 from pathlib import Path
@@ -16,8 +16,8 @@ KEYS = [b"%c" % letter for letter in range(ord("a"), ord("z") + 1)]
 
 
 @pytest.mark.parametrize("tls", [False, True])
-def test_a_part_without_a_commit_ends(tmp_path: Path, tls: bool) -> None:
-    """With TLS, the servers use their own certificates to ask each other."""
+def test_an_abandoned_prepared_transaction_is_resolved(tmp_path: Path, tls: bool) -> None:
+    """With TLS, the servers query each other with their own certificates."""
 
     async def use(managers: str, here: bytes, there: bytes) -> None:
         async with AsyncClient(managers=managers) as store:

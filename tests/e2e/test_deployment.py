@@ -1,4 +1,4 @@
-"""The page about deployment: its commands make a store that survives the loss of a machine."""
+"""The commands in docs/deploy.md produce a store that survives the loss of a machine."""
 
 import subprocess
 import sys
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.ci
 SECONDS_MAX = 200
 
 
-def test_the_commands_of_the_page_work(tmp_path: Path) -> None:
+def test_the_documented_commands_work(tmp_path: Path) -> None:
     need("git", "network namespaces")
     pip_install(tmp_path / "venv")
     command = [sys.executable, "-m", "tests.e2e.played", str(tmp_path), str(tmp_path / "venv")]

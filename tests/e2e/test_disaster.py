@@ -13,14 +13,14 @@ from tools.harness.cluster import Cluster
 
 
 def steps() -> list[str]:
-    """The commands of the section."""
+    """Return the section's commands."""
     section = (ROOT / "docs/operations.md").read_text().split("## Recover from a disaster")[1].split("\n## ")[0]
     return re.findall(r"`((?:systemctl|mkdir|madkv) [^`]+)`", section)
 
 
 @pytest.mark.full
-def test_a_cluster_that_has_lost_a_partition(tmp_path: Path) -> None:
-    """The other one works, and has newer data than the backup."""
+def test_recovery_from_a_lost_partition(tmp_path: Path) -> None:
+    """The surviving partition has newer data than the backup."""
     backup = tmp_path / "pairs.backup"
     with Cluster.local(tmp_path / "madkv", 2, 1) as cluster:
         lost, works = (

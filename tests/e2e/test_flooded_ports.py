@@ -1,4 +1,4 @@
-"""Clients that open connections all the time do not keep replicas from each other, although they share a port."""
+"""A flood of client connections does not stop replicas from connecting to each other on the shared port."""
 
 import selectors
 import signal
@@ -25,7 +25,7 @@ FILES = FILES_RESERVED + CONNECTIONS_MIN
 
 
 class SmallCluster(Cluster):
-    """Its nodes have one port each, and accept as few clients as possible."""
+    """A cluster with one port per node and the lowest possible connection limit."""
 
     p2p = False
 
@@ -35,7 +35,7 @@ class SmallCluster(Cluster):
 
 @contextmanager
 def flooded(addresses: Sequence[str]) -> Iterator[None]:
-    """Hold as many connections to each address as it accepts, and open further ones all the time."""
+    """Saturate each address with connections, and keep opening more."""
     held = selectors.DefaultSelector()
     is_full, is_over = threading.Event(), threading.Event()
 
@@ -50,7 +50,7 @@ def flooded(addresses: Sequence[str]) -> Iterator[None]:
                     if count % 2:
                         connection.sendall(HELLO)
                 except OSError:
-                    pass  # the address is that of a node that was killed, or closed the connection at once
+                    pass  # the node was killed, or closed the connection immediately
             for key, _ in held.select(0.001):
                 if is_closed(key.fileobj):
                     held.unregister(key.fileobj)
@@ -99,7 +99,7 @@ def test_replicas_find_each_other(tmp_path: Path) -> None:
 
 
 def test_joined_machines_find_each_other(tmp_path: Path) -> None:
-    """Two of three are killed and one comes back: the store works only if that one and the third find each other."""
+    """Two of three machines are killed and one restarts. The store recovers only if it can connect to the third."""
     with ExitStack() as stack:
 
         def start(number: int, *words: str) -> StoreProcess:

@@ -1,5 +1,6 @@
-"""A machine that is not well, under a cluster of real processes: disks full, read-only or failing, leaders that are
-stopped, clocks that are set. One run of the tool does it all, and each test looks at what that saw of one case.
+"""Host faults under a real cluster: full, read-only and failing disks, paused leaders, and clock jumps.
+
+The tool runs once, and each test checks its output for one case.
 """
 
 import re
@@ -27,7 +28,7 @@ from tools.faults.machine import Machine
 pytestmark = pytest.mark.full
 
 SECONDS_MAX = 1200
-"""It takes a tenth of that on two cores that have nothing else to do."""
+"""Ten times the duration on two idle cores."""
 
 
 @pytest.fixture(scope="module")
@@ -46,7 +47,7 @@ def done(tmp_path_factory: pytest.TempPathFactory) -> Iterator[subprocess.Comple
 
 
 def case(done: subprocess.CompletedProcess[str], name: str) -> str:
-    """What was said in one case; skips the test where the machine lacks what it needs."""
+    """Return the output of one case, or skip the test if the host lacks its prerequisites."""
     left_out = re.search(rf"^(Skipped|Inconclusive): {name}: (.*)$", done.stdout, re.M)
     if left_out:
         unmet(left_out[2])
@@ -55,7 +56,7 @@ def case(done: subprocess.CompletedProcess[str], name: str) -> str:
     return found[0]
 
 
-def test_all_answers_were_right_and_every_node_went_on(done: subprocess.CompletedProcess[str]) -> None:
+def test_all_responses_are_correct_and_every_node_recovers(done: subprocess.CompletedProcess[str]) -> None:
     assert "for every key there is an order that explains all answers" in done.stdout, done.stdout + done.stderr
     if "\nInconclusive: clock: " not in done.stdout:
         assert done.returncode == 0, done.stdout
@@ -93,7 +94,7 @@ def test_a_bad_disk(
     one: str,
     program: str,
 ) -> None:
-    """Of a follower and of a leader, each also started on it; and of one without which nothing can be acknowledged."""
+    """Covers a follower and a leader, each also restarted on the bad disk, and a replica that the quorum needs."""
     said = case(done, name)
     ended = re.findall(rf"\] ({group}\.\d) exited with status 1 after [\d.]+ s: {program}: (.*)", said)
     assert len(ended) == 5
@@ -112,16 +113,16 @@ def test_a_bad_disk(
 
 
 @pytest.mark.parametrize("name", ["full", "readonly", "sync"])
-def test_managers_go_on_without_the_one_whose_disk_is_bad(done: subprocess.CompletedProcess[str], name: str) -> None:
-    """Without each of them a server registers on a new disk, as long as two are left; and with the third as well."""
+def test_managers_tolerate_one_bad_disk(done: subprocess.CompletedProcess[str], name: str) -> None:
+    """A server can register a new disk whichever manager is down, as long as two are left, and with all three."""
     said = case(done, name).partition(", manager (follower): ")[2]
     told = re.findall(r"\] (?:m\.\d (exited)|(recovered) after|s1\.\d has (registered) on a new disk)", said)
     one = ["exited", "registered", "exited", "recovered"]
     assert ["".join(words) for words in told] == [*one, *one, "registered", "exited", "registered", "recovered"]
 
 
-def test_leaders_that_stand_still(done: subprocess.CompletedProcess[str]) -> None:
-    """What they are asked meanwhile goes into the history like any other call, or is refused."""
+def test_paused_leaders(done: subprocess.CompletedProcess[str]) -> None:
+    """Requests sent during the pause are either refused or checked as part of the history."""
     said = case(done, "frozen")
     found = re.search(r"\] 80 reads were sent .* (\d+) succeeded; rejected: (.*)", said)
     assert found, said
@@ -129,7 +130,7 @@ def test_leaders_that_stand_still(done: subprocess.CompletedProcess[str]) -> Non
     assert "new leaders: " in said and "] recovered after " in said
 
 
-def test_clocks_that_are_set(done: subprocess.CompletedProcess[str]) -> None:
+def test_clock_jumps(done: subprocess.CompletedProcess[str]) -> None:
     said = case(done, "clock")
     assert said.count("terms: none changed") >= 2
     assert re.search(
@@ -138,8 +139,8 @@ def test_clocks_that_are_set(done: subprocess.CompletedProcess[str]) -> None:
     assert re.search(r"the clocks of the leaders m\.\d, s0\.\d, s1\.\d: an hour back", said)
 
 
-def test_reads_of_a_server_that_stands_still() -> None:
-    """Each is answered or refused when it goes on, or not at all when it does not."""
+def test_reads_from_a_paused_server() -> None:
+    """Each is answered or refused if the server resumes, and gets no response otherwise."""
     with ServerProcess() as server:
         keys = [b"frozen", b"x" * (KEY_BYTES_MAX + 1)]
         with FrozenReads(server.address, keys, 7) as reads, FrozenReads(server.address, keys, 70) as others:
@@ -158,7 +159,7 @@ def test_reads_of_a_server_that_stands_still() -> None:
     assert reads.sent == 3 and dict(reads.refused) == {"InvalidArgument": 1}
 
 
-def test_a_machine_without_anything_does_not_pass(
+def test_a_host_without_any_prerequisite_does_not_pass(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], signals_as_before: None
 ) -> None:
     monkeypatch.setattr(disk, "why_impossible", lambda: "no disks")
@@ -171,7 +172,7 @@ def test_a_machine_without_anything_does_not_pass(
     ]
 
 
-def test_why_there_are_no_disks(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unavailable_disks_are_explained(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(disk.shutil, "which", lambda tool, path: None if tool.endswith("fsck") else tool)
     assert disk.why_impossible() == "e2fsck is not installed"
     monkeypatch.setattr(disk.shutil, "which", lambda tool, path: tool)
@@ -179,13 +180,13 @@ def test_why_there_are_no_disks(monkeypatch: pytest.MonkeyPatch) -> None:
     assert disk.why_impossible() == "loop mounts require root"
 
 
-def test_a_disk_is_made_only_where_nobody_else_sees_it(tmp_path: Path) -> None:
+def test_disks_are_mounted_only_in_a_private_namespace(tmp_path: Path) -> None:
     with pytest.raises(AssertionError):
         SmallDisk(tmp_path / "image", tmp_path / "disk")
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_library_that_cannot_be_built_is_one_line(tmp_path: Path) -> None:
+def test_a_library_build_failure_is_a_one_line_error(tmp_path: Path) -> None:
     need("compiler")
     source = tmp_path / "wrong.c"
     source.write_text("int wrong(void) { return }\n")

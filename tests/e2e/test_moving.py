@@ -1,4 +1,4 @@
-"""Nodes get other addresses: one after another while a client works, and all at once while the cluster is down."""
+"""Address changes: one node at a time under load, and all nodes together while the cluster is down."""
 
 import sys
 import threading
@@ -21,11 +21,11 @@ pytestmark = pytest.mark.full
 LISTS = ("managers", "manager_p2ps", "servers", "server_p2ps")
 HOST = "127.0.0.2" if sys.platform == "linux" else "127.0.0.1"
 SLOWEST_SECONDS_MAX = 10.0
-"""It is about one; this must hold on a busy machine, too."""
+"""Normally about one second; the margin is for a loaded host."""
 
 
 class Counting:
-    """A client that counts in one key, in a thread of its own. It is told once where the managers are."""
+    """A client thread that increments one key. It is given the managers' addresses only once."""
 
     def __init__(self, managers: str) -> None:
         self._managers = managers
@@ -58,7 +58,7 @@ class Counting:
 
 
 class FirstArguments(Cluster):
-    """Its nodes keep the arguments with which they were first started, except their own ports."""
+    """A cluster whose nodes keep their original arguments, except for their own ports."""
 
     first: Topology | None = None
 
@@ -76,7 +76,7 @@ class FirstArguments(Cluster):
 
 
 def elsewhere(cluster: Cluster, *nodes: NodeId) -> None:
-    """From now on these nodes are started at other addresses."""
+    """Assign new addresses for these nodes' next starts."""
     shape = cluster.shape
     lists = {name: list(getattr(shape, name)) for name in LISTS}
     for node, port, p2p_port in zip(nodes, *[iter(free_ports(2 * len(nodes)))] * 2, strict=True):
@@ -94,7 +94,7 @@ def move_while_clients_work(cluster: Cluster, name: str) -> None:
         lambda: (cluster.statuses([node])[node] or {}).get("leader") is not None, f"{name} at its new place"
     )
     if node.partition is not None:
-        # Clients do not find it yet, so it must not go on leading.
+        # Clients do not know its new address yet, so it must step down.
         transfer_to(node, Groups(cluster.address))
         cluster.wait_until(lambda: cluster.leader(node.group) not in (None, node), f"another leader than {name}")
     assert move([f"{name}={cluster.shape.address(node)}"], cluster.address) == 0

@@ -1,4 +1,4 @@
-"""Clusters on IPv6 alone, and on host names as container networks have them, in namespaces of their own."""
+"""IPv6-only clusters, and clusters with container-style host names, in private namespaces."""
 
 import subprocess
 import sys

@@ -1,6 +1,6 @@
-"""A cluster with TLS whose nodes go by a name: what operators do with it, new certificates under load, and its pages.
+"""A TLS cluster addressed by host name: operator commands, certificate rotation under load, and status pages.
 
-And what has no TLS, or has no certificates, beside it.
+Also covers peers and commands that lack TLS or certificates.
 """
 
 import os
@@ -42,7 +42,7 @@ PAIRS = {b"%c-%d" % (ord("A") + number % 58, number): b"%d" % number for number 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """Three replicas and a manager, which find each other by a name, and show themselves."""
+    """Three replicas and a manager, addressed by host name, with HTTP enabled."""
     local = Cluster.local(tmp_path_factory.mktemp("cluster"), 1, 3, 1, tls=True, http=True)
     with Cluster(on_hosts(local.shape, lambda node: "localhost"), local.root, tls=True) as cluster:
         with BlockingClient(managers=cluster.address) as client:
@@ -52,12 +52,12 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 def madkv(cluster: Cluster, *words: str, certified_as: str = OPERATOR) -> subprocess.CompletedProcess[str]:
-    """Run a command with the three options."""
+    """Run a command with the three TLS options."""
     return bare(*words, "--managers", cluster.address, *authority.options_of(cluster.certificates, certified_as))
 
 
 def bare(*words: str) -> subprocess.CompletedProcess[str]:
-    """Run one with nothing of TLS in the environment."""
+    """Run a command without any TLS environment variables."""
     return subprocess.run(
         [sys.executable, "-m", "madkv.cli", *words],
         cwd=ROOT,
@@ -71,7 +71,7 @@ def bare(*words: str) -> subprocess.CompletedProcess[str]:
 
 @pytest.fixture(scope="module")
 def file(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A backup of it."""
+    """A backup of the cluster."""
     file = tmp_path_factory.mktemp("backup") / "file"
     done = madkv(cluster, "backup", str(file))
     assert (done.returncode, done.stderr) == (0, "")
@@ -88,7 +88,7 @@ def test_a_backup_from_one_cluster_into_another(cluster: Cluster, file: Path, tm
             assert dict(client.scan(b"", b"~")) == PAIRS
 
 
-def test_the_lead_is_handed_over(cluster: Cluster) -> None:
+def test_leadership_is_transferred(cluster: Cluster) -> None:
     follower = next(node for node in cluster.shape.nodes("s0") if node != cluster.leader("s0"))
     done = madkv(cluster, "transfer-leader", str(follower))
     assert (done.returncode, done.stderr) == (0, "")
@@ -97,8 +97,8 @@ def test_the_lead_is_handed_over(cluster: Cluster) -> None:
     assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_what_is_for_operators(cluster: Cluster, tmp_path: Path) -> None:
-    """With the certificate of a client nothing of it is done, and both sides say why in one line."""
+def test_operator_commands_refuse_a_client_certificate(cluster: Cluster, tmp_path: Path) -> None:
+    """Nothing is executed, and both sides log the reason in one line."""
     leader = cluster.leader("s0")
     assert leader is not None
     other = next(node for node in cluster.shape.nodes("s0") if node != leader)
@@ -126,7 +126,7 @@ def test_what_is_for_operators(cluster: Cluster, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("by", ["the command", "the cluster"])
 def test_a_disk_is_replaced(cluster: Cluster, by: str) -> None:
-    """By an operator, which is what a cluster of a recipe is to its managers."""
+    """The local cluster tool authenticates to the managers as an operator."""
     node = cluster.shape.node("s0.2")
     cluster.kill(node)
     if by == "the command":
@@ -141,14 +141,14 @@ def test_a_disk_is_replaced(cluster: Cluster, by: str) -> None:
 
 @pytest.mark.parametrize("words", ["status", "backup {file}-2", "restore {file}", "transfer-leader s0.1"])
 def test_operators_without_certificates_are_told_why(cluster: Cluster, file: Path, words: str) -> None:
-    """Not only that nobody answers; also where the first of the managers is down."""
+    """The error is more specific than "no response", even if the first manager is down."""
     done = bare(*words.format(file=file).split(), "--managers", f"{free_address()},{cluster.address}")
     assert (done.returncode, done.stdout) == (2, "")
     assert PLAIN_AT_TLS in done.stderr
 
 
 def test_new_certificates_under_load(cluster: Cluster) -> None:
-    """All nodes take them up, and no connection is lost: neither a client's nor one between nodes."""
+    """All nodes reload them without dropping any client or peer connection."""
     with BlockingClient(managers=cluster.address) as client:
         client.put(b"load", b"0")
         connections = dict(client._idle[-1].loop.files)
@@ -184,7 +184,7 @@ def test_new_certificates_under_load(cluster: Cluster) -> None:
 
 
 def renew(cluster: Cluster, node: str) -> None:
-    """Put another certificate and key of a node in the place of those that are there."""
+    """Replace a node's certificate and key."""
     directory = cluster.certificates
     Authority(directory).issue(directory, f"{node}-new", name_of(node), ["localhost"])
     for suffix in ("key", "pem"):
@@ -206,8 +206,8 @@ def serial_of(cluster: Cluster, node: str) -> int:
     return x509.load_pem_x509_certificate((cluster.certificates / f"{node}.pem").read_bytes()).serial_number
 
 
-def test_the_pages_beside_tls(cluster: Cluster) -> None:
-    """They are HTTP as ever, and look at the other nodes with TLS."""
+def test_status_pages_work_with_tls(cluster: Cluster) -> None:
+    """They are served over plain HTTP, and poll the other nodes over TLS."""
     for page in cluster.shape.pages().values():
         assert get(page, "/readyz")[0] == 200
         cluster.wait_until(lambda page=page: is_well(page), f"{page} shows all of the cluster")  # type: ignore[misc]
@@ -219,7 +219,7 @@ def is_well(page: str) -> bool:
     return code == 200 and shown["well"] and len(nodes) == 4 and all(each["answers"] for each in nodes)
 
 
-def test_a_server_by_ipv6(tmp_path: Path) -> None:
+def test_a_server_addressed_by_ipv6(tmp_path: Path) -> None:
     made = Certificates(tmp_path, ["s0"])
     with (
         ServerProcess(*made.words("s0"), listen="[::1]:0") as server,
@@ -230,7 +230,7 @@ def test_a_server_by_ipv6(tmp_path: Path) -> None:
 
 
 def test_a_cluster_without_tls_while_the_environment_has_certificates(cluster: Cluster, tmp_path: Path) -> None:
-    """They are of another service, and back again afterwards."""
+    """The variables belong to another service, and are restored afterwards."""
     before = {name: os.environ[name] for name in EVERY}
     with Cluster.local(tmp_path / "plain", 1, None) as plain, BlockingClient(managers=plain.address) as client:
         client.put(b"key", b"value")
@@ -239,8 +239,8 @@ def test_a_cluster_without_tls_while_the_environment_has_certificates(cluster: C
     assert all(cluster.statuses().values())
 
 
-def test_certificates_that_recipes_do_not_find(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Recipes name three files in the directory, and it is the directory that is missing."""
+def test_a_missing_certificate_directory_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Recipes pass three file names, but the error must name the missing directory."""
     for name, value in authority.environment(tmp_path / "nowhere").items():
         monkeypatch.setenv(name, value)
     parser = Parser()

@@ -1,4 +1,4 @@
-"""Recipes with `tls=yes`: what they start speaks TLS and nothing else, and so do the clients that they start."""
+"""With `tls=yes`, the servers and clients that recipes start use TLS exclusively."""
 
 import json
 import os
@@ -42,7 +42,7 @@ def operate(*words: str) -> subprocess.CompletedProcess[str]:
 
 
 def run(tool: str, directory: Path, *words: str) -> subprocess.CompletedProcess[str]:
-    """Run a tool with right clients that have time."""
+    """Run a tool with correct clients and generous timeouts."""
     command = [sys.executable, "-m", f"madkv.testing.{tool}", *words, "--just", just_script(directory, "pauses")]
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=SECONDS_MAX)
 
@@ -74,7 +74,7 @@ def test_a_cluster_from_up_to_down(tmp_path: Path) -> None:
     assert not root.exists()
 
 
-def test_a_cluster_takes_its_certificates_out_of_the_environment_again(tmp_path: Path) -> None:
+def test_a_cluster_restores_the_tls_environment(tmp_path: Path) -> None:
     with Cluster.local(tmp_path / "cluster", 1, None, tls=True) as cluster:
         assert os.environ["MADKV_TLS_CERT"] == str(cluster.certificates / "client.pem")
         assert all(cluster.statuses().values())
@@ -90,14 +90,14 @@ def test_a_cluster_takes_its_certificates_out_of_the_environment_again(tmp_path:
         ("rolling", ["partitions=1", "clients=2"]),
     ],
 )
-def test_tools_with_clusters_of_their_own(tmp_path: Path, tool: str, words: list[str]) -> None:
+def test_tools_that_start_their_own_cluster(tmp_path: Path, tool: str, words: list[str]) -> None:
     done = run(tool, tmp_path, *words, "tls=yes")
     assert done.returncode == 0, done.stdout
     assert done.stdout.splitlines()[-1].endswith("PASSED")
 
 
 def test_tools_that_call_a_service(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """By the directory that the environment names; and without it they get no answer."""
+    """They use the certificate directory from the environment, and get no response without it."""
     directory = tmp_path / "tls"
     authority.make(directory, {"s0": ["127.0.0.1"]}, ["client"])
     with ServerProcess(*authority.options_of(directory, "s0")) as server:
@@ -109,7 +109,7 @@ def test_tools_that_call_a_service(tmp_path: Path, monkeypatch: pytest.MonkeyPat
         assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_a_service_without_certificates_is_one_line(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_service_without_certificates_is_a_one_line_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MADKV_TLS", str(tmp_path / "nowhere"))
     done = subprocess.run(
         [sys.executable, "-m", "tools.bench.run", "1", "a"], cwd=ROOT, capture_output=True, text=True, timeout=60
@@ -119,7 +119,7 @@ def test_a_service_without_certificates_is_one_line(tmp_path: Path, monkeypatch:
 
 
 @pytest.mark.parametrize("words", [["run", "s0", "madkv-server"], ["p2", "m", "a:1", "a:2", "backer"]])
-def test_a_node_without_certificates_is_one_line(words: list[str], tmp_path: Path) -> None:
+def test_a_node_without_certificates_is_a_one_line_error(words: list[str], tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-m", "tools.recipes.node", *words],
         cwd=ROOT,
@@ -132,8 +132,8 @@ def test_a_node_without_certificates_is_one_line(words: list[str], tmp_path: Pat
     assert (done.returncode, done.stderr) == (1, f"madkv service: {line}\n")
 
 
-def test_a_cluster_that_is_there_without_tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whoever asks for one with TLS, as `./justw` hands it on, is not left to believe in it."""
+def test_requesting_tls_for_an_existing_plaintext_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A user who requests TLS through `./justw` must not be left believing that it is on."""
     root = tmp_path / "cluster"
     assert operate("up", f"root={root}", "partitions=1", "rf=0").returncode == 0
     try:
@@ -144,7 +144,7 @@ def test_a_cluster_that_is_there_without_tls(tmp_path: Path, monkeypatch: pytest
         assert operate("down", f"root={root}").returncode == 0
 
 
-def test_nodes_get_certificates_of_their_own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_each_node_gets_its_own_certificate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert with_certificates("s0.1", ["--splits=g"]) == ["--splits=g"]
     (tmp_path / "tls").mkdir()
     monkeypatch.setattr(node, "ROOT", tmp_path)

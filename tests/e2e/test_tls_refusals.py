@@ -1,4 +1,4 @@
-"""Who is refused with TLS: each is told in one clear line on both sides, and nobody else notices."""
+"""TLS rejections: both sides report one clear line, and other connections are unaffected."""
 
 import os
 import re
@@ -50,7 +50,7 @@ def _connections(store: BlockingClient) -> list[object]:
 
 @pytest.fixture(autouse=True)
 def _nobody_else_notices(server: ServerProcess, certificates: Certificates) -> Iterator[None]:
-    """A connection from before a refusal answers after it, and so does a new one."""
+    """Check that an existing connection and a new one both work after the test."""
     with BlockingClient(server.address, tls=certificates.of("client")) as before:
         before.put(b"key", b"before")
         connections = _connections(before)
@@ -62,20 +62,22 @@ def _nobody_else_notices(server: ServerProcess, certificates: Certificates) -> I
 
 
 def refused(process: Process, why: str) -> None:
-    """The last line of this kind on the side that listens."""
+    """Check the listener's last rejection line."""
     process.wait_for(rf"refused a connection from 127\.0\.0\.1:\d+: {why}$")
 
 
-# --- Clients at a server ----------------------------------------------------------------------------------------------
+# --- Clients of a server ----------------------------------------------------------------------------------------------
 
 
-def test_a_certificate_that_has_expired(server: ServerProcess, certificates: Certificates, tmp_path: Path) -> None:
+def test_an_expired_certificate_is_rejected(server: ServerProcess, certificates: Certificates, tmp_path: Path) -> None:
     with line_client(tmp_path, "--server", server.address, *certificates.words("expired")) as client:
         client.wait_for(rf"^madkv: waiting for {server.address}: {REFUSES}, which has expired$")
     refused(server, "its certificate has expired")
 
 
-def test_a_certificate_of_another_ca(server: ServerProcess, certificates: Certificates, tmp_path: Path) -> None:
+def test_a_certificate_from_another_ca_is_rejected(
+    server: ServerProcess, certificates: Certificates, tmp_path: Path
+) -> None:
     with line_client(tmp_path, "--server", server.address, *options(certificates.of_another_ca)) as client:
         client.wait_for(
             rf"^madkv: waiting for {server.address}: {REFUSES}, which was not issued by the CA that is trusted there$"
@@ -104,7 +106,7 @@ def test_no_certificate(server: ServerProcess, certificates: Certificates) -> No
     refused(server, "it presented no certificate")
 
 
-def test_a_certificate_without_a_name_of_madkv(server: ServerProcess, certificates: Certificates) -> None:
+def test_a_certificate_without_a_madkv_name_is_rejected(server: ServerProcess, certificates: Certificates) -> None:
     stranger = certificates.issue("stranger", "https://example.com/", is_node=False)
     assert refusal_of(stranger, server.address) == f"{REFUSES}: its role, node or address is not allowed there"
     refused(
@@ -124,7 +126,7 @@ def test_a_client_without_tls(server: ServerProcess, tmp_path: Path) -> None:
     refused(server, "it does not speak TLS, which this port requires")
 
 
-def test_a_client_with_tls_at_a_server_without(certificates: Certificates, tmp_path: Path) -> None:
+def test_a_tls_client_and_a_plaintext_server(certificates: Certificates, tmp_path: Path) -> None:
     with (
         ServerProcess() as plain,
         line_client(tmp_path, "--server", plain.address, *certificates.words("client")) as client,
@@ -155,10 +157,10 @@ def test_a_client_with_tls_at_a_server_without(certificates: Certificates, tmp_p
         ),
     ],
 )
-def test_a_server_with_a_certificate_that_is_not_its(
+def test_a_client_rejects_a_server_with_the_wrong_certificate(
     certificates: Certificates, tmp_path: Path, name: str, uri: str, host: str, said: str
 ) -> None:
-    """An impostor that has a certificate of the CA: the client says what is wrong with it."""
+    """The impostor's certificate is signed by the CA. The client reports what is wrong with it."""
     with (
         impostor(certificates.issue(name, uri, [host])) as (address, _),
         line_client(tmp_path, "--server", address, *certificates.words("client")) as client,
@@ -166,7 +168,7 @@ def test_a_server_with_a_certificate_that_is_not_its(
         client.wait_for(rf"^madkv: waiting for {address}: {said}$")
 
 
-def test_one_that_says_nothing_is_let_go(server: ServerProcess) -> None:
+def test_a_silent_connection_is_closed(server: ServerProcess) -> None:
     with socket.create_connection((server.host, server.port)) as silent:
         silent.settimeout(30)
         with pytest.raises(ConnectionResetError):
@@ -174,8 +176,8 @@ def test_one_that_says_nothing_is_let_go(server: ServerProcess) -> None:
     refused(server, "no TLS handshake within 5 seconds")
 
 
-def test_those_that_say_nothing_keep_nobody_out(server: ServerProcess, certificates: Certificates) -> None:
-    """Nor does a port keep more of them than its bound."""
+def test_silent_connections_do_not_block_other_clients(server: ServerProcess, certificates: Certificates) -> None:
+    """The port also limits how many of them it keeps open."""
     silent = [socket.create_connection((server.host, server.port)) for _ in range(TLS_UNVERIFIED_MAX + 1)]
     try:
         with BlockingClient(server.address, tls=certificates.of("client")) as client:
@@ -189,14 +191,14 @@ def test_those_that_say_nothing_keep_nobody_out(server: ServerProcess, certifica
     refused(server, "too many connections have not presented a certificate yet")
 
 
-# --- Certificates of the server itself --------------------------------------------------------------------------------
+# --- The server's own certificate -------------------------------------------------------------------------------------
 
 
 def server_words(tls: TLSFiles) -> list[str]:
     return [*twistd(), "madkv-server", "--listen", "127.0.0.1:0", *options(tls)]
 
 
-def test_a_server_ends_with_a_certificate_that_is_not_its(certificates: Certificates) -> None:
+def test_a_server_exits_with_the_wrong_certificate(certificates: Certificates) -> None:
     line = refusal(server_words(certificates.of("s0.1")))
     assert line == f"--tls-cert: {certificates.of('s0.1').certificate} belongs to server s0.1, not to server s0"
     line = refusal(server_words(certificates.of("client")))
@@ -211,7 +213,7 @@ def test_a_server_ends_with_a_certificate_that_is_not_its(certificates: Certific
         ("other key", "--tls-key: {other} does not match {certificate}"),
     ],
 )
-def test_a_server_ends_with_files_that_are_of_no_use(certificates: Certificates, which: str, said: str) -> None:
+def test_a_server_exits_with_unusable_tls_files(certificates: Certificates, which: str, said: str) -> None:
     mine, other = certificates.of("s0"), certificates.of("client").key
     files = {
         "no file": TLSFiles("nowhere", mine.certificate, mine.key),
@@ -222,7 +224,9 @@ def test_a_server_ends_with_files_that_are_of_no_use(certificates: Certificates,
     assert refusal(server_words(files)) == told.replace("nowhere", os.path.abspath("nowhere"))
 
 
-def test_a_server_ends_with_a_certificate_that_nobody_would_take(certificates: Certificates, tmp_path: Path) -> None:
+def test_a_server_exits_with_a_certificate_that_clients_would_reject(
+    certificates: Certificates, tmp_path: Path
+) -> None:
     expired = certificates.issue("old-s0", "madkv://server/s0", ["127.0.0.1"], days=-1)
     assert refusal(server_words(expired)) == f"--tls-cert: {expired.certificate} has expired"
     mine, strange = certificates.of("s0"), Certificates(tmp_path).of("s0")
@@ -232,7 +236,7 @@ def test_a_server_ends_with_a_certificate_that_nobody_would_take(certificates: C
     )
 
 
-def test_clients_are_told_of_files_that_are_of_no_use(certificates: Certificates, tmp_path: Path) -> None:
+def test_clients_report_unusable_tls_files(certificates: Certificates, tmp_path: Path) -> None:
     mine = certificates.of("client")
     words = ["--server", "127.0.0.1:1", "--tls-ca", mine.ca, "--tls-cert", mine.certificate]
     with line_client(tmp_path, *words) as client:
@@ -246,7 +250,7 @@ def test_clients_are_told_of_files_that_are_of_no_use(certificates: Certificates
         assert client.output == f"madkv: --tls-key: {certificates.of('s0').key} does not match {mine.certificate}"
 
 
-def test_new_certificates_are_taken_up_and_no_connection_is_lost(tmp_path: Path) -> None:
+def test_certificates_are_reloaded_without_dropping_connections(tmp_path: Path) -> None:
     certificates = Certificates(tmp_path)
     mine = certificates.of("client")
     with ServerProcess(*certificates.words("s0")) as server, connected(mine, server.address) as before:
@@ -278,7 +282,7 @@ def test_new_certificates_are_taken_up_and_no_connection_is_lost(tmp_path: Path)
         assert server.stop() == 0
 
 
-# --- Nodes of a cluster -----------------------------------------------------------------------------------------------
+# --- Cluster nodes ----------------------------------------------------------------------------------------------------
 
 
 @pytest.fixture(scope="module")
@@ -298,7 +302,7 @@ def logged(cluster: Cluster, node: str, line: str) -> None:
 
 
 def peer_hello(cluster: Cluster, replica: int) -> bytes:
-    """What replica `replica` says to s0.0."""
+    """Return the handshake that `replica` sends to s0.0."""
     ports = [parse_address(each)[1] for each in cluster.shape.server_p2ps]
     return codec.fields(
         version=codec.PROTOCOL_VERSION,
@@ -311,7 +315,7 @@ def peer_hello(cluster: Cluster, replica: int) -> bytes:
     )
 
 
-def test_a_certificate_of_a_client_at_a_port_for_peers(cluster: Cluster) -> None:
+def test_the_peer_port_rejects_a_client_certificate(cluster: Cluster) -> None:
     assert refusal_of(theirs(cluster, "client"), cluster.shape.server_p2ps[0]) == (
         f"{REFUSES}: its role, node or address is not allowed there"
     )
@@ -322,7 +326,7 @@ def test_a_certificate_of_a_client_at_a_port_for_peers(cluster: Cluster) -> None
     logged(cluster, "m.0", "its certificate belongs to server s0.0, but a manager certificate is needed")
 
 
-def test_a_node_that_poses_as_another_one_at_a_peer(cluster: Cluster) -> None:
+def test_a_peer_rejects_a_node_that_impersonates_another(cluster: Cluster) -> None:
     with (
         connected(theirs(cluster, "s0.1"), cluster.shape.server_p2ps[0]) as connection,
         pytest.raises(Rejected, match=r"^s0\.2 presents the certificate of server s0\.1$"),
@@ -331,8 +335,8 @@ def test_a_node_that_poses_as_another_one_at_a_peer(cluster: Cluster) -> None:
     logged(cluster, "s0.0", ": s0.2 presents the certificate of server s0.1")
 
 
-def test_a_node_that_poses_as_another_one_at_a_manager(cluster: Cluster) -> None:
-    """So does a client."""
+def test_a_manager_rejects_a_node_that_impersonates_another(cluster: Cluster) -> None:
+    """An impersonating client is rejected too."""
     fields = (
         field(b"cluster", cluster.partition_map().cluster.encode())
         + codec.integer(b"partition", 0)
@@ -353,7 +357,7 @@ def test_a_node_that_poses_as_another_one_at_a_manager(cluster: Cluster) -> None
         logged(cluster, "m.0", f": s0.2 presents the certificate of {shown}")
 
 
-def test_a_node_at_whose_address_another_one_answers(cluster: Cluster) -> None:
+def test_the_wrong_node_responding_at_an_address(cluster: Cluster) -> None:
     node, address = cluster.shape.node("s0.2"), cluster.shape.server_p2ps[2]
     assert cluster.terminate(node)
     try:
@@ -366,14 +370,14 @@ def test_a_node_at_whose_address_another_one_answers(cluster: Cluster) -> None:
         cluster.wait_until_caught_up(node)
 
 
-def test_a_node_with_the_certificate_of_another_one_ends(cluster: Cluster, tmp_path: Path) -> None:
+def test_a_node_exits_with_another_nodes_certificate(cluster: Cluster, tmp_path: Path) -> None:
     words = [*twistd(), *cluster.shape.command(cluster.shape.node("s0.2"), str(tmp_path / "blank"))]
     line = refusal([*words, *options(theirs(cluster, "s0.1"))])
     assert line.endswith("s0.1.pem belongs to server s0.1, not to server s0.2")
     assert not (tmp_path / "blank").exists()
 
 
-def test_a_node_without_tls_among_those_with(cluster: Cluster, tmp_path: Path) -> None:
+def test_a_plaintext_node_in_a_tls_cluster(cluster: Cluster, tmp_path: Path) -> None:
     node = cluster.shape.node("s0.2")
     assert cluster.terminate(node)
     environment = {name: value for name, value in os.environ.items() if not name.startswith("MADKV_TLS")}
@@ -395,7 +399,7 @@ def test_a_node_without_tls_among_those_with(cluster: Cluster, tmp_path: Path) -
         cluster.wait_until_caught_up(node)
 
 
-# --- Both sides of a connection, by hand ------------------------------------------------------------------------------
+# --- Minimal client and server ----------------------------------------------------------------------------------------
 
 
 def connected(tls: TLSFiles, address: str) -> Dialogue:
@@ -407,7 +411,7 @@ def serial_of(connection: Dialogue) -> str:
 
 
 def refusal_of(tls: TLSFiles, address: str) -> str:
-    """What whoever connects with these files is told."""
+    """Return the error from connecting with these files."""
     with pytest.raises(MadKVError) as raised, connected(tls, address) as connection:
         connection.ask(codec.HELLO, codec.integer(b"version", codec.PROTOCOL_VERSION), 5.0)
     assert isinstance(raised.value, TLSError)
@@ -416,7 +420,7 @@ def refusal_of(tls: TLSFiles, address: str) -> str:
 
 @contextmanager
 def impostor(tls: TLSFiles, address: Address = ("127.0.0.1", 0)) -> Iterator[tuple[str, list[str]]]:
-    """Answer Hello in the name of s0, with certificates that may not be its own. Return where, and all refusals."""
+    """Respond to Hello as s0, possibly with another node's certificate. Yield the address and the rejections."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(tls.certificate, tls.key)
     context.load_verify_locations(tls.ca)

@@ -1,4 +1,4 @@
-"""Nodes and clients that are started in a wrong way: each ends with a line that says why, and nobody else notices."""
+"""Misconfigured nodes and clients exit with a one-line error, and do not disturb the cluster."""
 
 import itertools
 import re
@@ -22,7 +22,7 @@ from tools.harness.cluster import Cluster
 pytestmark = pytest.mark.full
 
 KEYS = [b"0", b"Zebra", b"z"]
-"""Of both partitions."""
+"""Keys that cover both partitions."""
 DISAGREEMENT = re.compile(
     r"(?P<one>\S+) was started with (?P<its>.*), (?P<other>\S+) (?:was registered )?with (?P<others>.*?)$"
 )
@@ -37,7 +37,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 @pytest.fixture(scope="module")
 def other(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """Another cluster of the same form."""
+    """A second cluster with the same topology."""
     with Cluster.local(tmp_path_factory.mktemp("other"), partitions=1, rf=3, managers=3) as cluster:
         yield cluster
 
@@ -50,7 +50,7 @@ def client(cluster: Cluster) -> Iterator[BlockingClient]:
 
 @pytest.fixture(autouse=True)
 def _nobody_else_notices(cluster: Cluster, client: BlockingClient) -> Iterator[None]:
-    """Whatever a test does, calls succeed before and after it, and all nodes are there."""
+    """Check that calls succeed before and after each test, and that all nodes are still up."""
     number = b"%d" % next(numbers)
     before = [client.put(key, number) for key in KEYS]
     yield
@@ -65,7 +65,7 @@ def blank(tmp_path: Path) -> Path:
 
 
 def elsewhere() -> dict[str, int]:
-    """Ports that nobody has."""
+    """Return unused ports."""
     api_port, p2p_port = free_ports(2)
     return {"api_port": api_port, "p2p_port": p2p_port}
 
@@ -75,13 +75,13 @@ def peers(count: int) -> str:
 
 
 def is_well(cluster: Cluster) -> bool:
-    """Whether all nodes take part."""
+    """Return whether all nodes are healthy."""
     return survey_cluster(cluster.address).ailments == []
 
 
 @contextmanager
 def running(words: list[str]) -> Iterator[None]:
-    """Run a daemon meanwhile, which must end as it is asked to."""
+    """Run a daemon for the duration of the block, and check that it shuts down cleanly."""
     process = subprocess.Popen(words, cwd=ROOT, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
     try:
         yield
@@ -91,9 +91,9 @@ def running(words: list[str]) -> Iterator[None]:
 
 
 def assert_disagreement(line: str, subject: str, one: str, port: int) -> None:
-    """`one` and a peer, whichever of them has found it, do not agree about the p2p port of `subject`.
+    """Check that `line` reports `one` and a peer disagreeing on the p2p port of `subject`, in either direction.
 
-    Where another replica has that port, it may be the first to tell.
+    If another replica owns that port, it may detect the mismatch first.
     """
     if line.endswith(f", but the --peers of {one} have its address for {subject}"):
         return
@@ -109,7 +109,7 @@ def port_of(address: str) -> int:
     return parse_address(address)[1]
 
 
-# --- A second process beside the running cluster ----------------------------------------------------------------------
+# --- A duplicate process beside the running cluster -------------------------------------------------------------------
 
 
 def test_a_duplicate_on_the_same_ports(cluster: Cluster, blank: Path) -> None:
@@ -131,7 +131,7 @@ def test_a_directory_that_is_in_use(cluster: Cluster, node: str) -> None:
     assert re.match(f"the directory {re.escape(str(path))} is in use by {process}: this node is already running", line)
 
 
-def test_a_partition_and_a_replica_that_there_are_not(cluster: Cluster, blank: Path) -> None:
+def test_a_nonexistent_partition_or_replica(cluster: Cluster, blank: Path) -> None:
     ports = elsewhere()
     assert refusal(command(cluster, "s0.1", blank, partition=2, **ports)) == (
         "there is no partition 2: the managers' --servers are 6 with --server-rf 3, so partitions go from 0 to 1"
@@ -142,7 +142,7 @@ def test_a_partition_and_a_replica_that_there_are_not(cluster: Cluster, blank: P
     assert line == "s0.1 has --peers for 5 replicas; the managers' --server-rf is 3"
 
 
-def test_managers_that_are_none(cluster: Cluster, blank: Path, server: ServerProcess) -> None:
+def test_manager_addresses_that_are_not_managers(cluster: Cluster, blank: Path, server: ServerProcess) -> None:
     shape = cluster.shape
     advice = "not a manager; --managers is for the managers' addresses"
     another = "for other replicas; clients connect to another port"
@@ -153,7 +153,7 @@ def test_managers_that_are_none(cluster: Cluster, blank: Path, server: ServerPro
     assert line == f"{shape.manager_p2ps[0]} is the p2p port of m.0, {another}"
 
 
-def test_clients(cluster: Cluster, server: ServerProcess) -> None:
+def test_misconfigured_clients(cluster: Cluster, server: ServerProcess) -> None:
     shape = cluster.shape
     line = "is a server without managers: give the client its address as --server"
     assert client_refusal("--managers", server.address) == f"{server.address} {line}"
@@ -165,8 +165,8 @@ def test_clients(cluster: Cluster, server: ServerProcess) -> None:
         assert client_refusal(option, address) == line
 
 
-def test_a_fuzzer_has_nothing_to_judge_there(cluster: Cluster, server: ServerProcess, tmp_path: Path) -> None:
-    """It ends as for any words that make no sense, in the line of the client that it would start, without a verdict."""
+def test_a_misconfigured_fuzzer_gives_no_verdict(cluster: Cluster, server: ServerProcess, tmp_path: Path) -> None:
+    """It exits as for any usage error, with the error line of the client that it would start."""
     shape = cluster.shape
     for module, address, line in (
         ("p3", server.address, "is a server without managers: give the client its address as --server"),
@@ -181,12 +181,12 @@ def test_a_fuzzer_has_nothing_to_judge_there(cluster: Cluster, server: ServerPro
         assert not log.exists()
 
 
-# --- In the place of a server -----------------------------------------------------------------------------------------
+# --- Misconfigured servers --------------------------------------------------------------------------------------------
 
 
 @pytest.fixture(scope="module")
 def strange(other: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Directories of the other cluster's nodes, by their names."""
+    """The other cluster's data directories, by node name."""
     path = tmp_path_factory.mktemp("strange")
     for name in ("s0.1", "m.1"):
         with out_of_the_way(other, name):
@@ -195,7 +195,9 @@ def strange(other: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def test_a_server_with_wrong_peers(cluster: Cluster, blank: Path) -> None:
-    """It ends if most of them are wrong. One that is wrong finds this server, and so is found."""
+    """It exits if most peer addresses are wrong. A single misaddressed peer connects to it, and is discovered that
+    way.
+    """
     p2p, free = cluster.shape.server_p2ps, f"127.0.0.1:{free_ports(1)[0]}"
     own = cluster.directory(cluster.shape.node("s0.1"))
     with out_of_the_way(cluster, "s0.1"):
@@ -205,7 +207,7 @@ def test_a_server_with_wrong_peers(cluster: Cluster, blank: Path) -> None:
             cluster.wait_until(lambda: is_well(cluster), "s0.1 with other ports")
 
 
-def test_a_server_in_the_place_of_another(cluster: Cluster, blank: Path) -> None:
+def test_a_server_with_another_servers_identity(cluster: Cluster, blank: Path) -> None:
     own = cluster.directory(cluster.shape.node("s0.1"))
     alone = {"replica": None, "p2p_port": None, "peers": None}
     with out_of_the_way(cluster, "s0.1"):
@@ -231,7 +233,7 @@ def test_a_server_on_another_directory(cluster: Cluster, other: Cluster, strange
         )
         assert anew.startswith("first remove the directory of each manager; this one has ")
         line = refusal(command(cluster, "s0.1", strange / "s0.1"))
-        assert line.startswith((of_another_cluster, "s0.0 (", "s0.2 ("))  # whoever is the first to tell
+        assert line.startswith((of_another_cluster, "s0.0 (", "s0.2 ("))  # depends on which node detects it first
         assert line.endswith((": see its --backer and its --managers", "; see their --backer and --peers"))
         line = refusal(command(cluster, "s0.1", own, managers=other.address))
         assert line.startswith(of_another_cluster)
@@ -243,11 +245,11 @@ def test_a_server_on_another_directory(cluster: Cluster, other: Cluster, strange
         assert line.startswith(f"{another} belongs to node s0.2 of cluster ")
 
 
-# --- In the place of a manager ----------------------------------------------------------------------------------------
+# --- Misconfigured managers -------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("is_blank", [False, True], ids=["own directory", "blank"])
-def test_a_manager_with_something_wrong(cluster: Cluster, is_blank: bool, blank: Path) -> None:
+def test_a_manager_with_wrong_options(cluster: Cluster, is_blank: bool, blank: Path) -> None:
     shape = cluster.shape
     p2p, free = shape.manager_p2ps, f"127.0.0.1:{free_ports(1)[0]}"
     directory = blank if is_blank else cluster.directory(shape.node("m.1"))
@@ -261,7 +263,8 @@ def test_a_manager_with_something_wrong(cluster: Cluster, is_blank: bool, blank:
             line = refusal(command(cluster, "m.1", directory, **changed)).partition(". For a new, empty cluster, ")[0]
             assert line in [f"{who[0]} {difference} {who[1]} {name}" for name in as_on]
         line = refusal(command(cluster, "m.1", directory, peers=f"{p2p[2]},{p2p[0]}"))
-        said = ("m.1 is registered on another disk", "m.0 answers", "m.2 answers")  # whatever is the first to show
+        # Depends on which mismatch is detected first
+        said = ("m.1 is registered on another disk", "m.0 answers", "m.2 answers")
         assert line.startswith(said) if is_blank else "but the --peers of m.1 have its address for" in line
         five = f"{p2p[0]},{p2p[2]},127.0.0.1:1,127.0.0.1:2"
         assert "--peers for 5 managers" in refusal(command(cluster, "m.1", directory, peers=five))
@@ -283,8 +286,9 @@ def test_a_manager_on_another_directory(cluster: Cluster, other: Cluster, strang
         line = refusal(command(cluster, "m.1", blank))
         assert line.startswith("m.1 is registered on another disk. If that disk is lost for good: ")
         line = refusal(command(cluster, "m.1", strange / "m.1"))
-        assert line.startswith(("this manager was started with ", "m.0 (", "m.2 ("))  # whatever is the first to show
-        # With the other cluster's settings nothing is wrong but that its peers are not those.
+        # Depends on which mismatch is detected first
+        assert line.startswith(("this manager was started with ", "m.0 (", "m.2 ("))
+        # With the other cluster's settings, the only mismatch is the identity of its peers.
         settings = {"servers": ",".join(other.shape.servers), "server_rf": 3}
         for line in (
             refusal(command(cluster, "m.1", strange / "m.1", **settings)),
@@ -298,8 +302,8 @@ def test_a_manager_on_another_directory(cluster: Cluster, other: Cluster, strang
         assert line.startswith(f"{own} belongs to node m.1 of cluster ")
 
 
-def test_a_manager_at_the_first_start(tmp_path: Path) -> None:
-    """Of two on empty directories that do not fit, the one that was started last ends."""
+def test_mismatched_managers_at_bootstrap(tmp_path: Path) -> None:
+    """If two managers on empty directories disagree, the one started last exits."""
     new = Cluster.local(tmp_path, partitions=1, rf=3, managers=3)
     first = new.shape.node("m.0")
     try:
@@ -318,17 +322,17 @@ def test_a_manager_at_the_first_start(tmp_path: Path) -> None:
         new.stop()
 
 
-# --- Servers in a wrong order -----------------------------------------------------------------------------------------
+# --- Servers listed in the wrong order --------------------------------------------------------------------------------
 
 HOSTS = ("127.0.0.11", "127.0.0.12", "127.0.0.13")
-"""Of s0.0, s0.1 and s0.2."""
+"""The hosts of s0.0, s0.1 and s0.2."""
 
 
 class Addressed:
-    """A manager and the three servers of a partition, each server on an address of its own."""
+    """A manager and a partition of three servers, each on its own address."""
 
     def __init__(self, directory: Path, order: tuple[int, ...]) -> None:
-        """`order` tells which server's address comes first in --servers, and so on."""
+        """`order` is the order of the servers' addresses in --servers."""
         self._directory = directory
         self._man_port, self._api_port, self._p2p_port = free_ports(3)
         self._servers = ",".join(f"{HOSTS[replica]}:{self._api_port}" for replica in order)
@@ -348,7 +352,7 @@ class Addressed:
         return [sys.executable, str(TWISTD), "-n", "--pidfile=", *words, "--backer", str(self._directory / node)]
 
 
-def test_a_wrong_order_is_refused_before_there_is_a_cluster(tmp_path: Path) -> None:
+def test_a_wrong_order_is_refused_before_bootstrap(tmp_path: Path) -> None:
     group = Addressed(tmp_path, order=(0, 2, 1))
     with ExitStack() as stack:
         manager = stack.enter_context(Process(group.manager()))

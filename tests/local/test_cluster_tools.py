@@ -1,4 +1,4 @@
-"""What the tools around a cluster say of it: status and health; and clusters of real processes under them."""
+"""Status and health reporting of the cluster tools, on synthetic statuses and on real clusters."""
 
 import os
 import signal
@@ -36,7 +36,7 @@ def status(role: str, term: int, leader: int | None, commit: int, applied: int) 
 # --- status -----------------------------------------------------------------------------------------------------------
 
 
-def test_of_two_that_think_they_lead_the_later_term_counts() -> None:
+def test_the_leader_with_the_higher_term_wins() -> None:
     statuses: dict[NodeId, Status | None] = {
         S00: status("leader", 3, 0, 9, 9),
         S01: status("leader", 4, 1, 12, 12),
@@ -46,7 +46,7 @@ def test_of_two_that_think_they_lead_the_later_term_counts() -> None:
     assert leader_of({S00: None, S01: status("follower", 3, 0, 1, 1), S02: {"role": "starting"}}) is None
 
 
-def test_the_table_of_a_cluster() -> None:
+def test_the_status_table() -> None:
     statuses: dict[NodeId, Status | None] = {
         S00: status("leader", 3, 0, 12, 12),
         S01: status("follower", 3, 0, 9, 8),
@@ -65,7 +65,7 @@ def test_the_table_of_a_cluster() -> None:
     ]
 
 
-def test_what_is_wrong_with_a_cluster_is_said() -> None:
+def test_cluster_problems_are_reported() -> None:
     shape = Topology.local(range(100, 100 + Topology.ports_needed(1, 3, 1)), 1, 3)
     well: dict[NodeId, Status | None] = {node: status("follower", 1, 0, 1, 1) for node in shape.nodes()}
     well |= {NodeId(None, 0): status("leader", 1, 0, 1, 1), S00: status("leader", 1, 0, 1, 1)}
@@ -87,7 +87,7 @@ def test_what_is_wrong_with_a_cluster_is_said() -> None:
     assert health.ailments(followers, TWO) == ["group m has no leader: no node can register"]
 
 
-def test_what_is_wrong_with_an_answer_is_said_once_for_all_nodes() -> None:
+def test_a_response_error_is_reported_once_for_all_nodes() -> None:
     leads = status("leader", 1, 0, 1, 1)
     seen = StatusMap()
     for node, said in ((NodeId(None, 0), leads), (S00, leads), (S01, ""), (S02, "its certificate has expired")):
@@ -100,11 +100,11 @@ def test_what_is_wrong_with_an_answer_is_said_once_for_all_nodes() -> None:
     assert health.ailments(seen, TWO) == []
 
 
-def test_certificates_that_expire_soon_are_one_warning_and_no_ailment() -> None:
+def test_expiring_certificates_are_one_warning_and_not_a_problem() -> None:
     leads = status("leader", 1, 0, 1, 1)
     due = leads | {"certificate_days": 19, "certificate_seconds": 19 * 86_400 + 5, "certificate_due": True}
     short = leads | {"certificate_days": 0, "certificate_seconds": 9 * 3600, "certificate_due": False}
-    earlier = leads | {"certificate_days": 25}  # a node of a version that says no more
+    earlier = leads | {"certificate_days": 25}  # an older version reports only this field
     statuses: dict[NodeId, Status | None] = {NodeId(None, 0): due, S00: short, S01: None}
     assert health.warnings(statuses) == ["the certificate of m.0 expires in 19 days"]
     assert health.warnings({S00: short, S01: earlier | {"certificate_days": 30}}) == []
@@ -117,25 +117,25 @@ def test_certificates_that_expire_soon_are_one_warning_and_no_ailment() -> None:
 
 
 def _bare(address: str) -> str:
-    """Leave out the group that should answer, as in `s0@127.0.0.1:3777`."""
+    """Strip the expected group from an address such as `s0@127.0.0.1:3777`."""
     return address.rpartition("@")[2]
 
 
 @pytest.mark.parametrize(
     ("answering", "said"),
     [
-        # A group founded in a wrong order.
+        # A group bootstrapped in the wrong order.
         (
             {"a:0": "s0.0", "a:1": "s0.2", "a:2": "s0.1"},
             ["s0.1 answers at the address of s0.2", "s0.2 answers at the address of s0.1"],
         ),
-        # The same while a node is down; and a second address of a node that has its own.
+        # The same with one node down, and a node that also responds at a second address.
         ({"a:0": "s0.0", "a:1": "s0.2"}, ["s0.2 answers at the address of s0.1"]),
         ({"a:0": "s0.0", "a:1": "s0.2", "a:2": "s0.2"}, ["s0.2 answers at the address of s0.1"]),
         ({"a:0": "s0.0", "a:1": "s7.2", "a:2": "s0.2"}, ["s0.1 does not answer"]),
     ],
 )
-def test_servers_that_answer_at_the_address_of_another(
+def test_servers_at_each_others_addresses_are_reported(
     answering: dict[str, str], said: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     leads = status("leader", 1, 0, 1, 1)
@@ -156,12 +156,12 @@ def test_servers_that_answer_at_the_address_of_another(
 @pytest.mark.parametrize(
     ("count", "text"), [(0, "0 B"), (1023, "1023 B"), (1024, "1.0 KiB"), (5 << 19, "2.5 MiB"), (1 << 41, "2048.0 GiB")]
 )
-def test_sizes_for_people(count: int, text: str) -> None:
+def test_sizes_are_human_readable(count: int, text: str) -> None:
     assert health.size(count) == text
 
 
-def test_managers_that_were_silent_at_first_are_known_later(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Their numbers are guessed by the order in which they were named, which may be another."""
+def test_initially_unreachable_managers_are_identified_later(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Until then their numbers are guessed from the order of the addresses, which may be wrong."""
     facts = {"term": 1, "leader": 0, "commit": 1, "applied": 1, "epoch": 0}
     slots = {f"m.{number}": {"disk": "d", "state": "registered", "address": ""} for number in range(3)}
     said: dict[str, Status] = {
@@ -182,11 +182,11 @@ def test_managers_that_were_silent_at_first_are_known_later(monkeypatch: pytest.
     assert looker.poll_from("m.0", said["a:0"], managers, []).ailments == []
 
 
-def test_a_page_finds_a_server_that_has_moved_since_the_last_look(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_page_finds_a_server_that_moved_since_the_last_poll(monkeypatch: pytest.MonkeyPatch) -> None:
     leads = status("leader", 1, 0, 1, 1)
 
     def answers(server: str) -> dict[str, Status]:
-        """Those of a cluster whose server is there."""
+        """Return the statuses of a cluster whose server is at this address."""
         slots = {name: {"disk": "d", "state": "registered", "address": a} for name, a in (("m", ""), ("s0", server))}
         return {"h:1": leads | {"node": "m", "nodes": slots}, server: leads | {"node": "s0"}}
 
@@ -217,17 +217,17 @@ def test_a_node_that_cannot_reach_itself_is_shown_on_its_page(monkeypatch: pytes
     assert survey.Survey().poll_from("s0.0", leads, ["h:1"], []).ailments == []
 
 
-# --- real ones --------------------------------------------------------------------------------------------------------
+# --- real clusters ----------------------------------------------------------------------------------------------------
 
 
-def test_free_ports_are_none_that_the_kernel_gives_away() -> None:
+def test_free_ports_are_outside_the_ephemeral_range() -> None:
     first, _ = map(int, OUTGOING_PORTS.read_text().split())
     found = free_ports(20)
     assert len(set(found)) == 20 and max(found) < first
 
 
 def test_free_ports_are_not_given_to_two_tools(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node that was killed leaves its port free for a while; its clients must not find another cluster's there."""
+    """A killed node's port is free for a while, and its clients must not reach another cluster there."""
     script = "from madkv.ports import free_ports\nprint(*free_ports(3), flush=True)\ninput()"
     command = [sys.executable, "-c", script]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as other:
@@ -241,19 +241,19 @@ def test_free_ports_are_not_given_to_two_tools(monkeypatch: pytest.MonkeyPatch) 
     assert free_ports(3) == theirs, "it has ended"
 
 
-def test_ports_on_a_system_that_does_not_say_which_it_takes(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_free_ports_when_the_ephemeral_range_is_unknown(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(ports, "OUTGOING_PORTS", tmp_path / "missing")
     assert sorted(ports.candidates()) == list(range(ports.PORT_MIN, ports.FIRST_OUTGOING))
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """One of project 2; tests leave it as they found it."""
+    """A project 2 cluster. Tests must leave it unchanged."""
     with Cluster.local(tmp_path_factory.mktemp("cluster"), 2, None) as cluster:
         yield cluster
 
 
-def test_a_cluster_serves_and_tells_how_it_is(cluster: Cluster) -> None:
+def test_a_cluster_serves_and_reports_its_status(cluster: Cluster) -> None:
     statuses = cluster.statuses()
     assert {str(node): each and each["role"] for node, each in statuses.items()} == {
         "m": "leader",
@@ -266,7 +266,7 @@ def test_a_cluster_serves_and_tells_how_it_is(cluster: Cluster) -> None:
         assert {partition_map.partition_of(key) for key in keys_of(partition_map, partition)} == {partition}
 
 
-def test_who_is_no_manager_has_no_map(cluster: Cluster) -> None:
+def test_only_managers_return_a_partition_map(cluster: Cluster) -> None:
     assert ask_map(cluster.shape.servers[0]) is None
     assert ask_map("127.0.0.1:1") is None
     assert ask_map("nonsense") is None
@@ -287,7 +287,7 @@ def test_a_node_is_killed_and_started_and_another_process_can_take_over(cluster:
     assert cluster.leader("s1") == node and cluster.pid(node) != before
 
 
-def test_a_stopped_node_answers_nothing_and_goes_on_when_it_may(cluster: Cluster) -> None:
+def test_a_paused_node_is_unresponsive_until_resumed(cluster: Cluster) -> None:
     node = parse_node("s0")
     cluster.pause(node)
     assert cluster.is_running(node) and cluster.statuses([node]) == {node: None}
@@ -295,10 +295,8 @@ def test_a_stopped_node_answers_nothing_and_goes_on_when_it_may(cluster: Cluster
     cluster.wait_until_caught_up(node)
 
 
-def test_under_load_nodes_that_are_a_moment_behind_have_caught_up(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """At every look one or the other lacks what its leader has just committed."""
+def test_slight_lag_under_load_counts_as_caught_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """At every poll, some follower lacks the entries that its leader has just committed."""
     group = [parse_node(f"s0.{replica}") for replica in range(3)]
     cluster = Cluster(Topology.local(range(1, 1 + Topology.ports_needed(1, 3, 1)), 1, 3, 1), tmp_path)
     looks = iter([(100, 0, 90), (200, 0, 199), (300, 150, 290), (400, 390, 400)])
@@ -314,7 +312,7 @@ def test_under_load_nodes_that_are_a_moment_behind_have_caught_up(
     assert [survey(), survey(), survey()] == [False, False, True]
 
 
-def test_a_node_that_ends_by_itself_is_noticed(cluster: Cluster) -> None:
+def test_an_unexpected_node_exit_is_detected(cluster: Cluster) -> None:
     node = parse_node("s0")
     pid = cluster.pid(node)
     assert pid is not None
@@ -327,7 +325,7 @@ def test_a_node_that_ends_by_itself_is_noticed(cluster: Cluster) -> None:
     cluster.wait_until_caught_up(node)
 
 
-def test_a_cluster_ends_in_good_order_and_another_one_is_not_found(tmp_path: Path) -> None:
+def test_a_cluster_shuts_down_cleanly_and_is_not_found_afterwards(tmp_path: Path) -> None:
     with Cluster.local(tmp_path / "c", 1, 1) as cluster:
         pids = [cluster.pid(node) for node in cluster.shape.nodes()]
         assert cluster.stop()

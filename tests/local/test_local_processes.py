@@ -1,4 +1,4 @@
-"""Which processes run nodes, as their command lines say."""
+"""Finding node processes by their command lines."""
 
 import errno
 import fcntl
@@ -31,29 +31,29 @@ from madkv.topology import Topology
         ("", ""),
     ],
 )
-def test_a_node_is_known_by_its_directory(line: str, directory: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_node_is_identified_by_its_directory(line: str, directory: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(processes, "_sees", lambda pid, path: True)
     assert processes._directory(os.getpid(), line) == directory
 
 
 @pytest.fixture
 def node(tmp_path: Path) -> Iterator[subprocess.Popen[bytes]]:
-    """A process with the command line of a node, whose directory has a space in its name."""
+    """A process with a node's command line, and a space in its directory name."""
     (tmp_path / "my data").mkdir()
     (tmp_path / "link").symlink_to(tmp_path / "my data")
     command = [sys.executable, "-c", "input(0)", "madkv-server", "--backer", tmp_path / "link", "--http", "0"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
-        process.stdout.read(1)  # it has a command line only once it runs
+        process.stdout.read(1)  # the command line is visible only once it is running
         yield process
         process.kill()
 
 
 @pytest.mark.parametrize("proc", ["/proc", "/nonexistent"], ids=["linux", "ps"])
-def test_a_node_is_found_until_it_has_ended(
+def test_a_node_is_found_until_it_exits(
     node: subprocess.Popen[bytes], tmp_path: Path, proc: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Also while its parent has not asked for its exit status, so that the system still lists it."""
+    """A zombie counts as exited, although the system still lists it."""
     monkeypatch.setattr(processes, "PROC", Path(proc))
     directory = os.path.realpath(tmp_path / "my data")
     assert find_nodes()[directory] == node.pid
@@ -69,10 +69,10 @@ def test_a_node_is_found_until_it_has_ended(
     assert found.poll() is not None
 
 
-def test_a_directory_of_the_same_name_in_a_container_is_another_one(
+def test_the_same_path_in_a_container_is_a_different_directory(
     node: subprocess.Popen[bytes], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What a process has as its root is under /proc."""
+    """A process's root directory is visible under /proc."""
     proc = tmp_path / "proc"
     (proc / "self").mkdir(parents=True)
     (proc / "self" / "cmdline").touch()
@@ -90,7 +90,7 @@ def test_a_directory_of_the_same_name_in_a_container_is_another_one(
 def test_files_stay_while_an_unknown_process_uses_one_of_the_directories(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its command line has another path if the root was renamed while the nodes ran."""
+    """Its command line has a different path if the root was renamed while the nodes were running."""
     monkeypatch.setattr(cluster, "STOP_SECONDS_MAX", 0.0)
     ended = Cluster(Topology.local(range(1, 3), 1, None), tmp_path / "root")
     manager, server = map(ended.directory, ended.shape.nodes())
@@ -103,8 +103,8 @@ def test_files_stay_while_an_unknown_process_uses_one_of_the_directories(
     assert ended.remove_files() == [] and not ended.root.exists()
 
 
-def test_a_command_that_waited_for_down_keeps_others_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What it waited for was a lock of the directory that `down` has removed."""
+def test_a_command_that_waited_for_down_still_excludes_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The lock that it waited for belonged to the directory that `down` removed."""
     root = tmp_path / "root"
     root.mkdir()
     lock = fcntl.flock
@@ -123,8 +123,8 @@ def test_a_command_that_waited_for_down_keeps_others_out(tmp_path: Path, monkeyp
     assert not root.exists()
 
 
-def test_a_cluster_that_cannot_be_made_leaves_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise the next `up` would refuse the directory, since its files have no state."""
+def test_a_failed_cluster_creation_leaves_no_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise the next `up` would refuse the directory, which would have files but no cluster state."""
 
     def full(path: Path, text: str) -> None:
         path.touch()

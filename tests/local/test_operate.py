@@ -1,4 +1,4 @@
-"""`cluster::up` and its like: what they start, end, refuse and leave alone. Clusters of real processes."""
+"""The `cluster::*` recipes on real processes: what they start, stop, refuse and preserve."""
 
 import json
 import re
@@ -29,20 +29,20 @@ ONLY = "2 replicas must be able to vote, and without it only {} can"
 pytestmark = [pytest.mark.usefixtures("signals_as_before"), pytest.mark.full]
 ONE = PartitionMap(1, "", [b""], [0], [[("h", 1)]])
 SMALL = ("partitions=1", "rf=0")
-"""Of two processes."""
+"""A two-process cluster."""
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """A partition of three and a manager; tests leave it as they found it."""
+    """Three replicas and a manager. Tests must leave it unchanged."""
     with Cluster.local(tmp_path_factory.mktemp("cluster"), 1, 3, 1) as cluster:
         yield cluster
-        Cluster.load(cluster.root).stop()  # also those that tests had started by the tool
+        Cluster.load(cluster.root).stop()  # including nodes that tests started through the tool
 
 
 @pytest.fixture
 def root(tmp_path: Path) -> Iterator[Path]:
-    """Where a cluster may be started; whatever runs there at the end is ended."""
+    """A cluster root. Any process still running in it is stopped on teardown."""
     root = tmp_path / "cluster"
     yield root
     if (root / STATE).exists():
@@ -50,7 +50,7 @@ def root(tmp_path: Path) -> Iterator[Path]:
 
 
 def processes_of(root: Path) -> list[psutil.Process]:
-    """Those whose command line names a directory."""
+    """Return the processes whose command line mentions `root`."""
     found = psutil.process_iter(["cmdline"])
     return [process for process in found if any(str(root) in word for word in process.info["cmdline"] or [])]
 
@@ -58,7 +58,7 @@ def processes_of(root: Path) -> list[psutil.Process]:
 # --- up and down ------------------------------------------------------------------------------------------------------
 
 
-def test_down_removes_what_the_cluster_made_and_nothing_else(root: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_down_removes_only_the_clusters_files(root: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert operate.main(["up", f"root={root}", *SMALL]) == 0
     (root / "mine").mkdir()
     (root / "mine" / "thesis").write_text("years of work")
@@ -69,7 +69,7 @@ def test_down_removes_what_the_cluster_made_and_nothing_else(root: Path, capsys:
 
 
 def test_every_node_is_restarted(root: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """With a leader that moves once, to one that is through; and not while a node is down."""
+    """Leadership moves once, to an already restarted replica. The restart is refused while a node is down."""
     assert operate.main(["up", f"root={root}", "partitions=1", "rf=3", "managers=1"]) == 0
     cluster = Cluster.load(root)
     pids = {node: cluster.pid(node) for node in cluster.shape.nodes()}
@@ -111,7 +111,7 @@ def test_up_and_down_leave_nothing(root: Path, capsys: pytest.CaptureFixture[str
     assert not root.exists()
 
 
-def test_a_cluster_that_shows_itself_says_where(root: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_up_prints_the_status_page_addresses(root: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert operate.main(["up", f"root={root}", *SMALL, "http=yes"]) == 0
     pages = dict(re.findall(r"^(?:pages)? +(\S+) +(http://127\.0\.0\.1:\d+/)$", capsys.readouterr().out, re.M))
     assert list(pages) == ["m", "s0"]
@@ -125,7 +125,7 @@ def test_a_cluster_that_shows_itself_says_where(root: Path, capsys: pytest.Captu
     assert not root.exists()
 
 
-def test_up_does_not_move_in_with_others(root: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_up_refuses_a_directory_with_other_files(root: Path, capsys: pytest.CaptureFixture[str]) -> None:
     root.mkdir()
     (root / "thesis").write_text("years of work")
     assert operate.main(["up", f"root={root}", *SMALL]) == 1
@@ -134,7 +134,7 @@ def test_up_does_not_move_in_with_others(root: Path, capsys: pytest.CaptureFixtu
     assert processes_of(root) == []
 
 
-def test_a_missing_package_leaves_no_half_cluster(
+def test_a_missing_package_leaves_no_partial_cluster(
     root: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("madkv.monitor.option.NEEDED", "a_package_that_is_not_installed")
@@ -144,13 +144,15 @@ def test_a_missing_package_leaves_no_half_cluster(
 
 
 @pytest.mark.parametrize("command", ["up", "down", "status"])
-def test_no_directory_is_not_this_one(command: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_empty_path_is_not_the_current_directory(command: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         operate.main([command, "root="])
     assert capsys.readouterr().err.endswith("error: root: a directory is needed (see --help)\n")
 
 
-def test_options_of_another_cluster_are_refused(root: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_options_that_differ_from_the_existing_cluster_are_refused(
+    root: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     root.mkdir()
     ports = iter(range(1, 100))
     shape = {
@@ -186,7 +188,7 @@ def test_options_of_another_cluster_are_refused(root: Path, capsys: pytest.Captu
         (["rf=0", "managers=0"], "managers: must be 1 with rf=0, not 0"),
     ],
 )
-def test_what_makes_no_cluster_is_one_line(
+def test_invalid_cluster_options_are_a_one_line_error(
     root: Path, words: list[str], why: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert operate.main(["up", f"root={root}", *words]) == 1
@@ -195,8 +197,9 @@ def test_what_makes_no_cluster_is_one_line(
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_an_interrupted_start_ends_what_it_started(root: Path, number: signal.Signals) -> None:
-    before = signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell may have told the tests to ignore it
+def test_an_interrupted_start_stops_its_processes(root: Path, number: signal.Signals) -> None:
+    # The shell may have started the tests with SIGINT ignored
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)
     command = [sys.executable, "-m", "tools.recipes.operate", "up", f"root={root}", "partitions=2", "rf=3"]
     tool = subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
     signal.signal(signal.SIGINT, before)
@@ -211,7 +214,7 @@ def test_an_interrupted_start_ends_what_it_started(root: Path, number: signal.Si
     assert processes_of(root) == []
 
 
-def test_a_start_that_fails_ends_only_what_it_started(root: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_failed_start_stops_only_its_own_processes(root: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert operate.main(["up", f"root={root}", *SMALL]) == 0
     cluster = Cluster.load(root)
     manager, server = cluster.shape.nodes()
@@ -233,7 +236,7 @@ COMMANDS = (["status"], ["kill-node", "s0.0"], ["start-node", "s0.0"], ["down"],
 
 
 @pytest.mark.parametrize("words", COMMANDS, ids=lambda words: words[0])
-def test_where_there_is_no_cluster_it_is_said_how_to_get_one(
+def test_a_missing_cluster_is_reported_with_a_hint(
     root: Path, words: list[str], capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert operate.main([*words, f"root={root}"]) == 1
@@ -244,14 +247,14 @@ def test_where_there_is_no_cluster_it_is_said_how_to_get_one(
 
 
 @pytest.mark.parametrize("words", [["up"], *COMMANDS], ids=lambda words: words[0])
-def test_a_file_is_no_root(root: Path, words: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_file_is_refused_as_the_root(root: Path, words: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     root.write_text("years of work")
     assert operate.main([*words, f"root={root}"]) == 1
     assert capsys.readouterr().err == f"madkv cluster: {root} is a file: the root of a cluster is a directory\n"
     assert root.read_text() == "years of work"
 
 
-def test_help_shows_options_as_recipes_take_them(capsys: pytest.CaptureFixture[str]) -> None:
+def test_help_shows_options_in_recipe_syntax(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         operate.main(["up", "--help"])
     said = capsys.readouterr().out
@@ -259,11 +262,11 @@ def test_help_shows_options_as_recipes_take_them(capsys: pytest.CaptureFixture[s
 
 
 def rows(said: str) -> list[list[str]]:
-    """Names and roles of a printed table."""
+    """Return the node names and roles in a status table."""
     return [line.split()[:2] for line in said.splitlines() if line[:2] in ("m.", "m ", "s0")]
 
 
-def test_a_cluster_is_seen_by_its_managers_addresses(cluster: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
+def test_status_works_from_manager_addresses(cluster: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
     assert operate.main(["status", f"root={cluster.root}"]) == 0
     with_pids = capsys.readouterr().out
     assert operate.main(["status", f"managers={cluster.address}"]) == 0
@@ -281,7 +284,7 @@ def test_a_cluster_is_seen_by_its_managers_addresses(cluster: Cluster, capsys: p
     cluster.wait_until_caught_up(node)
 
 
-def test_what_are_not_the_managers_is_one_line(cluster: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
+def test_wrong_manager_addresses_are_a_one_line_error(cluster: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
     server = cluster.shape.servers[1]
     for managers, why in (
         (server, f"managers: {server} is s0.1, not a manager"),
@@ -294,7 +297,7 @@ def test_what_are_not_the_managers_is_one_line(cluster: Cluster, capsys: pytest.
         assert capsys.readouterr().err.startswith(f"madkv cluster: {why}")
 
 
-def test_slots_that_are_not_as_they_should_be_are_said() -> None:
+def test_abnormal_slots_are_reported() -> None:
     leads = {"role": "leader", "term": 1, "leader": 0, "commit": 1, "applied": 1}
     states = {"m.0": "registered", "s0.0": "registered", "s0.1": "catching up", "s0.2": "vacant"}
     manager = leads | {"waiting": "", "nodes": {name: {"state": state} for name, state in states.items()}}
@@ -311,7 +314,7 @@ def test_slots_that_are_not_as_they_should_be_are_said() -> None:
     assert health.ailments(well, ONE) == ["waiting for the cluster to be founded"]
 
 
-def test_nodes_that_answer_and_are_not_well_are_said() -> None:
+def test_reachable_but_unhealthy_nodes_are_reported() -> None:
     leads = {"role": "leader", "term": 1, "leader": 0, "commit": 20_000, "applied": 20_000}
     follows = leads | {"role": "follower", "certificate_days": 30, "stalled_seconds": 0}
     for said, why in (
@@ -337,7 +340,7 @@ def test_nodes_that_answer_and_are_not_well_are_said() -> None:
 # --- replace-disk -----------------------------------------------------------------------------------------------------
 
 
-def test_a_disk_that_the_others_need_is_not_given_up(cluster: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_disk_needed_for_quorum_is_not_replaced(cluster: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
     down, asked = parse_node("s0.1"), parse_node("s0.0")
     cluster.kill(down)
     cluster.wait_until(lambda: cluster.leader("s0") is not None, "a leader")
@@ -360,10 +363,8 @@ def test_a_disk_that_the_others_need_is_not_given_up(cluster: Cluster, capsys: p
     cluster.wait_until_caught_up(down)
 
 
-def test_a_disk_that_the_others_can_do_without_is_replaced(
-    cluster: Cluster, capsys: pytest.CaptureFixture[str]
-) -> None:
-    """Whether it leads or not; and then all is well at once, so that the next one may be replaced."""
+def test_a_disk_not_needed_for_quorum_is_replaced(cluster: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
+    """Leader or follower, the cluster is healthy on return, so the next disk can be replaced immediately."""
     leader = cluster.leader("s0")
     assert leader is not None
     other = next(node for node in cluster.shape.nodes("s0") if node != leader)
@@ -377,7 +378,7 @@ def test_a_disk_that_the_others_can_do_without_is_replaced(
         capsys.readouterr()
 
 
-def test_when_a_group_can_do_without_a_node() -> None:
+def test_when_a_group_can_spare_a_node() -> None:
     node, *others = (parse_node(f"s0.{replica}") for replica in range(3))
     leads = {"role": "leader", "term": 2, "leader": 1, "voters": ["0/ab", "1/cd", "2/ef"]}
     follows = {"role": "follower", "term": 2, "leader": 1}

@@ -1,4 +1,4 @@
-"""`madkv start --alone`: a copy becomes a new store, whatever fails meanwhile, and the old one does not come back."""
+"""`madkv start --alone` turns a copy into a new store despite crashes, and the old store cannot return."""
 
 import signal
 from collections.abc import Callable
@@ -27,7 +27,7 @@ NOBODY = Configuration(frozenset())
 
 
 class Killed(Exception):
-    """The process ends here."""
+    """Simulates a crash at this point."""
 
 
 def opened(place: Path) -> DurableStorage:
@@ -38,7 +38,7 @@ def test_the_copy_is_a_new_store_after_a_crash_at_any_step(tmp_path: Path, monke
     steps = 0
 
     def killed_at(last: int, do: Callable[..., Any]) -> Callable[..., Any]:
-        """The same, but the process is killed right before or after the step with this number."""
+        """Wrap `do` to crash just before or after step number `last`."""
 
         def work(*arguments: Any) -> Any:
             nonlocal steps
@@ -101,7 +101,7 @@ def test_a_machine_that_was_still_joining_has_no_copy(tmp_path: Path) -> None:
     assert not (tmp_path / ALONE).exists()
 
 
-def test_one_machine_goes_on_and_the_others_do_not_come_back(tmp_path: Path) -> None:
+def test_one_machine_continues_and_the_others_cannot_return(tmp_path: Path) -> None:
     with ExitStack() as stack:
 
         def start(number: int, *words: str) -> StoreProcess:
@@ -132,7 +132,7 @@ def test_one_machine_goes_on_and_the_others_do_not_come_back(tmp_path: Path) -> 
                 assert lock.token > token
         line = madkv_refusal(EXIT_REMOVED, "start", "--dir", tmp_path / "0")
         assert f"the machine at {again.address} has gone on alone, as cluster {again.cluster}" in line
-        # It continues in the usual way, and others can join.
+        # It restarts normally, and other machines can join.
         assert again.stop() == 0
         again = start(1)
         assert start(3, "--join", again.address).cluster == again.cluster

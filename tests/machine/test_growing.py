@@ -1,4 +1,4 @@
-"""A store on one machine grows to three under load, and goes on without the first one."""
+"""A single-machine store grows to three machines under load, and survives losing the first."""
 
 import secrets
 import signal
@@ -31,7 +31,7 @@ KEYS = [b"key%05d" % number for number in range(5)]
 
 
 class Caller(Thread):
-    """A client that knows only the first machine. It makes one call after another, and notes all answers."""
+    """A client that knows only the first machine, makes sequential calls, and records the responses."""
 
     def __init__(self, number: int, address: str, over: Event) -> None:
         super().__init__(daemon=True)
@@ -42,7 +42,7 @@ class Caller(Thread):
 
     def run(self) -> None:
         with BlockingClient(self.address) as client:
-            while not self.over.wait(POLL_SECONDS):  # the machines that start meanwhile need the processor
+            while not self.over.wait(POLL_SECONDS):  # leave CPU time for starting machines
                 self.call(client, len(self.history))
                 self.answers.release()
 
@@ -57,7 +57,7 @@ class Caller(Thread):
         self.history.append(Operation(self.number, kind, key, None if count % 2 else value, began, ended, result))
 
 
-def test_machines_come_back_with_their_disks_and_without(tmp_path: Path) -> None:
+def test_machines_restart_with_and_without_their_disks(tmp_path: Path) -> None:
     with ExitStack() as stack:
 
         def start(number: int, *words: str) -> StoreProcess:
@@ -71,7 +71,7 @@ def test_machines_come_back_with_their_disks_and_without(tmp_path: Path) -> None
         for machine in machines:
             machine.signal(signal.SIGKILL)
             machine.wait()
-        # They start again without any address, and find each other.
+        # They restart without an address argument, and find each other.
         with ThreadPoolExecutor() as pool:
             again = list(pool.map(start, range(3)))
         assert [machine.address for machine in again] == [machine.address for machine in machines]
@@ -94,7 +94,7 @@ def test_machines_come_back_with_their_disks_and_without(tmp_path: Path) -> None
 
 
 def test_one_machine_grows_to_three_and_the_first_is_killed(tmp_path: Path) -> None:
-    """The store tells each client that it has grown: also one that makes a single scan, and one without any call."""
+    """Every client learns of the new machines, even one that only scans once and one that is idle."""
     over = Event()
     with (
         StoreProcess(tmp_path / "0") as first,
@@ -131,8 +131,8 @@ def test_one_machine_grows_to_three_and_the_first_is_killed(tmp_path: Path) -> N
 
 
 @pytest.mark.full
-def test_a_machine_takes_the_place_of_the_first_daemons(tmp_path: Path) -> None:
-    """It has their number, 0, but did not found the cluster. It starts again without being told so."""
+def test_a_machine_replaces_the_original_daemons(tmp_path: Path) -> None:
+    """It reuses their number, 0, but did not bootstrap the cluster, and must remember that across a restart."""
     with Cluster.local(tmp_path / "cluster", 1, 3, 3) as cluster:
         nodes = [cluster.shape.node(name) for name in ("m.0", "s0.0")]
         cluster.kill(*nodes)
@@ -149,10 +149,10 @@ def test_a_machine_takes_the_place_of_the_first_daemons(tmp_path: Path) -> None:
 
 @pytest.mark.full
 @pytest.mark.parametrize("p2p", [False, True], ids=["one port", "a port for peers"])
-def test_daemons_that_were_off_find_the_machines_that_have_joined(
+def test_daemons_discover_machines_that_joined_while_they_were_down(
     p2p: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Their logs and options have only the first daemons, and the others of those are gone."""
+    """Their logs and options list only the original daemons, and the rest of those are gone."""
     monkeypatch.setattr(Cluster, "p2p", p2p)
     with Cluster.local(tmp_path / "cluster", 1, 3, 3) as cluster:
         off = [node for node in cluster.shape.nodes() if node.replica == 0]
@@ -170,7 +170,7 @@ def test_daemons_that_were_off_find_the_machines_that_have_joined(
 
 
 @pytest.mark.full
-def test_a_server_that_was_off_finds_the_managers_when_all_that_it_knew_are_gone(tmp_path: Path) -> None:
+def test_a_restarted_server_finds_the_managers_after_all_were_replaced(tmp_path: Path) -> None:
     with Cluster.local(tmp_path / "cluster", 1, 3, 3) as cluster, ExitStack() as stack:
         node = cluster.shape.node
         cluster.kill(node("s0.1"))

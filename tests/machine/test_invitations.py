@@ -1,4 +1,4 @@
-"""Stores that make their certificates themselves, and whom `madkv invite` lets in."""
+"""Stores that issue their own certificates, and enrolment with `madkv invite`."""
 
 import json
 import re
@@ -46,7 +46,7 @@ EXPIRED = "this invitation has expired: `madkv invite` prints a new one"
 
 
 def line_of(*words: str | Path) -> list[str]:
-    """The line that `madkv invite` prints, without `madkv`."""
+    """Return the command that `madkv invite` prints, without the leading `madkv`."""
     done = madkv("invite", *words)
     assert done.returncode == 0, done
     program, *line = shlex.split(done.stdout)
@@ -74,12 +74,12 @@ def store(root: Path) -> Iterator[StoreProcess]:
 # --- Invitations ------------------------------------------------------------------------------------------------------
 
 
-def test_an_invitation_is_for_one_newcomer_and_an_hour(tmp_path: Path) -> None:
+def test_an_invitation_is_valid_once_and_for_an_hour(tmp_path: Path) -> None:
     own = MachineCertificates(tmp_path / "tls")
     own.make()
     secret = invite(own.directory)
     assert Secret.read(str(secret)) == secret
-    for _ in range(2):  # the answer to the first call may have been lost
+    for _ in range(2):  # the first response may have been lost
         assert 3590 < use(own.directory, secret.password, b"one", is_machine=True).ends - time.time() <= 3600
     with pytest.raises(Rejected, match=USED):
         use(own.directory, secret.password, b"another", is_machine=True)
@@ -89,7 +89,7 @@ def test_an_invitation_is_for_one_newcomer_and_an_hour(tmp_path: Path) -> None:
 
 
 def expire(certificates: Path) -> None:
-    """Set the end of all invitations of a machine to this moment."""
+    """Make all of a machine's invitations expire now."""
     for path in (certificates / "invitations").iterdir():
         attrs.evolve(Invitation(**json.loads(path.read_text())), ends=time.time()).write(path)
 
@@ -138,7 +138,7 @@ def test_machines_join_with_invitations(tmp_path: Path) -> None:
 
 
 def refuse_as_another(where: Address, cluster: str, mine: TLSFiles) -> None:
-    """Machine 1 says that it is s0.2, to a manager and to another replica."""
+    """Machine 1 impersonates s0.2 to a manager and to another replica."""
     claim = {"cluster": cluster, "partition": 0, "replica": 2, "disk": b"d" * 16, "has_vote": False}
     claim |= {"api_port": 1, "p2p_port": 1, "peers": "", "rf": 1}
     peer = {"version": 1, "cluster": cluster, "group": "s0", "replica": 2, "disk": b"d" * 16, "to": 0}
@@ -169,8 +169,8 @@ def test_a_program_gets_a_certificate(store: StoreProcess, root: Path, tmp_path:
     assert "--secret is not complete" in madkv_refusal(1, *words, "--secret", line[-1][:-1])
 
 
-def test_a_stranger_reaches_nothing(store: StoreProcess, root: Path, tmp_path: Path) -> None:
-    """Neither without a certificate nor with one that it has signed itself."""
+def test_an_uninvited_client_is_rejected(store: StoreProcess, root: Path, tmp_path: Path) -> None:
+    """Both without a certificate and with a self-signed one."""
     where = parse_address(store.address)
     write_self_signed(tmp_path)
     (tmp_path / "ca.pem").write_bytes((root / "0" / "tls" / "ca.pem").read_bytes())
@@ -188,7 +188,7 @@ def test_a_stranger_reaches_nothing(store: StoreProcess, root: Path, tmp_path: P
     assert no_certificate in madkv_refusal(1, "start", free_address(), "--dir", tmp_path / "1", "--join", store.address)
 
 
-def test_the_secret_is_only_for_the_store_of_the_invitation(store: StoreProcess, root: Path, tmp_path: Path) -> None:
+def test_the_secret_is_sent_only_to_the_inviting_store(store: StoreProcess, root: Path, tmp_path: Path) -> None:
     _, _, *words = line_of("--dir", root / "0")
     with StoreProcess(tmp_path / "other", "--secure") as other:
         words[1] = other.address
@@ -196,11 +196,11 @@ def test_the_secret_is_only_for_the_store_of_the_invitation(store: StoreProcess,
     assert refusal == f"{other.address} does not belong to the store of this invitation, so the secret was not sent"
 
 
-# --- As docs/deploy.md says -------------------------------------------------------------------------------------------
+# --- The steps of docs/deploy.md --------------------------------------------------------------------------------------
 
 
 def run_in(home: Path, *words: str) -> str:
-    """Run `madkv` to its end in the home of the user of a store, and return what it says."""
+    """Run `madkv` in the service user's home directory, and return its output."""
     home.mkdir(exist_ok=True)
     done = subprocess.run(
         madkv_command(*words), cwd=home, capture_output=True, text=True, timeout=COMMAND_SECONDS_MAX, check=False
@@ -210,7 +210,7 @@ def run_in(home: Path, *words: str) -> str:
 
 
 def service_in(home: Path) -> Process:
-    """What the unit in contrib/systemd runs."""
+    """Start the command of the unit in contrib/systemd."""
     command = shlex.join(madkv_command("start"))
     return Process(["/bin/sh", "-c", f"cd {shlex.quote(str(home))} && exec {command}"])
 
@@ -235,8 +235,8 @@ def test_a_machine_is_prepared_and_then_runs_as_a_service(tmp_path: Path) -> Non
             assert client.put(b"k", b"v") is False
 
 
-def test_a_store_without_tls_gets_it(tmp_path: Path) -> None:
-    """And so does one that has lost confidence in its CA."""
+def test_tls_can_be_enabled_on_an_existing_store(tmp_path: Path) -> None:
+    """The same procedure replaces a compromised CA."""
     with (
         StoreProcess(tmp_path / "0") as first,
         StoreProcess(tmp_path / "1", "--join", first.address),
@@ -256,10 +256,10 @@ def test_a_store_without_tls_gets_it(tmp_path: Path) -> None:
                 assert client.get(b"k") == b"v"
 
 
-# --- Which stores have TLS --------------------------------------------------------------------------------------------
+# --- When TLS is enabled ----------------------------------------------------------------------------------------------
 
 
-def test_a_store_has_tls_when_others_can_reach_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_remotely_reachable_store_uses_tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     port = free_address().rpartition(":")[2]
     with Process(madkv_command("start", f"0.0.0.0:{port}", "--new", "--dir", tmp_path / "madkv-data")) as store:
         store.wait_for("new cluster .* with TLS")
@@ -268,7 +268,7 @@ def test_a_store_has_tls_when_others_can_reach_it(tmp_path: Path, monkeypatch: p
             assert client.put(b"k", b"v") is False
 
 
-def test_a_store_without_tls_stays_so_at_its_address(tmp_path: Path) -> None:
+def test_an_insecure_store_stays_insecure_at_the_same_address(tmp_path: Path) -> None:
     port = free_address().rpartition(":")[2]
     with Process(madkv_command("start", f"0.0.0.0:{port}", "--new", "--insecure", "--dir", tmp_path)) as store:
         store.wait_for(r"new cluster \w+; serving on \S+$")
@@ -279,7 +279,7 @@ def test_a_store_without_tls_stays_so_at_its_address(tmp_path: Path) -> None:
             assert client.put(b"k", b"v") is False
 
 
-def test_a_store_for_this_machine_gets_tls_with_another_address(tmp_path: Path) -> None:
+def test_a_loopback_store_enables_tls_at_a_new_address(tmp_path: Path) -> None:
     with StoreProcess(tmp_path) as store:
         assert not (tmp_path / "tls").exists()
     port = store.address.rpartition(":")[2]
@@ -287,7 +287,7 @@ def test_a_store_for_this_machine_gets_tls_with_another_address(tmp_path: Path) 
         again.wait_for(f"cluster {store.cluster}; serving on .* with TLS")
 
 
-def test_machines_join_with_certificates_that_people_bring(tmp_path: Path) -> None:
+def test_machines_join_with_user_supplied_certificates(tmp_path: Path) -> None:
     tls = tmp_path / "tls"
     tls.mkdir()
     authority = Authority.make(tls)
@@ -313,7 +313,7 @@ def test_machines_join_with_certificates_that_people_bring(tmp_path: Path) -> No
         assert "has no certificates of its own" in madkv_refusal(1, "invite", "--dir", tmp_path / "0")
 
 
-# --- Where clients find certificates ----------------------------------------------------------------------------------
+# --- Certificate discovery by clients ---------------------------------------------------------------------------------
 
 
 def test_programs_find_the_certificate_of_their_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -348,7 +348,7 @@ def test_a_running_machine_renews_its_certificate(tmp_path: Path) -> None:
     with StoreProcess(tmp_path, "--secure") as store:
         mine, where = certificates_in(tmp_path / "tls"), parse_address(store.address)
         with Dialogue(where, mine) as before:
-            store.signal(signal.SIGHUP)  # Renewal does the same every day
+            store.signal(signal.SIGHUP)  # the daily renewal does the same
             while (now := serial_seen(where, mine)) == serial_of(before):
                 pass
             assert now

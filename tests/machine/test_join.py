@@ -12,7 +12,7 @@ from madkv.machine.join import JOINING, disk_of, join, wait_for
 from tests.processes import free_address
 
 
-def test_a_machine_keeps_its_disk_id_until_it_has_joined(tmp_path: Path) -> None:
+def test_a_partially_written_id_was_never_sent(tmp_path: Path) -> None:
     first = disk_of(tmp_path / "one")
     assert disk_of(tmp_path / "one") == first
     (tmp_path / "one" / JOINING).unlink()
@@ -26,7 +26,7 @@ def test_an_id_that_was_not_written_completely_was_never_sent(tmp_path: Path) ->
     assert disk_of(tmp_path) == disk
 
 
-def test_a_machine_that_could_not_ask_leaves_its_directory_as_it_was(
+def test_a_join_that_reaches_nobody_leaves_the_directory_unchanged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(joining, "STARTING_SECONDS_MAX", 0.0)
@@ -37,14 +37,14 @@ def test_a_machine_that_could_not_ask_leaves_its_directory_as_it_was(
         assert root.exists() == exists
         root.mkdir(exist_ok=True)
     assert not list(root.iterdir())
-    disk = disk_of(root)  # An earlier attempt may have got a number for it.
+    disk = disk_of(root)  # An earlier attempt may have been assigned a number for this disk id.
     with pytest.raises(Rejected, match="nothing answers at"):
         join(root, parse_address(free_address()), "127.0.0.1", free_address(), None)
     assert disk_of(root) == disk
 
 
-def test_a_machine_waits_for_one_that_was_started_just_now(monkeypatch: pytest.MonkeyPatch) -> None:
-    """`systemctl enable --now` ends before the store listens, and the next command may join it."""
+def test_a_join_waits_for_a_store_that_is_starting(monkeypatch: pytest.MonkeyPatch) -> None:
+    """`systemctl enable --now` returns before the store listens, and the next command may be a join."""
     address, started = parse_address(free_address()), []
     monkeypatch.setattr("madkv.machine.join.time.sleep", lambda _: started.append(socket.create_server(address)))
     wait_for([parse_address(free_address()), address])

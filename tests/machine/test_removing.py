@@ -1,4 +1,4 @@
-"""`madkv remove` with real processes: machines leave while a client goes on, and cannot come back."""
+"""`madkv remove` on real processes: machines leave without interrupting a client, and cannot return."""
 
 import json
 import signal
@@ -12,7 +12,7 @@ from madkv.storage.directory import IDENTITY_FILE
 from tests.processes import StoreProcess, madkv, madkv_refusal, status, wait_until_it_survives
 
 
-def test_machines_leave_and_do_not_come_back(tmp_path: Path) -> None:
+def test_removed_machines_cannot_return(tmp_path: Path) -> None:
     with ExitStack() as stack:
 
         def start(number: int, *words: str) -> StoreProcess:
@@ -27,7 +27,7 @@ def test_machines_leave_and_do_not_come_back(tmp_path: Path) -> None:
             client.put(b"k", b"before")
             line = madkv_refusal(1, "remove", "127.0.0.1:1", "--managers", first.address)
             assert "no machine of this store is at 127.0.0.1:1. It has 127.0.0.1:" in line
-            # The first one leads all groups. It ends by itself.
+            # The first machine is the leader of all groups. It exits once removed.
             done = madkv("remove", first.address, "--managers", first.address)
             assert done.stdout == f"{first.address} is removed; 2 machines are left, which survive no loss: add one\n"
             assert first.wait() == EXIT_REMOVED
@@ -36,7 +36,7 @@ def test_machines_leave_and_do_not_come_back(tmp_path: Path) -> None:
             assert "Traceback" not in first.output
             assert why in madkv_refusal(EXIT_REMOVED, "start", "--dir", tmp_path / "0")
             assert client.swap(b"k", b"after") == b"before"
-            # The one that has the only vote has to stay. The other one has failed.
+            # The only voter cannot be removed. The other machine has failed.
             line = madkv_refusal(1, "remove", second.address, "--managers", third.address)
             assert "it has the only vote" in line
             third.signal(signal.SIGKILL)
@@ -45,13 +45,13 @@ def test_machines_leave_and_do_not_come_back(tmp_path: Path) -> None:
             assert done.stdout == f"{third.address} is removed; 1 machine is left\n", done.stderr
             assert client.get(b"k") == b"after"
             assert "does not answer" not in status(second.address)
-        # A machine that has failed while it was joining, and was removed, can try again with the same directory.
+        # A machine that failed while joining and was removed can retry with the same directory.
         (tmp_path / "3" / "m.2").mkdir(parents=True)
         disk = json.loads((tmp_path / "2" / "m.2" / IDENTITY_FILE).read_text())["disk"]
         (tmp_path / "3" / JOINING).write_text(f"{disk}\n")
         again = start(3, "--join", second.address)
         assert again.cluster == first.cluster
-        # It has the number of the first one now, also after a restart.
+        # It now has the first machine's number, and keeps it across a restart.
         assert again.stop() == 0
         assert (tmp_path / "3" / "m.0").exists()
         assert start(3).cluster == first.cluster

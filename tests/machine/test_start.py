@@ -28,7 +28,7 @@ def directory_of(store: Process) -> Path:
     return Path(store._process.args[-1])  # type: ignore[index, arg-type]
 
 
-def test_everything_is_there_after_a_kill_also_at_another_address(tmp_path: Path) -> None:
+def test_data_survives_a_kill_and_an_address_change(tmp_path: Path) -> None:
     with StoreProcess(tmp_path) as store, BlockingClient(store.address) as client:
         for number in range(100):
             client.put(b"%d" % number, b"kept")
@@ -46,7 +46,7 @@ def test_everything_is_there_after_a_kill_also_at_another_address(tmp_path: Path
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="limits of another process")
-def test_it_ends_if_one_of_its_replicas_fails(tmp_path: Path) -> None:
+def test_the_process_exits_if_a_replica_fails(tmp_path: Path) -> None:
     with StoreProcess(tmp_path) as store, BlockingClient(store.address) as client:
         client.put(b"k", b"before")
         resource.prlimit(store.pid, resource.RLIMIT_FSIZE, (4096, 4096))  # type: ignore[attr-defined]
@@ -59,7 +59,7 @@ def test_it_ends_if_one_of_its_replicas_fails(tmp_path: Path) -> None:
             assert client.get(b"k") == b"after"
 
 
-def test_each_mistake_is_one_line(store: StoreProcess, tmp_path: Path) -> None:
+def test_usage_errors_are_one_line(store: StoreProcess, tmp_path: Path) -> None:
     directory = directory_of(store)
     process = re.escape(f"process {store.pid} (")
     for words, line in (
@@ -91,7 +91,7 @@ def test_operators_use_the_same_address(store: StoreProcess, tmp_path: Path) -> 
         assert (done.returncode, done.stderr) == (0, ""), done
 
 
-def test_tls_with_the_certificates_for_a_single_server(tmp_path: Path) -> None:
+def test_tls_with_single_server_certificates(tmp_path: Path) -> None:
     assert madkv("certificates", "--dir", tmp_path / "tls").returncode == 0
     with StoreProcess(tmp_path / "data", *options_of(tmp_path / "tls", "s0")) as store:
         with BlockingClient(store.address, tls=files(tmp_path / "tls", "client")) as client:
@@ -99,7 +99,7 @@ def test_tls_with_the_certificates_for_a_single_server(tmp_path: Path) -> None:
         assert madkv("status", "--managers", store.address, *options_of(tmp_path / "tls", "operator")).returncode == 0
 
 
-def test_a_store_lacks_neither_of_its_nodes(store: StoreProcess, tmp_path: Path) -> None:
+def test_a_store_requires_both_of_its_nodes(store: StoreProcess, tmp_path: Path) -> None:
     with StoreProcess(tmp_path) as other:
         other.stop()
     line = madkv_refusal(1, "start", "--dir", tmp_path, "--join", store.address)
@@ -117,7 +117,7 @@ def test_a_store_lacks_neither_of_its_nodes(store: StoreProcess, tmp_path: Path)
     assert not start.begins(tmp_path, may_begin=False)
 
 
-def test_an_empty_store_begins_only_if_it_may(tmp_path: Path) -> None:
+def test_an_empty_store_is_created_only_when_allowed(tmp_path: Path) -> None:
     assert start.begins(tmp_path, may_begin=True)
     for empty in (tmp_path, tmp_path / "missing"):
         with pytest.raises(Rejected, match="add --new to begin an empty one"):

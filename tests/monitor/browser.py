@@ -1,7 +1,7 @@
-"""A headless Chromium, if there is one, driven over a pipe by its own protocol: no package is needed for it.
+"""Drives headless Chromium, if installed, with the DevTools protocol over a pipe. Needs no extra package.
 
-`python -m tests.monitor.browser URL FILE.png [width] [light|dark]` takes a picture of a page, and prints how long it
-took to load and how smoothly it scrolls.
+`python -m tests.monitor.browser URL FILE.png [width] [light|dark]` takes a screenshot, and prints the load time and the
+frame times while scrolling.
 """
 
 import base64
@@ -30,11 +30,11 @@ LEFT = {
 
 
 class PageLeft(Exception):
-    """The browser has gone to another page, which is not there yet."""
+    """The browser has navigated away, and the new page has not loaded yet."""
 
 
 class Browser:
-    """One browser with one page. Use it in a `with` statement."""
+    """A browser with a single page. Use it as a context manager."""
 
     def __init__(self) -> None:
         need("chromium")
@@ -62,7 +62,7 @@ class Browser:
         target = self.call("Target.createTarget", url="about:blank")["targetId"]
         self._session = self.call("Target.attachToTarget", targetId=target, flatten=True)["sessionId"]
         self.errors: list[str] = []
-        """What pages have complained about: exceptions, and what their policy forbids."""
+        """Errors reported by pages: exceptions and content security policy violations."""
         for domain in ("Page", "Runtime", "Log"):
             self.call(f"{domain}.enable")
         return self
@@ -79,7 +79,7 @@ class Browser:
         self._home.cleanup()
 
     def call(self, method: str, **arguments: Any) -> Any:
-        """One command of the protocol; its result."""
+        """Send a DevTools command and return its result."""
         self._number += 1
         message = {"id": self._number, "method": method, "params": arguments}
         if self._session is not None:
@@ -108,7 +108,7 @@ class Browser:
         return message
 
     def look(self, width: int, height: int, scheme: str) -> None:
-        """How large the page is shown, in CSS pixels, and whether `light` or `dark`."""
+        """Set the viewport size in CSS pixels, and the colour scheme (`light` or `dark`)."""
         self.call(
             "Emulation.setDeviceMetricsOverride",
             width=width,
@@ -119,21 +119,21 @@ class Browser:
         self.call("Emulation.setEmulatedMedia", features=[{"name": "prefers-color-scheme", "value": scheme}])
 
     def open(self, url: str) -> None:
-        """Go to a page."""
+        """Navigate to a page."""
         self.call("Page.navigate", url=url)
 
     def value(self, expression: str) -> Any:
-        """What an expression is on the page."""
+        """Evaluate an expression on the page."""
         found = self.call("Runtime.evaluate", expression=expression, returnByValue=True, awaitPromise=True)
         assert "exceptionDetails" not in found, found
         return found["result"].get("value")
 
     def wait_for(self, expression: str, seconds: float) -> float:
-        """Wait until an expression holds on the page, or on the next one; how many seconds that took."""
+        """Wait until an expression is true on this page or the next. Return the elapsed seconds."""
         began = time.monotonic()
         while not self._holds(expression):
             assert time.monotonic() - began < seconds, f"not within {seconds} s: {expression}\n{self.value(TEXT)}"
-            time.sleep(POLL_SECONDS)  # between two looks at the page; the deadline is above
+            time.sleep(POLL_SECONDS)  # poll interval
         return time.monotonic() - began
 
     def _holds(self, expression: str) -> bool:
@@ -143,13 +143,13 @@ class Browser:
             return False
 
     def picture(self, path: Path) -> None:
-        """Write what the whole page looks like, as PNG."""
+        """Save a full-page screenshot as PNG."""
         found = self.call("Page.captureScreenshot", format="png", captureBeyondViewport=True)
         path.write_bytes(base64.b64decode(found["data"]))
 
 
 SHOWS_RATES = "[...document.querySelectorAll('[data-is=reads]')].some((each) => each.textContent !== '–')"
-"""Of the status page."""
+"""True once the status page shows rates."""
 TEXT = "document.body ? document.body.innerText : ''"
 LOADED = "performance.getEntriesByType('navigation')[0].loadEventEnd"
 SCROLL = """
@@ -167,7 +167,7 @@ new Promise((done) => {
     requestAnimationFrame(next);
 })
 """
-"""Scroll the longest part of the page from its top to its end; the milliseconds between frames, the shortest first."""
+"""Scrolls the longest element from top to bottom, and returns the frame times in ms, sorted ascending."""
 
 
 def main(url: str, path: str, width: str = "1280", scheme: str = "light") -> None:

@@ -1,7 +1,7 @@
-"""Serve the page with made-up data: `python -m tests.monitor.crafted SCENE [PATH]`, under a path as behind a proxy.
+"""Serve the page with synthetic data: `python -m tests.monitor.crafted SCENE [PATH]`. PATH simulates a proxy prefix.
 
-In the scene `evil` every text would be markup, if the page let it. `certificates` is a healthy cluster whose
-certificates expire soon, `down` one without two nodes of a partition.
+In scene `evil`, every string attempts markup injection. `certificates` is a healthy cluster with expiring certificates,
+and `down` has lost two nodes of a partition.
 """
 
 import json
@@ -26,7 +26,7 @@ EVENTS = ("leader", "no leader", "lost", "back", "snapshot begun", "snapshot sen
 
 
 def evil() -> dict[str, Any]:
-    """All fields of the page, with EVIL wherever a text may be."""
+    """Return a view with EVIL in every string field."""
     node = {"node": EVIL, "here": False, "answers": True, "role": EVIL, "leader": EVIL, "lag": 1, "log_entries": 1}
     node |= {"applied": 1, "data_bytes": 1, "log_bytes": 1, "uptime": 1, "connections": 1, "version": EVIL}
     node |= {"page": f"javascript:document.body.dataset.evil='yes'//{EVIL}"}
@@ -46,7 +46,7 @@ def evil() -> dict[str, Any]:
 
 
 def cluster(days: int = 300, down: tuple[NodeId, ...] = ()) -> dict[str, Any]:
-    """A cluster of nine nodes whose certificates are valid for so many days, without those that are down."""
+    """Return a view of nine nodes whose certificates expire in `days`, with the nodes in `down` unreachable."""
     statuses: dict[NodeId, Status | None] = {}
     for partition in (None, 0, 1):
         for replica in range(3):

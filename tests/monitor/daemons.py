@@ -1,4 +1,4 @@
-"""What daemons of real processes answer over HTTP, for tests."""
+"""Helpers for querying the HTTP port of real daemons."""
 
 import json
 import urllib.error
@@ -9,14 +9,14 @@ from prometheus_client.parser import text_string_to_metric_families
 
 SECONDS_MAX = 60.0
 ONLY_WITH_TLS = ("madkv_certificate_expires_timestamp_seconds", "madkv_certificate_due_timestamp_seconds")
-"""The metrics that others do not have."""
+"""Metrics exported only with TLS."""
 
 Samples = dict[str, dict[tuple[tuple[str, str], ...], float]]
-"""By the name of a sample and its labels, sorted."""
+"""Values by sample name and sorted labels."""
 
 
 def get(url: str, path: str = "", method: str = "GET") -> tuple[int, dict[str, str], str]:
-    """Status, headers with lower-case names, and body."""
+    """Return the status, the headers (with lower-case names) and the body."""
     request = urllib.request.Request(url.rstrip("/") + "/" + path.lstrip("/"), method=method)
     try:
         with urllib.request.urlopen(request, timeout=SECONDS_MAX) as answer:
@@ -31,14 +31,14 @@ def get(url: str, path: str = "", method: str = "GET") -> tuple[int, dict[str, s
 
 
 def get_json(url: str, path: str) -> tuple[int, Any]:
-    """Status and what the body says."""
+    """Return the status and the decoded body."""
     code, headers, body = get(url, path)
     assert headers["content-type"] == "application/json", body
     return code, json.loads(body)
 
 
 def samples(url: str) -> Samples:
-    """All metrics of a daemon, as Prometheus would read them."""
+    """Scrape and parse a daemon's metrics, as Prometheus would."""
     code, headers, body = get(url, "/metrics")
     assert (code, headers["content-type"]) == (200, "text/plain; version=0.0.4; charset=utf-8")
     found: Samples = {}
@@ -52,5 +52,5 @@ def samples(url: str) -> Samples:
 
 
 def value(found: Samples, name: str, **labels: str) -> float:
-    """One of them."""
+    """Return the value of one sample."""
     return found[name][tuple(sorted(labels.items()))]

@@ -1,5 +1,4 @@
-"""The alerts for Prometheus. `alerts.yml` and `trends.yml` play them with Prometheus's own tool, where that is
-installed."""
+"""Prometheus alert rules. `alerts.yml` and `trends.yml` are run with promtool, if it is installed."""
 
 import re
 import shutil
@@ -26,7 +25,7 @@ def test_alerts_fire_for_the_right_cluster(played: str, tmp_path: Path) -> None:
 
 
 def test_alerts_are_evaluated_often_and_keep_clusters_apart() -> None:
-    """This runs without Prometheus's tool."""
+    """This test does not need promtool."""
     text = RULES.read_text()
     interval = re.search(r"^  - name: madkv\n    interval: (\d+)s", text, re.M)
     assert interval is not None and int(interval[1]) <= 5, "each alert is late by up to this time"

@@ -1,4 +1,4 @@
-"""What real daemons show over HTTP and to `madkv status`; and what garbage on the HTTP port does to them."""
+"""The HTTP endpoints and `madkv status` on real daemons, including malformed input on the HTTP port."""
 
 import errno
 import json
@@ -34,14 +34,14 @@ PAGES = ("/", "/page.css", "/page.js", "/icon.svg", "/cluster.json", "/metrics",
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """Three managers and two partitions; tests leave it as they found it."""
+    """Three managers and two partitions. Tests must leave it unchanged."""
     with Cluster.local(tmp_path_factory.mktemp("cluster"), 2, 3, 3, http=True) as cluster:
         yield cluster
 
 
 @pytest.fixture(scope="module")
 def solo() -> Iterator[tuple[ServerProcess, str]]:
-    """A server without managers, and its page."""
+    """A server without managers, and its page URL."""
     with ServerProcess("--http", "0") as server:
         yield (
             server,
@@ -57,13 +57,13 @@ def wait_until(holds: Callable[[], bool], seconds: float = WAIT_SECONDS_MAX) -> 
     deadline = time.monotonic() + seconds
     while not holds():
         assert time.monotonic() < deadline, f"not within {seconds} s"
-        time.sleep(0.05)  # between two looks; the deadline is above
+        time.sleep(0.05)  # poll interval
 
 
 # --- Metrics ----------------------------------------------------------------------------------------------------------
 
 
-def test_all_daemons_tell_what_has_happened(cluster: Cluster) -> None:
+def test_metrics_reflect_activity_on_all_daemons(cluster: Cluster) -> None:
     before = {node: samples(url) for node, url in cluster.shape.pages().items()}
     with BlockingClient(managers=cluster.address) as client:
         for number in range(PUTS):
@@ -78,7 +78,7 @@ def test_all_daemons_tell_what_has_happened(cluster: Cluster) -> None:
         return sum(value(after[node], name, **labels) - value(before[node], name, **labels) for node in servers)
 
     def is_all_told() -> bool:
-        """What was told a moment before is told again, and a follower may be a moment behind."""
+        """Metrics are cached briefly, and a follower may lag slightly."""
         after.update({node: samples(url) for node, url in cluster.shape.pages().items()})
         calls = {call: grown("madkv_call_seconds_count", call=call) for call in ("put", "get", "scan")}
         return (
@@ -123,7 +123,7 @@ def test_all_daemons_tell_what_has_happened(cluster: Cluster) -> None:
 
 
 def test_every_metric_is_documented(cluster: Cluster, solo: tuple[ServerProcess, str]) -> None:
-    """By its name as it is written, and nothing is documented that is not there."""
+    """Each appears under its exact name, and every documented metric exists."""
     text = (ROOT / "docs" / "monitoring.md").read_text()
     told = set(re.findall(r"`(madkv_\w+)(?:\{\w+\})?`", text))
     found = set(ONLY_WITH_TLS)
@@ -133,8 +133,8 @@ def test_every_metric_is_documented(cluster: Cluster, solo: tuple[ServerProcess,
     assert told == found
 
 
-def test_every_alert_asks_for_metrics_that_are_there_from_the_start(cluster: Cluster) -> None:
-    """Also those of errors that have not happened yet: Prometheus sees no increase from nothing to 1."""
+def test_alerts_use_only_metrics_exported_from_the_start(cluster: Cluster) -> None:
+    """This includes counters of errors that have not occurred: Prometheus sees no increase from absent to 1."""
     found: dict[str, list[dict[str, str]]] = {name: [{}] for name in (*ONLY_WITH_TLS, "up")}
     for url in cluster.shape.pages().values():
         for name, values in samples(url).items():
@@ -155,7 +155,7 @@ def test_a_server_without_managers(solo: tuple[ServerProcess, str]) -> None:
     with BlockingClient(server.address) as client:
         client.put(b"k", b"v")
         client.swap(b"k", b"w")
-    wait_until(lambda: value(samples(url), "madkv_call_seconds_count", call="swap") == 1)  # not what was made before
+    wait_until(lambda: value(samples(url), "madkv_call_seconds_count", call="swap") == 1)  # wait out the cached metrics
     found = samples(url)
     assert {labels[0][1] for labels in found["madkv_call_seconds_count"]} == set(CALLS)
     assert value(found, "madkv_raft_is_leader") == 1
@@ -169,7 +169,7 @@ def test_a_server_without_managers(solo: tuple[ServerProcess, str]) -> None:
 # --- Probes -----------------------------------------------------------------------------------------------------------
 
 
-def test_probes_of_a_cluster_that_is_well(cluster: Cluster) -> None:
+def test_probes_of_a_healthy_cluster(cluster: Cluster) -> None:
     for node, url in cluster.shape.pages().items():
         for path in ("/healthz", "/readyz"):
             code, body = get_json(url, path)
@@ -199,7 +199,7 @@ def test_a_follower_without_a_leader_is_alive_and_not_ready(cluster: Cluster) ->
             cluster.start(node)
         cluster.wait_until_caught_up(*nodes)
     wait_until(lambda: get_json(url, "/readyz")[0] == 200)
-    wait_until(lambda: bool(get_json(url, "/cluster.json")[1]["well"]))  # not what was seen while they were down
+    wait_until(lambda: bool(get_json(url, "/cluster.json")[1]["well"]))  # wait out the poll from when they were down
 
 
 # --- The whole cluster ------------------------------------------------------------------------------------------------
@@ -207,7 +207,7 @@ def test_a_follower_without_a_leader_is_alive_and_not_ready(cluster: Cluster) ->
 
 def test_any_node_shows_the_whole_cluster(cluster: Cluster) -> None:
     for node, url in cluster.shape.pages().items():
-        wait_until(lambda url=url: get_json(url, "/cluster.json")[1]["well"])  # a look may be a second old
+        wait_until(lambda url=url: get_json(url, "/cluster.json")[1]["well"])  # a poll may be a second old
         code, view = get_json(url, "/cluster.json")
         assert (code, view["here"], view["cluster"]) == (200, str(node), cluster.partition_map().cluster)
         assert view["well"], view["ailments"]
@@ -243,7 +243,7 @@ def test_rates_and_events(cluster: Cluster) -> None:
         return [point["rates"]["s0"] for point in get_json(url, "/cluster.json")[1]["history"]]
 
     wait_until(lambda: any(min(each) > 0 for each in rates(url)))
-    # So has a node whose page was not opened meanwhile.
+    # A node whose page was never opened has the history too.
     wait_until(lambda: any(min(each) > 0 for each in rates(page(cluster, "s1.2"))))
 
 
@@ -273,7 +273,7 @@ def test_a_killed_leader_is_shown_at_any_node(cluster: Cluster) -> None:
     assert ("leader", str(cluster.leader("s0"))) in events
 
 
-def test_without_managers_a_server_shows_what_it_knew_before(cluster: Cluster) -> None:
+def test_without_managers_a_server_shows_the_last_known_topology(cluster: Cluster) -> None:
     url = page(cluster, "s0.0")
     get_json(url, "/cluster.json")
     managers = cluster.shape.nodes("m")
@@ -303,7 +303,7 @@ def test_status_of_a_healthy_cluster(cluster: Cluster) -> None:
     assert rows[9:] == [*owners(cluster.partition_map()), f"format level {LATEST}"], "as every new cluster"
 
 
-def test_status_as_an_object_for_programs(cluster: Cluster) -> None:
+def test_status_as_json(cluster: Cluster) -> None:
     done = madkv("status", "--managers", cluster.address, "--json")
     assert (done.returncode, done.stderr) == (0, "")
     found = json.loads(done.stdout)
@@ -341,7 +341,7 @@ def test_status_of_a_cluster_with_a_dead_node(cluster: Cluster) -> None:
         cluster.wait_until_caught_up(node)
 
 
-def test_status_without_a_manager_that_answers(cluster: Cluster) -> None:
+def test_status_without_a_reachable_manager(cluster: Cluster) -> None:
     nobody = free_address()
     server = cluster.shape.servers[0]
     for managers, why in (
@@ -358,10 +358,10 @@ def test_status_without_a_manager_that_answers(cluster: Cluster) -> None:
             assert line.startswith(f"madkv status: {why}"), line
 
 
-# --- Strangers --------------------------------------------------------------------------------------------------------
+# --- Untrusted clients ------------------------------------------------------------------------------------------------
 
 
-def test_all_that_is_answered_says_what_may_be_done_with_it(solo: tuple[ServerProcess, str]) -> None:
+def test_every_response_has_security_headers(solo: tuple[ServerProcess, str]) -> None:
     for path in (*PAGES, "/nothing"):
         for method in ("GET", "HEAD"):
             _, headers, body = get(solo[1], path, method)
@@ -372,7 +372,7 @@ def test_all_that_is_answered_says_what_may_be_done_with_it(solo: tuple[ServerPr
             assert (body == "") == (method == "HEAD")
 
 
-def test_garbage_and_idle_connections_cost_the_daemon_nothing(solo: tuple[ServerProcess, str]) -> None:
+def test_garbage_and_idle_connections_do_not_affect_the_daemon(solo: tuple[ServerProcess, str]) -> None:
     server, url = solo
     address = url.removeprefix("http://").rstrip("/").split(":")
     where = address[0], int(address[1])
@@ -389,7 +389,7 @@ def test_garbage_and_idle_connections_cost_the_daemon_nothing(solo: tuple[Server
                 stranger.shutdown(socket.SHUT_WR)
                 answer = stranger.recv(65536)
             except OSError as error:
-                # Closed by the daemon already: for `shutdown` that is not a ConnectionError.
+                # The daemon has already closed it, which `shutdown` does not report as a ConnectionError.
                 assert isinstance(error, ConnectionError) or error.errno == errno.ENOTCONN
                 answer = b""
             assert b" 200 " not in answer
@@ -421,7 +421,7 @@ def test_only_loopback_unless_an_address_is_given(solo: tuple[ServerProcess, str
     assert solo[1].startswith("http://127.0.0.1:")
 
 
-# --- The option -------------------------------------------------------------------------------------------------------
+# --- The --http option ------------------------------------------------------------------------------------------------
 
 
 def refused(*options: str, environment: dict[str, str] | None = None) -> subprocess.CompletedProcess[str]:
@@ -432,7 +432,7 @@ def refused(*options: str, environment: dict[str, str] | None = None) -> subproc
     return done
 
 
-def test_a_port_that_is_taken_is_one_line(solo: tuple[ServerProcess, str]) -> None:
+def test_a_port_in_use_is_a_one_line_error(solo: tuple[ServerProcess, str]) -> None:
     taken = solo[1].removeprefix("http://").rstrip("/")
     said = refused("--listen", free_address(), "--http", taken).stderr.splitlines()
     (line,) = said
@@ -440,12 +440,12 @@ def test_a_port_that_is_taken_is_one_line(solo: tuple[ServerProcess, str]) -> No
 
 
 @pytest.mark.parametrize("text", ["nonsense", "127.0.0.1", "70000", "-1", "127.0.0.1:x", ""])
-def test_what_is_no_address_is_said(text: str) -> None:
+def test_an_invalid_address_is_reported(text: str) -> None:
     with pytest.raises(UsageError, match=r"^--http: "):
         Options().parseOptions([f"--http={text}"])
 
 
-def test_without_the_library_the_daemon_starts_and_the_option_says_what_to_do(tmp_path: Path) -> None:
+def test_only_the_http_option_requires_prometheus_client(tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text("import sys\nsys.modules['prometheus_client'] = None\n")
     environment = {"PYTHONPATH": f"{tmp_path}:{ROOT}"}
     done = refused("--listen", free_address(), "--http", "0", environment=environment)
@@ -459,11 +459,11 @@ def test_without_the_library_the_daemon_starts_and_the_option_says_what_to_do(tm
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the daemons' own reactor is made of epoll")
 def test_the_daemon_keeps_its_own_reactor(solo: tuple[ServerProcess, str]) -> None:
-    """What the port is made of would bring another one along, if it came first."""
+    """Importing the HTTP modules first would install a different reactor."""
     assert "reactor class: madkv.node.epoll.DaemonReactor" in solo[0].output
 
 
-def test_a_daemon_without_the_option_loads_nothing_of_it() -> None:
+def test_http_modules_are_not_loaded_without_the_option() -> None:
     script = "import sys, madkv.server.tap, madkv.manager.tap; print(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", script], cwd=ROOT, capture_output=True, text=True, check=True)
     found = set(loaded.stdout.split())

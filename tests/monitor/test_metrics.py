@@ -1,4 +1,4 @@
-"""How often metrics are made."""
+"""Caching of rendered metrics."""
 
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
@@ -10,7 +10,7 @@ from madkv.server.service import ServerFactory
 
 
 class MetricsTest(SynchronousTestCase):
-    def test_whoever_asks_meanwhile_gets_the_same_text(self) -> None:
+    def test_scrapes_within_the_cache_period_get_the_same_text(self) -> None:
         clock = Clock()
         made: list[float] = []
 

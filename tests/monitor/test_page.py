@@ -1,6 +1,6 @@
-"""The page in a real browser, where there is one: a killed leader shows, data stays data, and nothing is complained of.
+"""The status page in a real browser, if one is installed: failures show up, data is escaped, and no errors occur.
 
-`MADKV_PICTURES=DIR` keeps pictures of it there, light and dark, wide and narrow.
+`MADKV_PICTURES=DIR` saves screenshots there: light and dark, wide and narrow.
 """
 
 import os
@@ -73,21 +73,21 @@ def test_a_killed_leader_shows_within_two_seconds(tmp_path: Path, browser: Brows
         assert set(browser.value(links)) == pages
         browser.wait_for("document.querySelectorAll('.headless').length === 0", ELECTED_SECONDS_MAX)
         browser.wait_for(
-            f"document.getElementById('events').innerText.includes('{leader} stopped answering')", SHOWN_SECONDS_MAX
+            f"document.getElementById('events').innerText.includes('{leader} stopped responding')", SHOWN_SECONDS_MAX
         )
         cluster.kill(leader)
         cluster.start(leader)
         cluster.wait_until_caught_up(leader)
         browser.wait_for("document.getElementById('health').innerText === 'healthy'", SHOWN_SECONDS_MAX)
         browser.wait_for(
-            f"document.getElementById('events').innerText.includes('{leader} answers again')", SHOWN_SECONDS_MAX
+            f"document.getElementById('events').innerText.includes('{leader} is responding again')", SHOWN_SECONDS_MAX
         )
         keep_pictures(browser, "back")
         for width in (360, 390, 600, 800, 1280, 2000):
             browser.look(width, 800, "light")
             assert browser.value("document.documentElement.scrollWidth") <= width, "nothing is wider than the window"
         assert browser.errors == []
-        # The node whose page it is goes: the page says so, and shows what it saw last.
+        # Kill the node that serves the page. The page reports this and keeps the last known state.
         cluster.kill(cluster.shape.node("m.0"))
         browser.wait_for("!document.getElementById('gone').hidden", ELECTED_SECONDS_MAX)
         assert browser.value("document.querySelectorAll('tbody tr').length") == 9

@@ -1,4 +1,4 @@
-"""Who looks at the cluster, and how often; what the page shows of it."""
+"""Polling of the cluster, and the view that the page is built from."""
 
 import json
 import re
@@ -24,7 +24,7 @@ MAP = PartitionMap(3, "c0ffee", [b""], [0], [[("127.0.0.1", 1), ("127.0.0.1", 2)
 
 
 class StandingWatch(Poller):
-    """Its looks take as long as the test says."""
+    """A poller whose polls complete under the test's control."""
 
     def __init__(self, clock: Clock) -> None:
         super().__init__("s0.0", SimpleNamespace(reactor=clock, tls_files=None))  # type: ignore[arg-type]
@@ -36,7 +36,7 @@ class StandingWatch(Poller):
 
 
 def calls(**counts: int) -> dict[str, list[int]]:
-    """So many of each kind, all within the second bucket."""
+    """Return histograms with these counts per call type, all in the second bucket."""
     return {name: [0, count] + [0] * (len(SECONDS) - 1) for name, count in counts.items()}
 
 
@@ -49,18 +49,18 @@ def look(at: float, *statuses: Status | None, ailments: tuple[str, ...] = ()) ->
 
 
 class WatchTest(SynchronousTestCase):
-    """How often the others are asked."""
+    """Polling frequency."""
 
     def setUp(self) -> None:
         self.clock = Clock()
         self.watch = StandingWatch(self.clock)
 
-    def test_nobody_looks_while_nobody_asks(self) -> None:
+    def test_no_polls_without_requests(self) -> None:
         self.clock.advance(100)
         self.assertEqual((self.watch.looks, self.clock.getDelayedCalls()), ([], []))
 
     def test_the_history_needs_no_viewers(self) -> None:
-        """An operator opens the page when something has happened already."""
+        """Operators open the page after something has already happened."""
         self.watch.start()
         for number in range(1, 5):
             self.clock.advance(STEP_SECONDS)
@@ -75,7 +75,7 @@ class WatchTest(SynchronousTestCase):
         history = json.loads(self.successResultOf(self.watch.cluster_json()))["history"]
         self.assertEqual([each["rates"] for each in history], [{"s0": [0.2, 0.0]}] * 2)
 
-    def test_all_viewers_share_one_look(self) -> None:
+    def test_all_viewers_share_one_poll(self) -> None:
         asked = [self.watch.cluster_json() for _ in range(50)]
         self.assertEqual(len(self.watch.looks), 1)
         self.watch.looks[0].callback(look(0.0, status("leader")))
@@ -85,7 +85,7 @@ class WatchTest(SynchronousTestCase):
         self.assertEqual(self.successResultOf(self.watch.cluster_json()), body)
         self.assertEqual(len(self.watch.looks), 1)
 
-    def test_at_most_about_one_look_a_second_however_many_ask(self) -> None:
+    def test_polls_are_limited_to_about_one_per_second(self) -> None:
         for tenth in range(100):
             for _ in range(5):
                 asked = self.watch.cluster_json()
@@ -95,7 +95,7 @@ class WatchTest(SynchronousTestCase):
             self.clock.advance(0.1)
         self.assertIn(len(self.watch.looks), (10, 11, 12))
 
-    def test_a_long_look_is_not_overtaken(self) -> None:
+    def test_polls_do_not_overlap(self) -> None:
         first = self.watch.cluster_json()
         self.clock.advance(5)
         second = self.watch.cluster_json()
@@ -103,7 +103,7 @@ class WatchTest(SynchronousTestCase):
         self.watch.looks[0].callback(look(0.0, status("leader")))
         self.assertEqual(self.successResultOf(first), self.successResultOf(second))
 
-    def test_a_look_that_fails_is_told_and_the_next_one_is_made(self) -> None:
+    def test_a_failed_poll_is_reported_and_polling_continues(self) -> None:
         asked = [self.watch.cluster_json(), self.watch.cluster_json()]
         self.watch.looks[0].errback(RuntimeError("no more threads"))
         self.failureResultOf(asked[0], RuntimeError)
@@ -111,14 +111,14 @@ class WatchTest(SynchronousTestCase):
         self.successResultOf(asked[1])
         self.assertEqual(len(self.watch.looks), 2)
 
-    def test_a_look_that_cannot_begin_fails_alone(self) -> None:
+    def test_a_poll_that_fails_to_start_does_not_affect_later_ones(self) -> None:
         self.patch(self.watch, "_look", lambda: 1 // 0)
         self.failureResultOf(self.watch.cluster_json(), ZeroDivisionError)
         self.failureResultOf(self.watch.cluster_json(), ZeroDivisionError)
 
 
 class ViewTest(SynchronousTestCase):
-    """What is made of one look after another."""
+    """The view derived from consecutive polls."""
 
     def setUp(self) -> None:
         self.view = View("s0.0")
@@ -136,12 +136,12 @@ class ViewTest(SynchronousTestCase):
         json.dumps(told)
 
     def test_a_group_of_one_has_two_names(self) -> None:
-        """Its managers know `s0`, and it knows itself as `s0.0`."""
+        """The managers call it `s0`, and it calls itself `s0.0`."""
         told = self.view.update(ClusterStatus(0.0, {NodeId(0, None): status("leader")}, MAP, []))
         (node,) = told["groups"][0]["nodes"]
         self.assertEqual((node["node"], node["here"], told["groups"][0]["leader"]), ("s0", True, "s0"))
 
-    def test_rates_and_times_since_the_look_before(self) -> None:
+    def test_rates_and_latencies_since_the_previous_poll(self) -> None:
         self.view.update(look(10.0, status("leader", calls=calls(get=100, put=7)), status(calls=calls(get=5))))
         told = self.view.update(
             look(12.0, status("leader", calls=calls(get=300, scan=0, put=17, delete=0)), status(calls=calls(get=9)))
@@ -154,12 +154,12 @@ class ViewTest(SynchronousTestCase):
         told = self.view.update(look(15.0, status("leader", calls=calls(get=350, put=17)), status(calls=calls(get=9))))
         self.assertEqual([point["rates"] for point in told["history"]], [{"s0": [50.8, 2.0]}])
 
-    def test_a_node_that_has_begun_anew_counts_from_the_next_look_on(self) -> None:
+    def test_a_restarted_node_counts_from_the_next_poll(self) -> None:
         self.view.update(look(0.0, status("leader", calls=calls(get=1000))))
         told = self.view.update(look(1.0, status("leader", uptime=0.5, calls=calls(get=10))))
         self.assertEqual(told["groups"][0]["reads_per_second"], 0)
 
-    def test_after_a_pause_rates_begin_anew(self) -> None:
+    def test_rates_reset_after_a_pause(self) -> None:
         for at in (0.0, STEP_SECONDS):
             told = self.view.update(look(at, status("leader", calls=calls(get=10))))
         self.assertEqual(told["groups"][0]["reads_per_second"], 0)
@@ -172,12 +172,12 @@ class ViewTest(SynchronousTestCase):
         self.assertEqual(len(told["history"]), HISTORY_POINTS)
 
     def test_viewers_do_not_shorten_the_history(self) -> None:
-        """They ask once a second, and more than one may."""
+        """Each viewer polls once a second, and there may be several."""
         for at in range(60):
             told = self.view.update(look(at * 0.9, status("leader", calls=calls(get=at))))
         self.assertEqual(len(told["history"]), 11)
 
-    def test_of_what_several_tell_the_first_counts(self) -> None:
+    def test_the_first_report_of_an_event_wins(self) -> None:
         lost = {"what": "lost", "peer": 1}
         statuses: dict[NodeId, Status | None] = {
             NodeId(0, 0): status("leader", events=[{"ago": 9.0, "what": "leader", "term": 2, "leader": 0}]),
@@ -192,7 +192,7 @@ class ViewTest(SynchronousTestCase):
         self.assertTrue(0 <= told[1]["at"] / 1000 - (before - 4.0) + 0.001 < 0.5)
         self.assertEqual(told[2]["term"], 2)
 
-    def test_a_node_that_stops_answering_is_an_event_also_where_no_peer_says_so(self) -> None:
+    def test_an_unreachable_node_is_an_event_even_if_no_peer_reports_it(self) -> None:
         self.view.update(look(0.0, status("leader"), status()))
         self.view.update(look(1.0, status("leader"), None))
         told = self.view.update(look(2.0, status("leader"), status()))["events"]
@@ -208,7 +208,7 @@ class ViewTest(SynchronousTestCase):
              ("snapshot begun", "s0.1", "s0.0")],
         )  # fmt: skip
 
-    def test_the_same_again_later_is_another_event(self) -> None:
+    def test_a_later_recurrence_is_a_new_event(self) -> None:
         events = [{"at": at * 1000, "group": "s0", "what": "lost", "node": "s0.1"} for at in (0, 2, 60)]
         self.assertEqual([each["at"] for each in merged(events)], [60_000, 0])
         many = [{"at": at * 60_000, "group": "s0", "what": "lost", "node": "s0.1"} for at in range(500)]
@@ -217,7 +217,7 @@ class ViewTest(SynchronousTestCase):
         )
 
 
-def test_the_page_makes_no_markup_of_data_and_loads_nothing_from_elsewhere() -> None:
+def test_the_page_escapes_data_and_loads_no_external_resources() -> None:
     script = (PAGE / "page.js").read_text()
     forbidden = (
         r"innerHTML|outerHTML|insertAdjacent|document\.write|eval\(|new Function|createContextualFragment|https?://"
@@ -247,9 +247,9 @@ def test_the_page_makes_no_markup_of_data_and_loads_nothing_from_elsewhere() -> 
         ("10.0.0.1:9100", "", ""),
     ],
 )
-def test_where_the_pages_of_other_nodes_are(http: str | None, address: str, url: str) -> None:
+def test_page_urls_of_other_nodes(http: str | None, address: str, url: str) -> None:
     assert page_at({"http": http}, address) == url
 
 
-def test_the_files_of_the_page_are_all_there() -> None:
+def test_all_page_assets_exist() -> None:
     assert {name for name, _ in FILES.values()} == {path.name for path in PAGE.iterdir()}

@@ -1,4 +1,4 @@
-"""The HTTP port: what is answered to whom, and bounds on what a stranger may send or leave open."""
+"""The HTTP port: routing, host checks, and limits on what an untrusted client may send or hold open."""
 
 from functools import partial
 from typing import Any
@@ -14,7 +14,7 @@ from madkv.monitor.port import HEADERS, TEXT, Response, Site
 
 
 class Transport(StringTransport):
-    """Tells the protocol of its end."""
+    """A transport that notifies its protocol when it is closed."""
 
     def loseConnection(self) -> None:
         super().loseConnection()
@@ -59,7 +59,7 @@ class PortTest(SynchronousTestCase):
         return protocol, transport
 
     def said(self, data: bytes) -> tuple[bytes, dict[bytes, bytes], bytes, bool]:
-        """Status line, headers, body, and whether the connection is over, after these bytes from a stranger."""
+        """Send raw bytes. Return the status line, headers, body, and whether the connection was closed."""
         protocol, transport = self.connect()
         protocol.dataReceived(data)
         head, _, body = transport.value().partition(b"\r\n\r\n")
@@ -78,8 +78,8 @@ class PortTest(SynchronousTestCase):
             self.assertEqual(headers[name], value.lower())
         self.assertNotIn(b"set-cookie", headers)
 
-    def test_a_port_on_loopback_is_asked_by_an_address(self) -> None:
-        """By a name whose address changes, a page from elsewhere could read this one in its viewer's browser."""
+    def test_a_loopback_port_requires_an_address_as_host(self) -> None:
+        """Otherwise another site could read this page through DNS rebinding."""
         self.site.is_on_loopback = True
         for host in (
             b"127.0.0.1",
@@ -111,7 +111,7 @@ class PortTest(SynchronousTestCase):
                 self.assertNotIn(b"evil", body)
                 self.assertEqual(headers[b"x-content-type-options"], b"nosniff")
 
-    def test_a_port_elsewhere_has_whatever_name(self) -> None:
+    def test_a_non_loopback_port_accepts_any_host(self) -> None:
         for host in (b"db-1.internal:9100", b"10.0.0.1:9100"):
             self.assertEqual(self.said(b"GET / HTTP/1.1\r\nHost: %b\r\n\r\n" % host)[2], b"hello\n")
 
@@ -119,16 +119,16 @@ class PortTest(SynchronousTestCase):
         line, headers, body, _ = self.get(b"/", b"HEAD")
         self.assertEqual((line, body, headers[b"content-length"]), (b"HTTP/1.1 200 OK", b"", b"6"))
 
-    def test_a_query_changes_nothing(self) -> None:
+    def test_the_query_string_is_ignored(self) -> None:
         self.assertEqual(self.get(b"/?x=%3Cscript%3E")[2], b"hello\n")
 
-    def test_no_other_path_and_no_echo_of_it(self) -> None:
+    def test_unknown_paths_are_rejected_and_not_echoed(self) -> None:
         for path in (b"/x<script>", b"//", b"/../etc/passwd", b"/%2e%2e/", b"*", b"http://elsewhere/"):
             line, headers, body, _ = self.get(path)
             self.assertEqual((line, body), (b"HTTP/1.1 404 Not Found", b"this path does not exist\n"))
             self.assertEqual(headers[b"x-content-type-options"], b"nosniff")
 
-    def test_no_other_method(self) -> None:
+    def test_other_methods_are_rejected(self) -> None:
         for method in (b"POST", b"PUT", b"DELETE", b"OPTIONS", b"TRACE", b"BREW"):
             line, headers, body, _ = self.get(b"/", method)
             self.assertTrue(line.startswith(b"HTTP/1.1 405"), line)
@@ -140,19 +140,21 @@ class PortTest(SynchronousTestCase):
         self.assertEqual(body, b"this request failed: see the node's log\n")
         self.assertEqual(len(self.flushLoggedErrors(RuntimeError)), 1)
 
-    def test_bodies_are_refused_before_they_come(self) -> None:
+    def test_bodies_are_refused_before_they_arrive(self) -> None:
         for method in (b"GET", b"POST"):
             for header in (b"Content-Length: 10000000000", b"Content-Length: 1", b"Transfer-Encoding: chunked"):
                 line, _, _, is_over = self.said(b"%b / HTTP/1.1\r\n%b\r\n\r\n" % (method, header))
                 self.assertEqual((line, is_over), (b"HTTP/1.1 413 Content Too Large", True))
 
-    def test_one_answer_to_a_request_with_a_body(self) -> None:
+    def test_a_request_with_a_body_gets_one_response(self) -> None:
         protocol, transport = self.connect()
         protocol.dataReceived(b"GET / HTTP/1.1\r\nContent-Length: 3\r\n\r\nabcGET / HTTP/1.1\r\n\r\n")
         self.assertEqual(transport.value().count(b"HTTP/1.1 "), 1)
 
-    def test_requests_that_come_together_are_not_answered_together(self) -> None:
-        """A read of the socket has room for thousands, and metrics take milliseconds: nothing else would be done."""
+    def test_pipelined_requests_are_not_served_in_one_burst(self) -> None:
+        """One socket read can hold thousands, and rendering metrics takes milliseconds, so they would starve the
+        reactor.
+        """
         for path in (b"/", b"/nothing"):
             for rest in (b"GET %b HTTP/1.1\r\n\r\n" % path * 1000, b"G"):
                 protocol, transport = self.connect()
@@ -161,7 +163,7 @@ class PortTest(SynchronousTestCase):
                 self.assertIn(b"Connection: close\r\n", transport.value())
                 self.assertTrue(transport.disconnecting)
 
-    def test_requests_that_come_while_one_is_answered(self) -> None:
+    def test_requests_that_arrive_during_a_response(self) -> None:
         protocol, transport = self.connect()
         protocol.dataReceived(b"GET /later HTTP/1.1\r\n\r\n")
         protocol.dataReceived(b"GET / HTTP/1.1\r\n\r\n" * 700)
@@ -169,7 +171,7 @@ class PortTest(SynchronousTestCase):
         self.assertEqual(transport.value().count(b"HTTP/1.1 "), 2)
         self.assertTrue(transport.disconnecting)
 
-    def test_one_request_after_another(self) -> None:
+    def test_sequential_requests(self) -> None:
         protocol, transport = self.connect()
         for number in range(1, 10):
             protocol.dataReceived(b"GET / HTTP/1.1\r\n\r\n")
@@ -194,8 +196,8 @@ class PortTest(SynchronousTestCase):
             self.assertTrue(is_over, data[:60])
             self.assertNotIn(b"200", line)
 
-    def test_who_takes_too_long_is_closed(self) -> None:
-        """However it fills the time: silence, a byte now and then, or nothing after an answer."""
+    def test_slow_connections_are_closed(self) -> None:
+        """Covers a silent client, one that trickles bytes, and one that idles after a response."""
         for pieces in ([], [b"G", b"E", b"T", b" "], [b"GET / HTTP/1.1\r\n\r\n"]):
             protocol, transport = self.connect()
             for piece in pieces:
@@ -205,7 +207,7 @@ class PortTest(SynchronousTestCase):
             self.clock.advance(HTTP_REQUEST_SECONDS_MAX)
             self.assertTrue(transport.disconnecting, pieces)
 
-    def test_those_that_take_too_long_are_one_line_a_second(self) -> None:
+    def test_timeouts_are_logged_at_most_once_a_second(self) -> None:
         lines: list[str] = []
 
         def observe(event: LogEvent) -> None:
@@ -224,8 +226,8 @@ class PortTest(SynchronousTestCase):
         more = f" ({HTTP_CONNECTIONS_MAX - 1} similar lines suppressed)"
         self.assertEqual(lines[1:], [f"closed the connection from 192.168.1.1:54321 {why}{more}"])
 
-    def test_those_that_ask_nothing_give_way(self) -> None:
-        """However many there are, and however often they come again: a probe that fails has a healthy node ended."""
+    def test_idle_connections_are_evicted(self) -> None:
+        """However many there are and however often they reconnect: a failed probe would get a healthy node killed."""
         asked_before, asks = self.connect(), self.connect()
         asks[0].dataReceived(b"GET /later HTTP/1.1\r\n\r\n")
         silent = [self.connect() for _ in range(HTTP_CONNECTIONS_MAX - 2)]
@@ -239,8 +241,8 @@ class PortTest(SynchronousTestCase):
         self.later.pop().callback(Response(TEXT, b"late"))
         self.assertIn(b"late", asks[1].value())
 
-    def test_one_that_gives_way_takes_no_place_until_it_is_closed(self) -> None:
-        """A socket is closed in the reactor's next turn, and many connections may come in one."""
+    def test_an_evicted_connection_frees_its_slot_immediately(self) -> None:
+        """The socket closes only in the next reactor iteration, and many connections may arrive in this one."""
         closing: list[Any] = []
         for _ in range(3 * HTTP_CONNECTIONS_MAX):
             protocol, transport = self.connect()
@@ -258,14 +260,14 @@ class PortTest(SynchronousTestCase):
         connections[0][1].loseConnection()
         self.connect()
 
-    def test_whoever_goes_before_the_answer_costs_nothing(self) -> None:
+    def test_a_disconnect_before_the_response_is_harmless(self) -> None:
         protocol, transport = self.connect()
         protocol.dataReceived(b"GET /later HTTP/1.1\r\n\r\n")
         transport.loseConnection()
         self.later.pop().callback(Response(TEXT, b"late\n"))
         self.assertEqual(transport.value(), b"")
 
-    def test_requests_behind_one_that_waits_are_not_kept(self) -> None:
+    def test_requests_behind_a_pending_one_are_not_buffered(self) -> None:
         protocol, transport = self.connect()
         protocol.dataReceived(b"GET /later HTTP/1.1\r\n\r\n" + b"GET / HTTP/1.1\r\n\r\n" * 3)
         self.assertEqual(transport.value(), b"")

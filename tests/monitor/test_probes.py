@@ -1,4 +1,4 @@
-"""Why a process is not well or does not serve, by real replicas whose disks and peers do as the test says."""
+"""Liveness and readiness of real replicas, with disks and peers controlled by the test."""
 
 from typing import Any
 
@@ -13,7 +13,7 @@ from tests.replica.stepped import ELECTION_TICKS_MAX, Machine, ReplicaTestCase, 
 
 
 class ProbesTest(ReplicaTestCase):
-    """A group of three, each behind a service."""
+    """A group of three replicas, each behind a service."""
 
     def setUp(self) -> None:
         self.ranges: list[Any] = [["", None]]
@@ -26,7 +26,7 @@ class ProbesTest(ReplicaTestCase):
         service = ServerFactory(Clock(), machine.replica, b"s0.0", b"", status)
         return NodeInternals(service, machine.replica)
 
-    def test_before_it_has_begun(self) -> None:
+    def test_not_ready_before_start(self) -> None:
         inside = NodeInternals(ServerFactory(Clock(), None, b"s0", b""))  # type: ignore[arg-type]
         self.assertEqual(unhealthy(inside), [])
         (reason,) = not_ready(inside)
@@ -49,7 +49,7 @@ class ProbesTest(ReplicaTestCase):
         self.assertEqual(unhealthy(inside), [], "the process is well")
         self.assertEqual(not_ready(inside), ["it knows no leader of its group"])
 
-    def test_a_leader_that_is_silent(self) -> None:
+    def test_a_silent_leader(self) -> None:
         group = self.make(3)
         group.elect(0)
         group.tick(2)
@@ -58,7 +58,7 @@ class ProbesTest(ReplicaTestCase):
         (reason,) = not_ready(self.inside(group.machines[2]))
         self.assertIn("it has not heard of its leader for", reason)
 
-    def test_one_that_is_far_behind(self) -> None:
+    def test_a_lagging_replica(self) -> None:
         group = self.make(3)
         group.elect(0)
         group.tick(2)
@@ -68,16 +68,16 @@ class ProbesTest(ReplicaTestCase):
         core._following.leader_commit_index += 1
         self.assertEqual(not_ready(self.inside(group.machines[2])), ["it is 10,001 entries behind: it is catching up"])
 
-    def test_no_keys_and_a_cluster_that_waits(self) -> None:
+    def test_no_owned_keys_and_pending_bootstrap(self) -> None:
         group = self.make(1)
         group.tick()
         self.ranges = []
-        for self.waiting in ("waiting for s0.1", "for s0.1"):  # A manager says either.
+        for self.waiting in ("waiting for s0.1", "for s0.1"):  # A manager may report either form.
             self.assertEqual(
                 not_ready(self.inside(group.machines[0])), ["its group owns no keys", "the cluster is waiting for s0.1"]
             )
 
-    def test_a_disk_that_hangs(self) -> None:
+    def test_a_stalled_disk(self) -> None:
         group = self.make(3)
         leader = group.elect(0)
         group.tick(2)

@@ -1,4 +1,4 @@
-"""The page of a cluster with TLS: a node asks the others with its own certificate; the page is plain HTTP."""
+"""The status page of a TLS cluster is plain HTTP, and the node polls its peers with its own certificate."""
 
 import time
 from pathlib import Path

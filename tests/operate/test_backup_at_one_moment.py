@@ -1,4 +1,4 @@
-"""`madkv backup` of several partitions: the file has all of them as they were at one moment."""
+"""`madkv backup` takes a consistent snapshot across partitions."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -24,7 +24,7 @@ FAR = [b"a", b"i", b"q"]
 
 
 class Bank(Cluster):
-    """Three partitions whose servers make backups, and an account in each."""
+    """Three partitions with backup support, each holding one account."""
 
     def __init__(self, replicas: int = 1) -> None:
         super().__init__(*THREE, replicas=replicas)
@@ -65,14 +65,14 @@ class Bank(Cluster):
 
 
 def backups_of(group: Group) -> Backups:
-    """Those of its servers."""
+    """Return the backup handler of a group's servers."""
     backups = group.servers[0].factory.backups
     assert backups is not None
     return backups
 
 
 async def saved(cluster: Cluster, path: Path) -> tuple[Summary, dict[bytes, bytes]]:
-    """Make a backup, and read it."""
+    """Take a backup and read it back."""
     assert await deferToThread(backup, path, cluster.managers_text, force=True) == 0
     reader = BackupReader(path)
     pairs = {key: value for page in reader.pages() for key, value in page}
@@ -84,7 +84,7 @@ def total(pairs: dict[bytes, bytes]) -> int:
 
 
 @pytest_twisted.ensureDeferred
-async def test_a_transfer_between_two_cuts_is_in_the_backup_as_a_whole(tmp_path: Path) -> None:
+async def test_a_transfer_between_two_read_views_is_backed_up_atomically(tmp_path: Path) -> None:
     async with Bank() as bank:
         before_next_read(bank.groups[2], bank.transfer)
         summary, pairs = await saved(bank, tmp_path / "file")
@@ -93,7 +93,7 @@ async def test_a_transfer_between_two_cuts_is_in_the_backup_as_a_whole(tmp_path:
 
 
 @pytest_twisted.ensureDeferred
-async def test_a_backup_ends_while_others_write_without_a_pause(tmp_path: Path) -> None:
+async def test_a_backup_completes_under_continuous_writes(tmp_path: Path) -> None:
     async with Bank() as bank:
         is_over = False
 
@@ -112,11 +112,11 @@ async def test_a_backup_ends_while_others_write_without_a_pause(tmp_path: Path) 
         await gatherResults(busy)
         assert len(balances) == 3, "the money moved"
         while any(group.servers[0].factory.turn_queue.turns for group in bank.groups):
-            await turn()  # the keys stay open for a moment
+            await turn()  # the keys stay locked briefly
 
 
 def old(backups: Backups) -> None:
-    """Let a server answer as those of earlier versions do."""
+    """Make a server respond like an earlier version."""
     begin = backups.begin
 
     async def without_position(owner: Any, watches: Any, *, waits: bool) -> bytes:
@@ -128,7 +128,7 @@ def old(backups: Backups) -> None:
 @pytest.mark.parametrize("leads", ["from the beginning", "when the first cut is made again"])
 @pytest_twisted.ensureDeferred
 async def test_a_server_of_an_earlier_version(leads: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Its partition has a moment of its own, and so have the others."""
+    """Each partition is then saved at its own point in time."""
     async with Bank() as bank:
 
         async def change() -> None:
@@ -148,7 +148,7 @@ async def test_a_server_of_an_earlier_version(leads: str, tmp_path: Path, capsys
 async def test_a_leader_is_lost_while_partitions_are_read(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The cuts of later partitions are kept while the first is read. When one is lost, all are made again."""
+    """Later partitions' read views stay open while the first is read. If one is lost, all are reopened."""
     monkeypatch.setattr(consistent_read, "BACKUP_IDLE_SECONDS_MAX", -1)
     async with Bank(replicas=2) as bank:
         last = backups_of(bank.groups[2])

@@ -1,4 +1,4 @@
-"""The file of a backup: what is written comes back, and whatever was changed, cut off or put together wrongly shows."""
+"""The backup file format: round trips, and detection of corrupt, truncated and spliced files."""
 
 import errno
 import gzip
@@ -54,7 +54,7 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "file.backup"
 
 
-def test_what_is_written_comes_back(path: Path) -> None:
+def test_round_trip(path: Path) -> None:
     written = write(path)
     assert verify(path) == written
     assert (written.cluster, written.epoch, written.version, written.pairs) == ("c0ffee", 4, "0.1.0", 5)
@@ -66,8 +66,8 @@ def test_what_is_written_comes_back(path: Path) -> None:
     assert os.listdir(path.parent) == [path.name], "nothing else is left"
 
 
-def test_a_file_that_is_begun_anew(path: Path, tmp_path: Path) -> None:
-    """A leader changed, say: what came before counts no more, and leaves no trace."""
+def test_a_restarted_file_discards_earlier_data(path: Path, tmp_path: Path) -> None:
+    """After a leader change, for example, the earlier attempt must leave no trace."""
     with BackupWriter(path, force=False) as writer:
         for has_all in (False, True):
             writer.begin("c0ffee", 4, "2026-01-02T03:04:05.000+00:00", "0.1.0")
@@ -82,7 +82,7 @@ def test_a_file_that_is_begun_anew(path: Path, tmp_path: Path) -> None:
     assert path.read_bytes() == (tmp_path / "straight").read_bytes()
 
 
-def test_every_byte_counts(path: Path) -> None:
+def test_corruption_of_any_byte_is_detected(path: Path) -> None:
     write(path)
     whole = path.read_bytes()
     for at in range(len(whole)):
@@ -93,7 +93,7 @@ def test_every_byte_counts(path: Path) -> None:
     verify(path)
 
 
-def test_a_file_that_is_cut_short_or_goes_on(path: Path) -> None:
+def test_truncation_and_trailing_data_are_detected(path: Path) -> None:
     write(path)
     whole = path.read_bytes()
     for length in range(len(whole)):
@@ -105,8 +105,8 @@ def test_a_file_that_is_cut_short_or_goes_on(path: Path) -> None:
         verify(path)
 
 
-def test_parts_of_two_backups(path: Path, tmp_path: Path) -> None:
-    """Each part is whole by itself; only the checksum of the whole tells."""
+def test_a_splice_of_two_backups_is_detected(path: Path, tmp_path: Path) -> None:
+    """Each section is valid alone, so only the file checksum detects this."""
     write(path)
     other = tmp_path / "other"
     with BackupWriter(other, force=False) as writer:
@@ -125,13 +125,13 @@ def test_parts_of_two_backups(path: Path, tmp_path: Path) -> None:
         verify(path)
 
 
-def test_groups_that_do_not_own_each_key_once(path: Path) -> None:
+def test_ranges_must_cover_each_key_exactly_once(path: Path) -> None:
     write(path, (LOW,))
     with pytest.raises(DamagedBackup, match="do not own each key once, such as b'k'"):
         verify(path)
 
 
-def test_a_key_of_another_group(path: Path) -> None:
+def test_a_key_outside_its_groups_ranges_is_detected(path: Path) -> None:
     with BackupWriter(path, force=False) as writer:
         writer.begin("c0ffee", 4, "", "")
         writer.begin_group(LOW)
@@ -150,7 +150,7 @@ def test_a_key_of_another_group(path: Path) -> None:
         ({"data_bytes": 0}, "s0 has 4 pairs, and should have"),
     ],
 )
-def test_a_group_that_a_faulty_writer_wrote(path: Path, wrong: dict[str, object], why: str) -> None:
+def test_a_group_from_a_faulty_writer_is_detected(path: Path, wrong: dict[str, object], why: str) -> None:
     """All checksums match."""
     with BackupWriter(path, force=False) as writer:
         writer.begin("c0ffee", 4, "", "")
@@ -165,7 +165,7 @@ def test_a_group_that_a_faulty_writer_wrote(path: Path, wrong: dict[str, object]
         verify(path)
 
 
-def test_it_is_on_the_disk_before_it_has_its_name(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_file_is_synced_before_it_gets_its_name(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     synced: list[tuple[bool, bool]] = []
     monkeypatch.setattr(
         backup_file, "sync", lambda file: synced.append((stat.S_ISDIR(os.fstat(file).st_mode), path.exists()))
@@ -174,7 +174,7 @@ def test_it_is_on_the_disk_before_it_has_its_name(path: Path, monkeypatch: pytes
     assert synced == [(False, False), (True, True)], "the file, and then the directory with its name"
 
 
-def test_keys_in_no_order_are_not_written(path: Path) -> None:
+def test_unsorted_keys_are_rejected(path: Path) -> None:
     for pages in ([[(b"b", b""), (b"a", b"")]], [[(b"b", b"")], [(b"b", b"")]]):
         with (
             pytest.raises(MadKVError, match="s0 returned keys that are not sorted"),
@@ -186,8 +186,8 @@ def test_keys_in_no_order_are_not_written(path: Path) -> None:
     assert os.listdir(path.parent) == []
 
 
-def test_a_file_of_that_name(path: Path, tmp_path: Path) -> None:
-    """It stays as it was, also when the new one comes to nothing."""
+def test_an_existing_file_is_preserved(path: Path, tmp_path: Path) -> None:
+    """It also stays intact if the new backup fails."""
     path.write_bytes(b"precious")
     with pytest.raises(FileExistsError, match="--force replaces it"):
         write(path)
@@ -203,7 +203,7 @@ def test_a_file_of_that_name(path: Path, tmp_path: Path) -> None:
         write(tmp_path / "not" / "there")
 
 
-def test_one_that_came_meanwhile(path: Path) -> None:
+def test_a_file_created_during_the_backup(path: Path) -> None:
     with pytest.raises(FileExistsError), BackupWriter(path, force=False) as writer:
         path.write_bytes(b"precious")
         writer.finish()
@@ -224,8 +224,8 @@ with BackupWriter(Path(sys.argv[1]), force=False) as writer:
 """
 
 
-def test_one_that_is_killed_leaves_nothing(path: Path) -> None:
-    """Nobody would look for what it left, and everything would be in it."""
+def test_a_killed_writer_leaves_no_file(path: Path) -> None:
+    """A leftover file would go unnoticed, and would contain all the data."""
     process = subprocess.Popen(
         [sys.executable, "-c", BEGIN, str(path)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     )
@@ -237,7 +237,7 @@ def test_one_that_is_killed_leaves_nothing(path: Path) -> None:
 
 
 @pytest.mark.parametrize("number", [errno.EOPNOTSUPP, errno.EISDIR, errno.EINVAL])
-def test_where_each_file_has_a_name(path: Path, monkeypatch: pytest.MonkeyPatch, number: int) -> None:
+def test_file_systems_without_anonymous_files(path: Path, monkeypatch: pytest.MonkeyPatch, number: int) -> None:
     real = os.open
 
     def without_nameless(name: Path, flags: int, mode: int = 0o777) -> int:
@@ -257,8 +257,8 @@ def test_where_each_file_has_a_name(path: Path, monkeypatch: pytest.MonkeyPatch,
     assert verify(path) == written
 
 
-def test_a_disk_that_is_full_at_the_end_leaves_nothing(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Where each file has a name, too: closing it writes what is left, and fails."""
+def test_a_full_disk_on_close_leaves_no_file(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without anonymous files too: closing flushes the buffer, and fails."""
     monkeypatch.setattr(backup_file, "_open_unnamed", lambda directory: None)
     with pytest.raises(OSError, match="No space left"), BackupWriter(path, force=False) as writer:
         full = os.open("/dev/full", os.O_WRONLY)
@@ -267,7 +267,7 @@ def test_a_disk_that_is_full_at_the_end_leaves_nothing(path: Path, monkeypatch: 
     assert os.listdir(path.parent) == []
 
 
-def test_a_name_may_be_as_long_as_any_and_no_text(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_maximum_length_and_non_utf8_file_names(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = path.with_name(os.fsdecode(b"\xe9" * 255))
     written = write(path)
     assert verify(path) == written
@@ -291,7 +291,7 @@ def test_ranges() -> None:
         assert gap_in(ranges) == gap, ranges
 
 
-def test_the_check_of_a_file(path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_checking_a_backup_file(path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     write(path)
     assert check_backup(path) == 0
     said = capsys.readouterr().out.splitlines()

@@ -1,4 +1,4 @@
-"""`madkv check` as operators run it: on the directories of real nodes, and where reading ends a process."""
+"""`madkv check` on real nodes' directories, including corruption that crashes the reader."""
 
 import json
 import os
@@ -24,7 +24,7 @@ from tests.processes import COMMAND_SECONDS_MAX, ROOT, Process, madkv, madkv_ref
 from tools.fixtures.stores import commit, entry, opened
 from tools.harness.cluster import Cluster
 
-NODE = struct.Struct("=HHHH")  # LMDB's head of a record: its length (low, high), flags, length of the key
+NODE = struct.Struct("=HHHH")  # LMDB node header: data size (low, high), flags, key size
 BIG = 1
 BEYOND_THE_FILE_BYTES = 64 * MIB
 
@@ -35,7 +35,7 @@ def refusal(path: Path) -> str:
 
 @pytest.fixture
 def store(tmp_path: Path) -> Path:
-    """Of entries, one of which takes pages of its own."""
+    """A store with log entries, one of which uses overflow pages."""
     path = tmp_path / "store"
     made = opened(str(path))
     commit(made, Batch(HardState(1), (entry(1), entry(2, payload=b"x" * 20_000), entry(3)), {b"a": b"1"}, {}, 3))
@@ -45,7 +45,7 @@ def store(tmp_path: Path) -> Path:
 
 @pytest.mark.full
 def test_real_nodes_of_both_kinds(tmp_path: Path) -> None:
-    """Held while they run, sound when they were ended in order and when they were killed."""
+    """The directories are locked while the nodes run, and sound after both a clean shutdown and a kill."""
     with Cluster.local(tmp_path, 1, 3, 3) as cluster:
         cluster.wait_until_serving()
         with BlockingClient(managers=cluster.address) as client:
@@ -77,7 +77,7 @@ def test_real_nodes_of_both_kinds(tmp_path: Path) -> None:
         assert told[-1] == f"{directories['s0.0']}: sound"
 
 
-def test_damage_is_told_a_line_for_each_kind(store: Path) -> None:
+def test_each_kind_of_corruption_gets_one_line(store: Path) -> None:
     with open(store / DATA_FILE, "r+b") as file:
         data = file.read(MIB)
         file.seek(0)
@@ -94,7 +94,7 @@ def test_damage_is_told_a_line_for_each_kind(store: Path) -> None:
     assert facts["sound"] is False
 
 
-def test_a_file_that_was_cut_short(store: Path) -> None:
+def test_a_truncated_file_is_reported(store: Path) -> None:
     for size in (100, 4096, 8192, 20_000):
         os.truncate(store / DATA_FILE, size)
         done = madkv("check", store)
@@ -102,8 +102,8 @@ def test_a_file_that_was_cut_short(store: Path) -> None:
         assert "is truncated" in done.stdout or "cannot be opened" in done.stdout
 
 
-def test_a_page_whose_reading_ends_the_process(store: Path) -> None:
-    """A record of LMDB's that claims to be longer than the file: told, as is what was found before it."""
+def test_a_page_that_crashes_the_reader_is_reported(store: Path) -> None:
+    """An LMDB record claims to be longer than the file. Earlier findings are still reported."""
     data = bytearray((store / DATA_FILE).read_bytes()[:1_000_000])
     with open(store / DATA_FILE, "r+b") as file:
         at, found = data.find(index_key(2)), 0
@@ -124,7 +124,7 @@ def test_a_page_whose_reading_ends_the_process(store: Path) -> None:
     assert "SIGBUS ended the process that read log.0, after 1 of 3 or a little later" in second
 
 
-def test_what_is_no_directory(tmp_path: Path) -> None:
+def test_a_path_that_is_not_a_directory(tmp_path: Path) -> None:
     assert refusal(tmp_path) == f"{tmp_path} is empty: it is not a node's directory"
     assert refusal(tmp_path / "none") == f"there is no {tmp_path}/none"
     (tmp_path / "file").write_text("")
@@ -138,8 +138,8 @@ def test_help() -> None:
         assert word in " ".join(done.stdout.split())
 
 
-def test_a_terminal_is_told_how_far_it_is(store: Path) -> None:
-    """With no pause between two words, so that a small store is enough."""
+def test_progress_is_shown_on_a_terminal(store: Path) -> None:
+    """Progress throttling is disabled, so that a small store is enough."""
     script = "from madkv import console; from madkv.operate import check; from pathlib import Path; import sys\n"
     script += "console.PROGRESS_SECONDS = check.REPORT_SECONDS = 0.0\nsys.exit(check.check(Path(sys.argv[1])))"
     need("terminals")
@@ -155,8 +155,8 @@ def test_a_terminal_is_told_how_far_it_is(store: Path) -> None:
     assert b"log.0: 0 of 3" in told
 
 
-def test_interrupted_while_it_begins_it_leaves_nothing_behind(store: Path) -> None:
-    """The process that reads is there, and the one that is interrupted does not know of it yet."""
+def test_an_interrupt_during_start_up_leaves_nothing_behind(store: Path) -> None:
+    """The reader process exists, but its interrupted parent does not know of it yet."""
     script = "import os, signal, sys; from madkv import cli; from madkv.operate import check\n"
     script += "from multiprocessing.popen_fork import Popen\n"
     script += "check.check_data = lambda *_: signal.pause()\n"
@@ -174,8 +174,8 @@ def test_interrupted_while_it_begins_it_leaves_nothing_behind(store: Path) -> No
         psutil.Process(looker).wait(COMMAND_SECONDS_MAX)
 
 
-def test_interrupted_it_ends_at_once_and_alone(store: Path) -> None:
-    """Its process that reads stands still in this; both are gone at once."""
+def test_an_interrupt_exits_promptly(store: Path) -> None:
+    """The reader process is paused. Both processes must exit immediately."""
     script = "import os, signal, sys; from madkv import cli; from madkv.operate import check\n"
     script += "check.check_data = lambda *_: (print(os.getpid(), 'looks', flush=True), signal.pause())\n"
     script += "sys.exit(cli.main(['check', sys.argv[1]]))"

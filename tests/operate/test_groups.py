@@ -1,6 +1,6 @@
-"""What the operators' commands make of a leader that is missing, silent or replaced, and when they give up.
+"""How operator commands handle a missing, unresponsive or replaced leader, and when they give up.
 
-The clock advances only in their pauses.
+The clock advances only while they sleep.
 """
 
 import time
@@ -44,7 +44,7 @@ def boxed(fields: bytes) -> Box:
 
 
 class Nodes:
-    """A partition of two replicas. `answer` returns or raises what replica 0 or 1 answers to a command."""
+    """A partition of two replicas. `answer` returns or raises the response of replica 0 or 1 to a command."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, answer: Answer) -> None:
         self.seconds = 0.0
@@ -70,7 +70,7 @@ class Nodes:
 
 
 class Talk:
-    """A connection to one of them."""
+    """A connection to one replica."""
 
     certified = None
     is_idle = open = True
@@ -97,7 +97,7 @@ class Talk:
 
 
 def raising(*errors: Exception) -> Answer:
-    """Raise each of these, and the last one again and again."""
+    """Raise these errors in order, repeating the last one forever."""
     left = list(errors)
 
     def answer(number: int, fields: bytes) -> Any:
@@ -106,7 +106,7 @@ def raising(*errors: Exception) -> Answer:
     return answer
 
 
-def test_the_leader_is_found_by_what_others_say(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_leader_is_found_through_redirects(monkeypatch: pytest.MonkeyPatch) -> None:
     def answer(number: int, fields: bytes) -> Box:
         if number == 0:
             raise NotLeader("replica 0 does not lead", 1)
@@ -117,10 +117,8 @@ def test_the_leader_is_found_by_what_others_say(monkeypatch: pytest.MonkeyPatch)
     assert (nodes.asked, nodes.seconds) == ([0, 1], 0.0)
 
 
-def test_a_group_without_a_leader_is_given_up(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    """An election takes a moment; the operator learns once what the command waits for."""
+def test_a_leaderless_group_times_out(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    """An election takes a moment, so the command waits, and reports the reason once."""
     nodes = Nodes(monkeypatch, raising(NotLeader("no replica leads")))
     with pytest.raises(MadKVError, match=r"no answer in time from s0\.\d at 127\.0\.0\.1:\d: no replica leads$"):
         nodes.groups.call(0, codec.TRANSFER_LEADER, b"")
@@ -154,7 +152,7 @@ def test_a_refusal_is_final(error: Exception, why: str, monkeypatch: pytest.Monk
         ProtocolError("half"),
     ],
 )
-def test_only_calls_that_may_be_repeated_are(error: Exception, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_idempotent_requests_are_retried(error: Exception, monkeypatch: pytest.MonkeyPatch) -> None:
     nodes = Nodes(monkeypatch, raising(NotLeader("no", 1), error))
     with pytest.raises(ResponseLost, match=str(error)):
         nodes.groups.call(0, codec.REPLACE_DISK, b"", repeats=False)
@@ -169,8 +167,8 @@ POINT = field(b"group", b"s0") + codec.integer(b"index", 1) + codec.integer(b"te
 POINT += blob(b"ownership", EVERYTHING.encode())
 
 
-def test_a_group_that_begins_again_and_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each page shows that the group works, so its silence is counted from there."""
+def test_a_group_read_that_restarts_repeatedly(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each page counts as progress and resets the timeout."""
 
     def answer(number: int, fields: bytes) -> Box:
         if b"cursor" in fields:
@@ -184,8 +182,8 @@ def test_a_group_that_begins_again_and_again(monkeypatch: pytest.MonkeyPatch) ->
     assert (writer.begin.call_count, writer.end_group.call_count) == (ATTEMPTS_MAX, 0)
 
 
-def test_an_error_of_the_reader_is_no_reason_to_begin_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Such as a full disk."""
+def test_a_consumer_error_does_not_restart_the_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A full disk, for example."""
     nodes = Nodes(monkeypatch, lambda number, fields: boxed(POINT + blob(b"pairs", b"")))
 
     def full(pairs: Any) -> None:
@@ -197,7 +195,7 @@ def test_an_error_of_the_reader_is_no_reason_to_begin_again(monkeypatch: pytest.
 
 
 @pytest.mark.parametrize("words", [("move", "s0=h:1"), ("replace-disk", "s0.1")])
-def test_a_command_that_waits_for_managers_says_it(
+def test_waiting_for_managers_is_reported(
     words: tuple[str, ...], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     seconds = [0.0]
@@ -211,7 +209,7 @@ def test_a_command_that_waits_for_managers_says_it(
 
 
 def test_managers_have_their_own_group(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A server at the address of a manager is not asked."""
+    """A server found at a manager's address is not queried."""
     nodes = Nodes(monkeypatch, raising(AssertionError("it is asked")))
     with pytest.raises(Rejected, match=r"is server s0\.0, not a manager"):
         nodes.groups.call(MANAGERS, codec.MOVE, b"")

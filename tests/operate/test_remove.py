@@ -1,4 +1,4 @@
-"""When `madkv remove` has done its work, and which nodes it refuses."""
+"""When `madkv remove` is complete, and which nodes it refuses to remove."""
 
 from typing import Any
 
@@ -13,7 +13,7 @@ GONE, GONE_DISK = NodeId(0, 1), "22" * 16
 
 
 def look(voters: str, states: str, silent: int | None = None) -> ClusterStatus:
-    """A group whose replicas have these disks. `states` has the slots' first letters."""
+    """Return the status of a group with these disks. `states` holds the initial of each slot's state."""
     names = {"r": "registered", "s": "standby", "c": "catching up"}
     slots = {f"s0.{number}": {"state": names[state], "address": "", "disk": ""} for number, state in enumerate(states)}
     statuses: dict[NodeId, Any] = {NodeId(None, 0): {"role": "leader", "term": 1, "nodes": slots}}
@@ -23,19 +23,21 @@ def look(voters: str, states: str, silent: int | None = None) -> ClusterStatus:
     return ClusterStatus(0.0, statuses, None, [])
 
 
-def test_it_waits_for_an_odd_number_of_votes() -> None:
+def test_removal_waits_for_an_odd_number_of_voters() -> None:
     assert removing._is_reconfigured(look("0/aaaa 3/dddd 4/eeee", "rrsrr"), GONE, GONE_DISK)
     assert not removing._is_reconfigured(look("0/aaaa 1/2222 4/eeee", "rrsrr"), GONE, GONE_DISK)
     assert not removing._is_reconfigured(look("0/aaaa 4/eeee", "rrcrr"), GONE, GONE_DISK)
 
 
-def test_it_does_not_wait_for_a_dead_machine() -> None:
-    """It died right before it got its vote. The operator has to remove it, too."""
+def test_removal_does_not_wait_for_a_dead_machine() -> None:
+    """It died just before its promotion to voter. The operator has to remove it too."""
     assert removing._is_reconfigured(look("0/aaaa 4/eeee", "rrcrr", silent=2), GONE, GONE_DISK)
     assert not removing._is_reconfigured(look("0/aaaa 1/2222", "rrcrr", silent=2), GONE, GONE_DISK)
 
 
-def test_separate_daemons_stay(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_separate_daemons_cannot_be_removed(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     slots = {
         name: {"state": "registered", "address": address, "disk": "11" * 16}
         for name, address in (("m.0", ""), ("m.1", ""), ("s0.0", "10.0.0.1:3777"), ("s0.1", "10.0.0.2:3777"))

@@ -1,4 +1,4 @@
-"""When `madkv replace-disk` may give up a disk; that it gives disks up is tested with clusters of real processes."""
+"""Preconditions of `madkv replace-disk`. The replacement itself is tested on real clusters."""
 
 import pytest
 
@@ -10,19 +10,19 @@ from madkv.status.survey import ClusterStatus
 
 
 def seen(manager: Status) -> ClusterStatus:
-    """One manager says this; the others are silent for now, and nobody has shown a partition map."""
+    """Return a cluster status in which only this manager responds, and no partition map is known."""
     return ClusterStatus(0.0, {NodeId(None, 0): manager, NodeId(None, 1): None, NodeId(None, 2): None}, None, [])
 
 
 @pytest.mark.parametrize("node", ["s0.1", "m.1", "m.3"])
-def test_a_manager_that_has_just_been_restarted_does_not_consent(node: str) -> None:
-    """The others may know nodes that run."""
+def test_a_just_restarted_manager_does_not_allow_replacement(node: str) -> None:
+    """The other managers may know of running nodes."""
     for role in ("starting", "follower"):
         look = seen({"node": "m.0", "role": role, "cluster": "", "waiting": "for the other managers"})
         with pytest.raises(ClusterUnreachable):
             why_not(parse_node(node), look)
 
 
-def test_before_all_servers_have_come_managers_decide() -> None:
+def test_the_managers_decide_until_all_servers_have_registered() -> None:
     look = seen({"node": "m.0", "role": "leader", "term": 1, "cluster": "c", "waiting": "for s0.1", "nodes": {}})
     assert why_not(parse_node("s0.1"), look) is None

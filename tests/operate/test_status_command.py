@@ -1,4 +1,4 @@
-"""What `madkv status` makes of what nodes say. tests/monitor/test_daemons.py runs it on a real cluster."""
+"""How `madkv status` interprets node statuses. tests/monitor/test_daemons.py runs it on a real cluster."""
 
 import json
 
@@ -13,8 +13,8 @@ from madkv.status.survey import ClusterStatus
 from tests.processes import madkv
 
 
-def test_who_owns_what() -> None:
-    """Several ranges, none, and keys that are no text."""
+def test_range_ownership() -> None:
+    """Covers several ranges, no ranges, and binary keys."""
     several = PartitionMap(3, "c", [b"", b"g", b"\xff"], [1, 0, 1], [[("h", 1)], [("h", 2)], [("h", 3)]])
     assert owners(several) == [
         "s0 owns keys from 'g' to before '\\xff'",
@@ -74,12 +74,12 @@ def test_help() -> None:
         '{"events": [{"ago": true, "what": "lost"}]}',
     ],
 )
-def test_what_no_node_says_of_itself(said: str) -> None:
-    """Another program's port, or a broken node: it counts as silent, and the others are shown."""
+def test_a_malformed_status_counts_as_no_response(said: str) -> None:
+    """It may come from another program or a broken node. The other nodes are still shown."""
     assert read_status(said.encode()) is None
 
 
-def test_what_a_node_may_say_of_itself() -> None:
+def test_valid_statuses_are_accepted() -> None:
     for said in (
         {},
         {"node": "s0", "role": "solo"},
@@ -89,8 +89,8 @@ def test_what_a_node_may_say_of_itself() -> None:
         assert read_status(json.dumps(said).encode()) == said
 
 
-def test_nodes_that_others_can_reach_without_tls_are_a_warning() -> None:
-    """As after a start with empty variables for the certificates."""
+def test_remotely_reachable_nodes_without_tls_are_a_warning() -> None:
+    """This happens after a start with empty certificate variables."""
     leads = {"role": "leader", "term": 1, "leader": 0, "commit": 1, "applied": 1}
     statuses = {parse_node("m"): leads, parse_node("s0"): leads | {"exposed": True}, parse_node("s1"): None}
     assert warnings(statuses) == [
@@ -100,8 +100,8 @@ def test_nodes_that_others_can_reach_without_tls_are_a_warning() -> None:
     assert warnings({parse_node("m"): leads}) == []
 
 
-def test_transactions_that_do_not_end_are_a_warning() -> None:
-    """The partition that decides them has no majority."""
+def test_stuck_transactions_are_a_warning() -> None:
+    """Their coordinator has lost its quorum."""
     status = {"role": "leader", "transactions": 2, "transaction_seconds": 9, "transaction_waits": 3}
     assert warnings({parse_node("s1.0"): status}) == []
     (line,) = warnings({parse_node("s1.0"): status | {"transaction_seconds": 10}, parse_node("s1.1"): None})

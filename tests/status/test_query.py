@@ -1,4 +1,4 @@
-"""Questions to nodes: how long one may take, and whose answer counts."""
+"""Status queries: timeouts, and authentication of the responder."""
 
 import errno
 import json
@@ -24,8 +24,8 @@ from tests.hosts import port_that
 HALF_BOX = b"".join(field(b"value.%d" % number, b"x" * 65_535) for number in range(10))
 
 
-def test_a_peer_that_drips_is_given_up_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    """There is always another byte to receive, and never a whole box."""
+def test_a_trickling_peer_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Bytes keep arriving, but never complete an AMP box."""
     monkeypatch.setattr(connection, "READ_BYTES", 1)
     with port_that(lambda connection: connection.sendall(HALF_BOX)) as address, pytest.raises(TimeoutError):
         ask(address, codec.STATUS, seconds_max=0.3)
@@ -33,7 +33,7 @@ def test_a_peer_that_drips_is_given_up_in_time(monkeypatch: pytest.MonkeyPatch) 
 
 @contextmanager
 def posing(theirs: TLSFiles | None) -> Iterator[str]:
-    """Answer every question as manager `m` of some cluster would, with this certificate or without TLS; the address."""
+    """Respond to every query as a manager, with this certificate or without TLS. Yield the address."""
     context = None
     if theirs is not None:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -58,8 +58,8 @@ def posing(theirs: TLSFiles | None) -> Iterator[str]:
 
 
 @pytest.mark.parametrize("name", ["m", "s0.1"])
-def test_nobody_is_taken_for_a_node_whose_certificate_it_lacks(name: str, tmp_path: Path) -> None:
-    """A server's certificate does not make managers of those who have it."""
+def test_a_node_must_have_the_certificate_for_its_claimed_name(name: str, tmp_path: Path) -> None:
+    """A server certificate does not authenticate a manager."""
     certificates = Certificates(tmp_path, ["m", "s0.1"])
     mine = certificates.of("client")
     with posing(certificates.of(name)) as address:
@@ -73,23 +73,23 @@ def test_nobody_is_taken_for_a_node_whose_certificate_it_lacks(name: str, tmp_pa
     assert found == [name == "m"] * 4
 
 
-def test_a_certificate_that_has_expired_is_named(tmp_path: Path) -> None:
-    """By `madkv status`, the page, and clients that wait."""
+def test_an_expired_certificate_is_reported(tmp_path: Path) -> None:
+    """`madkv status`, the status page and waiting clients all report it."""
     certificates = Certificates(tmp_path, ["m"])
     mine, expired = certificates.of("client"), certificates.issue("m-old", "madkv://manager/m", ["127.0.0.1"], days=-1)
     with posing(expired) as address:
         assert ask_status(address, mine) == "its certificate has expired"
 
         def notice(line: str) -> None:
-            raise MadKVError(line)  # else the client would go on waiting
+            raise MadKVError(line)  # otherwise the client would keep waiting
 
         client = BlockingClient(address, tls=mine, notice=notice)
         with pytest.raises(MadKVError, match=f"^waiting for {address}: its certificate has expired$"):
             client.get(b"key")
 
 
-def test_what_is_wrong_with_a_silent_node() -> None:
-    """Only where that says more than that it does not answer."""
+def test_the_reason_for_an_unreachable_node_is_reported() -> None:
+    """The reason is included only if it adds something to "does not answer"."""
     for error, fault in (
         (ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused"), ""),
         (TimeoutError("no answer in time"), ""),
