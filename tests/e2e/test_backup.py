@@ -122,7 +122,7 @@ def test_backup_replaces_only_regular_files(full: Cluster, tmp_path: Path) -> No
 
 @pytest.mark.parametrize("redirection", [">/dev/full", "2>/dev/full", "| true", "2>&-", ">&-"])
 @pytest.mark.full
-def test_unread_output_does_not_affect_the_result(full: Cluster, tmp_path: Path, redirection: str) -> None:
+def test_a_failed_stdout_does_not_affect_the_result(full: Cluster, tmp_path: Path, redirection: str) -> None:
     """The exit status reflects what was done."""
     path, managers = tmp_path / "file", ("--managers", full.address)
     for words in (("backup", path, *managers), ("transfer-leader", "s0.1", *managers), ("status", *managers)):

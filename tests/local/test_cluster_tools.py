@@ -325,7 +325,7 @@ def test_an_unexpected_node_exit_is_detected(cluster: Cluster) -> None:
     cluster.wait_until_caught_up(node)
 
 
-def test_a_cluster_shuts_down_cleanly_and_is_not_found_afterwards(tmp_path: Path) -> None:
+def test_a_cluster_shuts_down_cleanly_and_a_missing_one_is_reported(tmp_path: Path) -> None:
     with Cluster.local(tmp_path / "c", 1, 1) as cluster:
         pids = [cluster.pid(node) for node in cluster.shape.nodes()]
         assert cluster.stop()

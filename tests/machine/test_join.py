@@ -12,15 +12,15 @@ from madkv.machine.join import JOINING, disk_of, join, wait_for
 from tests.processes import free_address
 
 
-def test_a_partially_written_id_was_never_sent(tmp_path: Path) -> None:
+def test_a_machine_keeps_its_disk_id_until_it_has_joined(tmp_path: Path) -> None:
     first = disk_of(tmp_path / "one")
     assert disk_of(tmp_path / "one") == first
     (tmp_path / "one" / JOINING).unlink()
     assert first != disk_of(tmp_path / "one") != disk_of(tmp_path / "other")
 
 
-def test_an_id_that_was_not_written_completely_was_never_sent(tmp_path: Path) -> None:
-    (tmp_path / JOINING).write_text("ab" * 16)  # without the end of the line
+def test_a_partially_written_id_was_never_sent(tmp_path: Path) -> None:
+    (tmp_path / JOINING).write_text("ab" * 16)  # no trailing newline
     disk = disk_of(tmp_path)
     assert disk != b"\xab" * 16
     assert disk_of(tmp_path) == disk
