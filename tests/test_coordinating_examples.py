@@ -74,8 +74,8 @@ def test_a_schedule_continues_if_its_leader_is_killed(durable_store: StoreProces
     counts, reports = [
         [int(due) for due in re.findall(rf"^{name} (\d+)$", output, re.M)] for name in ("count", "report")
     ]
-    assert len(set(counts)) == len(counts) >= counts[-1] - counts[0], "only a run that was begun can be missing"
-    assert len(set(reports)) == len(reports) < reports[-1] - reports[0], "those are skipped that nobody led"
+    assert len(set(counts)) == len(counts) >= counts[-1] - counts[0], "only a run that was started can be missing"
+    assert len(set(reports)) == len(reports) < reports[-1] - reports[0], "runs without a leader are skipped"
 
 
 def test_ten_requests_are_allowed(durable_store: StoreProcess, store: BlockingClient) -> None:
@@ -141,7 +141,7 @@ def test_examples_for_a_minute_while_their_processes_and_the_leader_are_killed(t
     assert killed["leader"] >= ROUNDS / 2
     assert len(times_done) + failed >= jobs, "a job is lost"
     assert times_done.total() - len(times_done) <= killed["job_queue"] + killed["leader"]
-    assert all(times == 1 for each in runs.values() for times in each.values()), "a run has begun twice"
+    assert all(times == 1 for each in runs.values() for times in each.values()), "a run started twice"
     assert missed <= killed["scheduler"]
     assert sum(map(int, requests.values())) == 20 * len(limited), "each request is counted once"
     assert allowed == sum(min(10, int(count)) for count in requests.values())

@@ -113,7 +113,7 @@ def test_every_documented_number_matches_the_code():
     assert found == {name: [pytest.approx(value) for value in values] for name, values in TIED.items()}
 
 
-SAID = {
+QUOTED = {
     "clients": (
         f"Up to {SESSION_CALLS_MAX:,} writes per partition are in flight",
         f"does not respond within {FIRST_ATTEMPT_SECONDS} s",
@@ -139,7 +139,7 @@ SAID = {
 """Limits quoted on other pages."""
 
 
-@pytest.mark.parametrize("page", SAID)
+@pytest.mark.parametrize("page", QUOTED)
 def test_limits_quoted_on_other_pages_match_the_code(page):
     text = " ".join((ROOT / f"docs/{page}.md").read_text().split())
-    assert [words for words in SAID[page] if words not in text] == []
+    assert [words for words in QUOTED[page] if words not in text] == []

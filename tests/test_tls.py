@@ -392,7 +392,7 @@ def test_a_running_client_reloads_its_files(server: ServerProcess, tmp_path: Pat
     with BlockingClient(server.address, tls=TLSFiles(mine.ca, str(theirs), mine.key)) as client:
         client.put(b"renewed", b"1")
         theirs.write_text("half a fi")
-        assert client.get(b"renewed") == b"1", "the connection that is there stays"
+        assert client.get(b"renewed") == b"1", "the existing connection stays open"
         (connection,) = client._idle[0].loop.files.values()
         connection.abort()
         said: list[str] = []

@@ -23,7 +23,7 @@ SYSTEMCTL = """#!/bin/sh
 value() { sed -n "s/^$1=//p" UNIT; }
 cd "$(value WorkingDirectory)" && exec setsid $(value ExecStart) >>madkv.log 2>&1 &
 """
-BEGIN = """
+SETUP = """
 hostname $0 && mount -t tmpfs none /var/lib && mount -t tmpfs none /opt && mkdir $HOME /opt/madkv &&
 mount --bind "$1" $HOME && mount --bind "$2" /opt/madkv && cd $HOME && exec bash --norc
 """
@@ -37,7 +37,7 @@ class Machine:
         home.mkdir()
         apart = ["unshare", "--mount", "--uts", "--pid", "--fork", "--kill-child", "--mount-proc"]
         self._shell = subprocess.Popen(
-            [*net.command(name), *apart, "sh", "-c", BEGIN, name, str(home), installation],
+            [*net.command(name), *apart, "sh", "-c", SETUP, name, str(home), installation],
             env={"PATH": f"{root}:/opt/madkv/bin:/usr/sbin:/usr/bin:/sbin:/bin", "HOME": HOME},
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
@@ -49,16 +49,16 @@ class Machine:
         """Run a command, which must succeed, and return its output."""
         self._shell.stdin.write(f'{command}\necho "ended $?"\n')
         self._shell.stdin.flush()
-        said = ""
-        while not (ended := re.search(r"^ended (\d+)$", said, re.M)):
+        output = ""
+        while not (ended := re.search(r"^ended (\d+)$", output, re.M)):
             line = self._shell.stdout.readline()
-            assert line, f"the shell has ended: {said}"
-            said += line
-        print(said, flush=True)
+            assert line, f"the shell exited: {output}"
+            output += line
+        print(output, flush=True)
         assert ended[1] == "0", command
-        return said
+        return output
 
-    def end(self) -> None:
+    def close(self) -> None:
         """Kill the shell, and with it all of the machine's processes."""
         self._shell.kill()
         self._shell.wait()
@@ -66,17 +66,17 @@ class Machine:
 
 def play(section: str, machines: dict[str, Machine], secret: str = "") -> str:
     """Run a section's commands and check their output. Return the last secret."""
-    said, place = "", 0
+    output, position = "", 0
     for name, text in LINE.findall(section):
         if name:
             command = text.replace("…", secret)
             print(f"{name}$ {command}", flush=True)
-            said, place = machines[name].run(command), 0
-            if found := re.search(r"--secret (\S+)", said):
+            output, position = machines[name].run(command), 0
+            if found := re.search(r"--secret (\S+)", output):
                 secret = found[1]
         elif text != "…":
-            place = said.find(text, place)
-            assert place >= 0, f"not said: {text}"
+            position = output.find(text, position)
+            assert position >= 0, f"missing from the output: {text}"
     return secret
 
 
@@ -108,12 +108,12 @@ def main() -> None:
         (client,) = re.findall(r"`(BlockingClient\(.*?\))`", programs)
         program = f"from madkv.client.blocking import BlockingClient\nwith {client} as store: store.put(b'k', b'v')"
         machines["app"].run(f"python -c {quote(program)}")
-        machines["kv1"].end()
+        machines["kv1"].close()
         machines["app"].run(f"python -c {quote(program)}")
         play(sections["Replace a machine"], machines)
     finally:
         for machine in machines.values():
-            machine.end()
+            machine.close()
 
 
 if __name__ == "__main__":

@@ -146,7 +146,9 @@ def test_restore_into_a_different_topology(full: Cluster, file: Path, empty: Clu
     assert min(asyncio.run(grant(empty, *keys))) > max(later), (
         "resources have seen tokens that the backup does not know"
     )
-    assert madkv_refusal(2, *words).startswith("the cluster is not empty: s0 holds b'"), "a complete one leaves no mark"
+    assert madkv_refusal(2, *words).startswith("the cluster is not empty: s0 holds b'"), (
+        "a completed restore leaves no marker"
+    )
     assert madkv_refusal(2, *words, "--resume") == (
         "no restore into this cluster is incomplete: one that was interrupted at its end is complete"
     )
@@ -186,7 +188,7 @@ def test_a_stalled_restore_stops_once_another_has_finished(file: Path, empty: Cl
         while client.get(min(PAIRS)) is None and restoring.is_running:
             pass
         restoring.signal(signal.SIGSTOP)
-        assert client.get(last[0]) is None, "it had not come to the last page"
+        assert client.get(last[0]) is None, "it had not reached the last page"
         assert madkv(*words, "--resume").returncode == 0
         for key in last:
             client.put(key, b"since then")

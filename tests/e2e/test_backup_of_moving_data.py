@@ -116,9 +116,9 @@ def test_a_backup_is_consistent_across_partitions(tmp_path: Path) -> None:
         assert {key: value for key, value in pairs.items() if key.startswith(b"ballast")} == BALLAST
         assert set(pairs) - set(BALLAST) <= set(KEYS)
         found = moments(history, pairs, KEYS, began, ended)
-        assert found, f"backup {path.name} shows no moment, as of {summary.points}"
+        assert found, f"backup {path.name} is not a consistent snapshot, as of {summary.points}"
         states.append({key: pairs.get(key) for key in KEYS})
-        assert any(began < operation.called_ns < ended for operation in history), "calls went on meanwhile"
+        assert any(began < operation.called_ns < ended for operation in history), "calls continued during the backups"
     assert states[0] != states[-1], "the data moved"
     # Sanity check of the checker: a mix of two snapshots must be rejected.
     (_, began, _), (_, _, ended) = backups[0], backups[-1]

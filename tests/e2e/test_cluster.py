@@ -23,16 +23,16 @@ from tests.e2e.clusters import command, refusal
 from tests.processes import free_address, madkv
 from tools.harness.cluster import Cluster
 
-PLACES = ("0", "M", "Zebra", "usertable_user7", "z")
+PREFIXES = ("0", "M", "Zebra", "usertable_user7", "z")
 """Key prefixes that cover all partitions."""
 ENDS = (b"0-swapped", b"z-swapped")
 """One key in the first partition and one in the last."""
-STRANDS = 20
+CALL_LOOPS = 20
 PAUSE_SECONDS = 0.02
-ASKERS = 10
-END_SECONDS_MAX = 60.0
+POLLERS = 10
+EXIT_SECONDS_MAX = 60.0
 LEADER_TRANSFER_SECONDS_MAX = 0.5
-GO_ON_SECONDS_MAX = 60.0
+PROGRESS_SECONDS_MAX = 60.0
 
 
 class Worker:
@@ -47,7 +47,7 @@ class Worker:
         """Highest call latency since the last reset, in seconds."""
         self.calls = 0
         self._wrong: list[str] = []
-        self._written: dict[bytes, bytes | None] = {f"{place}-{name}".encode(): None for place in PLACES}
+        self._written: dict[bytes, bytes | None] = {f"{place}-{name}".encode(): None for place in PREFIXES}
         self._over = threading.Event()
         self._reader, self._abandon = os.pipe()
         self._client = BlockingClient(managers=managers, abandon_fd=self._abandon)
@@ -71,9 +71,9 @@ class Worker:
         assert found == self._written[key], (key, found, self._written[key])
         self._written[key] = value
 
-    def goes_on(self) -> None:
+    def wait_for_progress(self) -> None:
         """Wait until a new call has completed on every partition."""
-        enough, deadline = self.calls + 2 * len(PLACES), time.monotonic() + GO_ON_SECONDS_MAX
+        enough, deadline = self.calls + 2 * len(PREFIXES), time.monotonic() + PROGRESS_SECONDS_MAX
         while self.calls < enough:
             assert not self._wrong, self._wrong
             assert time.monotonic() < deadline, "no call is answered"
@@ -112,7 +112,7 @@ def started(cluster: Cluster, order: Sequence[NodeId]) -> Iterator[Cluster]:
                 if number == len(order) // 2:
                     cluster.wait_until(lambda: any(cluster.statuses(order[:1]).values()), "the first node")
             cluster.wait_until_serving()
-            worker.goes_on()
+            worker.wait_for_progress()
         yield cluster
     finally:
         in_order = cluster.stop()
@@ -134,24 +134,24 @@ replicated = pytest.mark.parametrize("cluster", [p3], indirect=True)
 @pytest.fixture
 def worker(cluster: Cluster) -> Iterator[Worker]:
     with Worker(cluster.address) as worker:
-        worker.goes_on()
+        worker.wait_for_progress()
         yield worker
-        worker.goes_on()
+        worker.wait_for_progress()
 
 
-def end_in_order(cluster: Cluster, *nodes: NodeId, meanwhile: Callable[[], None] = lambda: None) -> None:
+def shut_down(cluster: Cluster, *nodes: NodeId, meanwhile: Callable[[], None] = lambda: None) -> None:
     """Send SIGTERM and check that every node exits with status 0, even if its peers are gone."""
     daemons = [cluster.process(node) for node in nodes]
     for daemon in daemons:
         daemon.send_signal(signal.SIGTERM)
     meanwhile()
-    statuses = [daemon.wait(END_SECONDS_MAX) for daemon in daemons]
+    statuses = [daemon.wait(EXIT_SECONDS_MAX) for daemon in daemons]
     cluster.kill(*nodes)  # also reaps nodes that have already exited
     assert statuses == [0] * len(nodes)
     assert not [node for node in nodes if "the shutdown" in cluster.log(node).read_text()]
 
 
-def stands_still(worker: Worker) -> bool:
+def is_blocked(worker: Worker) -> bool:
     """Return whether the worker is blocked for longer than most calls take."""
     made = worker.calls
     time.sleep(0.3)  # lack of progress can only be observed by waiting; callers poll this
@@ -163,18 +163,18 @@ def stands_still(worker: Worker) -> bool:
 
 @pytest.mark.full
 def test_graceful_shutdown_and_restart_of_all_nodes(cluster: Cluster, worker: Worker) -> None:
-    end_in_order(cluster, *cluster.shape.nodes())
+    shut_down(cluster, *cluster.shape.nodes())
     cluster.start_all()
-    worker.goes_on()
+    worker.wait_for_progress()
 
 
 @pytest.mark.parametrize("cluster", [p2], indirect=True)
 def test_queries_during_shutdown_leave_no_traceback(cluster: Cluster) -> None:
     node = cluster.shape.nodes("s0")[0]
     host, port = parse_address(cluster.shape.address(node))
-    asked = threading.Barrier(ASKERS + 1)
+    asked = threading.Barrier(POLLERS + 1)
 
-    def ask_on() -> None:
+    def keep_polling() -> None:
         with suppress(OSError), socket.create_connection((host, port)) as connection:
             asked.wait()
             alive = True
@@ -182,11 +182,11 @@ def test_queries_during_shutdown_leave_no_traceback(cluster: Cluster) -> None:
                 connection.sendall(8 * codec.request(1, codec.STATUS, b""))
                 alive = bool(connection.recv(1 << 20))
 
-    askers = [threading.Thread(target=ask_on) for _ in range(ASKERS)]
+    askers = [threading.Thread(target=keep_polling) for _ in range(POLLERS)]
     for asker in askers:
         asker.start()
     asked.wait()
-    end_in_order(cluster, node)
+    shut_down(cluster, node)
     for asker in askers:
         asker.join()
     assert "Traceback" not in cluster.log(node).read_text()
@@ -196,35 +196,35 @@ def test_queries_during_shutdown_leave_no_traceback(cluster: Cluster) -> None:
 
 def test_killing_all_nodes_under_load(cluster: Cluster, worker: Worker) -> None:
     with Worker(cluster.address) as another:
-        another.goes_on()
+        another.wait_for_progress()
         cluster.kill(*cluster.shape.nodes())
         cluster.start_all()
-        another.goes_on()
+        another.wait_for_progress()
 
 
 @pytest.mark.full
 def test_servers_serve_without_managers(cluster: Cluster, worker: Worker) -> None:
     managers, servers = cluster.shape.nodes("m"), [node for node in cluster.shape.nodes() if node.group != "m"]
     cluster.kill(*managers)
-    worker.goes_on()
+    worker.wait_for_progress()
     cluster.kill(*servers)
     for server in servers:
         cluster.start(server)
-    worker.goes_on()
+    worker.wait_for_progress()
     # They shut down even while waiting for the managers.
-    end_in_order(cluster, *servers)
+    shut_down(cluster, *servers)
     cluster.start_all()
     cluster.wait_until_serving()
 
 
 def test_one_manager_comes_back(cluster: Cluster, worker: Worker) -> None:
     manager = cluster.shape.nodes("m")[0]
-    end_in_order(cluster, manager)
-    worker.goes_on()
+    shut_down(cluster, manager)
+    worker.wait_for_progress()
     cluster.start(manager)
     cluster.wait_until_caught_up(manager)
     with Worker(cluster.address) as newcomer:
-        newcomer.goes_on()
+        newcomer.wait_for_progress()
 
 
 def test_shutdown_before_bootstrap(tmp_path: Path) -> None:
@@ -234,7 +234,7 @@ def test_shutdown_before_bootstrap(tmp_path: Path) -> None:
     for node in nodes:
         cluster.start(node)
     cluster.wait_until(lambda: all(cluster.statuses(nodes).values()), "both nodes")
-    end_in_order(cluster, *nodes)
+    shut_down(cluster, *nodes)
 
 
 # --- With replicas ----------------------------------------------------------------------------------------------------
@@ -247,10 +247,10 @@ def test_a_leader_transfers_leadership_on_shutdown(cluster: Cluster) -> None:
         for group in ("s0", "s1", "m"):
             leader = cluster.leader(group)
             assert leader is not None
-            worker.goes_on()
+            worker.wait_for_progress()
             worker.longest = 0.0
-            end_in_order(cluster, leader, meanwhile=worker.goes_on)
-            worker.goes_on()
+            shut_down(cluster, leader, meanwhile=worker.wait_for_progress)
+            worker.wait_for_progress()
             assert worker.longest < LEADER_TRANSFER_SECONDS_MAX
             cluster.start(leader)
             cluster.wait_until_caught_up(leader)
@@ -263,12 +263,12 @@ def test_shutdown_with_dead_peers(cluster: Cluster) -> None:
     assert leader is not None
     followers = [node for node in cluster.shape.nodes("s0") if node != leader]
     with Worker(cluster.address) as worker:
-        worker.goes_on()
+        worker.wait_for_progress()
         cluster.kill(*followers)
-        cluster.wait_until(lambda: stands_still(worker), "a call that waits")
-        end_in_order(cluster, leader)
+        cluster.wait_until(lambda: is_blocked(worker), "a call that waits")
+        shut_down(cluster, leader)
         cluster.start_all()
-        worker.goes_on()
+        worker.wait_for_progress()
 
 
 def replace_disk(cluster: Cluster, node: NodeId) -> str:
@@ -283,7 +283,7 @@ def test_a_lost_disk_is_replaced(cluster: Cluster, name: str) -> None:
     node = cluster.shape.node(name)
     other = next(each for each in cluster.shape.nodes(node.group) if each != node)
     with Worker(cluster.address) as worker:
-        worker.goes_on()
+        worker.wait_for_progress()
         cluster.kill(node)
         cluster.wipe(node)
         said = refusal(command(cluster, name, cluster.directory(node)))
@@ -292,14 +292,14 @@ def test_a_lost_disk_is_replaced(cluster: Cluster, name: str) -> None:
         assert f"group {node.group} needs {other}: " in replace_disk(cluster, other)
         cluster.start(node)
         cluster.wait_until_caught_up(node)
-        worker.goes_on()
+        worker.wait_for_progress()
         if node.partition is not None:
             said = f"{node} has caught up, and has a vote on its new disk"
             cluster.wait_until(lambda: said in cluster.log(node).read_text(), "the line that operators wait for")
         assert f"{node} is running on its disk" in replace_disk(cluster, node)
         # The new disk is a voter: it forms a quorum with one other replica.
         cluster.kill(other)
-        worker.goes_on()
+        worker.wait_for_progress()
         cluster.wait_until(lambda: cluster.leader(node.group) is not None, "a leader")
         cluster.start(other)
         cluster.wait_until_caught_up(other)
@@ -400,9 +400,9 @@ class Swaps:
         self._found: dict[bytes, list[bytes | None]] = {place: [] for place in ENDS}
         self._written: dict[bytes, list[bytes | None]] = {place: [None] for place in ENDS}
         self._over = False
-        self._tasks = [asyncio.create_task(self._strand(place, n)) for place in ENDS for n in range(STRANDS)]
+        self._tasks = [asyncio.create_task(self._call_loop(place, n)) for place in ENDS for n in range(CALL_LOOPS)]
 
-    async def _strand(self, place: bytes, number: int) -> None:
+    async def _call_loop(self, place: bytes, number: int) -> None:
         count = 0
         while not self._over:
             value = b"%d.%d" % (number, count)
@@ -410,10 +410,10 @@ class Swaps:
             self._written[place].append(value)
             self._found[place].append(await self._store.swap(place, value))
 
-    async def go_on(self) -> None:
+    async def wait_for_progress(self) -> None:
         """Wait until a new call has completed on each partition."""
-        enough = {place: len(found) + 2 * STRANDS for place, found in self._found.items()}
-        async with asyncio.timeout(GO_ON_SECONDS_MAX):
+        enough = {place: len(found) + 2 * CALL_LOOPS for place, found in self._found.items()}
+        async with asyncio.timeout(PROGRESS_SECONDS_MAX):
             while any(len(self._found[place]) < enough[place] for place in ENDS):
                 failed = [task for task in self._tasks if task.done()]
                 assert not failed, failed
@@ -433,15 +433,15 @@ def test_swaps_form_a_chain_through_killed_leaders(cluster: Cluster) -> None:
     async def main() -> None:
         async with AsyncClient(managers=cluster.address) as store:
             swaps = Swaps(store)
-            await swaps.go_on()
+            await swaps.wait_for_progress()
             for group in ("s0", "s1"):
                 leader = await asyncio.to_thread(cluster.leader, group)
                 assert leader is not None
                 await asyncio.to_thread(cluster.kill, leader)
-                await swaps.go_on()
+                await swaps.wait_for_progress()
                 await asyncio.to_thread(cluster.start, leader)
                 await asyncio.to_thread(cluster.wait_until_caught_up, leader)
-                await swaps.go_on()
+                await swaps.wait_for_progress()
             await swaps.end()
 
     asyncio.run(main())
@@ -458,7 +458,7 @@ def test_a_program_that_starts_before_its_cluster(tmp_path: Path) -> None:
             while not notices:
                 await asyncio.sleep(0.01)  # poll interval
             await asyncio.to_thread(cluster.start_all)
-            async with asyncio.timeout(GO_ON_SECONDS_MAX):
+            async with asyncio.timeout(PROGRESS_SECONDS_MAX):
                 assert await swaps == [None] * len(ENDS)
 
     try:

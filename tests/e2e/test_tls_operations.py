@@ -210,10 +210,10 @@ def test_status_pages_work_with_tls(cluster: Cluster) -> None:
     """They are served over plain HTTP, and poll the other nodes over TLS."""
     for page in cluster.shape.pages().values():
         assert get(page, "/readyz")[0] == 200
-        cluster.wait_until(lambda page=page: is_well(page), f"{page} shows all of the cluster")  # type: ignore[misc]
+        cluster.wait_until(lambda page=page: is_healthy(page), f"{page} shows all of the cluster")  # type: ignore[misc]
 
 
-def is_well(page: str) -> bool:
+def is_healthy(page: str) -> bool:
     code, shown = get_json(page, "/cluster.json")
     nodes = [each for group in shown["groups"] for each in group["nodes"]]
     return code == 200 and shown["well"] and len(nodes) == 4 and all(each["answers"] for each in nodes)

@@ -49,7 +49,7 @@ def _connections(store: BlockingClient) -> list[object]:
 
 
 @pytest.fixture(autouse=True)
-def _nobody_else_notices(server: ServerProcess, certificates: Certificates) -> Iterator[None]:
+def _others_are_unaffected(server: ServerProcess, certificates: Certificates) -> Iterator[None]:
     """Check that an existing connection and a new one both work after the test."""
     with BlockingClient(server.address, tls=certificates.of("client")) as before:
         before.put(b"key", b"before")

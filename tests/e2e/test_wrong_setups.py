@@ -49,7 +49,7 @@ def client(cluster: Cluster) -> Iterator[BlockingClient]:
 
 
 @pytest.fixture(autouse=True)
-def _nobody_else_notices(cluster: Cluster, client: BlockingClient) -> Iterator[None]:
+def _cluster_is_unaffected(cluster: Cluster, client: BlockingClient) -> Iterator[None]:
     """Check that calls succeed before and after each test, and that all nodes are still up."""
     number = b"%d" % next(numbers)
     before = [client.put(key, number) for key in KEYS]
@@ -64,7 +64,7 @@ def blank(tmp_path: Path) -> Path:
     return tmp_path / "blank"
 
 
-def elsewhere() -> dict[str, int]:
+def unused_ports() -> dict[str, int]:
     """Return unused ports."""
     api_port, p2p_port = free_ports(2)
     return {"api_port": api_port, "p2p_port": p2p_port}
@@ -74,7 +74,7 @@ def peers(count: int) -> str:
     return ",".join(f"127.0.0.1:{port}" for port in range(1, count + 1))
 
 
-def is_well(cluster: Cluster) -> bool:
+def is_healthy(cluster: Cluster) -> bool:
     """Return whether all nodes are healthy."""
     return survey_cluster(cluster.address).ailments == []
 
@@ -118,7 +118,7 @@ def test_a_duplicate_on_the_same_ports(cluster: Cluster, blank: Path) -> None:
 
 
 def test_a_duplicate_on_other_ports(cluster: Cluster, blank: Path) -> None:
-    ports = elsewhere()
+    ports = unused_ports()
     line = refusal(command(cluster, "s0.1", blank, **ports))
     assert line.startswith("s0.1 is registered on another disk")
 
@@ -126,13 +126,13 @@ def test_a_duplicate_on_other_ports(cluster: Cluster, blank: Path) -> None:
 @pytest.mark.parametrize("node", ["s0.1", "m.1"])
 def test_a_directory_that_is_in_use(cluster: Cluster, node: str) -> None:
     path = cluster.directory(cluster.shape.node(node))
-    line = refusal(command(cluster, node, path, **elsewhere() if node == "s0.1" else {}))
+    line = refusal(command(cluster, node, path, **unused_ports() if node == "s0.1" else {}))
     process = rf"process {cluster.process(cluster.shape.node(node)).pid} \(.+\)"
     assert re.match(f"the directory {re.escape(str(path))} is in use by {process}: this node is already running", line)
 
 
 def test_a_nonexistent_partition_or_replica(cluster: Cluster, blank: Path) -> None:
-    ports = elsewhere()
+    ports = unused_ports()
     assert refusal(command(cluster, "s0.1", blank, partition=2, **ports)) == (
         "there is no partition 2: the managers' --servers are 6 with --server-rf 3, so partitions go from 0 to 1"
     )
@@ -147,9 +147,9 @@ def test_manager_addresses_that_are_not_managers(cluster: Cluster, blank: Path, 
     advice = "not a manager; --managers is for the managers' addresses"
     another = "for other replicas; clients connect to another port"
     for address, what in ((shape.servers[0], "server s0.0"), (server.address, "a server without managers")):
-        line = refusal(command(cluster, "s0.1", blank, managers=address, **elsewhere()))
+        line = refusal(command(cluster, "s0.1", blank, managers=address, **unused_ports()))
         assert line == f"{address} is {what}, {advice}"
-    line = refusal(command(cluster, "s0.1", blank, managers=shape.manager_p2ps[0], **elsewhere()))
+    line = refusal(command(cluster, "s0.1", blank, managers=shape.manager_p2ps[0], **unused_ports()))
     assert line == f"{shape.manager_p2ps[0]} is the p2p port of m.0, {another}"
 
 
@@ -185,7 +185,7 @@ def test_a_misconfigured_fuzzer_gives_no_verdict(cluster: Cluster, server: Serve
 
 
 @pytest.fixture(scope="module")
-def strange(other: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Path:
+def foreign_directories(other: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The other cluster's data directories, by node name."""
     path = tmp_path_factory.mktemp("strange")
     for name in ("s0.1", "m.1"):
@@ -204,7 +204,7 @@ def test_a_server_with_wrong_peers(cluster: Cluster, blank: Path) -> None:
         line = refusal(command(cluster, "s0.1", own, peers=f"{p2p[2]},{p2p[0]}"))
         assert " refuses this replica: this is s0." in line and "but the --peers of s0.1 have its address for" in line
         with running(command(cluster, "s0.1", own, peers=f"{p2p[0]},{free}", p2p_port=port_of(free))):
-            cluster.wait_until(lambda: is_well(cluster), "s0.1 with other ports")
+            cluster.wait_until(lambda: is_healthy(cluster), "s0.1 with other ports")
 
 
 def test_a_server_with_another_servers_identity(cluster: Cluster, blank: Path) -> None:
@@ -221,7 +221,9 @@ def test_a_server_with_another_servers_identity(cluster: Cluster, blank: Path) -
             )
 
 
-def test_a_server_on_another_directory(cluster: Cluster, other: Cluster, strange: Path, blank: Path) -> None:
+def test_a_server_on_another_directory(
+    cluster: Cluster, other: Cluster, foreign_directories: Path, blank: Path
+) -> None:
     shape = cluster.shape
     own, another = (cluster.directory(shape.node(name)) for name in ("s0.1", "s0.2"))
     of_another_cluster = "this server's directory belongs to cluster "
@@ -232,7 +234,7 @@ def test_a_server_on_another_directory(cluster: Cluster, other: Cluster, strange
             "`madkv replace-disk s0.1 --managers …`, then start this again."
         )
         assert anew.startswith("first remove the directory of each manager; this one has ")
-        line = refusal(command(cluster, "s0.1", strange / "s0.1"))
+        line = refusal(command(cluster, "s0.1", foreign_directories / "s0.1"))
         assert line.startswith((of_another_cluster, "s0.0 (", "s0.2 ("))  # depends on which node detects it first
         assert line.endswith((": see its --backer and its --managers", "; see their --backer and --peers"))
         line = refusal(command(cluster, "s0.1", own, managers=other.address))
@@ -269,29 +271,31 @@ def test_a_manager_with_wrong_options(cluster: Cluster, is_blank: bool, blank: P
         five = f"{p2p[0]},{p2p[2]},127.0.0.1:1,127.0.0.1:2"
         assert "--peers for 5 managers" in refusal(command(cluster, "m.1", directory, peers=five))
         if not is_blank:
-            elsewhere = {
+            unused_ports = {
                 "servers": ",".join(reversed(shape.servers)),
                 "peers": f"{p2p[0]},{free}",
                 "p2p_port": port_of(free),
             }
-            with running(command(cluster, "m.1", directory, **elsewhere)):
-                cluster.wait_until(lambda: is_well(cluster), "m.1 with other addresses")
+            with running(command(cluster, "m.1", directory, **unused_ports)):
+                cluster.wait_until(lambda: is_healthy(cluster), "m.1 with other addresses")
                 assert cluster.partition_map().replicas[0][0] == parse_address(shape.servers[0])
 
 
-def test_a_manager_on_another_directory(cluster: Cluster, other: Cluster, strange: Path, blank: Path) -> None:
+def test_a_manager_on_another_directory(
+    cluster: Cluster, other: Cluster, foreign_directories: Path, blank: Path
+) -> None:
     shape, p2p = cluster.shape, other.shape.manager_p2ps
     own = cluster.directory(shape.node("m.1"))
     with out_of_the_way(cluster, "m.1"):
         line = refusal(command(cluster, "m.1", blank))
         assert line.startswith("m.1 is registered on another disk. If that disk is lost for good: ")
-        line = refusal(command(cluster, "m.1", strange / "m.1"))
+        line = refusal(command(cluster, "m.1", foreign_directories / "m.1"))
         # Depends on which mismatch is detected first
         assert line.startswith(("this manager was started with ", "m.0 (", "m.2 ("))
         # With the other cluster's settings, the only mismatch is the identity of its peers.
         settings = {"servers": ",".join(other.shape.servers), "server_rf": 3}
         for line in (
-            refusal(command(cluster, "m.1", strange / "m.1", **settings)),
+            refusal(command(cluster, "m.1", foreign_directories / "m.1", **settings)),
             refusal(command(cluster, "m.1", own, peers=f"{p2p[0]},{p2p[2]}")),
         ):
             assert " refuses this replica: m." in line

@@ -280,7 +280,7 @@ def test_a_node_is_killed_and_started_and_another_process_can_take_over(cluster:
     assert taken_over.shape == cluster.shape and taken_over.pid(node) == before
     cluster.kill(node)
     assert not cluster.is_running(node) and cluster.leader("s1") is None
-    assert cluster.fallen() == [], "who was killed by us has not fallen"
+    assert cluster.fallen() == [], "a node that we killed does not count as crashed"
     assert not Cluster.load(cluster.root).is_running(node)
     cluster.start(node)
     cluster.wait_until_caught_up(node)

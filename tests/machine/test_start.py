@@ -108,7 +108,7 @@ def test_a_store_requires_both_of_its_nodes(store: StoreProcess, tmp_path: Path)
     checked = madkv("check", tmp_path)
     assert checked.returncode == 0 and len(re.findall(r"^node", checked.stdout, re.M)) == 2
     os.truncate(tmp_path / "m.0" / "data.mdb", 5000)
-    assert "m.0" in madkv_refusal(1, "start", "--dir", tmp_path), "the server does not go on alone"
+    assert "m.0" in madkv_refusal(1, "start", "--dir", tmp_path), "the server does not continue without its manager"
     for node in ("m.0", "s0.0"):
         os.rename(tmp_path / node, tmp_path / "away")
         with pytest.raises(Rejected, match=f"has no {node} any more"):

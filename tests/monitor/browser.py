@@ -96,7 +96,7 @@ class Browser:
     def _next(self) -> dict[str, Any]:
         while b"\0" not in self._rest:
             piece = os.read(self._from, 1 << 20)
-            assert piece, "the browser has ended"
+            assert piece, "the browser exited"
             self._rest += piece
         text, _, self._rest = self._rest.partition(b"\0")
         message: dict[str, Any] = json.loads(text)

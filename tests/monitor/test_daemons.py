@@ -77,7 +77,7 @@ def test_metrics_reflect_activity_on_all_daemons(cluster: Cluster) -> None:
         servers = [node for node in after if node.partition is not None]
         return sum(value(after[node], name, **labels) - value(before[node], name, **labels) for node in servers)
 
-    def is_all_told() -> bool:
+    def is_up_to_date() -> bool:
         """Metrics are cached briefly, and a follower may lag slightly."""
         after.update({node: samples(url) for node, url in cluster.shape.pages().items()})
         calls = {call: grown("madkv_call_seconds_count", call=call) for call in ("put", "get", "scan")}
@@ -88,7 +88,7 @@ def test_metrics_reflect_activity_on_all_daemons(cluster: Cluster) -> None:
             and (grown("madkv_commit_entries_sum") >= 3 * PUTS)
         )
 
-    wait_until(is_all_told)
+    wait_until(is_up_to_date)
     assert grown("madkv_call_seconds_count", call="put") == PUTS
     assert grown("madkv_call_seconds_count", call="get") == GETS
     assert grown("madkv_call_seconds_count", call="scan") >= 2, "a page of each partition at least"
@@ -399,7 +399,7 @@ def test_garbage_and_idle_connections_do_not_affect_the_daemon(solo: tuple[Serve
         for each in idle[:-HTTP_CONNECTIONS_MAX]:
             with pytest.raises(ConnectionResetError):
                 each.recv(1)
-        assert _answers(url), "those that ask nothing keep no probe out"
+        assert _answers(url), "idle connections do not block probes"
         with BlockingClient(server.address) as client:
             client.put(b"still", b"here")
             assert client.get(b"still") == b"here"

@@ -23,16 +23,16 @@ S00, S01 = NodeId(0, 0), NodeId(0, 1)
 MAP = PartitionMap(3, "c0ffee", [b""], [0], [[("127.0.0.1", 1), ("127.0.0.1", 2)]])
 
 
-class StandingWatch(Poller):
+class ManualPoller(Poller):
     """A poller whose polls complete under the test's control."""
 
     def __init__(self, clock: Clock) -> None:
         super().__init__("s0.0", SimpleNamespace(reactor=clock, tls_files=None))  # type: ignore[arg-type]
-        self.looks: list[Deferred[ClusterStatus]] = []
+        self.polls: list[Deferred[ClusterStatus]] = []
 
     def _look(self) -> Deferred[ClusterStatus]:
-        self.looks.append(Deferred())
-        return self.looks[-1]
+        self.polls.append(Deferred())
+        return self.polls[-1]
 
 
 def calls(**counts: int) -> dict[str, list[int]]:
@@ -48,27 +48,27 @@ def look(at: float, *statuses: Status | None, ailments: tuple[str, ...] = ()) ->
     return ClusterStatus(at, {NodeId(0, number): each for number, each in enumerate(statuses)}, MAP, list(ailments))
 
 
-class WatchTest(SynchronousTestCase):
+class PollerTest(SynchronousTestCase):
     """Polling frequency."""
 
     def setUp(self) -> None:
         self.clock = Clock()
-        self.watch = StandingWatch(self.clock)
+        self.watch = ManualPoller(self.clock)
 
     def test_no_polls_without_requests(self) -> None:
         self.clock.advance(100)
-        self.assertEqual((self.watch.looks, self.clock.getDelayedCalls()), ([], []))
+        self.assertEqual((self.watch.polls, self.clock.getDelayedCalls()), ([], []))
 
     def test_the_history_needs_no_viewers(self) -> None:
         """Operators open the page after something has already happened."""
         self.watch.start()
         for number in range(1, 5):
             self.clock.advance(STEP_SECONDS)
-            self.assertEqual(len(self.watch.looks), number)
+            self.assertEqual(len(self.watch.polls), number)
             if number == 2:
-                self.watch.looks[-1].errback(RuntimeError("no more threads"))
+                self.watch.polls[-1].errback(RuntimeError("no more threads"))
             else:
-                self.watch.looks[-1].callback(look(number * STEP_SECONDS, status("leader", calls=calls(get=number))))
+                self.watch.polls[-1].callback(look(number * STEP_SECONDS, status("leader", calls=calls(get=number))))
         self.assertEqual(len(self.flushLoggedErrors(RuntimeError)), 1)
         self.watch.stop()
         self.assertEqual(self.clock.getDelayedCalls(), [])
@@ -77,39 +77,39 @@ class WatchTest(SynchronousTestCase):
 
     def test_all_viewers_share_one_poll(self) -> None:
         asked = [self.watch.cluster_json() for _ in range(50)]
-        self.assertEqual(len(self.watch.looks), 1)
-        self.watch.looks[0].callback(look(0.0, status("leader")))
+        self.assertEqual(len(self.watch.polls), 1)
+        self.watch.polls[0].callback(look(0.0, status("leader")))
         (body,) = {self.successResultOf(each) for each in asked}
         self.assertEqual(json.loads(body)["here"], "s0.0")
         self.clock.advance(POLL_SECONDS * 0.9)
         self.assertEqual(self.successResultOf(self.watch.cluster_json()), body)
-        self.assertEqual(len(self.watch.looks), 1)
+        self.assertEqual(len(self.watch.polls), 1)
 
     def test_polls_are_limited_to_about_one_per_second(self) -> None:
         for tenth in range(100):
             for _ in range(5):
                 asked = self.watch.cluster_json()
-            if not self.watch.looks[-1].called:
-                self.watch.looks[-1].callback(look(tenth / 10, status("leader")))
+            if not self.watch.polls[-1].called:
+                self.watch.polls[-1].callback(look(tenth / 10, status("leader")))
             self.successResultOf(asked)
             self.clock.advance(0.1)
-        self.assertIn(len(self.watch.looks), (10, 11, 12))
+        self.assertIn(len(self.watch.polls), (10, 11, 12))
 
     def test_polls_do_not_overlap(self) -> None:
         first = self.watch.cluster_json()
         self.clock.advance(5)
         second = self.watch.cluster_json()
-        self.assertEqual(len(self.watch.looks), 1)
-        self.watch.looks[0].callback(look(0.0, status("leader")))
+        self.assertEqual(len(self.watch.polls), 1)
+        self.watch.polls[0].callback(look(0.0, status("leader")))
         self.assertEqual(self.successResultOf(first), self.successResultOf(second))
 
     def test_a_failed_poll_is_reported_and_polling_continues(self) -> None:
         asked = [self.watch.cluster_json(), self.watch.cluster_json()]
-        self.watch.looks[0].errback(RuntimeError("no more threads"))
+        self.watch.polls[0].errback(RuntimeError("no more threads"))
         self.failureResultOf(asked[0], RuntimeError)
-        self.watch.looks[1].callback(look(0.0, status("leader")))
+        self.watch.polls[1].callback(look(0.0, status("leader")))
         self.successResultOf(asked[1])
-        self.assertEqual(len(self.watch.looks), 2)
+        self.assertEqual(len(self.watch.polls), 2)
 
     def test_a_poll_that_fails_to_start_does_not_affect_later_ones(self) -> None:
         self.patch(self.watch, "_look", lambda: 1 // 0)

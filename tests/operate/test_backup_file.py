@@ -240,12 +240,12 @@ def test_a_killed_writer_leaves_no_file(path: Path) -> None:
 def test_file_systems_without_anonymous_files(path: Path, monkeypatch: pytest.MonkeyPatch, number: int) -> None:
     real = os.open
 
-    def without_nameless(name: Path, flags: int, mode: int = 0o777) -> int:
+    def without_anonymous_files(name: Path, flags: int, mode: int = 0o777) -> int:
         if flags & os.O_TMPFILE == os.O_TMPFILE:
             raise OSError(number, os.strerror(number))
         return real(name, flags, mode)
 
-    monkeypatch.setattr(os, "open", without_nameless)
+    monkeypatch.setattr(os, "open", without_anonymous_files)
     for _ in range(2):
         written = write(path, force=True)
         assert verify(path) == written

@@ -50,8 +50,8 @@ class Nodes:
         self.seconds = 0.0
         self.asked: list[int] = []
 
-        async def connect(loop: Any, address: Any, try_seconds: float) -> Talk:
-            return Talk(self, address[1] - 1, answer)
+        async def connect(loop: Any, address: Any, try_seconds: float) -> FakeConnection:
+            return FakeConnection(self, address[1] - 1, answer)
 
         def poll(loop: Any) -> None:
             self.sleep(min(when for when, _ in loop._timers.values()) - self.seconds)
@@ -69,7 +69,7 @@ class Nodes:
         assert self.seconds < 10 * LEADERLESS_SECONDS_MAX, "it does not give up"
 
 
-class Talk:
+class FakeConnection:
     """A connection to one replica."""
 
     certified = None

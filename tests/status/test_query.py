@@ -32,7 +32,7 @@ def test_a_trickling_peer_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @contextmanager
-def posing(theirs: TLSFiles | None) -> Iterator[str]:
+def impersonating(theirs: TLSFiles | None) -> Iterator[str]:
     """Respond to every query as a manager, with this certificate or without TLS. Yield the address."""
     context = None
     if theirs is not None:
@@ -62,7 +62,7 @@ def test_a_node_must_have_the_certificate_for_its_claimed_name(name: str, tmp_pa
     """A server certificate does not authenticate a manager."""
     certificates = Certificates(tmp_path, ["m", "s0.1"])
     mine = certificates.of("client")
-    with posing(certificates.of(name)) as address:
+    with impersonating(certificates.of(name)) as address:
         found = [isinstance(ask_status(address, mine), dict), ask_map(address, mine) is not None]
         for command in (codec.HELLO, codec.REPLACE_DISK):
             try:
@@ -77,7 +77,7 @@ def test_an_expired_certificate_is_reported(tmp_path: Path) -> None:
     """`madkv status`, the status page and waiting clients all report it."""
     certificates = Certificates(tmp_path, ["m"])
     mine, expired = certificates.of("client"), certificates.issue("m-old", "madkv://manager/m", ["127.0.0.1"], days=-1)
-    with posing(expired) as address:
+    with impersonating(expired) as address:
         assert ask_status(address, mine) == "its certificate has expired"
 
         def notice(line: str) -> None:
