@@ -37,7 +37,7 @@ from madkv.wire.transactions import (
 from madkv.wire.writes import DELETE_RANGE, GRANT, PUT, TRANSACT
 from tests.client.played_group import Group, Played
 from tests.client.test_client_locks import enter
-from tests.rpc.test_admission import HERE, Taker
+from tests.rpc.test_admission import HERE, Sink
 from tests.state.machine import Machine
 from tools.fixtures.replicas import started_replica
 from tools.fixtures.stores import commit, opened
@@ -162,7 +162,7 @@ def test_16_idle_connections_are_evicted_per_second():
     connections = []
 
     def connect():
-        connections.append(Taker(clock, admission))
+        connections.append(Sink(clock, admission))
         connections[-1].makeConnection(StringTransport(peerAddress=IPv4Address("TCP", HERE, 1)))
 
     def connected():

@@ -16,11 +16,11 @@ class MetricsTest(SynchronousTestCase):
 
         service = ServerFactory(clock, None, b"s0", b"")  # type: ignore[arg-type]
 
-        def inside() -> NodeInternals:
+        def internals() -> NodeInternals:
             made.append(clock.seconds())
             return NodeInternals(service)
 
-        metrics = Metrics("s0", inside, clock.seconds)
+        metrics = Metrics("s0", internals, clock.seconds)
         for _ in range(3):
             texts = {metrics.text() for _ in range(HTTP_CONNECTIONS_MAX)}
             clock.advance(METRICS_SECONDS / 2)

@@ -30,7 +30,7 @@ class ManualPoller(Poller):
         super().__init__("s0.0", SimpleNamespace(reactor=clock, tls_files=None))  # type: ignore[arg-type]
         self.polls: list[Deferred[ClusterStatus]] = []
 
-    def _look(self) -> Deferred[ClusterStatus]:
+    def _poll(self) -> Deferred[ClusterStatus]:
         self.polls.append(Deferred())
         return self.polls[-1]
 
@@ -44,7 +44,7 @@ def status(role: str = "follower", uptime: float = 100.0, **facts: Any) -> Statu
     return {"role": role, "term": 2, "leader": 0, "commit": 9, "applied": 9, "uptime": uptime, **facts}
 
 
-def look(at: float, *statuses: Status | None, ailments: tuple[str, ...] = ()) -> ClusterStatus:
+def cluster_status(at: float, *statuses: Status | None, ailments: tuple[str, ...] = ()) -> ClusterStatus:
     return ClusterStatus(at, {NodeId(0, number): each for number, each in enumerate(statuses)}, MAP, list(ailments))
 
 
@@ -53,68 +53,70 @@ class PollerTest(SynchronousTestCase):
 
     def setUp(self) -> None:
         self.clock = Clock()
-        self.watch = ManualPoller(self.clock)
+        self.poller = ManualPoller(self.clock)
 
     def test_no_polls_without_requests(self) -> None:
         self.clock.advance(100)
-        self.assertEqual((self.watch.polls, self.clock.getDelayedCalls()), ([], []))
+        self.assertEqual((self.poller.polls, self.clock.getDelayedCalls()), ([], []))
 
     def test_the_history_needs_no_viewers(self) -> None:
         """Operators open the page after something has already happened."""
-        self.watch.start()
+        self.poller.start()
         for number in range(1, 5):
             self.clock.advance(STEP_SECONDS)
-            self.assertEqual(len(self.watch.polls), number)
+            self.assertEqual(len(self.poller.polls), number)
             if number == 2:
-                self.watch.polls[-1].errback(RuntimeError("no more threads"))
+                self.poller.polls[-1].errback(RuntimeError("no more threads"))
             else:
-                self.watch.polls[-1].callback(look(number * STEP_SECONDS, status("leader", calls=calls(get=number))))
+                self.poller.polls[-1].callback(
+                    cluster_status(number * STEP_SECONDS, status("leader", calls=calls(get=number)))
+                )
         self.assertEqual(len(self.flushLoggedErrors(RuntimeError)), 1)
-        self.watch.stop()
+        self.poller.stop()
         self.assertEqual(self.clock.getDelayedCalls(), [])
-        history = json.loads(self.successResultOf(self.watch.cluster_json()))["history"]
+        history = json.loads(self.successResultOf(self.poller.cluster_json()))["history"]
         self.assertEqual([each["rates"] for each in history], [{"s0": [0.2, 0.0]}] * 2)
 
     def test_all_viewers_share_one_poll(self) -> None:
-        asked = [self.watch.cluster_json() for _ in range(50)]
-        self.assertEqual(len(self.watch.polls), 1)
-        self.watch.polls[0].callback(look(0.0, status("leader")))
+        asked = [self.poller.cluster_json() for _ in range(50)]
+        self.assertEqual(len(self.poller.polls), 1)
+        self.poller.polls[0].callback(cluster_status(0.0, status("leader")))
         (body,) = {self.successResultOf(each) for each in asked}
         self.assertEqual(json.loads(body)["here"], "s0.0")
         self.clock.advance(POLL_SECONDS * 0.9)
-        self.assertEqual(self.successResultOf(self.watch.cluster_json()), body)
-        self.assertEqual(len(self.watch.polls), 1)
+        self.assertEqual(self.successResultOf(self.poller.cluster_json()), body)
+        self.assertEqual(len(self.poller.polls), 1)
 
     def test_polls_are_limited_to_about_one_per_second(self) -> None:
         for tenth in range(100):
             for _ in range(5):
-                asked = self.watch.cluster_json()
-            if not self.watch.polls[-1].called:
-                self.watch.polls[-1].callback(look(tenth / 10, status("leader")))
+                asked = self.poller.cluster_json()
+            if not self.poller.polls[-1].called:
+                self.poller.polls[-1].callback(cluster_status(tenth / 10, status("leader")))
             self.successResultOf(asked)
             self.clock.advance(0.1)
-        self.assertIn(len(self.watch.polls), (10, 11, 12))
+        self.assertIn(len(self.poller.polls), (10, 11, 12))
 
     def test_polls_do_not_overlap(self) -> None:
-        first = self.watch.cluster_json()
+        first = self.poller.cluster_json()
         self.clock.advance(5)
-        second = self.watch.cluster_json()
-        self.assertEqual(len(self.watch.polls), 1)
-        self.watch.polls[0].callback(look(0.0, status("leader")))
+        second = self.poller.cluster_json()
+        self.assertEqual(len(self.poller.polls), 1)
+        self.poller.polls[0].callback(cluster_status(0.0, status("leader")))
         self.assertEqual(self.successResultOf(first), self.successResultOf(second))
 
     def test_a_failed_poll_is_reported_and_polling_continues(self) -> None:
-        asked = [self.watch.cluster_json(), self.watch.cluster_json()]
-        self.watch.polls[0].errback(RuntimeError("no more threads"))
+        asked = [self.poller.cluster_json(), self.poller.cluster_json()]
+        self.poller.polls[0].errback(RuntimeError("no more threads"))
         self.failureResultOf(asked[0], RuntimeError)
-        self.watch.polls[1].callback(look(0.0, status("leader")))
+        self.poller.polls[1].callback(cluster_status(0.0, status("leader")))
         self.successResultOf(asked[1])
-        self.assertEqual(len(self.watch.polls), 2)
+        self.assertEqual(len(self.poller.polls), 2)
 
     def test_a_poll_that_fails_to_start_does_not_affect_later_ones(self) -> None:
-        self.patch(self.watch, "_look", lambda: 1 // 0)
-        self.failureResultOf(self.watch.cluster_json(), ZeroDivisionError)
-        self.failureResultOf(self.watch.cluster_json(), ZeroDivisionError)
+        self.patch(self.poller, "_poll", lambda: 1 // 0)
+        self.failureResultOf(self.poller.cluster_json(), ZeroDivisionError)
+        self.failureResultOf(self.poller.cluster_json(), ZeroDivisionError)
 
 
 class ViewTest(SynchronousTestCase):
@@ -124,7 +126,9 @@ class ViewTest(SynchronousTestCase):
         self.view = View("s0.0")
 
     def test_groups_and_nodes(self) -> None:
-        told = self.view.update(look(0.0, status("leader", voters=["0/a", "1/b"]), None, ailments=("s0.1 is ill",)))
+        told = self.view.update(
+            cluster_status(0.0, status("leader", voters=["0/a", "1/b"]), None, ailments=("s0.1 is ill",))
+        )
         self.assertEqual((told["cluster"], told["epoch"], told["well"]), ("c0ffee", 3, False))
         self.assertEqual(told["ailments"], ["s0.1 is ill"])
         (group,) = told["groups"]
@@ -142,39 +146,47 @@ class ViewTest(SynchronousTestCase):
         self.assertEqual((node["node"], node["here"], told["groups"][0]["leader"]), ("s0", True, "s0"))
 
     def test_rates_and_latencies_since_the_previous_poll(self) -> None:
-        self.view.update(look(10.0, status("leader", calls=calls(get=100, put=7)), status(calls=calls(get=5))))
+        self.view.update(
+            cluster_status(10.0, status("leader", calls=calls(get=100, put=7)), status(calls=calls(get=5)))
+        )
         told = self.view.update(
-            look(12.0, status("leader", calls=calls(get=300, scan=0, put=17, delete=0)), status(calls=calls(get=9)))
+            cluster_status(
+                12.0, status("leader", calls=calls(get=300, scan=0, put=17, delete=0)), status(calls=calls(get=9))
+            )
         )
         (group,) = told["groups"]
         self.assertEqual((group["reads_per_second"], group["writes_per_second"]), (102.0, 5.0))
         half, most = group["reads_ms"]
         self.assertTrue(SECONDS[0] * 1000 < half < most <= SECONDS[1] * 1000)
         self.assertEqual(told["history"], [], "its first point comes later")
-        told = self.view.update(look(15.0, status("leader", calls=calls(get=350, put=17)), status(calls=calls(get=9))))
+        told = self.view.update(
+            cluster_status(15.0, status("leader", calls=calls(get=350, put=17)), status(calls=calls(get=9)))
+        )
         self.assertEqual([point["rates"] for point in told["history"]], [{"s0": [50.8, 2.0]}])
 
     def test_a_restarted_node_counts_from_the_next_poll(self) -> None:
-        self.view.update(look(0.0, status("leader", calls=calls(get=1000))))
-        told = self.view.update(look(1.0, status("leader", uptime=0.5, calls=calls(get=10))))
+        self.view.update(cluster_status(0.0, status("leader", calls=calls(get=1000))))
+        told = self.view.update(cluster_status(1.0, status("leader", uptime=0.5, calls=calls(get=10))))
         self.assertEqual(told["groups"][0]["reads_per_second"], 0)
 
     def test_rates_reset_after_a_pause(self) -> None:
         for at in (0.0, STEP_SECONDS):
-            told = self.view.update(look(at, status("leader", calls=calls(get=10))))
+            told = self.view.update(cluster_status(at, status("leader", calls=calls(get=10))))
         self.assertEqual(told["groups"][0]["reads_per_second"], 0)
-        told = self.view.update(look(1.0 + STEP_SECONDS + GAP_SECONDS, status("leader", calls=calls(get=1000))))
+        told = self.view.update(
+            cluster_status(1.0 + STEP_SECONDS + GAP_SECONDS, status("leader", calls=calls(get=1000)))
+        )
         self.assertEqual((len(told["history"]), told["groups"][0]["reads_per_second"]), (1, None))
 
     def test_the_history_is_bounded(self) -> None:
         for at in range(HISTORY_POINTS + 20):
-            told = self.view.update(look(at * STEP_SECONDS, status("leader", calls=calls(get=at))))
+            told = self.view.update(cluster_status(at * STEP_SECONDS, status("leader", calls=calls(get=at))))
         self.assertEqual(len(told["history"]), HISTORY_POINTS)
 
     def test_viewers_do_not_shorten_the_history(self) -> None:
         """Each viewer polls once a second, and there may be several."""
         for at in range(60):
-            told = self.view.update(look(at * 0.9, status("leader", calls=calls(get=at))))
+            told = self.view.update(cluster_status(at * 0.9, status("leader", calls=calls(get=at))))
         self.assertEqual(len(told["history"]), 11)
 
     def test_the_first_report_of_an_event_wins(self) -> None:
@@ -193,15 +205,17 @@ class ViewTest(SynchronousTestCase):
         self.assertEqual(told[2]["term"], 2)
 
     def test_an_unreachable_node_is_an_event_even_if_no_peer_reports_it(self) -> None:
-        self.view.update(look(0.0, status("leader"), status()))
-        self.view.update(look(1.0, status("leader"), None))
-        told = self.view.update(look(2.0, status("leader"), status()))["events"]
+        self.view.update(cluster_status(0.0, status("leader"), status()))
+        self.view.update(cluster_status(1.0, status("leader"), None))
+        told = self.view.update(cluster_status(2.0, status("leader"), status()))["events"]
         self.assertEqual([(each["what"], each["node"]) for each in told][::-1], [("lost", "s0.1"), ("back", "s0.1")])
 
     def test_snapshots(self) -> None:
         events = [{"ago": 2.0, "what": "snapshot begun", "peer": 1}, {"ago": 1.0, "what": "snapshot sent", "peer": 1}]
         installed = [{"ago": 1.5, "what": "snapshot installed", "index": 5}]
-        told = self.view.update(look(0.0, status("leader", events=events), status(events=installed)))["events"]
+        told = self.view.update(cluster_status(0.0, status("leader", events=events), status(events=installed)))[
+            "events"
+        ]
         self.assertEqual(
             [(each["what"], each["node"], each.get("by")) for each in told],
             [("snapshot sent", "s0.1", "s0.0"), ("snapshot installed", "s0.1", None),

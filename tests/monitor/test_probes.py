@@ -19,7 +19,7 @@ class ProbesTest(ReplicaTestCase):
         self.ranges: list[Any] = [["", None]]
         self.waiting = ""
 
-    def inside(self, machine: Machine) -> NodeInternals:
+    def internals(self, machine: Machine) -> NodeInternals:
         def status() -> dict[str, Any]:
             return {"role": machine.replica.core.role.value, "ranges": self.ranges, "waiting": self.waiting}
 
@@ -27,9 +27,9 @@ class ProbesTest(ReplicaTestCase):
         return NodeInternals(service, machine.replica)
 
     def test_not_ready_before_start(self) -> None:
-        inside = NodeInternals(ServerFactory(Clock(), None, b"s0", b""))  # type: ignore[arg-type]
-        self.assertEqual(unhealthy(inside), [])
-        (reason,) = not_ready(inside)
+        internals = NodeInternals(ServerFactory(Clock(), None, b"s0", b""))  # type: ignore[arg-type]
+        self.assertEqual(unhealthy(internals), [])
+        (reason,) = not_ready(internals)
         self.assertIn("it is starting", reason)
 
     def test_leader_and_followers_serve(self) -> None:
@@ -37,7 +37,7 @@ class ProbesTest(ReplicaTestCase):
         group.elect(0)
         group.tick(2)
         for machine in group.machines:
-            self.assertEqual((unhealthy(self.inside(machine)), not_ready(self.inside(machine))), ([], []))
+            self.assertEqual((unhealthy(self.internals(machine)), not_ready(self.internals(machine))), ([], []))
 
     def test_a_follower_that_knows_no_leader(self) -> None:
         group = self.make(3)
@@ -45,9 +45,9 @@ class ProbesTest(ReplicaTestCase):
         group.tick(2)
         group.isolated = {2}
         group.tick(ELECTION_TICKS_MAX)
-        inside = self.inside(group.machines[2])
-        self.assertEqual(unhealthy(inside), [], "the process is well")
-        self.assertEqual(not_ready(inside), ["it knows no leader of its group"])
+        internals = self.internals(group.machines[2])
+        self.assertEqual(unhealthy(internals), [], "the process is well")
+        self.assertEqual(not_ready(internals), ["it knows no leader of its group"])
 
     def test_a_silent_leader(self) -> None:
         group = self.make(3)
@@ -55,7 +55,7 @@ class ProbesTest(ReplicaTestCase):
         group.tick(2)
         core = group.machines[2].replica.core
         core.elapsed = ELECTION_TICKS
-        (reason,) = not_ready(self.inside(group.machines[2]))
+        (reason,) = not_ready(self.internals(group.machines[2]))
         self.assertIn("it has not heard of its leader for", reason)
 
     def test_a_lagging_replica(self) -> None:
@@ -64,9 +64,11 @@ class ProbesTest(ReplicaTestCase):
         group.tick(2)
         core = group.machines[2].replica.core
         core._following.leader_commit_index = core.applied_index + READY_LAG_ENTRIES_MAX
-        self.assertEqual(not_ready(self.inside(group.machines[2])), [])
+        self.assertEqual(not_ready(self.internals(group.machines[2])), [])
         core._following.leader_commit_index += 1
-        self.assertEqual(not_ready(self.inside(group.machines[2])), ["it is 10,001 entries behind: it is catching up"])
+        self.assertEqual(
+            not_ready(self.internals(group.machines[2])), ["it is 10,001 entries behind: it is catching up"]
+        )
 
     def test_no_owned_keys_and_pending_bootstrap(self) -> None:
         group = self.make(1)
@@ -74,7 +76,8 @@ class ProbesTest(ReplicaTestCase):
         self.ranges = []
         for self.waiting in ("waiting for s0.1", "for s0.1"):  # A manager may report either form.
             self.assertEqual(
-                not_ready(self.inside(group.machines[0])), ["its group owns no keys", "the cluster is waiting for s0.1"]
+                not_ready(self.internals(group.machines[0])),
+                ["its group owns no keys", "the cluster is waiting for s0.1"],
             )
 
     def test_a_stalled_disk(self) -> None:
@@ -84,11 +87,11 @@ class ProbesTest(ReplicaTestCase):
         leader.disk.is_fast = False
         leader.propose(put(b"k", b"v"))
         group.tick(SLOW_TICKS_MAX)
-        inside = self.inside(leader)
-        self.assertEqual(unhealthy(inside), [], "it may only be slow")
+        internals = self.internals(leader)
+        self.assertEqual(unhealthy(internals), [], "it may only be slow")
         group.tick(2)
-        (reason,) = unhealthy(inside)
+        (reason,) = unhealthy(internals)
         self.assertRegex(reason, r"the disk has done nothing for 12\.\d s")
-        self.assertIn(reason, not_ready(inside))
-        body = probe_body(inside, "s0.0", [reason])
+        self.assertIn(reason, not_ready(internals))
+        body = probe_body(internals, "s0.0", [reason])
         self.assertEqual((body["node"], body["ok"], body["reasons"]), ("s0.0", False, [reason]))
