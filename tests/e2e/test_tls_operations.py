@@ -27,7 +27,7 @@ from tools.common.options import Parser, add_shared
 from tools.fixtures.dialogue import Dialogue
 from tools.harness.cluster import Cluster
 from tools.harness.network import on_hosts
-from tools.recipes.certificates import take
+from tools.recipes.certificates import use_tls
 
 pytestmark = pytest.mark.full
 
@@ -248,7 +248,7 @@ def test_a_missing_certificate_directory_is_reported(tmp_path: Path, monkeypatch
     with pytest.raises(
         CertificatesError, match=r"there are no certificates in .*nowhere; `\./justw tls::make p1`, or p2 or p3, makes"
     ):
-        take(parser.parse_args([]))
+        use_tls(parser.parse_args([]))
     monkeypatch.setenv(VARIABLES[0], str(tmp_path / "my.pem"))
-    take(parser.parse_args([]))
+    use_tls(parser.parse_args([]))
     assert os.environ[VARIABLES[0]] == str(tmp_path / "my.pem"), "files that somebody has chosen go first"

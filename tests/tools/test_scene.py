@@ -46,13 +46,13 @@ def scene(fifo: Path, capsys: pytest.CaptureFixture[str]) -> Iterator[Scene]:
 
 def test_an_answer_to_a_call_in_vain_is_wrong(scene: Scene, capsys: pytest.CaptureFixture[str]) -> None:
     scene.ask("A", get(b"k"), None)  # it has started: what follows it answers at once
-    scene.ask_in_vain({"A": get(b"k"), "B": get(b"slow")}, 0.5)
+    scene.ask_blocked({"A": get(b"k"), "B": get(b"slow")}, 0.5)
     assert scene.failures == ["A: GET k"]
     assert "A: GET k -> WRONG: an answer, where none can be known" in capsys.readouterr().out
 
 
 def test_a_late_answer_that_is_wrong_is_told(scene: Scene, fifo: Path) -> None:
-    scene.ask_in_vain({"A": get(b"slow")}, 0.1)
+    scene.ask_blocked({"A": get(b"slow")}, 0.1)
     fifo.write_text("")
     scene.answer("A", b"something-else")
     assert scene.failures == ["A: GET slow"]

@@ -15,7 +15,7 @@ from madkv.local.cluster import ClusterError
 from tests.processes import ROOT
 from tools.common.options import words
 from tools.common.transcript import Progress, Transcript
-from tools.common.verdict import end_in_verdict
+from tools.common.verdict import run_with_verdict
 from tools.sim import __main__ as simulations
 
 pytestmark = pytest.mark.full
@@ -62,7 +62,7 @@ def test_a_verdict(outcome: bool | BaseException, status: int, last: str, tmp_pa
         return outcome
 
     log = tmp_path / "logs" / "log"
-    assert end_in_verdict(log, run, "The result: {}") == status
+    assert run_with_verdict(log, run, "The result: {}") == status
     assert log.read_text().splitlines()[-1] == last
 
 

@@ -82,7 +82,7 @@ def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     )
     add_shared(parser, "tls")
     options = parser.parse_args(argv)
-    if certificates.are_wanted(options) and (why := why_no_tls(options.systems)):
+    if certificates.tls_enabled(options) and (why := why_no_tls(options.systems)):
         parser.error(why)
     is_quick = options.quick == "yes"
     for name, full, quick in (

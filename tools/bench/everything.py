@@ -227,7 +227,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             arguments.quick == "yes",
             arguments.again == "yes",
             arguments.seconds,
-            certificates.are_wanted(arguments),
+            certificates.tls_enabled(arguments),
         )
     except OSError as error:
         print(f"madkv: {error}", file=sys.stderr)

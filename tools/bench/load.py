@@ -91,7 +91,7 @@ def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--out", type=Path, default=Path("report/load"), help="where results go (default: %(default)s)")
     options = parser.parse_args(argv)
     is_quick = options.quick == "yes"
-    with_tls = certificates.are_wanted(options)
+    with_tls = certificates.tls_enabled(options)
     options.system = options.system or (SYSTEM_WITH_TLS if with_tls else SYSTEM)
     if with_tls and (why := why_no_tls([options.system])):
         parser.error(why)

@@ -154,7 +154,7 @@ class SampledCluster(Cluster):
 
 def sample(root: Path, clock: str, options: argparse.Namespace) -> tuple[int, float, dict[str, Sampled]]:
     """One run: calls while it was sampled, their mean latency in us, and what each process did by its part."""
-    tls = certificates.are_wanted(options)
+    tls = certificates.tls_enabled(options)
     cluster = SampledCluster.local(root, partitions=1, rf=options.rf, managers=min(3, options.rf), tls=tls)
     cluster.clock = clock
     core = CoreWorkload(

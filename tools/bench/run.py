@@ -338,7 +338,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             arguments.log.parent.mkdir(parents=True, exist_ok=True)
             if arguments.log.is_file():  # and no device
                 arguments.log.unlink()  # an old result must not pass for that of a run which fails
-        certificates.take(arguments)
+        certificates.use_tls(arguments)
         output = run(arguments)
         if arguments.log:
             arguments.log.write_text(output + "\n")

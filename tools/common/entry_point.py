@@ -26,7 +26,7 @@ def run_tool(name: str, main: Callable[[], int | None]) -> NoReturn:
         if not status and not isinstance(error, BrokenPipeError):
             complain(f"{name}: {error}")
         status = status or 1
-        forget_output()
+        discard_output()
     sys.exit(status)
 
 
@@ -44,7 +44,7 @@ def complain(text: str) -> None:
         pass
 
 
-def forget_output() -> None:
+def discard_output() -> None:
     """Discard data that could not be written to stdout. Python would try again at its exit, and print a traceback."""
     null = os.open(os.devnull, os.O_WRONLY)
     os.dup2(null, 1)

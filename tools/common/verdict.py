@@ -9,7 +9,7 @@ from tools.common.entry_point import EXIT_INTERRUPTED
 from tools.common.transcript import Transcript
 
 
-def end_in_verdict(
+def run_with_verdict(
     log: Path | None,
     run: Callable[[Transcript], bool],
     verdict: str,

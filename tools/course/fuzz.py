@@ -28,7 +28,7 @@ from tools.common.checkout import origin
 from tools.common.entry_point import complain, run_tool
 from tools.common.options import CLIENTS_MAX, Parser, add_seed, add_shared, whole, words
 from tools.common.transcript import Transcript
-from tools.common.verdict import end_in_verdict
+from tools.common.verdict import run_with_verdict
 from tools.course.calls import Plan, sample
 from tools.harness.fleet import STOP_SECONDS, Fleet
 from tools.linearizability.checker import Finding, Verdict, check
@@ -400,7 +400,7 @@ def parse_options(argv: Sequence[str]) -> argparse.Namespace:
 
 def fuzz_service(options: argparse.Namespace, out: Transcript) -> bool:
     """Make a run with a service that runs already. Return whether it passed."""
-    certificates.take(options)
+    certificates.use_tls(options)
     return fuzz(options, out)
 
 
@@ -408,7 +408,7 @@ def wrong_address(options: argparse.Namespace) -> str | None:
     """Return why clients would refuse the address, if a node answers there; None if there is no reason."""
     text, is_single = options.address, options.module == "p1"
     try:
-        certificates.take(options)
+        certificates.use_tls(options)
         router = Router(text, None) if is_single else Router(None, text)
         group = 0 if is_single else MANAGERS
         for replica, address in enumerate(router.addresses(group)):
@@ -430,7 +430,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     if not options.check_only and (why := wrong_address(options)):
         complain(f"madkv fuzz: {why}")
         return EXIT_USAGE
-    return end_in_verdict(
+    return run_with_verdict(
         options.log,
         lambda out: check_again(options, out) if options.check_only else fuzz_service(options, out),
         VERDICT,

@@ -16,7 +16,7 @@ SHOWN_BYTES = 48
 """How much of the beginning and of the end of long data is shown."""
 
 
-class SceneBroken(Exception):
+class SceneAborted(Exception):
     """The testcase cannot continue: a client has ended, has not answered, or has given a malformed answer."""
 
 
@@ -67,7 +67,7 @@ class Scene:
             self._judge(name, call, results[name], expected, told)
         return results
 
-    def ask_in_vain(self, asked: Mapping[str, Call], seconds: float) -> None:
+    def ask_blocked(self, asked: Mapping[str, Call], seconds: float) -> None:
         """Let clients make a call each, and check that none gets an answer within this time. They stay in flight."""
         for name, call in asked.items():
             self._fleet.send(NAMES.index(name), line(call))
@@ -85,7 +85,7 @@ class Scene:
                 )
 
     def answer(self, name: str, expected: Result | Anything = ANYTHING) -> Result:
-        """Wait for the answer to a call of `ask_in_vain`, and compare it."""
+        """Wait for the answer to a call of `ask_blocked`, and compare it."""
         call = self._in_vain.pop(name)
         completion = self._late.pop(name, None) or next(iter(self._completions([name])))
         result = self._result(name, call, completion)
@@ -97,7 +97,7 @@ class Scene:
         try:
             return parse(call, completion.reply)
         except MalformedReply as error:
-            raise SceneBroken(f"client {name}: {error}") from None
+            raise SceneAborted(f"client {name}: {error}") from None
 
     def _judge(self, name: str, call: Call, result: Result, expected: Result | Anything, told: bool) -> None:
         right = isinstance(expected, Anything) or result == expected
@@ -122,14 +122,14 @@ class Scene:
             self.expect(True, "STOP is answered by STOP, and then the clients exit with 0")
 
     def _completions(self, names: Collection[str]) -> Sequence[Completion]:
-        """Wait for an answer from each of these clients. Keep those of others, which `ask_in_vain` has called."""
+        """Wait for an answer from each of these clients. Keep those of others, which `ask_blocked` has called."""
         completions: dict[str, Completion] = {}
         deadline = time.monotonic() + CALL_SECONDS
         while len(completions) < len(names):
             came = self._fleet.wait(max(0.0, deadline - time.monotonic()))
             if not came and time.monotonic() >= deadline:
                 left = len(names) - len(completions)
-                raise SceneBroken(f"{left} of {len(names)} clients gave no answer within {CALL_SECONDS:g} s")
+                raise SceneAborted(f"{left} of {len(names)} clients gave no answer within {CALL_SECONDS:g} s")
             self._hear(came)
             for name in names:
                 if name in self._late:
@@ -140,7 +140,7 @@ class Scene:
         for completion in came:
             if completion.reply is None:
                 said = self._fleet.clients[completion.client].log_tail()
-                raise SceneBroken(f"client {NAMES[completion.client]} ended without an answer{said}")
+                raise SceneAborted(f"client {NAMES[completion.client]} ended without an answer{said}")
             self._late[NAMES[completion.client]] = completion
 
 

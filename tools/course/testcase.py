@@ -14,10 +14,10 @@ from tools.common.checkout import origin
 from tools.common.entry_point import run_tool
 from tools.common.options import Parser, add_shared, whole
 from tools.common.transcript import Transcript
-from tools.common.verdict import end_in_verdict
+from tools.common.verdict import run_with_verdict
 from tools.course.cases import PROJECT_1, Testcase
 from tools.course.cluster_cases import PROJECT_2, PROJECT_3, ClusterTestcase, Stage
-from tools.course.scene import NAMES, Scene, SceneBroken
+from tools.course.scene import NAMES, Scene, SceneAborted
 from tools.harness.cluster import Cluster
 from tools.harness.fleet import Fleet
 from tools.recipes import certificates
@@ -34,10 +34,10 @@ def run(options: argparse.Namespace, out: Transcript) -> bool:
         run_id = "".join(secrets.choice("0123456789") for _ in range(RUN_ID_DIGITS))
         prefix = f"test{options.num}x{run_id}".encode()
         out.say(f"Service: {options.address}.")
-        certificates.take(options)
+        certificates.use_tls(options)
         return act_out(options, options.address, testcase.clients, lambda scene: testcase.act(scene, prefix), out)
     with tempfile.TemporaryDirectory(prefix="madkv-testcase-") as root:
-        tls = certificates.are_wanted(options)
+        tls = certificates.tls_enabled(options)
         cluster = Cluster.local(Path(root), testcase.partitions, testcase.rf, testcase.managers, tls)
         shape = cluster.shape
         out.say(
@@ -69,7 +69,7 @@ def act_out(
             act(scene)
             scene.tell("All is done: the clients are told to stop.")
             scene.end()
-        except SceneBroken as error:
+        except SceneAborted as error:
             out.say(f"  WRONG: {error}")
             scene.failures.append(str(error))
             fleet.stop(grace_seconds=0)
@@ -97,7 +97,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     options = parser.parse_args(argv)
     if options.num not in TESTCASES[options.module]:
         parser.error(f"{options.module} has testcases 1 to {len(TESTCASES[options.module])}")
-    return end_in_verdict(
+    return run_with_verdict(
         options.log,
         lambda out: run(options, out),
         f"Testcase {options.num}: {{}}",

@@ -17,7 +17,7 @@ from madkv.local.cluster import STATE, ClusterError
 from tools.common.entry_point import run_tool
 from tools.common.options import Parser, add_shared, check_cluster, whole
 from tools.common.transcript import Transcript
-from tools.common.verdict import end_in_verdict
+from tools.common.verdict import run_with_verdict
 from tools.course import fuzz
 from tools.faults.figures import table
 from tools.faults.nemesis import Nemesis
@@ -69,7 +69,7 @@ class Case:
         """Return the cluster as a context manager that starts it."""
         options = self.options
         managers = options.managers if options.rf else 1
-        return Cluster.local(root, options.partitions, options.rf or None, managers, certificates.are_wanted(options))
+        return Cluster.local(root, options.partitions, options.rf or None, managers, certificates.tls_enabled(options))
 
     def act(self, nemesis: Nemesis) -> Iterator[None]:
         """Inject the faults. Yield at the start, and wherever the clients may start a new round with fresh keys."""
@@ -104,7 +104,7 @@ def parse_options(case: type[Case], argv: Sequence[str] | None) -> argparse.Name
     for name in ("rf", "managers"):
         if name in case.sizes and getattr(options, name) < case.replicas_min:
             parser.error(f"{name} must be at least {case.replicas_min}, not {getattr(options, name)}")
-    if not case.has_tls and certificates.are_wanted(options):
+    if not case.has_tls and certificates.tls_enabled(options):
         parser.error("this case does not support TLS; pass tls=no, which overrides the environment")
     case.check(parser, options)
     options.module = "p3" if options.rf else "p2"
@@ -163,7 +163,7 @@ def main(case: type[Case], argv: Sequence[str] | None = None) -> int:
         with tempfile.TemporaryDirectory(prefix="madkv-cluster-") as scratch:
             return run(prepared, options.root or Path(scratch), out)
 
-    return end_in_verdict(options.log, run_in_root, case.verdict)
+    return run_with_verdict(options.log, run_in_root, case.verdict)
 
 
 def run_case(case: type[Case]) -> None:

@@ -25,7 +25,7 @@ class Demo(Case):
 
     def cluster(self, root: Path) -> AbstractContextManager[Cluster]:
         """Return a cluster that starts with one machine."""
-        return Machines(root, 3, certificates.are_wanted(self.options))
+        return Machines(root, 3, certificates.tls_enabled(self.options))
 
     def act(self, nemesis: Nemesis) -> Iterator[None]:
         """Add two machines, then kill the first."""

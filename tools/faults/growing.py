@@ -46,7 +46,7 @@ class Growing(Case):
 
     def cluster(self, root: Path) -> AbstractContextManager[Cluster]:
         """Return a cluster that starts with one machine."""
-        self.store = Machines(root, MACHINES, certificates.are_wanted(self.options))
+        self.store = Machines(root, MACHINES, certificates.tls_enabled(self.options))
         return self.store
 
     def act(self, nemesis: Nemesis) -> Iterator[None]:

@@ -15,7 +15,7 @@ from tools.common.checkout import ROOT
 from tools.common.entry_point import run_tool
 from tools.common.options import Parser, add_shared, check_cluster, whole
 from tools.common.transcript import Transcript
-from tools.common.verdict import end_in_verdict
+from tools.common.verdict import run_with_verdict
 from tools.faults.case import at_least_one
 from tools.faults.filling import IN_FLIGHT, key
 from tools.harness.cluster import Cluster
@@ -149,11 +149,11 @@ def main(argv: Sequence[str] | None = None) -> int:
     def run(out: Transcript) -> bool:
         with (
             tempfile.TemporaryDirectory(prefix="madkv-cluster-") as root,
-            Cluster.local(Path(root), 1, options.rf, 1, certificates.are_wanted(options)) as cluster,
+            Cluster.local(Path(root), 1, options.rf, 1, certificates.tls_enabled(options)) as cluster,
         ):
             return asyncio.run(watch(cluster, options.changes, out))
 
-    return end_in_verdict(options.log, run, "Watch result: {}")
+    return run_with_verdict(options.log, run, "Watch result: {}")
 
 
 if __name__ == "__main__":

@@ -31,25 +31,25 @@ ADDRESSES = {
 """The options for the addresses of each project's nodes, and their defaults."""
 
 
-def are_wanted(options: argparse.Namespace) -> bool:
+def tls_enabled(options: argparse.Namespace) -> bool:
     """Return whether a tool uses TLS: by its option, or else by the environment."""
     return bool(options.tls == "yes" or (options.tls is None and any(map(os.environ.get, (VARIABLE, *VARIABLES)))))
 
 
-def take(options: argparse.Namespace) -> None:
+def use_tls(options: argparse.Namespace) -> None:
     """Make a tool and the clients that it starts use the certificates of this checkout.
 
     Certificates that the environment already names come first. Raises CertificatesError if there are none.
     """
-    if not are_wanted(options):
+    if not tls_enabled(options):
         return
     directory = Path(os.environ.get(VARIABLE) or ROOT / DIRECTORY)
     # Variables that a recipe derived from the directory are not the user's choice.
     if os.environ.get(VARIABLES[0]) == str(directory / f"{CA}.pem") or not any(map(os.environ.get, VARIABLES)):
-        os.environ.update(environment(there(directory)))
+        os.environ.update(environment(require_directory(directory)))
 
 
-def there(directory: Path) -> Path:
+def require_directory(directory: Path) -> Path:
     """Return a directory of certificates. Raises CertificatesError, which says what to do, if it does not exist."""
     if not directory.is_dir():
         raise CertificatesError(

@@ -23,7 +23,7 @@ from madkv.pki.authority import DIRECTORY, VARIABLE, CertificatesError, options_
 from madkv.topology import Topology
 from tools.common.checkout import ROOT
 from tools.common.entry_point import complain, run_tool
-from tools.recipes.certificates import there
+from tools.recipes.certificates import require_directory
 
 WORDS = {"p2": 4, "p3": 7}
 MANAGERS = {"p2": "127.0.0.1:3666", "p3": "127.0.0.1:3666,127.0.0.1:3667,127.0.0.1:3668"}
@@ -73,7 +73,7 @@ def with_certificates(node: str, options: Sequence[str]) -> list[str]:
     directory = os.environ.get(VARIABLE) or ("tls=yes" in options and ROOT / DIRECTORY)
     if not directory or "tls=no" in options or any(option.startswith("--tls-ca") for option in rest):
         return rest
-    return [*options_of(there(Path(directory).absolute()), node), *rest]
+    return [*options_of(require_directory(Path(directory).absolute()), node), *rest]
 
 
 def main(argv: Sequence[str] | None = None) -> int:

@@ -28,11 +28,11 @@ def main(argv: Sequence[str] | None = None) -> int:
     options, unknown = parser.parse_known_args(argv)
     if unknown:
         commands[options.action].error(f"unrecognized arguments: {' '.join(unknown)}")
-    if options.action == "up" and certificates.are_wanted(options):
+    if options.action == "up" and certificates.tls_enabled(options):
         options.tls = "yes"
     if options.action == "status" and options.managers is not None:
         try:
-            certificates.take(options)
+            certificates.use_tls(options)
             files = tls_files(None, None, None, os.environ)
             return report(survey_cluster(options.managers), None, options.managers, files)
         except MadKVError as error:
