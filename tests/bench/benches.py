@@ -1,4 +1,4 @@
-"""What tests of benchmarks share: a stand-in for `just` that starts services and clients, and results as they look."""
+"""Shared benchmark test helpers: a stand-in for `just` that starts services and clients, and sample results."""
 
 import atexit
 import shutil
@@ -11,7 +11,7 @@ from tests.processes import just_script
 
 
 def _standin() -> str:
-    """At a path with a space and a quote in it."""
+    """Create the stand-in at a path that contains a space and a quote."""
     directory = Path(tempfile.mkdtemp(prefix="madkv's stand-in "))
     atexit.register(shutil.rmtree, directory)
     return just_script(directory / "just", sys.executable, "-S", "-E", standin.__file__)

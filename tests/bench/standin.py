@@ -1,7 +1,8 @@
-"""A service and line clients for tests of the tools: just enough of each, quick to start, and wrong on demand.
+"""A minimal, fast-starting service and line client for testing the tools, with optional injected faults.
 
-Run as `standin.py p1::server ADDRESS` or `standin.py p1::client ADDRESS`, which is how the tools call `just`. What a
-client gets wrong is in the environment variable STANDIN, as `WHAT` or `WHAT:AFTER`, the number of right answers before.
+The tools invoke it like `just`: `standin.py p1::server ADDRESS` or `standin.py p1::client ADDRESS`. The environment
+variable STANDIN selects a client fault, as `WHAT` or `WHAT:AFTER`, where AFTER is the number of correct responses
+before it.
 """
 
 import os
@@ -12,7 +13,7 @@ import threading
 
 
 class Store(socketserver.StreamRequestHandler):
-    """Answers lines; one thread a connection, one lock for all."""
+    """Serves line requests, with one thread per connection and a global lock."""
 
     data: dict[bytes, bytes] = {}
     lock = threading.Lock()
@@ -52,8 +53,8 @@ def serve(address: tuple[str, int]) -> None:
     Server(address, Store).serve_forever()
 
 
-def wrong(what: str, reply: bytes) -> bytes:
-    """The reply as a client that is wrong in this way gives it."""
+def corrupt(what: str, reply: bytes) -> bytes:
+    """Corrupt a reply according to the selected fault."""
     words = reply.split(b" ")
     match what:
         case "null" if words[0] == b"GET":
@@ -88,7 +89,7 @@ def client(address: tuple[str, int]) -> None:
             if what == "hang":
                 print("standin: no answer", file=sys.stderr, flush=True)
                 continue
-            reply = wrong(what, reply)
+            reply = corrupt(what, reply)
         while reply:
             reply = reply[os.write(1, reply) :]
 

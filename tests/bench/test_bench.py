@@ -1,4 +1,4 @@
-"""The benchmark as a process: what it prints, what it refuses to measure, and what it leaves behind."""
+"""The benchmark driver as a process: its output, response validation and clean-up."""
 
 import os
 import re
@@ -43,10 +43,10 @@ def bench(address: str, *words: str, **environment: str) -> "subprocess.Complete
     )
 
 
-# --- the results as text ----------------------------------------------------------------------------------------------
+# --- result format ----------------------------------------------------------------------------------------------------
 
 
-def test_results_look_as_report_scripts_expect() -> None:
+def test_result_format_matches_what_report_scripts_parse() -> None:
     read, update = Latency(5012, 812.34, 201, 9876, 3210), Latency(4988, 901.22, 301, 12345, 4567)
     phases = {
         "Load": Phase(2345, 1234.56, {"INSERT": attrs.evolve(read, count=2895)}),
@@ -56,7 +56,7 @@ def test_results_look_as_report_scripts_expect() -> None:
     assert parse_results(f"# a remark\n{EXAMPLE}\n") == phases
 
 
-def test_figures_come_from_all_calls_of_a_phase() -> None:
+def test_phase_statistics_cover_all_calls() -> None:
     kinds = {"READ": Latencies(), "UPDATE": Latencies(), "SCAN": Latencies()}
     for microseconds in (100, 200, 600):
         kinds["READ"].record(microseconds * 1000)
@@ -68,7 +68,7 @@ def test_figures_come_from_all_calls_of_a_phase() -> None:
     assert phase.mean_us == 500.0
 
 
-# --- a run ------------------------------------------------------------------------------------------------------------
+# --- benchmark runs ---------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -93,7 +93,7 @@ def test_a_run_counts_every_call(address: str, tmp_path: Path, workload: str, ki
     assert re.search(r"^# driver: [\d.]+ us of CPU a call", done.stdout, re.MULTILINE)
 
 
-def test_a_store_that_holds_data_already_will_do(address: str) -> None:
+def test_a_run_accepts_a_non_empty_store(address: str) -> None:
     for seed in ("1", "2"):
         done = bench(address, "2", "e", "ops=50", f"records={300 // int(seed)}", f"seed={seed}")
         assert (done.returncode, HEADING in done.stdout) == (0, True), done.stderr
@@ -102,16 +102,16 @@ def test_a_store_that_holds_data_already_will_do(address: str) -> None:
 @pytest.mark.parametrize(
     ("standin_is", "workload", "message"),
     [
-        ("null:20", "a", "gave a wrong answer: the key was stored before, but the answer is null"),
-        ("echo:5", "a", "gave a wrong answer: it does not repeat the call"),
+        ("null:20", "a", "gave a wrong answer: the key was stored before, but the response is null"),
+        ("echo:5", "a", "gave a wrong answer: it does not echo the call"),
         ("skip", "e", "records known to be stored are missing"),
-        ("die:30", "a", "client 0 ended (with status 3) in the middle of a call; last on stderr:\n"),
+        ("die:30", "a", "client 0 exited with status 3 during a call; last on stderr:\n"),
         ("die", "a", "standin: that is all"),
-        ("hang:30", "a", "no client has answered for 0 s; last on stderr:\n  client 0: standin: no answer"),
+        ("hang:30", "a", "no client has responded for 0 s; last on stderr:\n  client 0: standin: no answer"),
         ("status", "a", "client 0 exited with status 4 after STOP"),
     ],
 )
-def test_wrong_clients_are_not_measured(
+def test_a_faulty_client_fails_the_run(
     address: str, tmp_path: Path, standin_is: str, workload: str, message: str
 ) -> None:
     log = tmp_path / "bench.log"
@@ -131,7 +131,7 @@ def test_an_interrupted_run_leaves_neither_clients_nor_a_log(
 ) -> None:
     log = tmp_path / "bench.log"
     command = [*BENCH, "3", "c", "ops=100000000", "records=10", "--just", STANDIN, "--address", address]
-    # Who runs the tests in the background may have told them to ignore SIGINT or SIGHUP, and their children would too.
+    # A background test run may ignore SIGINT or SIGHUP, and child processes would inherit that.
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     hang_up_before = signal.signal(signal.SIGHUP, signal.SIG_DFL)
     try:
@@ -152,7 +152,7 @@ def test_an_interrupted_run_leaves_neither_clients_nor_a_log(
 
 
 def children_of(process: "subprocess.Popen[str]", count: int) -> list[psutil.Process]:
-    """The clients of a run, once all of them are there."""
+    """Wait until all clients of a run have started, and return them."""
     watched = psutil.Process(process.pid)
     while len(clients := watched.children()) < count:
         assert process.poll() is None
@@ -182,7 +182,7 @@ echo '[OVERALL], RunTime(ms), 5'
 
 @pytest.fixture
 def official(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A directory as the official release has it, with a program that prints a few operations."""
+    """A directory laid out like the official release, with a program that prints a few operations."""
     program = tmp_path / "ycsb" / "bin" / "ycsb.sh"
     program.parent.mkdir(parents=True)
     program.write_text(OFFICIAL)
@@ -195,7 +195,7 @@ def official(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return program.parent.parent
 
 
-def test_the_official_program_becomes_calls(official: Path) -> None:
+def test_official_ycsb_output_is_translated_into_calls(official: Path) -> None:
     source = OfficialWorkload(official, "", {}, 2)
     loaded = list(source.load())
     for call in loaded:
@@ -216,7 +216,7 @@ def test_the_official_program_becomes_calls(official: Path) -> None:
     ]
 
 
-def test_a_run_with_the_official_program(address: str, official: Path) -> None:
+def test_a_run_can_use_official_ycsb_as_its_source(address: str, official: Path) -> None:
     words = ["2", "e", "ycsb=yes", "--ycsb-home", str(official), "records=3", "ops=2"]
     done = bench(address, *words)
     phases = parse_results(done.stdout)
@@ -229,4 +229,4 @@ def test_a_run_with_the_official_program(address: str, official: Path) -> None:
     }
     broken = bench(address, *words, STANDIN_BREAKS="yes")
     assert broken.returncode == 1
-    assert "ended with status 9; it said:\nout of memory" in broken.stderr
+    assert "exited with status 9; stderr:\nout of memory" in broken.stderr

@@ -1,4 +1,4 @@
-"""The comparison on paper: options, the order of runs, medians and ratios, tables, the plot, and who is not there."""
+"""Comparison logic without running stores: run order, medians, ratios and tables."""
 
 from typing import Any
 
@@ -6,7 +6,7 @@ import pytest
 
 from tools.bench import comparison
 from tools.bench.cells import CELLS_BY_NAME, Loading
-from tools.bench.compare import in_turn
+from tools.bench.compare import interleaved_runs
 from tools.bench.systems import BY_NAME
 from tools.bench.workload import CoreWorkload
 
@@ -14,7 +14,7 @@ pytestmark = pytest.mark.full
 
 
 def run(system: str, cell: str, throughput: float, p50: float = 1000, **more: Any) -> dict[str, Any]:
-    """A run as it is kept."""
+    """Return a run in its saved form."""
     return {
         "system": system,
         "cell": cell,
@@ -31,7 +31,7 @@ def run(system: str, cell: str, throughput: float, p50: float = 1000, **more: An
 
 
 def record(*runs: dict[str, Any], form: str = "full") -> comparison.Record:
-    """A record with these runs."""
+    """Return a record with these runs."""
     names = dict.fromkeys(each["system"] for each in runs)
     return {
         "form": form,
@@ -48,9 +48,9 @@ def record(*runs: dict[str, Any], form: str = "full") -> comparison.Record:
 
 
 def rows(table: str) -> dict[str, list[str]]:
-    """The lines of a Markdown table by their first column."""
-    cut = [[cell.strip() for cell in line.strip("|").split("|")] for line in table.splitlines()]
-    return {line[0]: line[1:] for line in cut}
+    """Index the rows of a Markdown table by their first column."""
+    parsed = [[cell.strip() for cell in line.strip("|").split("|")] for line in table.splitlines()]
+    return {line[0]: line[1:] for line in parsed}
 
 
 # --- figures ----------------------------------------------------------------------------------------------------------
@@ -74,7 +74,7 @@ def test_the_main_table_has_medians_and_the_latency_of_single_puts() -> None:
     assert table["Put 1 KB, 1 client"] == ["1,200 us", "–", "2,400 us", "–", "700 us"]
 
 
-def test_ratios_are_of_medians_and_redis_is_held_against_one_disk() -> None:
+def test_ratios_use_medians_and_compare_redis_with_rf1() -> None:
     table = rows(comparison.ratio_table(RECORD))
     assert table[""][3] == "Redis (MadKV, rf 1)"
     assert table["YCSB A, 10 clients"] == ["–", "0.57x", "4.00x", "0.70x", "–"]
@@ -84,10 +84,10 @@ def test_ratios_are_of_medians_and_redis_is_held_against_one_disk() -> None:
 # --- the plan ---------------------------------------------------------------------------------------------------------
 
 
-def test_stores_take_turns_and_each_is_first_once() -> None:
+def test_store_order_rotates_with_each_repetition() -> None:
     systems = [BY_NAME[name] for name in ("madkv-rf3", "etcd-thin", "redis")]
     cells = [CELLS_BY_NAME[name] for name in ("a", "pipe-read")]
-    plan = [(repetition, cell.name, system.name) for repetition, cell, system in in_turn(systems, cells, 3)]
+    plan = [(repetition, cell.name, system.name) for repetition, cell, system in interleaved_runs(systems, cells, 3)]
     assert plan[:5] == [
         *((0, "a", name) for name in ("madkv-rf3", "etcd-thin", "redis")),
         *((0, "pipe-read", name) for name in ("madkv-rf3", "etcd-thin")),
@@ -96,7 +96,7 @@ def test_stores_take_turns_and_each_is_first_once() -> None:
     assert len(plan) == 15
 
 
-def test_a_load_phase_that_was_cut_short_counts_what_is_there_without_a_gap() -> None:
+def test_an_incomplete_load_counts_only_contiguous_records() -> None:
     core = CoreWorkload({"recordcount": "10"})
     loading = Loading(core)
     calls = list(loading.load())

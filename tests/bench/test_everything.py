@@ -1,4 +1,4 @@
-"""What runs all that a report still lacks, and which runs a report needs."""
+"""The `all` recipes: which runs each report needs, and running the missing ones."""
 
 import os
 from pathlib import Path
@@ -15,17 +15,15 @@ pytestmark = pytest.mark.full
 
 @pytest.fixture
 def small() -> Project:
-    """Project 1 with two benchmarks alone."""
+    """Project 1, reduced to two benchmarks."""
     configurations = (Configuration("p1", "bench", ("1", "a")), Configuration("p1", "bench", ("2", "e")))
     return attrs.evolve(PROJECTS["p1"], configurations=configurations)
 
 
-def test_everything_runs_what_lacks_and_nothing_else(
-    small: Project, tmp_path: Path, capfd: pytest.CaptureFixture[str]
-) -> None:
+def test_only_missing_configurations_are_run(small: Project, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     assert everything.run_all(small, tmp_path, STANDIN, quick=True, again=False, seconds=0.2) == 0
     out, err = capfd.readouterr()
-    assert err == "", "the tools' own lines are not wanted where there is no terminal"
+    assert err == "", "tool output must be suppressed without a terminal"
     assert "2 of 2 runs to do (quick)" in out
     assert "[2 of 2] ./justw p1::bench 2 e" in out
     assert set(small.results(tmp_path)) == {"bench-1-a", "bench-2-e"}
@@ -35,15 +33,18 @@ def test_everything_runs_what_lacks_and_nothing_else(
 
     broken = small.configuration("bench-2-e").log(tmp_path)
     broken.write_text("\n".join(broken.read_text().splitlines()[:-3]))
-    assert [each.name for each in everything.lacking(small, tmp_path, True, False)] == ["bench-2-e"]
-    assert [each.name for each in everything.lacking(small, tmp_path, False, False)] == ["bench-1-a", "bench-2-e"]
-    assert len(everything.lacking(small, tmp_path, True, True)) == 2
+    assert [each.name for each in everything.missing_configurations(small, tmp_path, True, False)] == ["bench-2-e"]
+    assert [each.name for each in everything.missing_configurations(small, tmp_path, False, False)] == [
+        "bench-1-a",
+        "bench-2-e",
+    ]
+    assert len(everything.missing_configurations(small, tmp_path, True, True)) == 2
     assert everything.run_all(small, tmp_path, STANDIN, quick=True, again=False, seconds=0.2) == 0
-    assert "1 of 2 runs to do (quick), 1 results are there" in capfd.readouterr().out
-    assert everything.lacking(small, tmp_path, True, False) == []
+    assert "1 of 2 runs to do (quick), 1 results available" in capfd.readouterr().out
+    assert everything.missing_configurations(small, tmp_path, True, False) == []
 
 
-def test_everything_names_what_failed(
+def test_failed_configurations_are_listed(
     small: Project, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("STANDIN", "null:50")
@@ -55,7 +56,7 @@ def test_everything_names_what_failed(
     assert read_result(small.configuration("bench-1-a"), tmp_path) is None
 
 
-def test_the_report_needs_what_the_contract_lists() -> None:
+def test_p1_configurations_match_the_specification() -> None:
     names = [each.name for each in PROJECTS["p1"].configurations]
     wanted = {f"test{number}" for number in range(1, 6)} | {"fuzz-1-no", "fuzz-3-no", "fuzz-3-yes"}
     wanted |= {f"bench-1-{workload}" for workload in "abcdef"}
@@ -64,7 +65,7 @@ def test_the_report_needs_what_the_contract_lists() -> None:
     assert len(names) == len(wanted)
 
 
-def test_the_reports_of_clusters_need_what_the_contract_lists() -> None:
+def test_p2_and_p3_configurations_match_the_specification() -> None:
     for module, tests, fuzzes in (
         ("p2", {"test1"}, {"fuzz-3-no", "fuzz-3-yes", "fuzz-5-yes"}),
         ("p3", {f"test{number}" for number in range(1, 5)}, {"fuzz-5-no", "fuzz-5-yes"}),

@@ -1,4 +1,4 @@
-"""Whether a cluster keeps its speed as it grows: the tool that measures it."""
+"""The benchmark of throughput against data size."""
 
 import json
 from pathlib import Path
@@ -30,7 +30,7 @@ def test_the_summary_compares_medians() -> None:
 
 
 @pytest.mark.usefixtures("signals_as_before")
-def test_two_clusters_are_measured_in_turn(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_two_clusters_are_measured_alternately(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     words = ["records=120", "against=40", "repeats=1", "seconds=0.2", "clients=2"]
     assert growth.main([*words, f"data={tmp_path}", f"out={tmp_path}/out"]) == 0
     runs = json.loads((tmp_path / "out/growth.json").read_text())["runs"]

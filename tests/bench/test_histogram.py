@@ -1,4 +1,4 @@
-"""Latencies: exact where they can be, close where they cannot, and merged without loss."""
+"""Latency histograms: exact statistics, approximate percentiles and lossless merging."""
 
 from random import Random
 
@@ -21,11 +21,11 @@ def recorded(values: list[int]) -> Latencies:
 
 
 def exact_percentile(values: list[int], percentile: float) -> int:
-    """The value of the nearest rank."""
+    """Return the nearest-rank percentile."""
     return sorted(values)[max(1, int(percentile * len(values) / 100 + 0.5)) - 1]
 
 
-def test_of_nothing_everything_is_zero() -> None:
+def test_an_empty_histogram_reports_zeros() -> None:
     nothing = Latencies()
     assert (nothing.count, nothing.mean_ns, nothing.min_ns, nothing.max_ns, nothing.percentile_ns(99)) == (
         0,
@@ -45,25 +45,25 @@ def test_count_sum_and_extremes_are_exact(values: list[int]) -> None:
 
 
 @given(LATENCIES.filter(bool), st.sampled_from([1.0, 50.0, 90.0, 99.0, 100.0]))
-def test_percentiles_are_right_to_three_digits(values: list[int], percentile: float) -> None:
+def test_percentiles_are_accurate_to_three_digits(values: list[int], percentile: float) -> None:
     found = recorded(values).percentile_ns(percentile)
     assert found == pytest.approx(exact_percentile(values, percentile), rel=1e-3, abs=1)
     assert min(values) <= found <= max(values)
 
 
-@settings(max_examples=20)  # each looks through a wide histogram many times
+@settings(max_examples=20)  # each example scans a wide histogram many times
 @given(LATENCIES, LATENCIES)
-def test_merged_is_as_if_recorded_together(ones: list[int], others: list[int]) -> None:
+def test_merging_equals_recording_in_one_histogram(ones: list[int], others: list[int]) -> None:
     merged = recorded(ones)
     merged.merge(recorded(others))
-    together = recorded(ones + others)
+    merge_all = recorded(ones + others)
     for percentile in (0, 25, 50, 99, 99.9, 100):
-        assert merged.percentile_ns(percentile) == together.percentile_ns(percentile)
-    assert (merged.count, merged.sum_ns) == (together.count, together.sum_ns)
-    assert (merged.min_ns, merged.max_ns) == (together.min_ns, together.max_ns)
+        assert merged.percentile_ns(percentile) == merge_all.percentile_ns(percentile)
+    assert (merged.count, merged.sum_ns) == (merge_all.count, merge_all.sum_ns)
+    assert (merged.min_ns, merged.max_ns) == (merge_all.min_ns, merge_all.max_ns)
 
 
-def test_a_percentile_of_many_is_not_the_average_of_their_percentiles() -> None:
+def test_merged_percentiles_are_not_averaged() -> None:
     random = Random(1)
     fast, slow = [random.randrange(1000) for _ in range(1000)], [random.randrange(10**9) for _ in range(10)]
     merged = recorded(fast)
@@ -77,6 +77,6 @@ def test_beyond_the_range_only_percentiles_are_capped() -> None:
     assert latencies.percentile_ns(100) == pytest.approx(LATENCY_NS_MAX, rel=1e-3)
 
 
-def test_time_does_not_run_backwards() -> None:
+def test_a_negative_latency_is_rejected() -> None:
     with pytest.raises(ValueError, match="-1 ns"):
         Latencies().record(-1)

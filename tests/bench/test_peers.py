@@ -1,4 +1,4 @@
-"""The stores beside MadKV: each one's line client, and one short real cell of each that is installed."""
+"""Peer stores: each line client, and one short real cell for every installed store."""
 
 import signal
 import subprocess
@@ -64,17 +64,17 @@ STOP
 STORES = [
     system for system in SYSTEMS if system.name not in ("floor", "madkv-rf3-p5", "madkv-rf3-slow", "madkv-rf3-tls")
 ]
-"""With a line client each; those of MadKV's variants are MadKV's."""
+"""Systems with distinct line clients; MadKV's variants share one."""
 
 
 def needed(system: System) -> None:
-    """Skip what cannot run here."""
+    """Skip the test if the system is not installed."""
     if why := system.missing():
         unmet(why)
 
 
 def settings_in(directory: Path) -> Settings:
-    """As short as can be."""
+    """Return settings for the shortest possible run."""
     return Settings(seconds=0.5, load_seconds=10, records=40, clients=2, data=directory, seed=1)
 
 
@@ -87,9 +87,9 @@ def test_every_store_speaks_the_line_interface(system: System, tmp_path: Path) -
 
 
 @pytest.mark.parametrize("system", SYSTEMS, ids=lambda system: system.name)
-def test_one_short_cell_of_each(system: System, tmp_path: Path) -> None:
+def test_every_store_completes_a_short_cell(system: System, tmp_path: Path) -> None:
     needed(system)
-    # Transactions of OxideDB on the same key wait for seconds, and those of A are on few keys.
+    # Workload A has hot keys, and conflicting OxideDB transactions wait for seconds.
     is_single = system.only is not None or system.name == "oxidedb"
     cell = CELLS_BY_NAME["put-1" if is_single else "a"]
     figures = measure(system, cell, 0, settings_in(tmp_path))
@@ -101,12 +101,12 @@ def test_one_short_cell_of_each(system: System, tmp_path: Path) -> None:
     latency = figures["latency_us"]
     assert 0 < latency["p50"] <= latency["p99"] <= latency["max"]
     assert set(figures["by_kind_us"]) <= ({"INSERT"} if is_single else {"READ", "UPDATE"})
-    assert list(tmp_path.iterdir()) == [], "its data is left"
+    assert list(tmp_path.iterdir()) == [], "the data directory was not removed"
 
 
 @pytest.mark.parametrize("name", ["madkv-rf3", "etcd-thin"])
 @pytest.mark.parametrize("cell", ["pipe-write", "pipe-read"])
-def test_many_calls_in_flight(name: str, cell: str, tmp_path: Path) -> None:
+def test_pipelined_cells_report_results(name: str, cell: str, tmp_path: Path) -> None:
     (system,) = (each for each in SYSTEMS if each.name == name)
     needed(system)
     figures = measure(system, CELLS_BY_NAME[cell], 0, settings_in(tmp_path))
@@ -115,8 +115,8 @@ def test_many_calls_in_flight(name: str, cell: str, tmp_path: Path) -> None:
     assert figures["latency_us"]["p50"] > 0 and figures["client_cpu_us"] > 0
 
 
-def test_large_calls_keep_to_the_windows_of_the_peer(tmp_path: Path) -> None:
-    """64 values of 64 KiB at once are sixty times what etcd lets a connection send before it reads on."""
+def test_large_calls_respect_flow_control(tmp_path: Path) -> None:
+    """64 concurrent values of 64 KiB are sixty times etcd's connection window."""
     (system,) = (each for each in SYSTEMS if each.name == "etcd-thin")
     needed(system)
     with system.start(tmp_path, False) as deployment:
@@ -125,7 +125,7 @@ def test_large_calls_keep_to_the_windows_of_the_peer(tmp_path: Path) -> None:
             assert figures["calls"] >= 64
 
 
-def test_a_comparison_leaves_its_three_files(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_comparison_writes_json_markdown_and_plot(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     words = ["quick=yes", "seconds=0.3", "records=20", "clients=2", "systems=madkv-rf1,floor", "cells=c,put-1"]
     assert compare.main([*words, f"out={tmp_path}/out", f"data={tmp_path}"]) == 0
     assert sorted(path.name for path in (tmp_path / "out").iterdir()) == ["compare.json", "compare.md", "compare.png"]
@@ -134,7 +134,7 @@ def test_a_comparison_leaves_its_three_files(tmp_path: Path, capsys: pytest.Capt
     assert capsys.readouterr().out.startswith("3 runs of 0.3 s")
 
 
-def test_an_interrupted_comparison_keeps_what_it_has_and_leaves_nobody_behind(tmp_path: Path) -> None:
+def test_an_interrupted_comparison_saves_results_and_leaks_no_processes(tmp_path: Path) -> None:
     words = ["quick=yes", "seconds=0.3", "records=20", "clients=2", "systems=madkv-rf1", "cells=c", "repeats=100"]
     command = [sys.executable, "-m", "tools.bench.compare", *words, f"out={tmp_path}/out", f"data={tmp_path}"]
     with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as comparing:
@@ -143,13 +143,13 @@ def test_an_interrupted_comparison_keeps_what_it_has_and_leaves_nobody_behind(tm
             assert comparing.poll() is None
         comparing.send_signal(signal.SIGTERM)
         _, said = comparing.communicate(timeout=60)
-    assert (comparing.returncode, said) == (130, "madkv compare: interrupted; what was measured is kept\n")
+    assert (comparing.returncode, said) == (130, "madkv compare: interrupted; partial results saved\n")
     assert "YCSB C, 2 clients" in (tmp_path / "out" / "compare.md").read_text()
     assert [path.name for path in tmp_path.iterdir()] == ["out"]
     assert not [each.pid for each in psutil.process_iter(["cmdline"]) if str(tmp_path) in str(each.info["cmdline"])]
 
 
-def test_a_load_at_a_fixed_rate_leaves_its_two_files(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_fixed_rate_load_writes_json_and_markdown(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     words = ["quick=yes", "seconds=0.5", "system=madkv-rf1", "kind=read", "size=10", "rate=100"]
     assert load.main([*words, f"out={tmp_path}/out", f"data={tmp_path}"]) == 0
     assert sorted(path.name for path in (tmp_path / "out").iterdir()) == ["load.json", "load.md"]
@@ -157,9 +157,9 @@ def test_a_load_at_a_fixed_rate_leaves_its_two_files(tmp_path: Path, capsys: pyt
     assert "read 10 B, 256 in flight, 100 calls/s due: calls/s " in capsys.readouterr().out
 
 
-def test_a_cell_whose_store_goes_away_fails_with_a_reason(tmp_path: Path) -> None:
+def test_a_cell_fails_with_a_reason_if_its_store_is_down(tmp_path: Path) -> None:
     gone = Deployment(client=[sys.executable, "-c", "raise SystemExit('no store')"], pids=[])
-    with pytest.raises(CellFailed, match="no client of it with many calls"):
+    with pytest.raises(CellFailed, match="has no pipelined client"):
         run_pipelined(gone, [], 1)
 
     @contextmanager
@@ -167,11 +167,11 @@ def test_a_cell_whose_store_goes_away_fails_with_a_reason(tmp_path: Path) -> Non
         yield gone
 
     system = attrs.evolve(SYSTEMS[0], name="gone", start=start)
-    with pytest.raises(CellFailed, match=r"(?s)gone, a: client \d ended .* no store"):
+    with pytest.raises(CellFailed, match=r"(?s)gone, a: client \d (exited|closed) .* no store"):
         measure(system, CELLS_BY_NAME["a"], 0, settings_in(tmp_path))
 
 
-def test_the_floor_has_each_put_on_two_disks(tmp_path: Path) -> None:
+def test_the_floor_persists_each_put_on_two_disks(tmp_path: Path) -> None:
     ports = free_ports(2)
     program = [sys.executable, "-m", "tools.bench.peers.floor", "follower"]
     commands = [[*program, str(port), str(tmp_path / str(port))] for port in ports]
@@ -179,7 +179,7 @@ def test_the_floor_has_each_put_on_two_disks(tmp_path: Path) -> None:
         leader = Leader(tmp_path / "leader", [f"127.0.0.1:{port}" for port in ports])
         for number in range(50):
             leader.put(b"key", b"%d" % number)
-        assert len(leader.took_ns) == 50
+        assert len(leader.durations_ns) == 50
         followers = [entries(tmp_path / str(port)) for port in ports]
         leader.close()
     whole = [b"key%d" % number for number in range(50)]
@@ -189,12 +189,12 @@ def test_the_floor_has_each_put_on_two_disks(tmp_path: Path) -> None:
 
 
 def entries(directory: Path) -> list[bytes]:
-    """What a log of the floor holds."""
+    """Return the entries in one of the floor's logs."""
     with lmdb.open(str(directory), readonly=True) as environment, environment.begin() as transaction:
         return [bytes(entry) for _, entry in transaction.cursor()]
 
 
-def test_requests_come_out_whole_however_they_are_cut() -> None:
+def test_requests_are_reassembled_from_any_fragmentation() -> None:
     sent = [(framed.PUT, b"key", b"value"), (framed.GET, b"k", b""), (framed.SCAN, b"a", b"z")]
     data = b"".join(framed.request(*each) for each in sent)
     for size in range(1, len(data) + 1):
@@ -203,16 +203,16 @@ def test_requests_come_out_whole_however_they_are_cut() -> None:
         assert came == sent
 
 
-# --- gRPC's bytes -----------------------------------------------------------------------------------------------------
+# --- gRPC framing -----------------------------------------------------------------------------------------------------
 
 
 def literal(name: bytes, value: bytes) -> bytes:
-    """A header that enters no table."""
+    """Encode a literal header without indexing."""
     return b"\0%c%b%c%b" % (len(name), name, len(value), value)
 
 
 def answer(stream: int, message: bytes, status: bytes = b"0") -> bytes:
-    """A whole answer of a server."""
+    """Encode a complete server response."""
     return (
         http2.frame(http2.HEADERS, http2.END_HEADERS, stream, literal(b":status", b"200"))
         + http2.frame(http2.DATA, 0, stream, b"\0" + len(message).to_bytes(4) + message)
@@ -220,7 +220,7 @@ def answer(stream: int, message: bytes, status: bytes = b"0") -> bytes:
     )
 
 
-def test_answers_come_out_whole_however_they_are_cut() -> None:
+def test_responses_are_reassembled_from_any_fragmentation() -> None:
     connection = http2.Connection("somewhere:1")
     streams = [connection.call("/a/B", b"question")[0] for _ in range(2)]
     data = answer(streams[1], b"second") + answer(streams[0], b"")
@@ -231,17 +231,17 @@ def test_answers_come_out_whole_however_they_are_cut() -> None:
         assert done == [(3, b"second"), (1, b"")]
 
 
-def test_a_status_that_is_none_of_success_is_an_error() -> None:
+def test_a_non_ok_status_raises() -> None:
     connection = http2.Connection("somewhere:1")
     stream, _ = connection.call("/a/B", b"")
     with pytest.raises(http2.RpcError, match="status 14"):
         connection.receive(answer(stream, b"", b"14"))
-    with pytest.raises(http2.RpcError, match="ended the connection"):
+    with pytest.raises(http2.RpcError, match="terminated the connection"):
         connection.receive(http2.frame(http2.GOAWAY, 0, 0, bytes(8)))
 
 
 def data_frames(sent: bytes) -> list[tuple[int, int, bytes]]:
-    """Stream, flags and payload of each DATA frame."""
+    """Return the stream, flags and payload of each DATA frame."""
     found = []
     while sent:
         size, kind, flags, stream = int.from_bytes(sent[:3]), sent[3], sent[4], int.from_bytes(sent[5:9])
@@ -251,9 +251,9 @@ def data_frames(sent: bytes) -> list[tuple[int, int, bytes]]:
     return found
 
 
-def test_no_more_is_sent_than_the_peer_has_room_for() -> None:
+def test_sending_never_exceeds_the_peer_window() -> None:
     connection = http2.Connection("somewhere:1")
-    message = bytes(range(256)) * 400  # 102,400 bytes: more than the 65,535 of a stream, and of a connection
+    message = bytes(range(256)) * 400  # 102,400 bytes: exceeds the 65,535-byte stream and connection windows
     first, sent = connection.call("/a/B", message)
     second, more = connection.call("/a/B", b"short")
     frames = data_frames(sent + more)
@@ -262,7 +262,7 @@ def test_no_more_is_sent_than_the_peer_has_room_for() -> None:
     assert max(len(payload) for _, _, payload in frames) <= http2.FRAME_BYTES_DEFAULT
     room = (1 << 20).to_bytes(4)
     _, sent = connection.receive(http2.frame(http2.WINDOW_UPDATE, 0, 0, room))
-    assert data_frames(sent) == [], "the connection has room, the stream has none"
+    assert data_frames(sent) == [], "only the connection window is open"
     _, sent = connection.receive(http2.frame(http2.WINDOW_UPDATE, 0, first, room))
     frames += data_frames(sent)
     assert b"".join(payload for stream, _, payload in frames if stream == first)[5:] == message

@@ -1,4 +1,4 @@
-"""Many calls in flight: closed and open loops on a clock of their own, against stores that answer as they are told."""
+"""Closed and open load loops, on a fake clock against scripted stores."""
 
 from collections.abc import Callable
 from typing import Any
@@ -9,14 +9,14 @@ from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
 from tools.bench.histogram import Latencies
-from tools.bench.percentiles import exact_summary, ranked, summary_of, together
+from tools.bench.percentiles import exact_summary, merge_all, ranked, summary_of
 from tools.bench.pipeline import DRAIN_SECONDS, Pipeline
 
 pytestmark = pytest.mark.full
 
 
 class SlowStore:
-    """Answers each call after `seconds`, but for a time in which it stands still."""
+    """Responds to each call after `seconds`, except during a stall."""
 
     def __init__(self, clock: Clock, seconds: float, stalls: tuple[float, float] = (0.0, 0.0)) -> None:
         self._clock = clock
@@ -55,7 +55,7 @@ class PipelineTests(SynchronousTestCase):
         for _ in range(round(seconds / step)):
             self.clock.advance(step)
 
-    def test_a_closed_loop_keeps_its_number_in_flight(self) -> None:
+    def test_a_closed_loop_maintains_its_concurrency(self) -> None:
         store = SlowStore(self.clock, 0.010)
         finished = self.pipeline(store.start, 8).closed(1.0)
         self.passes(0.995)
@@ -68,7 +68,7 @@ class PipelineTests(SynchronousTestCase):
         self.assert_near(figures["latency_us"]["p50"], 10_000, 1100)
         self.assertEqual((figures["unfinished"], figures["started_late_us"]), (0, {}))
 
-    def test_an_open_loop_is_as_fast_as_it_is_told(self) -> None:
+    def test_an_open_loop_runs_at_the_requested_rate(self) -> None:
         store = SlowStore(self.clock, 0.010)
         finished = self.pipeline(store.start, 64).open(200, 2.0)
         self.passes(2.1)
@@ -76,30 +76,30 @@ class PipelineTests(SynchronousTestCase):
         self.assertEqual((figures["calls"], figures["unfinished"]), (400, 0))
         self.assert_near(figures["latency_us"]["max"], 10_000, 2100)
 
-    def test_a_stall_is_felt_by_all_that_were_due_meanwhile(self) -> None:
-        """Of 1,000 calls in 10 s, those due in the one second without answers wait half a second in the middle."""
+    def test_a_stall_delays_every_call_scheduled_during_it(self) -> None:
+        """Of 1,000 calls in 10 s, those scheduled during the one-second stall wait half a second on average."""
         store = SlowStore(self.clock, 0.001, stalls=(2.0, 3.0))
         finished = self.pipeline(store.start, 4).open(100, 10.0)
         self.passes(10.1)
         figures = self.successResultOf(finished)
         self.assertEqual(figures["calls"], 1000)
         self.assertGreater(figures["latency_us"]["max"], 990_000)
-        # A tenth of the calls was due within the stall: had only those under way counted, p99 would be a millisecond.
+        # A tenth of the calls fall in the stall. With coordinated omission, p99 would be one millisecond.
         self.assert_near(figures["latency_us"]["p99"], 900_000, 20_000)
         self.assertLess(figures["latency_us"]["p50"], 3_000)
         self.assertEqual(store.in_flight_max, 4)
         self.assertGreater(figures["started_late_us"]["max"], 900_000)
 
-    def test_what_is_never_answered_counts_with_what_it_waited(self) -> None:
+    def test_unfinished_calls_record_their_waiting_time(self) -> None:
         store = SlowStore(self.clock, 3600.0)
         finished = self.pipeline(store.start, 2).open(10, 1.0)
         self.passes(1.0 + DRAIN_SECONDS + 0.1, step=0.05)
         figures = self.successResultOf(finished)
         self.assertEqual((figures["calls"], figures["unfinished"]), (0, 10))
         self.assert_near(figures["latency_us"]["max"], (1.0 + DRAIN_SECONDS) * 1e6, 60_000)
-        self.clock.advance(7200)  # late answers are nobody's business any more
+        self.clock.advance(7200)  # late responses are ignored
 
-    def test_a_call_that_fails_ends_the_run(self) -> None:
+    def test_a_failed_call_aborts_the_run(self) -> None:
         error = ValueError("wrong")
         finished = self.pipeline(lambda: fail(error), 3).closed(1.0)
         self.assertIs(self.failureResultOf(finished, ValueError).value, error)
@@ -109,20 +109,20 @@ class PipelineTests(SynchronousTestCase):
 @pytest.mark.parametrize(
     ("percentile", "count", "expected"), [(50, 1, 1), (50, 4, 2), (99, 100, 99), (99.9, 1000, 999), (99.9, 999, 999)]
 )
-def test_a_percentile_is_of_the_nearest_rank(percentile: float, count: int, expected: int) -> None:
+def test_percentiles_use_the_nearest_rank(percentile: float, count: int, expected: int) -> None:
     assert ranked(list(range(1, count + 1)), percentile) == expected
 
 
-def test_a_summary_is_in_microseconds_and_nothing_without_calls() -> None:
+def test_a_summary_is_in_microseconds_and_empty_without_calls() -> None:
     assert exact_summary([]) == summary_of(Latencies()) == {}
     figures = exact_summary(range(1000, 101_000, 1000))
     assert figures == {"p50": 50.0, "p90": 90.0, "p99": 99.0, "p99.9": 100.0, "mean": 50.5, "max": 100.0}
 
 
-def test_a_histogram_says_the_same_as_all_its_latencies() -> None:
+def test_a_histogram_summary_matches_the_exact_summary() -> None:
     fast, slow = Latencies(), Latencies()
     for microseconds in range(1, 101):
         (fast if microseconds <= 60 else slow).record(microseconds * 1000)
-    figures = summary_of(together([fast, slow]))
+    figures = summary_of(merge_all([fast, slow]))
     exact = exact_summary(range(1000, 101_000, 1000))
     assert figures == pytest.approx(exact, rel=0.002)

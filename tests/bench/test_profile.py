@@ -1,4 +1,4 @@
-"""Where the time of a call goes, by a sampler in each process."""
+"""The sampling profiler and its breakdown of CPU time by layer."""
 
 import json
 import os
@@ -11,11 +11,12 @@ from pathlib import Path
 import pytest
 
 from tools.bench import profile
-from tools.bench.profile import OTHER, ROOMS, Sampled, room_of
+from tools.bench.profile import LAYERS, OTHER, Sampled, layer_of
 from tools.common.checkout import ROOT
 
 pytestmark = pytest.mark.full
 
+REQUEST_PATH = ("client", "wire", "rpc", "node", "raft", "replica", "state", "storage", "server")
 BUSY = """
 import sys, threading, time
 def busy(seconds):
@@ -32,7 +33,7 @@ sys.stdin.readline()
 
 @pytest.mark.parametrize("clock", ["cpu", "wall"])
 def test_a_busy_function_is_found(tmp_path: Path, clock: str) -> None:
-    """A second of work in one function, and what CPU it took."""
+    """One second of work is attributed to the busy function, with the correct CPU time."""
     program, out = tmp_path / "busy.py", tmp_path / "samples"
     program.write_text(BUSY)
     command = [sys.executable, "-m", "tools.bench.sampler", str(out), clock, str(program)]
@@ -47,7 +48,7 @@ def test_a_busy_function_is_found(tmp_path: Path, clock: str) -> None:
         deadline = time.monotonic() + 30
         while not out.exists():
             assert time.monotonic() < deadline
-            time.sleep(0.01)  # between two looks; the deadline is above
+            time.sleep(0.01)  # poll interval; the deadline is above
         process.stdin.write("\n")
         process.stdin.close()
         assert process.wait(30) == 0
@@ -58,19 +59,19 @@ def test_a_busy_function_is_found(tmp_path: Path, clock: str) -> None:
     assert ticks > 100 and busy > 0.9 * ticks
 
 
-def test_every_file_of_the_product_has_a_room() -> None:
-    """But those that no call comes through."""
-    roomless = {
+def test_every_file_on_the_request_path_has_a_layer() -> None:
+    """Packages off the request path are exempt."""
+    unassigned = {
         path.relative_to(ROOT / "madkv").as_posix()
         for path in (ROOT / "madkv").rglob("*.py")
-        if room_of(str(path)) == OTHER
+        if layer_of(str(path)) == OTHER
     }
-    for name in roomless:
-        assert name.split("/")[0] not in ("client", "wire", "raft", "replica", "storage", "server"), name
-    assert len({room for room, _ in ROOMS}) == len(ROOMS)
+    for name in unassigned:
+        assert name.split("/")[0] not in REQUEST_PATH, name
+    assert len({layer for layer, _ in LAYERS}) == len(LAYERS)
 
 
-def test_cpu_is_shared_out_by_ticks() -> None:
+def test_cpu_time_is_apportioned_by_ticks() -> None:
     sampled = Sampled(
         1.0, 0.3, 0.1, [("MainThread", "/x/madkv/raft/core.py", "step", 3), ("x", "/lib/json.py", "d", 1)]
     )
@@ -78,16 +79,16 @@ def test_cpu_is_shared_out_by_ticks() -> None:
 
 
 @pytest.mark.alone
-def test_the_whole_command(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Short, on real processes: the parts of a Put, and what they waited for."""
+def test_the_command_profiles_a_real_cluster(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """A short run on real processes reports the layers of a Put and what each process waits for."""
     assert profile.main(["kind=put", "clients=2", "seconds=3", f"data={tmp_path}"]) == 0
-    said = capsys.readouterr().out
-    head = next(line for line in said.splitlines() if line.startswith("| CPU us a call"))
+    output = capsys.readouterr().out
+    head = next(line for line in output.splitlines() if line.startswith("| CPU us a call"))
     assert head.count("follower") == 2 and "| client | " in head and " leader " in head
-    rooms = {line.split("|")[1].strip() for line in said.splitlines() if line.startswith("| ")}
-    assert {"storage", "raft", "wire", "**all**"} <= rooms, "those in which so short a run is sure to be seen"
-    assert "disk: in a commit" in said
-    of_servers = [line for line in said.splitlines() if line.startswith(("* leader", "* foll"))]
+    layers = {line.split("|")[1].strip() for line in output.splitlines() if line.startswith("| ")}
+    assert {"storage", "raft", "wire", "**all**"} <= layers, "even a short run must sample these layers"
+    assert "disk: in a commit" in output
+    of_servers = [line for line in output.splitlines() if line.startswith(("* leader", "* foll"))]
     waits = [line for line in of_servers if "Python calls" not in line]
     assert len(waits) == 3 and all("main: waits for sockets" in line for line in waits)
     assert json.dumps(sorted(path.name for path in tmp_path.iterdir())) == "[]"

@@ -1,4 +1,4 @@
-"""The report: what it needs, what it says, and what it leaves alone."""
+"""Report generation: log parsing, missing results and the files written."""
 
 import re
 from collections.abc import Callable
@@ -24,7 +24,7 @@ def phases(throughput: float, mean_us: float, *kinds: str) -> dict[str, Phase]:
 
 
 def write_log(configuration: Configuration, logs: Path) -> None:
-    """A complete log, as the tools write it."""
+    """Write a complete log in the tools' format."""
     log = configuration.log(logs)
     log.parent.mkdir(parents=True, exist_ok=True)
     if configuration.kind == "testcase":
@@ -47,8 +47,8 @@ def logs(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory
 
 
-def some(logs: Path, target: Path, *names: str) -> Path:
-    """Only these logs, elsewhere."""
+def copy_logs(logs: Path, target: Path, *names: str) -> Path:
+    """Copy only the named logs to `target`."""
     for name in names:
         configuration = P1.configuration(name)
         configuration.log(target).parent.mkdir(parents=True, exist_ok=True)
@@ -56,7 +56,7 @@ def some(logs: Path, target: Path, *names: str) -> Path:
     return target
 
 
-# --- what counts as a result ------------------------------------------------------------------------------------------
+# --- log parsing ------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -72,7 +72,7 @@ def some(logs: Path, target: Path, *names: str) -> Path:
         ("bench-1-a", "Benchmarking results:\n[Load]    2345 ms\n", None),
     ],
 )
-def test_a_log_counts_when_it_holds_its_verdict(tmp_path: Path, name: str, text: str, passed: bool | None) -> None:
+def test_a_log_is_complete_only_with_a_verdict(tmp_path: Path, name: str, text: str, passed: bool | None) -> None:
     configuration = P1.configuration(name)
     log = configuration.log(tmp_path)
     log.parent.mkdir()
@@ -92,7 +92,7 @@ DECORATIONS: dict[str, Callable[[str], str]] = {
 
 
 @pytest.mark.parametrize("decorate", DECORATIONS.values(), ids=DECORATIONS)
-def test_logs_are_read_as_terminals_and_loggers_write_them(decorate: Callable[[str], str], tmp_path: Path) -> None:
+def test_log_parsing_ignores_terminal_codes_and_logger_prefixes(decorate: Callable[[str], str], tmp_path: Path) -> None:
     for name in ("test1", "fuzz-3-yes", "bench-1-a"):
         configuration = P1.configuration(name)
         write_log(configuration, tmp_path)
@@ -112,7 +112,7 @@ def test_logs_are_read_as_terminals_and_loggers_write_them(decorate: Callable[[s
 def test_missing_results_are_listed_with_their_command_and_nothing_is_written(
     logs: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    here = some(logs, tmp_path / "logs", "test1", "bench-10-a")
+    here = copy_logs(logs, tmp_path / "logs", "test1", "bench-10-a")
     out = tmp_path / "out"
     assert report.main(["p1", "--logs", str(here), "--out", str(out)]) == 1
     captured = capsys.readouterr()
@@ -123,10 +123,10 @@ def test_missing_results_are_listed_with_their_command_and_nothing_is_written(
     assert not out.exists()
 
 
-def test_the_whole_report(logs: Path, tmp_path: Path) -> None:
+def test_the_p1_report_has_all_sections_and_plots(logs: Path, tmp_path: Path) -> None:
     prose_before = {path: path.read_bytes() for path in (ROOT / "tools" / "bench" / "prose").iterdir()}
     out = tmp_path / "out"
-    for _ in range(2):  # making it again replaces it
+    for _ in range(2):  # a second run replaces the report
         assert report.main(["p1", "--logs", str(logs), "--out", str(out)]) == 0
     text = (out / "proj1.md").read_text()
     assert "<!--" not in text
@@ -145,7 +145,7 @@ def test_the_whole_report(logs: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("module", ["p2", "p3"])
-def test_the_whole_report_of_a_cluster(module: str, tmp_path: Path) -> None:
+def test_cluster_reports_have_all_verdicts_and_plots(module: str, tmp_path: Path) -> None:
     project = PROJECTS[module]
     for configuration in project.configurations:
         write_log(configuration, tmp_path / "logs")

@@ -1,4 +1,4 @@
-"""The request generator against what YCSB's documentation and code define."""
+"""The request generator, checked against YCSB's documentation and code."""
 
 from collections import Counter
 from itertools import islice, pairwise
@@ -12,7 +12,7 @@ from tools.bench.workload import (
     DEFAULTS,
     Call,
     CoreWorkload,
-    fault,
+    check_reply,
     read_properties,
     workload_text,
 )
@@ -23,7 +23,7 @@ DRAWS = 20_000
 
 
 def workload(name: str, seed: int = 7, clients: int = 1, **properties: object) -> CoreWorkload:
-    """A loaded workload."""
+    """Return a workload whose load phase is complete."""
     changed = {key: str(value) for key, value in properties.items()}
     made = CoreWorkload({**read_properties(workload_text(name)), **changed}, seed, clients)
     for call in made.load():
@@ -32,7 +32,7 @@ def workload(name: str, seed: int = 7, clients: int = 1, **properties: object) -
 
 
 def run(made: CoreWorkload, client: int = 0) -> list[Call]:
-    """One client's calls, each insert acknowledged as soon as it is made."""
+    """Return one client's calls, acknowledging each insert immediately."""
     calls = []
     for call in made.calls(client):
         calls.append(call)
@@ -42,7 +42,7 @@ def run(made: CoreWorkload, client: int = 0) -> list[Call]:
 
 
 def assert_share(count: int, total: int, expected: float) -> None:
-    """Within five standard deviations of a binomial distribution."""
+    """Assert that the count is within five standard deviations of the binomial mean."""
     assert abs(count - total * expected) <= 5 * sqrt(total * expected * (1 - expected)) + 1
 
 
@@ -53,11 +53,11 @@ def assert_share(count: int, total: int, expected: float) -> None:
     ("number", "hashed"),
     [(0, 6284781860667377211), (1, 8517097267634966620), (2, 1820151046732198393)],
 )
-def test_fnv_gives_the_key_names_that_every_ycsb_run_begins_with(number: int, hashed: int) -> None:
+def test_fnv_reproduces_the_first_ycsb_key_names(number: int, hashed: int) -> None:
     assert generators.fnv_hash_64(number) == hashed
 
 
-def test_zipfian_draws_items_as_often_as_their_rank_says() -> None:
+def test_zipfian_frequency_follows_rank() -> None:
     items = 1000
     zipfian = generators.Zipfian(Random(1), items)
     drawn = Counter(zipfian() for _ in range(DRAWS))
@@ -66,32 +66,32 @@ def test_zipfian_draws_items_as_often_as_their_rank_says() -> None:
     zeta = sum(1 / rank**0.99 for rank in range(1, items + 1))
     assert_share(drawn[0], DRAWS, 1 / zeta)
     assert_share(drawn[1], DRAWS, 0.5**0.99 / zeta)
-    # Beyond the first two the generator is an approximation by its own definition.
+    # Beyond the first two items, the algorithm is only approximate.
     first_hundred = sum(1 / rank**0.99 for rank in range(1, 101)) / zeta
     assert sum(drawn[item] for item in range(100)) / DRAWS == pytest.approx(first_hundred, rel=0.05)
 
 
-def test_zipfian_that_grew_is_like_one_made_that_large() -> None:
+def test_a_grown_zipfian_matches_one_created_at_that_size() -> None:
     grown, made = generators.Zipfian(Random(2), 10), generators.Zipfian(Random(2), 500)
     grown.grow(300)
     grown.grow(500)
-    grown.grow(20)  # fewer: ignored
+    grown.grow(20)  # a decrease is ignored
     assert [grown() for _ in range(1000)] == [made() for _ in range(1000)]
 
 
-def test_scrambled_zipfian_has_a_favourite_that_no_number_of_records_changes() -> None:
+def test_scrambled_zipfian_hot_key_share_is_independent_of_record_count() -> None:
     for items in (1000, 12_345):
         scrambled = generators.ScrambledZipfian(Random(3), items)
         drawn = Counter(scrambled() for _ in range(DRAWS))
         favourite = generators.fnv_hash_64(0) % items
         assert drawn.most_common(1)[0][0] == favourite
-        # 1 / zeta(10^10), and what of all the others falls on the same record by chance.
+        # 1 / zeta(10^10), plus the other items that happen to hash to the same record.
         chance = 1 / 26.46902820178302
         assert_share(drawn[favourite], DRAWS, chance + (1 - chance) / items)
         assert max(drawn) < items
 
 
-def test_latest_prefers_what_was_acknowledged_last() -> None:
+def test_latest_favours_recently_acknowledged_records() -> None:
     counter = generators.AcknowledgedCounter(1000)
     latest = generators.SkewedLatest(Random(4), counter)
     for number in iter(counter, 1100):
@@ -103,7 +103,7 @@ def test_latest_prefers_what_was_acknowledged_last() -> None:
     assert drawn[1099] > drawn[1098] > drawn[1000]
 
 
-def test_counter_knows_up_to_where_all_is_acknowledged() -> None:
+def test_counter_tracks_the_acknowledged_prefix() -> None:
     counter = generators.AcknowledgedCounter(5)
     assert (counter.last, [counter(), counter(), counter()]) == (4, [5, 6, 7])
     counter.acknowledge(6)
@@ -117,14 +117,14 @@ def test_counter_knows_up_to_where_all_is_acknowledged() -> None:
 
 
 @pytest.mark.parametrize(("distribution", "mean"), [("constant", 9.0), ("uniform", 5.0)])
-def test_lengths(distribution: str, mean: float) -> None:
+def test_lengths_cover_their_range(distribution: str, mean: float) -> None:
     draw = generators.length(Random(5), distribution, 1, 9)
     drawn = [draw() for _ in range(DRAWS)]
     assert set(drawn) == ({9} if distribution == "constant" else set(range(1, 10)))
     assert sum(drawn) / DRAWS == pytest.approx(mean, abs=5 * 2.6 / sqrt(DRAWS))
 
 
-def test_zipfian_lengths_prefer_the_short() -> None:
+def test_zipfian_lengths_favour_short_values() -> None:
     draw = generators.length(Random(5), "zipfian", 3, 9)
     drawn = Counter(draw() for _ in range(DRAWS))
     assert set(drawn) == set(range(3, 10))
@@ -143,7 +143,7 @@ MIXES = {
 
 
 @pytest.mark.parametrize("name", MIXES)
-def test_mix_of_each_workload(name: str) -> None:
+def test_each_workload_has_its_specified_operation_mix(name: str) -> None:
     calls = run(workload(name, recordcount=500, operationcount=4000))
     assert len(calls) == 4000
     counts = Counter(call.kind for call in calls)
@@ -205,25 +205,25 @@ def test_requests_can_be_uniform() -> None:
 
 
 @pytest.mark.parametrize("name", ["d", "e"])
-def test_requests_never_ask_for_a_record_that_is_not_acknowledged(name: str) -> None:
+def test_requests_only_target_acknowledged_records(name: str) -> None:
     made = workload(name, recordcount=100, operationcount=2000)
     stored = {made.key(number) for number in range(100)}
-    under_way: list[Call] = []
+    in_flight: list[Call] = []
     for call in made.calls(0):
         if call.kind == "INSERT":
-            under_way.append(call)
-            if len(under_way) == 5:
-                # Answers come in any order: the oldest last.
-                for done in reversed(under_way):
+            in_flight.append(call)
+            if len(in_flight) == 5:
+                # Responses may arrive in any order; here the oldest is last.
+                for done in reversed(in_flight):
                     made.acknowledged(done)
                     stored.add(done.key)
-                under_way.clear()
+                in_flight.clear()
         else:
             assert call.key in stored
             assert stored.issuperset(call.records)
 
 
-def test_inserts_of_several_clients_go_on_where_the_load_ended() -> None:
+def test_inserts_of_several_clients_continue_after_the_loaded_records() -> None:
     made = workload("d", clients=2, recordcount=100, operationcount=500)
     numbers = [call.number for client in (0, 1) for call in run(made, client) if call.kind == "INSERT"]
     assert numbers == list(range(100, 100 + len(numbers)))
@@ -255,7 +255,7 @@ def test_same_seed_same_requests() -> None:
     assert lines[0] != lines[3]
 
 
-# --- answers ----------------------------------------------------------------------------------------------------------
+# --- response validation ----------------------------------------------------------------------------------------------
 
 GET = Call("READ", b"GET k", b"k", True, -1, [])
 PUT = Call("INSERT", b"PUT k v", b"k", False, 1, [])
@@ -276,24 +276,24 @@ SCAN = Call("SCAN", b"SCAN b d", b"b", True, -1, [b"b", b"d"])
         (SCAN._replace(records=[]), b"SCAN b d BEGIN\nSCAN END"),
     ],
 )
-def test_answers_that_can_be_right(call: Call, reply: bytes) -> None:
-    assert fault(call, reply) is None
+def test_valid_responses_are_accepted(call: Call, reply: bytes) -> None:
+    assert check_reply(call, reply) is None
 
 
 @pytest.mark.parametrize(
     ("call", "reply", "why"),
     [
         (GET, b"GET k null", "is null"),
-        (GET, b"GET j v", "repeat"),
-        (GET, b"", "repeat"),
-        (GET, b"GET k ", "not one value"),
-        (GET, b"GET k v w", "not one value"),
-        (GET, b"GET k v\nGET k v", "not one value"),
+        (GET, b"GET j v", "echo"),
+        (GET, b"", "echo"),
+        (GET, b"GET k ", "not a single value"),
+        (GET, b"GET k v w", "not a single value"),
+        (GET, b"GET k v\nGET k v", "not a single value"),
         (SWAP, b"SWAP k null", "is null"),
         (PUT, b"PUT k v", "found or not_found"),
         (SCAN, b"SCAN b d", "one line"),
-        (SCAN, b"SCAN b c BEGIN\n  b 1\n  d 2\nSCAN END", "repeat"),
-        (SCAN, b"SCAN b d BEGIN\n  b 1\n  d 2", "no end"),
+        (SCAN, b"SCAN b c BEGIN\n  b 1\n  d 2\nSCAN END", "echo"),
+        (SCAN, b"SCAN b d BEGIN\n  b 1\n  d 2", "lacks SCAN END"),
         (SCAN, b"SCAN b d BEGIN\n  b 1\nSCAN END", "1 of 2 records known to be stored are missing"),
         (SCAN, b"SCAN b d BEGIN\nSCAN END", "2 of 2 records"),
         (SCAN, b"SCAN b d BEGIN\n  d 2\n  b 1\nSCAN END", "not in order"),
@@ -304,7 +304,7 @@ def test_answers_that_can_be_right(call: Call, reply: bytes) -> None:
         (SCAN, b"SCAN b d BEGIN\n  b 1 1\n  d 2\nSCAN END", "not a pair"),
     ],
 )
-def test_answers_that_cannot_be_right(call: Call, reply: bytes, why: str) -> None:
-    found = fault(call, reply)
+def test_invalid_responses_are_rejected(call: Call, reply: bytes, why: str) -> None:
+    found = check_reply(call, reply)
     assert found is not None
     assert why in found

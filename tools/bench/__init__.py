@@ -1,1 +1,4 @@
-"""Tools that measure a running store: YCSB workloads, the runner, reports and plots."""
+"""Benchmarks: YCSB workloads, the driver, comparisons with other stores, reports and plots.
+
+Start with `run.py` (the YCSB driver) and `compare.py`. `report.py` builds the course reports from `prose/`.
+"""

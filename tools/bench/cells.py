@@ -1,4 +1,4 @@
-"""One cell of a comparison: one store, one kind of work, measured once with fresh processes and fresh data."""
+"""One cell of a comparison: a store and a workload, measured once with fresh processes and fresh data."""
 
 import json
 import subprocess
@@ -16,7 +16,7 @@ from madkv.errors import MadKVError
 from tools.bench.cpu import cpu_seconds
 from tools.bench.disk import sync_us
 from tools.bench.peers.launch import Deployment
-from tools.bench.percentiles import summary_of, together
+from tools.bench.percentiles import merge_all, summary_of
 from tools.bench.results import Phase
 from tools.bench.run import Bench, BenchError
 from tools.bench.systems import System
@@ -25,60 +25,61 @@ from tools.harness.fleet import Fleet
 
 CALLS_PER_SECOND_MAX = 20_000
 SCANS_PER_SECOND_MAX = 4_000
-"""A run phase has as many operations as a store at this rate would do in its time. It may end a little early then; more
-would have zipfian requests spread over records that are never inserted."""
-PIPELINE_SECONDS_MORE = 180.0
-"""How much longer than its measurement a pipelined client may take, to load and to start."""
+"""Rates that size a run phase's operation count. A faster store finishes slightly early; a larger count would spread
+zipfian requests over records that are never inserted.
+"""
+PIPELINE_GRACE_SECONDS = 180.0
+"""Extra time allowed for a pipelined client to start and load its data."""
 STALL_SECONDS = 60.0
 
 
 class CellFailed(Exception):
-    """A cell has no figures: what went wrong."""
+    """A cell produced no results; the message gives the reason."""
 
 
 @attrs.frozen
 class Settings:
-    """What all cells of a comparison have in common."""
+    """Settings shared by all cells of a comparison."""
 
     seconds: float
-    """Of the run phase."""
+    """Duration of the run phase."""
     load_seconds: float
-    """The load phase ends then, and the run phase has to do with the records that are there."""
+    """Time limit of the load phase. The run phase uses the records loaded by then."""
     records: int
     clients: int
     data: Path
-    """Where the stores keep their data, each in a directory of its own."""
+    """Parent of the stores' data directories."""
     seed: int
 
 
 @attrs.frozen
 class Cell:
-    """One kind of work."""
+    """A workload to compare the stores on."""
 
     name: str
     title: str
     workload: str = ""
-    """A letter of YCSB; empty for a pipelined cell."""
+    """YCSB workload letter; empty for a pipelined cell."""
     properties: Mapping[str, str] = attrs.field(factory=dict)
     clients: int | None = None
-    """None: as many as the settings say."""
+    """Number of clients; None uses `Settings.clients`."""
     pipelined: tuple[str, ...] = ()
     """The options of `tools.bench.pipelined`."""
 
     def suits(self, system: System) -> bool:
-        """Whether the system takes part."""
+        """Return whether this cell applies to the system."""
         if system.only is not None:
             return self.name in system.only
         return not self.pipelined or system.name in PIPELINED
 
     @property
     def by_latency(self) -> bool:
-        """Whether its figure is the median latency rather than the throughput."""
+        """Whether the cell's metric is median latency rather than throughput."""
         return self.name == "put-1"
 
 
 PIPELINED = ("madkv-rf3", "etcd-thin")
-"""Those with a client that keeps many calls in flight on one connection, and whose durability is alike."""
+"""Systems with comparable durability and a client that pipelines requests on one connection."""
 _ONLY_PUTS = {
     "readproportion": "0",
     "updateproportion": "0",
@@ -96,27 +97,27 @@ CELLS_BY_NAME = {cell.name: cell for cell in CELLS}
 
 
 class Loading:
-    """The load phase of a workload, which may be cut short: how many records are there then, without a gap."""
+    """A workload's load phase, which may stop early. Tracks the contiguous prefix of stored records."""
 
     def __init__(self, core: CoreWorkload) -> None:
         self._core = core
         self._stored: set[int] = set()
 
     def load(self) -> Iterator[Call]:
-        """The inserts."""
+        """Return the inserts."""
         return self._core.load()
 
     def calls(self, client: int) -> Iterator[Call]:
-        """None: loading is inserts alone."""
+        """Return no calls: a load phase has only inserts."""
         return iter(())
 
     def acknowledged(self, call: Call) -> None:
-        """An insert was answered."""
+        """Record a completed insert."""
         self._stored.add(call.number)
 
     @property
     def count(self) -> int:
-        """Records 0 to this one, left out, are stored."""
+        """Number of contiguous records stored, starting at record 0."""
         number = 0
         while number in self._stored:
             number += 1
@@ -124,13 +125,13 @@ class Loading:
 
 
 def measure(system: System, cell: Cell, repetition: int, settings: Settings) -> dict[str, Any]:
-    """Start the store, measure, end it, remove its data; the figures. Raises CellFailed."""
-    began = time.monotonic()
+    """Start the store, run the cell, clean up and return the results. Raises CellFailed."""
+    started = time.monotonic()
     before_us = sync_us(settings.data)
     with tempfile.TemporaryDirectory(prefix=f"madkv-{system.name}-", dir=settings.data) as root:
         try:
             with system.start(Path(root), cell.workload == "e") as deployment:
-                run = pipelined if cell.pipelined else lined
+                run = pipelined if cell.pipelined else run_line_clients
                 figures = run(deployment, cell, repetition, settings)
                 figures.update(deployment.extra())
         except (BenchError, CellFailed, MadKVError, OSError) as error:
@@ -141,12 +142,12 @@ def measure(system: System, cell: Cell, repetition: int, settings: Settings) -> 
         "repetition": repetition,
         **figures,
         "sync_us": before_us,
-        "whole_seconds": round(time.monotonic() - began, 1),
+        "whole_seconds": round(time.monotonic() - started, 1),
     }
 
 
 def cpu_of(pids: Iterable[int]) -> float:
-    """CPU seconds of these processes so far; one that has ended counts as nothing."""
+    """Return the total CPU seconds of the processes, ignoring any that have exited."""
     total = 0.0
     for pid in pids:
         try:
@@ -157,13 +158,13 @@ def cpu_of(pids: Iterable[int]) -> float:
 
 
 def workload_of(cell: Cell, settings: Settings, records: int, seed: int) -> CoreWorkload:
-    """What the clients of a cell ask a store for that holds so many records."""
-    most = SCANS_PER_SECOND_MAX if cell.workload == "e" else CALLS_PER_SECOND_MAX
+    """Return the cell's workload for a store with `records` records (0 uses the default)."""
+    rate_max = SCANS_PER_SECOND_MAX if cell.workload == "e" else CALLS_PER_SECOND_MAX
     clients = cell.clients or settings.clients
     properties = {
         **read_properties(workload_text(cell.workload)),
         "recordcount": str(settings.records),
-        "operationcount": str(max(1, int(settings.seconds * most / clients))),
+        "operationcount": str(max(1, int(settings.seconds * rate_max / clients))),
         **cell.properties,
     }
     if records:
@@ -171,8 +172,8 @@ def workload_of(cell: Cell, settings: Settings, records: int, seed: int) -> Core
     return CoreWorkload(properties, seed, clients)
 
 
-def lined(deployment: Deployment, cell: Cell, repetition: int, settings: Settings) -> dict[str, Any]:
-    """Line clients, each a process, driven through YCSB's load phase and run phase."""
+def run_line_clients(deployment: Deployment, cell: Cell, repetition: int, settings: Settings) -> dict[str, Any]:
+    """Drive one line client per process through YCSB's load and run phases."""
     clients = cell.clients or settings.clients
     seed = settings.seed + repetition
     core = workload_of(cell, settings, 0, seed)
@@ -191,7 +192,7 @@ def lined(deployment: Deployment, cell: Cell, repetition: int, settings: Setting
 
 
 def load_phase(fleet: Fleet, core: CoreWorkload, seconds: float) -> tuple[Phase, int]:
-    """Store the records of a workload, for so long at most; how many there are. Raises CellFailed when none is."""
+    """Load records for at most `seconds`. Return the phase and the number stored; raise CellFailed if that is 0."""
     loading = Loading(core)
     bench = Bench(fleet, loading, STALL_SECONDS)
     bench.ready()
@@ -202,7 +203,7 @@ def load_phase(fleet: Fleet, core: CoreWorkload, seconds: float) -> tuple[Phase,
 
 
 def run_phase(deployment: Deployment, fleet: Fleet, core: CoreWorkload, seconds: float) -> dict[str, Any]:
-    """Have the clients make the workload's calls for so long; the figures."""
+    """Run the workload for `seconds` and return the results."""
     bench = Bench(fleet, core, STALL_SECONDS)
     pids = [client.process.pid for client in fleet.clients]
     cpu_before = cpu_of(deployment.pids), cpu_of(pids)
@@ -213,7 +214,7 @@ def run_phase(deployment: Deployment, fleet: Fleet, core: CoreWorkload, seconds:
     )
     return {
         **_figures_of(run),
-        "latency_us": summary_of(together(bench.latencies.values())),
+        "latency_us": summary_of(merge_all(bench.latencies.values())),
         "by_kind_us": {kind: summary_of(each) for kind, each in bench.latencies.items()},
         "server_cpu_us": servers_us,
         "client_cpu_us": clients_us,
@@ -226,23 +227,23 @@ def _figures_of(run: Phase) -> dict[str, Any]:
 
 
 def pipelined(deployment: Deployment, cell: Cell, repetition: int, settings: Settings) -> dict[str, Any]:
-    """One process with many calls in flight."""
+    """Run a cell with a single pipelined client process."""
     options = (*cell.pipelined, f"seconds={settings.seconds}", f"seed={settings.seed + repetition}")
     return run_pipelined(deployment, options, settings.seconds)
 
 
 def run_pipelined(deployment: Deployment, options: Iterable[str], seconds: float) -> dict[str, Any]:
-    """Run the pipelined client against a store; its figures. Raises CellFailed."""
+    """Run the pipelined client against a store and return its results. Raises CellFailed."""
     if not deployment.pipelined:
-        raise CellFailed("there is no client of it with many calls in flight")
+        raise CellFailed("this store has no pipelined client")
     command = [sys.executable, "-m", "tools.bench.pipelined", *deployment.pipelined, *options]
-    cpu_began = cpu_of(deployment.pids)
+    cpu_started = cpu_of(deployment.pids)
     try:
-        done = subprocess.run(command, capture_output=True, text=True, timeout=seconds + PIPELINE_SECONDS_MORE)
+        done = subprocess.run(command, capture_output=True, text=True, timeout=seconds + PIPELINE_GRACE_SECONDS)
     except subprocess.TimeoutExpired:
-        raise CellFailed("the pipelined client did not come to its end") from None
+        raise CellFailed("the pipelined client timed out") from None
     if done.returncode:
         raise CellFailed(f"the pipelined client failed: {done.stderr.strip() or done.returncode}")
     figures: dict[str, Any] = json.loads(done.stdout)
-    calls = figures["calls"] + figures["keys"]  # loading is in what the servers used, too
-    return {**figures, "server_cpu_us": (cpu_of(deployment.pids) - cpu_began) / max(1, calls) * 1e6}
+    calls = figures["calls"] + figures["keys"]  # server CPU time includes loading
+    return {**figures, "server_cpu_us": (cpu_of(deployment.pids) - cpu_started) / max(1, calls) * 1e6}

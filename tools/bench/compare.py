@@ -1,8 +1,8 @@
-"""Measure MadKV beside the stores that one would pick instead: the same work, the same driver, everything on the disk.
+"""Compare MadKV with alternative stores, using the same workloads, the same driver and durable writes.
 
-Each cell of the comparison is one store and one kind of work, with fresh processes and fresh data. The stores take
-turns, in another order each time, so that whatever else happens on the machine meets them all. After each cell all
-figures are kept in compare.json; compare.md and compare.png are made from it at the end, also of an interrupted run.
+Each cell is one store and one workload, run with fresh processes and fresh data. Stores are interleaved in rotating
+order so that background noise affects them equally. Results are saved to compare.json after each cell; compare.md and
+compare.png are generated at the end, even if the run is interrupted.
 """
 
 import argparse
@@ -30,8 +30,10 @@ RECORDS, QUICK_RECORDS = 10_000, 1000
 REPEATS, QUICK_REPEATS = 5, 1
 
 
-def in_turn(systems: Sequence[System], cells: Sequence[Cell], repeats: int) -> Iterator[tuple[int, Cell, System]]:
-    """Every run, in order: within a repetition all cells, within a cell all stores, each time another one first."""
+def interleaved_runs(
+    systems: Sequence[System], cells: Sequence[Cell], repeats: int
+) -> Iterator[tuple[int, Cell, System]]:
+    """Yield all runs by repetition, then cell, then store, rotating the store order with each repetition."""
     for repetition in range(repeats):
         for cell in cells:
             for place in range(len(systems)):
@@ -41,44 +43,44 @@ def in_turn(systems: Sequence[System], cells: Sequence[Cell], repeats: int) -> I
 
 
 def names(known: Sequence[str]) -> Callable[[str], list[str]]:
-    """What reads a list of names with commas between them."""
+    """Return an argparse type for a comma-separated list of known names."""
 
     def read(text: str) -> list[str]:
         found = [name for name in text.split(",") if name]
         if unknown := [name for name in found if name not in known]:
-            raise argparse.ArgumentTypeError(f"{', '.join(unknown)}: not known; there are {', '.join(known)}")
+            raise argparse.ArgumentTypeError(f"{', '.join(unknown)}: unknown; choose from {', '.join(known)}")
         if not found:
-            raise argparse.ArgumentTypeError("none is named")
+            raise argparse.ArgumentTypeError("give at least one name")
         return found
 
     return read
 
 
 def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
-    """The command line; what `quick` stands for is filled in."""
+    """Parse the command line and fill in the defaults that depend on `quick`."""
     parser = Parser(prog="./justw bench::compare", description=__doc__)
-    parser.add_argument("--quick", choices=("yes", "no"), default="no", help="a look, not figures (default: no)")
+    parser.add_argument("--quick", choices=("yes", "no"), default="no", help="short smoke run (default: no)")
     parser.add_argument(
         "--systems",
         type=names(list(BY_NAME)),
         default=DEFAULTS,
-        help=f"of {','.join(BY_NAME)} (default: %(default)s)",
+        help=f"any of {','.join(BY_NAME)} (default: %(default)s)",
     )
     parser.add_argument(
         "--cells",
         type=names(list(CELLS_BY_NAME)),
         default=list(CELLS_BY_NAME),
-        help=f"of {','.join(CELLS_BY_NAME)} (default: all)",
+        help=f"any of {','.join(CELLS_BY_NAME)} (default: all)",
     )
     parser.add_argument("--repeats", type=whole, help=f"runs of each cell (default: {REPEATS})")
-    parser.add_argument("--seconds", type=float, help=f"of each run phase (default: {SECONDS:g})")
-    parser.add_argument("--load-seconds", type=float, help=f"of each load phase, at most (default: {LOAD_SECONDS:g})")
-    parser.add_argument("--records", type=whole, help=f"to load (default: {RECORDS})")
-    parser.add_argument("--clients", type=whole, default=10, help="in YCSB cells (default: %(default)s)")
-    parser.add_argument("--seed", type=whole, default=1, help="of the requests (default: %(default)s)")
+    parser.add_argument("--seconds", type=float, help=f"duration of each run phase (default: {SECONDS:g})")
+    parser.add_argument("--load-seconds", type=float, help=f"time limit of each load phase (default: {LOAD_SECONDS:g})")
+    parser.add_argument("--records", type=whole, help=f"records to load (default: {RECORDS})")
+    parser.add_argument("--clients", type=whole, default=10, help="clients in YCSB cells (default: %(default)s)")
+    parser.add_argument("--seed", type=whole, default=1, help="workload seed (default: %(default)s)")
     add_data(parser)
     parser.add_argument(
-        "--out", type=Path, default=Path("report/compare"), help="where results go (default: %(default)s)"
+        "--out", type=Path, default=Path("report/compare"), help="output directory (default: %(default)s)"
     )
     add_shared(parser, "tls")
     options = parser.parse_args(argv)
@@ -100,10 +102,10 @@ def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     return options
 
 
-def begun(
+def new_record(
     options: argparse.Namespace, settings: Settings, systems: Sequence[System], skipped: dict[str, str]
 ) -> Record:
-    """The record of a comparison that has not measured anything yet."""
+    """Return the initial record of a comparison, with no runs yet."""
     return {
         "form": "quick" if options.quick == "yes" else "full",
         "date": datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds"),
@@ -125,27 +127,27 @@ def begun(
 
 
 def save(record: Record, out: Path) -> None:
-    """Keep all figures; never half of them."""
+    """Write compare.json atomically."""
     scratch = out / "compare.json.new"
     scratch.write_text(json.dumps(record, indent=1) + "\n")
     scratch.replace(out / "compare.json")
 
 
 def compare(options: argparse.Namespace) -> int:
-    """All of it; the exit status."""
+    """Run the comparison and return the exit status."""
     systems, skipped = chosen(options.systems)
     for name, why in skipped.items():
         print(f"skipped: {name}: {why}", flush=True)
     settings = Settings(
         options.seconds, options.load_seconds, options.records, options.clients, options.data, options.seed
     )
-    todo = list(in_turn(systems, [CELLS_BY_NAME[name] for name in options.cells], options.repeats))
+    todo = list(interleaved_runs(systems, [CELLS_BY_NAME[name] for name in options.cells], options.repeats))
     if not todo:
-        complain("madkv compare: none of these stores takes part in any of these cells")
+        complain("madkv compare: none of the selected cells applies to the selected stores")
         return 1
     options.out.mkdir(parents=True, exist_ok=True)
-    record = begun(options, settings, systems, skipped)
-    print(f"{len(todo)} runs of {settings.seconds:g} s, and some seconds each to start and load", flush=True)
+    record = new_record(options, settings, systems, skipped)
+    print(f"{len(todo)} runs of {settings.seconds:g} s, plus a few seconds each to start and load", flush=True)
     status = 0
     try:
         for number, (repetition, cell, system) in enumerate(todo, 1):
@@ -162,9 +164,7 @@ def compare(options: argparse.Namespace) -> int:
                 print(f"{where} {shown(figure_of(cell)(run)):>8} {unit}", flush=True)
             save(record, options.out)
     except KeyboardInterrupt:
-        complain(
-            f"madkv compare: interrupted; {'what was measured is kept' if record['runs'] else 'nothing was measured'}"
-        )
+        complain(f"madkv compare: interrupted; {'partial results saved' if record['runs'] else 'nothing was measured'}")
         status = 130
     if record["runs"]:
         (options.out / "compare.md").write_text(document(record))
@@ -174,7 +174,7 @@ def compare(options: argparse.Namespace) -> int:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """The command; its exit status."""
+    """Run the command and return its exit status."""
     options = parse_arguments(argv)
     interrupt_on_terminate()
     return compare(options)

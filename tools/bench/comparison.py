@@ -1,7 +1,7 @@
-"""A comparison as a document: medians, ratios and spreads of its runs, in Markdown.
+"""Render a comparison as Markdown: medians, ratios and spreads of its runs.
 
-`Record` is what is kept as JSON: the machine, the settings, what each store is, and every run with all its figures. All
-that is printed is made from it, so that a table can always be made again.
+A `Record` is the JSON document with the machine, the settings, the store descriptions and every run's results. All
+output is derived from it, so tables can always be regenerated.
 """
 
 import statistics
@@ -14,81 +14,81 @@ Record = dict[str, Any]
 Run = Mapping[str, Any]
 BASELINE = "madkv-rf3"
 OWN_BASELINE = {"redis": "madkv-rf1"}
-"""What a peer is held against, where that is not BASELINE: a store on one disk against one on one disk."""
+"""Per-peer overrides of BASELINE, so that a single-disk store is compared with single-disk MadKV."""
 NONE = "–"
 
 
 def median_of(runs: Sequence[Run], figure: Callable[[Run], float | None]) -> float | None:
-    """The median of a figure over the runs that have it; None when none has."""
+    """Return the median of a metric over the runs that report it, or None if none does."""
     values = [value for run in runs if (value := figure(run)) is not None]
     return statistics.median(values) if values else None
 
 
 def spread_of(runs: Sequence[Run], figure: Callable[[Run], float | None]) -> float | None:
-    """How far apart the least and the greatest are, as a share of the median; None for fewer than two."""
+    """Return (max - min) / median of a metric, or None with fewer than two runs."""
     values = [value for run in runs if (value := figure(run)) is not None]
     middle = statistics.median(values) if values else 0
     return (max(values) - min(values)) / middle if len(values) > 1 and middle else None
 
 
 def throughput(run: Run) -> float | None:
-    """Calls a second."""
+    """Return calls per second."""
     value: float | None = run.get("throughput")
     return value
 
 
 def load_throughput(run: Run) -> float | None:
-    """Calls a second of the load phase."""
+    """Return calls per second in the load phase."""
     value: float | None = run.get("load", {}).get("throughput")
     return value
 
 
 def latency(name: str) -> Callable[[Run], float | None]:
-    """A percentile of all calls, in microseconds."""
+    """Return a getter for a latency percentile over all calls, in microseconds."""
     return lambda run: run.get("latency_us", {}).get(name)
 
 
 def figure_of(cell: Cell) -> Callable[[Run], float | None]:
-    """What a cell is judged by."""
+    """Return the getter for the cell's primary metric."""
     return latency("p50") if cell.by_latency else throughput
 
 
 def runs_of(record: Record, system: str, cell: str) -> list[Run]:
-    """The runs of one store and cell."""
+    """Return the runs of one store and cell."""
     return [run for run in record["runs"] if (run["system"], run["cell"]) == (system, cell)]
 
 
 def cpu(who: str) -> Callable[[Run], float | None]:
-    """CPU of the `server` processes or the `client`, in microseconds a call."""
+    """Return a getter for `server` or `client` CPU time, in microseconds per call."""
     return lambda run: run.get(f"{who}_cpu_us")
 
 
 def shown(value: float | None) -> str:
-    """A figure for people."""
+    """Format a value for display."""
     if value is None:
         return NONE
     return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
 
 
 def ratio(own: float | None, other: float | None) -> str:
-    """How many times the other's."""
+    """Format the ratio `own / other`."""
     return f"{own / other:.2f}x" if own and other else NONE
 
 
 def table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    """A Markdown table; columns but the first are aligned to the right."""
+    """Format a Markdown table, right-aligning all columns but the first."""
     lines = [head, ["---", *["---:"] * (len(head) - 1)], *rows]
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
 def measured_cells(record: Record) -> list[Cell]:
-    """The cells that have runs, in order."""
+    """Return the cells that have runs, in order."""
     names = {run["cell"] for run in record["runs"]}
     return [cell for cell in CELLS if cell.name in names]
 
 
 def by_system(record: Record, value: Callable[[str, Cell], str]) -> tuple[list[str], list[list[str]]]:
-    """A head and rows: a row for each cell, a column for each store."""
+    """Return a table header and rows, with one row per cell and one column per store."""
     systems = list(record["systems"])
     titles = [record["systems"][name]["title"] for name in systems]
     rows = [[title_of(cell, record), *(value(name, cell) for name in systems)] for cell in measured_cells(record)]
@@ -96,7 +96,7 @@ def by_system(record: Record, value: Callable[[str, Cell], str]) -> tuple[list[s
 
 
 def title_of(cell: Cell, record: Record) -> str:
-    """The name of a row."""
+    """Return a cell's row title."""
     if cell.pipelined or cell.clients:
         return cell.title
     clients = record["settings"]["clients"]
@@ -104,7 +104,7 @@ def title_of(cell: Cell, record: Record) -> str:
 
 
 def main_table(record: Record) -> str:
-    """Medians: calls a second, and where a cell is judged by latency, that."""
+    """Tabulate median throughput, or median latency for latency cells."""
 
     def value(system: str, cell: Cell) -> str:
         middle = median_of(runs_of(record, system, cell.name), figure_of(cell))
@@ -118,7 +118,7 @@ def main_table(record: Record) -> str:
 
 
 def ratio_table(record: Record) -> str:
-    """MadKV's median over each peer's."""
+    """Tabulate the ratio of MadKV's median to each peer's."""
 
     def value(system: str, cell: Cell) -> str:
         base = OWN_BASELINE.get(system, BASELINE)
@@ -141,19 +141,19 @@ def ratio_table(record: Record) -> str:
 
 
 def ratios(record: Record) -> list[str]:
-    """The chapter with them; none where a store has nothing to be held against."""
+    """Return the ratio section, which is empty if only one store was measured."""
     if len(record["systems"]) == 1:
         return []
     return [
-        "## MadKV, rf 3, over each (Redis: rf 1)",
-        "Throughput over throughput; for Put with 1 client latency over latency, where less is better. The "
-        "pipelined rows are one connection and values of 1 KiB.",
+        "## MadKV, rf 3, relative to each store (Redis: rf 1)",
+        "Throughput ratios, except for Put with 1 client: a latency ratio, where lower is better. The "
+        "pipelined rows use one connection and 1 KiB values.",
         ratio_table(record),
     ]
 
 
 def latency_table(record: Record) -> str:
-    """Median and 99th percentile of all calls, in milliseconds."""
+    """Tabulate median and 99th percentile latency over all calls, in milliseconds."""
 
     def value(system: str, cell: Cell) -> str:
         runs = runs_of(record, system, cell.name)
@@ -164,7 +164,7 @@ def latency_table(record: Record) -> str:
 
 
 def cpu_table(record: Record) -> str:
-    """CPU of all server processes together and of the client, in microseconds a call."""
+    """Tabulate total server CPU and client CPU, in microseconds per call."""
 
     def value(system: str, cell: Cell) -> str:
         runs = runs_of(record, system, cell.name)
@@ -175,7 +175,7 @@ def cpu_table(record: Record) -> str:
 
 
 def spread_table(record: Record) -> str:
-    """How many runs there are, and how far they lie apart."""
+    """Tabulate the number of runs and their spread."""
 
     def value(system: str, cell: Cell) -> str:
         runs = runs_of(record, system, cell.name)
@@ -186,56 +186,59 @@ def spread_table(record: Record) -> str:
 
 
 def document(record: Record) -> str:
-    """The whole comparison in Markdown; `compare.png` is beside it."""
+    """Render the whole comparison as Markdown that links to `compare.png` in the same directory."""
     settings = record["settings"]
     systems = [
         [each["title"], each["version"], each["durability"], each["remarks"]] for each in record["systems"].values()
     ]
-    quick = " **A quick look: too short to be quoted.**" if record["form"] == "quick" else ""
+    quick = " **Quick run: too short to quote.**" if record["form"] == "quick" else ""
     lines = [
-        "# MadKV beside others",
-        f"Made by `just bench::compare` on {record['date']}.{quick} Each figure is a median of runs with fresh "
-        f"processes and fresh data, {settings['seconds']:g} s each, the stores in turn; YCSB with "
+        "# MadKV compared with other stores",
+        f"Generated by `just bench::compare` on {record['date']}.{quick} Each figure is a median of runs with fresh "
+        f"processes and fresh data, {settings['seconds']:g} s each, stores interleaved; YCSB with "
         f"{settings['records']:,} records and {settings['clients']} clients, each a process on a pipe that makes one "
-        "call at a time. Every answer was checked. Everything runs on this one machine:",
-        "\n".join(f"* {name}: {fact}" for name, fact in [*record["machine"].items(), synced(record)]),
+        "call at a time. Every response was checked. Everything runs on this one machine:",
+        "\n".join(f"* {name}: {fact}" for name, fact in [*record["machine"].items(), sync_latency(record)]),
         "## The stores",
         table(["", "version", "durable when acknowledged", "settings and clients"], systems),
-        *[f"* {name} was left out: {why}" for name, why in record["skipped"].items()],
+        *[f"* {name} was skipped: {why}" for name, why in record["skipped"].items()],
         *[f"* failed: {why}" for why in record["failed"]],
-        "## Calls a second (for Put with 1 client: median latency)",
+        "## Calls per second (for Put with 1 client: median latency)",
         main_table(record),
         *ratios(record),
         *floor_lines(record),
         "## Latency of all calls, median / 99th percentile, ms",
         latency_table(record),
-        "## CPU a call, all server processes / client, us",
-        "In the pipelined rows the servers' share is over loading and measuring together.",
+        "## CPU per call, all server processes / client, us",
+        "In the pipelined rows server CPU includes the load phase.",
         cpu_table(record),
-        "## Runs, and how far the least and the greatest lie apart, in parts of the median",
+        "## Number of runs and their spread, (max - min) / median",
         spread_table(record),
-        *cut_short(record),
-        "![calls a second](compare.png)",
+        *incomplete_loads(record),
+        "![calls per second](compare.png)",
     ]
     return "\n\n".join(lines) + "\n"
 
 
-def synced(record: Record) -> tuple[str, str]:
-    """What a sync cost before each run: where that varies much, so do the figures, and others used the disk."""
-    took = [run["sync_us"] for run in record["runs"]]
-    return "append and sync 1 KiB", f"{statistics.median(took):,.0f} us ({min(took):,.0f} to {max(took):,.0f})"
+def sync_latency(record: Record) -> tuple[str, str]:
+    """Summarise the sync latency before each run. High variance indicates disk contention and noisy results."""
+    durations = [run["sync_us"] for run in record["runs"]]
+    return (
+        "append and sync 1 KiB",
+        f"{statistics.median(durations):,.0f} us ({min(durations):,.0f} to {max(durations):,.0f})",
+    )
 
 
 def floor_lines(record: Record) -> list[str]:
-    """What the floor's own clock says."""
+    """Report the floor's Put latency as measured inside its leader."""
     inside = median_of(runs_of(record, "floor", "put-1"), lambda run: run.get("inside_p50_us"))
     if inside is None:
         return []
     return [f"The floor's Put takes {inside:,.0f} us inside its leader, without the client and its socket (median)."]
 
 
-def cut_short(record: Record) -> list[str]:
-    """Who had not loaded all records when the time for loading was over."""
+def incomplete_loads(record: Record) -> list[str]:
+    """List the stores that reached the load time limit before loading all records."""
     wanted = record["settings"]["records"]
     cells = {cell.name for cell in CELLS if not cell.pipelined and "recordcount" not in cell.properties}
     found: dict[str, int] = {}
@@ -243,6 +246,6 @@ def cut_short(record: Record) -> list[str]:
         if run["cell"] in cells and run["records"] < wanted:
             found[run["system"]] = min(found.get(run["system"], wanted), run["records"])
     return [
-        f"{record['systems'][name]['title']} had loaded only {least:,} records (the fewest) when its time was over."
+        f"{record['systems'][name]['title']} loaded as few as {least:,} records within the time limit."
         for name, least in found.items()
     ]

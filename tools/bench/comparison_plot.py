@@ -1,4 +1,4 @@
-"""The plot of a comparison: calls a second and the 99th percentile of YCSB, and beside them what other cells tell."""
+"""Plot a comparison: YCSB throughput and p99 latency on the left, the other cells on the right."""
 
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -17,7 +17,7 @@ WIDTH_INCHES, HEIGHT_INCHES = 13.0, 8.4
 YCSB_SHARE, OTHERS_SHARE = 3, 1
 
 Heights = Mapping[str, Mapping[str, float]]
-"""By store and place on the x axis."""
+"""Bar heights by store and x-axis category."""
 
 
 def draw(record: Record, path: Path) -> None:
@@ -27,14 +27,14 @@ def draw(record: Record, path: Path) -> None:
     with matplotlib.rc_context(STYLE):
         canvas = Canvas(figsize=(WIDTH_INCHES, HEIGHT_INCHES), layout="constrained")
         FigureCanvasAgg(canvas)
-        form = " (a quick look)" if record["form"] == "quick" else ""
-        canvas.suptitle(f"MadKV beside others, medians{form}")
+        form = " (quick run)" if record["form"] == "quick" else ""
+        canvas.suptitle(f"MadKV compared with other stores, medians{form}")
         grid = canvas.subplots(2, 2, width_ratios=[YCSB_SHARE, OTHERS_SHARE])
         clients = f"YCSB, {record['settings']['clients']} clients"
-        panel(grid[0][0], f"{clients}: calls a second", *heights(record, ycsb, throughput), count)
+        panel(grid[0][0], f"{clients}: calls per second", *heights(record, ycsb, throughput), count)
         panel(grid[1][0], f"{clients}: 99th percentile, ms", *heights(record, ycsb, latency("p99"), 1000))
         pipelined = [cell for cell in cells if cell.pipelined]
-        panel(grid[0][1], "calls a second", *heights(record, pipelined, throughput), count)
+        panel(grid[0][1], "calls per second", *heights(record, pipelined, throughput), count)
         single = [cell for cell in cells if cell.by_latency]
         panel(grid[1][1], "median, us", *heights(record, single, latency("p50")), count)
         legend: dict[str, Artist] = {}
@@ -46,21 +46,21 @@ def draw(record: Record, path: Path) -> None:
 
 
 def count(value: float) -> str:
-    """A number above its bar."""
+    """Format a bar label."""
     return f"{value:,.0f}"
 
 
 def panel(
-    axes: Axes, title: str, places: Sequence[str], groups: Heights, number: Callable[[float], str] | None = None
+    axes: Axes, title: str, categories: Sequence[str], groups: Heights, number: Callable[[float], str] | None = None
 ) -> None:
-    """One of the four; without its axes when it would be empty."""
+    """Draw one of the four panels, hiding its axes if it is empty."""
     axes.set_title(title)
     shown = [height for group in groups.values() for height in group.values()]
     if not shown:
         axes.set_axis_off()
         axes.set_title("")
         return
-    bars(axes, places, groups, number=number, has_legend=False)
+    bars(axes, categories, groups, number=number, has_legend=False)
     if number is None:
         axes.set_ylim(bottom=min(shown) / 2, top=max(shown) * 1.5)
         axes.set_yscale("log")
@@ -69,12 +69,12 @@ def panel(
 def heights(
     record: Record, cells: Sequence[Cell], figure: Callable[[Run], float | None], unit: float = 1
 ) -> tuple[list[str], Heights]:
-    """The places on the x axis, and what each store has at them; one without any keeps its colour for other panels."""
-    places = [cell.title.removeprefix("YCSB ") for cell in cells]
+    """Return the categories and each store's heights. A store without data is included so that colours match."""
+    categories = [cell.title.removeprefix("YCSB ") for cell in cells]
     found: dict[str, dict[str, float]] = {}
     for name, system in record["systems"].items():
         medians = [median_of(runs_of(record, name, cell.name), figure) for cell in cells]
         found[system["title"]] = {
-            place: middle / unit for place, middle in zip(places, medians, strict=True) if middle is not None
+            place: middle / unit for place, middle in zip(categories, medians, strict=True) if middle is not None
         }
-    return places, found
+    return categories, found

@@ -1,7 +1,7 @@
-"""How fast many clients count in one key, by transactions and by `add`, and how long each increment takes.
+"""Benchmark a contended counter: throughput and latency of increments by transaction and by `add`.
 
-All clients add to the same counter of a cluster with one partition. At the end, the counter must have counted each
-increment once.
+All clients increment the same key on a single-partition cluster. The final value must reflect each increment exactly
+once.
 """
 
 import argparse
@@ -25,55 +25,55 @@ COMMAND = "./justw bench::counting"
 KEY = b"counter"
 PER_SECOND_MIN = {"transactions": 100, "add": 2000}
 SECONDS_MAX = 2.0
-"""The bounds for 50 clients on two cores: all increments per second in each way, and the longest of them."""
+"""Bounds for 50 clients on two cores: minimum total throughput per method, and maximum increment latency."""
 
 
 class Counted(NamedTuple):
-    """What some of the clients did."""
+    """Results of the clients in one process."""
 
     seconds: list[float]
-    """The time of each increment, except the first one of each client, which connects and opens a session."""
-    tries: int
+    """Latency of each increment, except each client's first, which connects and opens a session."""
+    attempts: int
     per_second: float
 
 
-def count(managers: str, clients: int, seconds_max: float, way: str) -> Counted:
-    """Let so many clients count in this process for a time."""
+def count(managers: str, clients: int, seconds_max: float, method: str) -> Counted:
+    """Run `clients` incrementing clients in this process for `seconds_max`."""
     seconds: list[float] = []
-    tries = 0
-    ends = 0.0
+    attempts = 0
+    deadline = 0.0
 
     async def add(txn: AsyncTransaction) -> None:
-        nonlocal tries
-        tries += 1
+        nonlocal attempts
+        attempts += 1
         txn.put(KEY, b"%d" % (int(await txn.get(KEY) or b"0") + 1))
 
-    async def go_on(store: AsyncClient) -> None:
-        nonlocal tries
-        while (began := time.monotonic()) < ends:
-            if way == "add":
+    async def worker(store: AsyncClient) -> None:
+        nonlocal attempts
+        while (started := time.monotonic()) < deadline:
+            if method == "add":
                 await store.add(KEY)
-                tries += 1
+                attempts += 1
             else:
                 await store.transact(add)
-            seconds.append(time.monotonic() - began)
+            seconds.append(time.monotonic() - started)
 
-    async def together() -> float:
-        nonlocal ends
+    async def run_workers() -> float:
+        nonlocal deadline
         async with AsyncExitStack() as stack:
             stores = [await stack.enter_async_context(AsyncClient(managers=managers)) for _ in range(clients)]
             await asyncio.gather(*[store.add(KEY) for store in stores])
-            began = time.monotonic()
-            ends = began + seconds_max
-            await asyncio.gather(*map(go_on, stores))
-            return len(seconds) / (time.monotonic() - began)
+            started = time.monotonic()
+            deadline = started + seconds_max
+            await asyncio.gather(*map(worker, stores))
+            return len(seconds) / (time.monotonic() - started)
 
-    per_second = asyncio.run(together())
-    return Counted(seconds, tries, per_second)
+    per_second = asyncio.run(run_workers())
+    return Counted(seconds, attempts, per_second)
 
 
 def measure(managers: str, options: argparse.Namespace) -> bool:
-    """Print the figures. Return whether the bounds are kept."""
+    """Print the results. Return whether the bounds are met."""
     shares = [options.clients // options.processes] * options.processes
     context = get_context("spawn")
     all_started = context.Barrier(len(shares))
@@ -81,32 +81,32 @@ def measure(managers: str, options: argparse.Namespace) -> bool:
         ProcessPoolExecutor(len(shares), context, all_started.wait) as processes,
         BlockingClient(managers=managers) as store,
     ):
-        are_kept = []
-        for way, per_second_min in PER_SECOND_MIN.items():
+        are_met = []
+        for method, per_second_min in PER_SECOND_MIN.items():
             store.put(KEY, b"%d" % -sum(shares))
-            done = list(processes.map(count, repeat(managers), shares, repeat(options.seconds), repeat(way)))
+            done = list(processes.map(count, repeat(managers), shares, repeat(options.seconds), repeat(method)))
             total = int(store.get(KEY) or b"0")
             seconds = sorted(each for part in done for each in part.seconds)
             per_second = sum(part.per_second for part in done)
-            is_kept = total == len(seconds) and per_second >= per_second_min and seconds[-1] <= SECONDS_MAX
-            are_kept.append(is_kept)
+            is_met = total == len(seconds) and per_second >= per_second_min and seconds[-1] <= SECONDS_MAX
+            are_met.append(is_met)
             print(
-                f"{sum(shares)} clients in {len(shares)} processes, by {way}: {per_second:,.0f} increments/s, "
+                f"{sum(shares)} clients in {len(shares)} processes, by {method}: {per_second:,.0f} increments/s, "
                 f"each within {seconds[len(seconds) // 2]:.2f} s in the median and {seconds[-1]:.2f} s at most, "
-                f"{sum(part.tries for part in done) / len(seconds):.1f} tries each; {len(seconds):,} made, "
+                f"{sum(part.attempts for part in done) / len(seconds):.1f} tries each; {len(seconds):,} made, "
                 f"{total:,} counted\nbounds: {per_second_min} increments/s, {SECONDS_MAX:g} s, each counted once: "
-                f"{'kept' if is_kept else 'NOT KEPT'}"
+                f"{'kept' if is_met else 'NOT KEPT'}"
             )
-    return all(are_kept)
+    return all(are_met)
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Measure; return the exit status, 1 if a bound is not kept."""
+    """Run the benchmark. Return the exit status: 1 if a bound is violated."""
     parser = Parser(prog=COMMAND, description=__doc__)
-    parser.add_argument("--clients", type=whole, default=50, help="how many clients (default: %(default)s)")
-    parser.add_argument("--processes", type=whole, default=1, help="which share them equally (default: %(default)s)")
+    parser.add_argument("--clients", type=whole, default=50, help="number of clients (default: %(default)s)")
+    parser.add_argument("--processes", type=whole, default=1, help="client processes (default: %(default)s)")
     parser.add_argument("--rf", type=whole, default=3, help="replicas of the partition (default: %(default)s)")
-    parser.add_argument("--seconds", type=float, default=5.0, help="how long they count (default: %(default)s)")
+    parser.add_argument("--seconds", type=float, default=5.0, help="duration of each run (default: %(default)s)")
     options = parser.parse_args(argv)
     if not 1 <= options.processes <= options.clients or not options.seconds > 0:
         parser.error("clients, processes and seconds must be more than 0, and each process needs a client")

@@ -1,7 +1,7 @@
-"""What one call costs: CPU time of the line client and of the server, and how soon a line client answers.
+"""Measure CPU time per call in the line client and the server, and the line client's start-up time.
 
-CPU time is what the kernel accounts to the processes themselves, user and system, over a run of half GET and half SWAP
-(110 bytes) on 1,000 records. Each client gets its next line when its last answer has arrived, as a driver would do it.
+CPU time is user plus system time as accounted by the kernel, over a mix of half GET and half SWAP (110 bytes) on 1,000
+records. The loop is closed: each client is sent its next line once the previous response has arrived.
 """
 
 import argparse
@@ -32,17 +32,17 @@ REPLY_SECONDS_MAX = 30.0
 
 
 class CallFailed(Exception):
-    """A client did not answer as it must."""
+    """A client failed to respond correctly."""
 
 
 def cpu_seconds(process: psutil.Process) -> float:
-    """User and system time of a process so far."""
+    """Return the user plus system time of a process so far."""
     times = process.cpu_times()
     return float(times.user + times.system)
 
 
 def client_process(pid: int) -> psutil.Process:
-    """The Python process of a client that was started by a recipe: the last of the chain."""
+    """Return the Python process of a client started by a recipe: its innermost descendant."""
     process = psutil.Process(pid)
     while children := process.children():
         process = children[0]
@@ -50,7 +50,7 @@ def client_process(pid: int) -> psutil.Process:
 
 
 def exchange(fleet: Fleet, lines: Sequence[list[bytes]]) -> None:
-    """Give each client its lines one by one, all clients at once."""
+    """Feed all clients concurrently, one line at a time each."""
     left = [iter(each) for each in lines]
     for number, mine in enumerate(left):
         fleet.send(number, next(mine))
@@ -58,10 +58,10 @@ def exchange(fleet: Fleet, lines: Sequence[list[bytes]]) -> None:
     while active:
         completions = fleet.wait(REPLY_SECONDS_MAX)
         if not completions:
-            raise CallFailed(f"no answer within {REPLY_SECONDS_MAX:g} s")
+            raise CallFailed(f"no response within {REPLY_SECONDS_MAX:g} s")
         for completion in completions:
             if completion.reply is None:
-                raise CallFailed(f"client {completion.client} ended: {fleet.clients[completion.client].stderr_lines}")
+                raise CallFailed(f"client {completion.client} exited: {fleet.clients[completion.client].stderr_lines}")
             line = next(left[completion.client], None)
             if line is None:
                 active -= 1
@@ -70,17 +70,17 @@ def exchange(fleet: Fleet, lines: Sequence[list[bytes]]) -> None:
 
 
 def measure(just: str, address: str, server: psutil.Process, clients: int, calls: int) -> tuple[float, float, float]:
-    """CPU microseconds a call of (a client, the server), and calls a second, at this number of clients."""
-    chance = random.Random(clients)
-    update = bytes(chance.choices(range(ord("!"), 0x7F), k=UPDATE_BYTES))
-    record = bytes(chance.choices(range(ord("!"), 0x7F), k=RECORD_BYTES))
+    """Return client and server CPU microseconds per call, and calls per second, for this number of clients."""
+    rng = random.Random(clients)
+    update = bytes(rng.choices(range(ord("!"), 0x7F), k=UPDATE_BYTES))
+    record = bytes(rng.choices(range(ord("!"), 0x7F), k=RECORD_BYTES))
     keys = [b"usertable_user%d" % number for number in range(RECORDS)]
     with Fleet([just, "p1::client", address], clients) as fleet:
         exchange(fleet, [[b"PUT %b %b" % (key, record) for key in keys[number::clients]] for number in range(clients)])
         lines = [
             [
-                b"GET %b" % key if chance.random() < 0.5 else b"SWAP %b %b" % (key, update)
-                for key in chance.choices(keys, k=calls // clients)
+                b"GET %b" % key if rng.random() < 0.5 else b"SWAP %b %b" % (key, update)
+                for key in rng.choices(keys, k=calls // clients)
             ]
             for _ in range(clients)
         ]
@@ -95,7 +95,7 @@ def measure(just: str, address: str, server: psutil.Process, clients: int, calls
 
 
 def start_milliseconds(just: str, address: str) -> float:
-    """From starting `p1::client` to its first answer."""
+    """Time a `p1::client` that makes one call and exits."""
     started = time.monotonic()
     command = [just, "p1::client", address]
     answer = subprocess.run(command, input=b"GET a\nSTOP\n", stdout=subprocess.PIPE, check=True)
@@ -105,14 +105,14 @@ def start_milliseconds(just: str, address: str) -> float:
 
 
 def verdict(name: str, value: float, bound: float, unit: str) -> bool:
-    """Print one figure beside its bound; whether it keeps it."""
+    """Print a value next to its bound. Return whether the bound is met."""
     kept = value <= bound
     print(f"  {name:<44} {value:8.1f} {unit}   bound {bound:g} {unit}: {'kept' if kept else 'NOT KEPT'}")
     return kept
 
 
 def measure_all(options: argparse.Namespace) -> bool:
-    """All figures, with a server of their own; whether each keeps its bound."""
+    """Run all measurements against a fresh server. Return whether every bound is met."""
     kept = True
     with Service.solo(options.just) as service:
         address = service.address
@@ -130,10 +130,10 @@ def measure_all(options: argparse.Namespace) -> bool:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Measure; exit status 1 when a bound is not kept."""
+    """Run the benchmark. Return the exit status: 1 if a bound is violated."""
     parser = Parser(prog="./justw bench::cpu", description=__doc__)
     parser.add_argument("--calls", type=whole, default=30_000, help="calls in each run (default: %(default)s)")
-    parser.add_argument("--runs", type=whole, default=3, help="runs of which the median counts (default: %(default)s)")
+    parser.add_argument("--runs", type=whole, default=3, help="runs to take the median of (default: %(default)s)")
     parser.add_argument("--starts", type=whole, default=20, help="client starts (default: %(default)s)")
     parser.add_argument(
         "--just", default=shutil.which("just") or "just", help="the just program (default: %(default)s)"

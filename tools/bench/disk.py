@@ -1,4 +1,4 @@
-"""The disk under a measurement: what it is, and what a sync on it costs."""
+"""The disk under a benchmark: its file system type and sync latency."""
 
 import argparse
 import os
@@ -15,7 +15,7 @@ SYNCED_BYTES = 1024
 
 
 def filesystem_of(directory: Path) -> str:
-    """The kind of file system that holds the directory: that of the longest mount point above it."""
+    """Return the directory's file system type, taken from the longest matching mount point."""
     here = directory.resolve()
     above = [
         (len(Path(each.mountpoint).parts), each.fstype)
@@ -26,20 +26,20 @@ def filesystem_of(directory: Path) -> str:
 
 
 def sync_us(directory: Path) -> float:
-    """The median of what it takes to append 1 KiB to a file there and have it synced, in microseconds."""
-    took = []
+    """Return the median time to append and sync 1 KiB in the directory, in microseconds."""
+    durations = []
     with tempfile.TemporaryFile(dir=directory, buffering=0) as file:
         for _ in range(SYNCS):
-            began_ns = time.monotonic_ns()
+            started_ns = time.monotonic_ns()
             file.write(bytes(SYNCED_BYTES))
             os.fdatasync(file.fileno())
-            took.append(time.monotonic_ns() - began_ns)
-    return statistics.median(took) / 1000
+            durations.append(time.monotonic_ns() - started_ns)
+    return statistics.median(durations) / 1000
 
 
 def add_data(parser: argparse.ArgumentParser) -> None:
-    """Add the option for the directory in which stores keep their data while they are measured."""
-    help_text = "where the stores keep their data meanwhile, on a disk (default: %(default)s)"
+    """Add the `--data` option: the parent of the stores' data directories."""
+    help_text = "on-disk directory for the stores' temporary data (default: %(default)s)"
     parser.add_argument("--data", type=_durable, default=tempfile.gettempdir(), help=help_text)
 
 

@@ -1,8 +1,8 @@
-"""Run whatever a project's report still lacks, each configuration against a fresh service of its own.
+"""Run the configurations that a project's report is missing, each against a fresh service.
 
-A log counts when it holds its verdict, or both phases of a benchmark; so an interrupted run leaves nothing that counts,
-and starting this again goes on where it stopped. What failed is run again, and so is in full what was quick, and
-over TLS what was without, or the other way round.
+A log is complete once it contains a verdict, or both phases of a benchmark. An interrupted run therefore leaves no
+result, and the next invocation resumes there. Failed runs are repeated, as are quick runs when full ones are requested,
+and runs whose TLS setting differs.
 """
 
 import argparse
@@ -31,20 +31,20 @@ from tools.harness.service import Service
 from tools.recipes import certificates
 
 STOP_SECONDS_MAX = 10.0
-"""How long a tool may take to end its clients when it is interrupted."""
+"""Time allowed for an interrupted tool to stop its clients."""
 
 QUICK_RECORDS = 1000
 QUICK_CALLS = 10_000
-"""Operations of all clients together in a quick benchmark, but for `QUICK_OPS_MIN`."""
+"""Total operations in a quick benchmark, subject to `QUICK_OPS_MIN` per client."""
 QUICK_OPS_MIN = 100
 QUICK_SECONDS = 1.0
 QUICK_REPEATS = 3
-"""Short benchmarks are easily disturbed: of so many the one with the median throughput counts."""
+"""Short benchmarks are noisy, so they are repeated and the run with the median throughput is kept."""
 QUICK_FUZZ_OPS = 300
 
 
 def options_of(configuration: Configuration, quick: bool, seconds: float) -> list[str]:
-    """The options that a run gets beside the recipe's arguments."""
+    """Return the options to pass in addition to the recipe's arguments."""
     if configuration.kind == "fuzz":
         return [f"--ops={QUICK_FUZZ_OPS}"] if quick else []
     if configuration.kind == "testcase":
@@ -56,7 +56,7 @@ def options_of(configuration: Configuration, quick: bool, seconds: float) -> lis
 
 
 def weight(configuration: Configuration, quick: bool) -> float:
-    """Roughly how many seconds a run takes; only how the runs compare matters once the first of them are over."""
+    """Estimate a run's duration in seconds. After the first run, only the relative values matter."""
     if configuration.kind == "testcase":
         return 20.0 if configuration.launches_its_own else 3.0
     if configuration.kind == "fuzz":
@@ -68,8 +68,10 @@ def weight(configuration: Configuration, quick: bool) -> float:
     return starting + 2.0 + clients * (4.5 if configuration.arguments[1] == "e" else 1.3)
 
 
-def lacking(project: Project, logs: Path, quick: bool, again: bool, tls: bool = False) -> list[Configuration]:
-    """The configurations to run, in the report's order."""
+def missing_configurations(
+    project: Project, logs: Path, quick: bool, again: bool, tls: bool = False
+) -> list[Configuration]:
+    """Return the configurations still to run, in report order."""
     record = read_record(logs)
     enough = (form_name(quick, tls), form_name(False, tls), BY_HAND)
     todo = []
@@ -84,22 +86,25 @@ def lacking(project: Project, logs: Path, quick: bool, again: bool, tls: bool = 
 def launched(
     configuration: Configuration, just: str, root: Path, tls: bool
 ) -> AbstractContextManager[Service] | AbstractContextManager[Cluster] | AbstractContextManager[None]:
-    """What a run is made against, to be entered; None for a tool that launches what it needs. Raises ServiceError."""
+    """Return a context manager for the service under test; it yields None if the tool starts its own.
+
+    Raises ServiceError.
+    """
     if configuration.cluster:
         return Cluster.local(root, *configuration.cluster, tls=tls)
     if tls:
         directory = root / making.DIRECTORY
         making.make(directory, {making.SOLO: ["127.0.0.1"]}, [making.DEFAULT_CLIENT])
-        os.environ.update(making.environment(directory))  # those that launch what they need make others
+        os.environ.update(making.environment(directory))  # tools that start their own service issue their own
     return nullcontext() if configuration.launches_its_own else Service.solo(just)
 
 
 def run_one(
     configuration: Configuration, just: str, logs: Path, options: Sequence[str], tls: bool, repeats: int = 1
 ) -> bool:
-    """Run one configuration against a service of its own; whether it passed. Raises ServiceError.
+    """Run one configuration against a fresh service and return whether it passed. Raises ServiceError.
 
-    Of several `repeats` of a benchmark the log is that with the median throughput.
+    If a benchmark is repeated, the log with the median throughput is kept.
     """
     log = configuration.log(logs)
     log.parent.mkdir(parents=True, exist_ok=True)
@@ -108,24 +113,24 @@ def run_one(
     with (
         tempfile.TemporaryDirectory(prefix="madkv-run-") as root,
         launched(configuration, just, Path(root), tls) as service,
-        tempfile.TemporaryFile("w+", errors="backslashreplace") as said,
+        tempfile.TemporaryFile("w+", errors="backslashreplace") as stderr,
     ):
         if service:
             command += ["--address", service.address]
         results: list[Result] = []
         for _ in range(repeats):
-            # On a terminal the tool's progress shows how far it is; elsewhere it would come between our own lines.
+            # Show the tool's progress on a terminal; elsewhere it would be interleaved with our output.
             tool = subprocess.Popen(
                 command,
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
-                stderr=None if sys.stderr.isatty() else said,
+                stderr=None if sys.stderr.isatty() else stderr,
                 start_new_session=True,
             )
             try:
                 status = tool.wait()
             finally:
-                end_tool(tool)
+                stop_tool(tool)
             result = read_result(configuration, logs)
             if status or result is None:
                 break
@@ -135,10 +140,10 @@ def run_one(
                 result = median_of(results)
                 log.write_text(result.text)
         if status or result is None:
-            said.seek(0)
-            sys.stderr.write(said.read())
+            stderr.seek(0)
+            sys.stderr.write(stderr.read())
         if result is None:
-            words = f"; the service said:\n{service.said()}" if service else ""
+            words = f"; service output:\n{service.said()}" if service else ""
             print(f"no result (exit status {status}){words}", file=sys.stderr)
     return result is not None and result.passed and status == 0
 
@@ -148,8 +153,8 @@ def median_of(results: Sequence[Result]) -> Result:
     return sorted(results, key=lambda each: each.run.throughput)[len(results) // 2]
 
 
-def end_tool(tool: "subprocess.Popen[bytes]") -> None:
-    """Ask a tool that still runs to end, so that it can end its clients; then make it."""
+def stop_tool(tool: "subprocess.Popen[bytes]") -> None:
+    """Stop a running tool with SIGTERM so that it can stop its clients, and kill it after a timeout."""
     if tool.poll() is not None:
         return
     tool.send_signal(signal.SIGTERM)
@@ -163,11 +168,13 @@ def end_tool(tool: "subprocess.Popen[bytes]") -> None:
 def run_all(
     project: Project, logs: Path, just: str, quick: bool, again: bool, seconds: float, tls: bool = False
 ) -> int:
-    """Run what lacks; the exit status."""
-    todo = lacking(project, logs, quick, again, tls)
-    there = len(project.configurations) - len(todo)
+    """Run the missing configurations and return the exit status."""
+    todo = missing_configurations(project, logs, quick, again, tls)
+    available = len(project.configurations) - len(todo)
     form = form_name(quick, tls)
-    print(f"{len(todo)} of {len(project.configurations)} runs to do ({form}), {there} results are there", flush=True)
+    print(
+        f"{len(todo)} of {len(project.configurations)} runs to do ({form}), {available} results available", flush=True
+    )
     here = revision()
     older = [
         f"{name} ({result.revision})"
@@ -175,15 +182,15 @@ def run_all(
         if result.revision not in (None, here) and project.configuration(name) not in todo
     ]
     if older:
-        print(f"of another revision than {here} (again=yes runs them again): {', '.join(older)}", flush=True)
+        print(f"from a revision other than {here} (again=yes runs them again): {', '.join(older)}", flush=True)
     weights = [weight(configuration, quick) for configuration in todo]
-    began = time.monotonic()
+    started = time.monotonic()
     failed = []
     for done, configuration in enumerate(todo):
-        scale = (time.monotonic() - began) / sum(weights[:done]) if done else 1.0
+        scale = (time.monotonic() - started) / sum(weights[:done]) if done else 1.0
         left = duration(scale * sum(weights[done:]))
         print(f"[{done + 1} of {len(todo)}] {configuration.command}  (about {left} left)", flush=True)
-        run_began = time.monotonic()
+        run_started = time.monotonic()
         try:
             repeats = QUICK_REPEATS if quick and configuration.kind == "bench" else 1
             passed = run_one(configuration, just, logs, options_of(configuration, quick, seconds), tls, repeats)
@@ -192,26 +199,26 @@ def run_all(
             passed = False
         log = configuration.log(logs)
         if log.exists():
-            note_run(logs, configuration.name, log, form, time.monotonic() - run_began)
+            note_run(logs, configuration.name, log, form, time.monotonic() - run_started)
         if not passed:
             failed.append(configuration)
             print(f"    FAILED: {log}", flush=True)
-    print(f"{len(todo)} runs in {duration(time.monotonic() - began)}", flush=True)
+    print(f"{len(todo)} runs in {duration(time.monotonic() - started)}", flush=True)
     if failed:
         print(f"failed: {', '.join(configuration.name for configuration in failed)}", file=sys.stderr)
         return 1
-    print(f"everything is there: `./justw {project.module}::report` writes report/proj{project.number}.md")
+    print(f"all results available: `./justw {project.module}::report` writes report/proj{project.number}.md")
     return 0
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """The command; its exit status."""
-    parser = Parser(prog="./justw PROJECT::all", description="Make the results that the report still lacks.")
+    """Run the command and return its exit status."""
+    parser = Parser(prog="./justw PROJECT::all", description="Produce the results that the report is missing.")
     parser.add_argument("project", choices=sorted(PROJECTS), help=argparse.SUPPRESS)
     parser.add_argument("--just", default="just", help="the command that runs recipes (default: just)")
     parser.add_argument("--quick", choices=("yes", "no"), default="no", help="make each run short (default: no)")
     parser.add_argument("--again", choices=("yes", "no"), default="no", help="repeat finished runs, too (default: no)")
-    parser.add_argument("--seconds", type=float, default=0, help="end each run phase after so long (default: 0, never)")
+    parser.add_argument("--seconds", type=float, default=0, help="time limit of each run phase (default: 0, none)")
     parser.add_argument("--logs", type=Path, help="the directory of the logs (default: /tmp/madkv-<project>)")
     add_shared(parser, "tls")
     arguments = parser.parse_args(argv)
@@ -233,7 +240,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         print(f"madkv: {error}", file=sys.stderr)
         return 1
     except KeyboardInterrupt:
-        print("\ninterrupted; the same command goes on from here", file=sys.stderr)
+        print("\ninterrupted; run the same command to resume", file=sys.stderr)
         return 130
 
 

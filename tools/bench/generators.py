@@ -1,8 +1,8 @@
-"""YCSB's number generators: which record a request touches, and how a key number becomes a key.
+"""YCSB's number generators, which choose the record for a request and scatter key numbers.
 
-The constants and the order of the steps are those of YCSB 0.17 (`site.ycsb.generator`), so that a request stream has
-the same shape: Gray et al., "Quickly Generating Billion-Record Synthetic Databases", SIGMOD 1994, for the zipfian; FNV
-over the eight octets of the number, lowest first, for the scattering. Randomness always comes in as an argument.
+Constants and algorithms follow YCSB 0.17 (`site.ycsb.generator`) so that request streams have the same shape. The
+zipfian generator is from Gray et al., "Quickly Generating Billion-Record Synthetic Databases", SIGMOD 1994; scattering
+uses FNV over the number's eight octets, lowest first. The random source is always an argument.
 """
 
 from collections.abc import Callable
@@ -13,17 +13,17 @@ FNV_OFFSET_BASIS_64 = 0xCBF29CE484222325
 FNV_PRIME_64 = 0x100000001B3
 MASK_64 = (1 << 64) - 1
 FNV_PRIME_POWERS = [pow(FNV_PRIME_64, octets, 1 << 64) for octets in range(9)]
-"""An octet of zero only multiplies by the prime, so that all leading zeros of a number are one multiplication."""
+"""Hashing a zero octet just multiplies by the prime, so all leading zeros collapse into one multiplication."""
 
 ZIPFIAN_CONSTANT = 0.99
 SCRAMBLED_ITEMS = 10_000_000_000
-"""The scrambled zipfian draws from this fixed number of items, whatever the number of records."""
+"""Fixed item count of the scrambled zipfian, independent of the number of records."""
 SCRAMBLED_ZETA = 26.46902820178302
-"""zeta(SCRAMBLED_ITEMS, ZIPFIAN_CONSTANT), which would take minutes to add up."""
+"""zeta(SCRAMBLED_ITEMS, ZIPFIAN_CONSTANT), precomputed because the sum would take minutes."""
 
 
 def fnv_hash_64(number: int) -> int:
-    """YCSB's 64-bit FNV hash of a non-negative number below 2**63: the absolute value of the signed result."""
+    """Return YCSB's 64-bit FNV hash of a number in [0, 2**63): the absolute value of the signed result."""
     hashed = FNV_OFFSET_BASIS_64
     octets_left = 8
     while number:
@@ -36,9 +36,9 @@ def fnv_hash_64(number: int) -> int:
 
 @lru_cache(maxsize=256)
 def zeta(count: int, theta: float, start: int = 0, total: float = 0.0) -> float:
-    """The sum of 1 / i**theta for i from 1 to `count`; `total` is that sum up to `start`, when it is already known.
+    """Return the sum of 1 / i**theta for i from 1 to `count`, continuing from the partial sum `total` at `start`.
 
-    Remembered, since every client of a benchmark asks for the same sums, over as many items as there are records.
+    Cached because every client of a benchmark needs the same sums, which have one term per record.
     """
     for index in range(start, count):
         total += 1 / (index + 1) ** theta
@@ -46,7 +46,7 @@ def zeta(count: int, theta: float, start: int = 0, total: float = 0.0) -> float:
 
 
 class Zipfian:
-    """Numbers from 0 on, the lower the likelier: item i is drawn about as often as 1 / (i + 1)**theta says."""
+    """Zipfian generator: draws item i, counted from 0, with probability roughly proportional to 1 / (i + 1)**theta."""
 
     def __init__(self, random: Random, items: int, zeta_items: float | None = None) -> None:
         if items < 1:
@@ -62,11 +62,11 @@ class Zipfian:
 
     def _eta_now(self) -> float:
         if self._items <= 2:
-            return 0.0  # the first two items are told apart before eta is used
+            return 0.0  # the first two items are special-cased before eta is used
         return (1 - (2 / self._items) ** (1 - self._theta)) / (1 - self._zeta_2 / self._zeta)
 
     def grow(self, items: int) -> None:
-        """Go on with more items. Fewer are ignored, as YCSB does: the sum would have to start anew."""
+        """Raise the item count. As in YCSB, a decrease is ignored, since it would require recomputing the sum."""
         if items > self._items:
             self._zeta = zeta(items, self._theta, self._items, self._zeta)
             self._items = items
@@ -83,7 +83,7 @@ class Zipfian:
 
 
 class ScrambledZipfian:
-    """Numbers from 0 to `items` - 1 with a zipfian popularity whose favourites are scattered over the whole range."""
+    """Zipfian generator over 0 to `items` - 1, with the popular items scattered across the range."""
 
     def __init__(self, random: Random, items: int) -> None:
         self._zipfian = Zipfian(random, SCRAMBLED_ITEMS + 1, SCRAMBLED_ZETA)
@@ -94,12 +94,12 @@ class ScrambledZipfian:
 
 
 class AcknowledgedCounter:
-    """Hands out consecutive numbers and knows up to which of them *all* have been acknowledged."""
+    """Issues consecutive numbers and tracks the contiguous prefix that has been acknowledged."""
 
     def __init__(self, start: int) -> None:
         self._next = start
         self.last = start - 1
-        """Every number up to this one is acknowledged. It only grows, and stays below the next number."""
+        """End of the acknowledged prefix, inclusive. Never decreases, and stays below the next number."""
         self._ahead: set[int] = set()
 
     def __call__(self) -> int:
@@ -107,7 +107,7 @@ class AcknowledgedCounter:
         return self._next - 1
 
     def acknowledge(self, number: int) -> None:
-        """That `number`, which was handed out before, is done. Others may still be under way below it."""
+        """Mark an issued number as complete. Lower numbers may still be outstanding."""
         assert self.last < number < self._next, "acknowledged twice, or never handed out"
         self._ahead.add(number)
         while self.last + 1 in self._ahead:
@@ -116,11 +116,11 @@ class AcknowledgedCounter:
 
 
 class SkewedLatest:
-    """Acknowledged numbers of a counter, the newest the likeliest."""
+    """Draws from a counter's acknowledged numbers, favouring the most recent."""
 
     def __init__(self, random: Random, counter: AcknowledgedCounter) -> None:
         self._counter = counter
-        # YCSB starts from the last number, not from how many there are: one item fewer, at the unlikely end.
+        # YCSB passes the last number rather than the count, which drops the least likely item.
         self._zipfian = Zipfian(random, max(1, counter.last))
 
     def __call__(self) -> int:
@@ -130,13 +130,13 @@ class SkewedLatest:
 
 
 def uniform(random: Random, low: int, high: int) -> Callable[[], int]:
-    """Numbers from `low` to `high`, both included, all equally likely."""
+    """Return a uniform generator over `low` to `high`, inclusive."""
     draw, span = random.random, high - low + 1
     return lambda: low + int(draw() * span)
 
 
 def length(random: Random, distribution: str, low: int, high: int) -> Callable[[], int]:
-    """How long a field or a scan is: `constant` (always `high`), `uniform`, or `zipfian` (the short ones likelier)."""
+    """Return a field or scan length generator: `constant` (always `high`), `uniform` or `zipfian` (mostly short)."""
     match distribution:
         case "constant":
             return lambda: high

@@ -1,9 +1,8 @@
-"""Measure whether a cluster keeps its speed as it grows: the same work on many records and on few.
+"""Measure how throughput scales with data size, by running the same workloads on a large and a small store.
 
-Two clusters (rf 3) run side by side, one with many records and one with few. Both are loaded once; then their clients
-run YCSB's A, C and E in turn, so that whatever else happens on the machine meets both alike. The one that is not
-measured has nothing to do meanwhile. (What E inserts stays there, so the small one grows a little.) Medians and their
-ratio go to stdout, all figures to growth.json.
+Two clusters (rf 3) run side by side. Each is loaded once; then they alternate on YCSB A, C and E, so that background
+noise affects both equally. One is idle while the other is measured. (E's inserts persist, so the small store grows
+slightly.) Medians and their ratio go to stdout, and all results to growth.json.
 """
 
 import argparse
@@ -34,10 +33,10 @@ LOAD_SECONDS_MAX = 3600.0
 
 
 class Store:
-    """One of the two clusters, its clients, and how many records it holds by now."""
+    """One of the two clusters, with its clients and current record count."""
 
     def __init__(self, stack: ExitStack, root: Path, settings: Settings) -> None:
-        """Start it and load it; `stack` ends it."""
+        """Start and load the cluster; `stack` stops it."""
         root.mkdir()
         self._settings = settings
         self._deployment = stack.enter_context(BY_NAME[SYSTEM].start(root, True))
@@ -48,7 +47,7 @@ class Store:
             raise CellFailed(f"only {self._records:,} of {settings.records:,} records were loaded in time")
 
     def measure(self, cell: Cell, repetition: int) -> dict[str, Any]:
-        """Run one cell once; its figures."""
+        """Run one cell once and return its results."""
         core = workload_of(cell, self._settings, self._records, self._settings.seed + repetition)
         core.skip_load()
         figures = run_phase(self._deployment, self._fleet, core, self._settings.seconds)
@@ -58,28 +57,28 @@ class Store:
 
 
 def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
-    """The command line."""
+    """Parse the command line."""
     parser = Parser(prog="./justw bench::growth", description=__doc__)
-    parser.add_argument("--records", type=whole, default=1_000_000, help="of the large one (default: %(default)s)")
-    parser.add_argument("--against", type=whole, default=10_000, help="of the small one (default: %(default)s)")
-    parser.add_argument("--repeats", type=whole, default=5, help="runs of each kind of work (default: %(default)s)")
-    parser.add_argument("--seconds", type=float, default=10.0, help="of each run (default: %(default)g)")
-    parser.add_argument("--clients", type=whole, default=10, help="(default: %(default)s)")
-    parser.add_argument("--seed", type=whole, default=1, help="of the requests (default: %(default)s)")
+    parser.add_argument("--records", type=whole, default=1_000_000, help="large store size (default: %(default)s)")
+    parser.add_argument("--against", type=whole, default=10_000, help="small store size (default: %(default)s)")
+    parser.add_argument("--repeats", type=whole, default=5, help="runs of each workload (default: %(default)s)")
+    parser.add_argument("--seconds", type=float, default=10.0, help="duration of each run (default: %(default)g)")
+    parser.add_argument("--clients", type=whole, default=10, help="number of clients (default: %(default)s)")
+    parser.add_argument("--seed", type=whole, default=1, help="workload seed (default: %(default)s)")
     add_data(parser)
     parser.add_argument(
-        "--out", type=Path, default=Path("report/growth"), help="where results go (default: %(default)s)"
+        "--out", type=Path, default=Path("report/growth"), help="output directory (default: %(default)s)"
     )
     options = parser.parse_args(argv)
     if min(options.records, options.against, options.repeats, options.clients, options.seconds) <= 0:
         parser.error("records, against, repeats, clients and seconds must be more than 0")
     if options.records <= options.against:
-        parser.error(f"records is how many the large one has: more than {options.against}")
+        parser.error(f"records must be greater than against ({options.against})")
     return options
 
 
 def summary(runs: Sequence[dict[str, Any]], few: int, many: int) -> str:
-    """Medians of all runs as a table."""
+    """Tabulate the medians of all runs."""
 
     def figure(cell: Cell, records: int, name: str) -> float:
         return median(run[name] for run in runs if (run["cell"], run["records"]) == (cell.name, records))
@@ -88,7 +87,7 @@ def summary(runs: Sequence[dict[str, Any]], few: int, many: int) -> str:
     measured = {(run["cell"], run["records"]) for run in runs}
     for cell in WORK:
         if not {(cell.name, few), (cell.name, many)} <= measured:
-            continue  # interrupted before that
+            continue  # interrupted before this cell
         before, after = (figure(cell, records, "throughput") for records in (few, many))
         cpu = " / ".join(f"{figure(cell, records, 'server_cpu_us'):.0f}" for records in (few, many))
         rows.append([cell.title, f"{before:,.0f}", f"{after:,.0f}", f"{after / before:.2f}x", cpu])
@@ -96,7 +95,7 @@ def summary(runs: Sequence[dict[str, Any]], few: int, many: int) -> str:
 
 
 def growth(options: argparse.Namespace) -> None:
-    """Load, measure, print. Raises what keeps it from that; an interrupt, after the table of what there is."""
+    """Load, measure and print. On an error or interrupt, print the partial results and re-raise."""
     options.out.mkdir(parents=True, exist_ok=True)
     runs: list[dict[str, Any]] = []
     record = {
@@ -106,7 +105,7 @@ def growth(options: argparse.Namespace) -> None:
         "runs": runs,
     }
     few, many = options.against, options.records
-    print(f"loading {few:,} and {many:,} records: some minutes for a million", flush=True)
+    print(f"loading {few:,} and {many:,} records: a million takes several minutes", flush=True)
     try:
         with ExitStack() as stack:
             data = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="madkv-growth-", dir=options.data)))
@@ -128,7 +127,7 @@ def growth(options: argparse.Namespace) -> None:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """The command; its exit status."""
+    """Run the command and return its exit status."""
     options = parse_arguments(argv)
     interrupt_on_terminate()
     try:

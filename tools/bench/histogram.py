@@ -1,7 +1,7 @@
-"""Latencies of many calls in bounded memory: an HDR histogram, and beside it what can be kept exactly.
+"""Latency statistics in bounded memory: an HDR histogram plus exact count, sum and extremes.
 
-HDR histograms merge without loss, so the percentiles of many clients are those of all their calls together. Their own
-minimum, maximum and mean are only as exact as a bucket is narrow; those are kept here to the last nanosecond.
+HDR histograms merge losslessly, so percentiles across clients are those of the combined calls. Their minimum, maximum
+and mean are limited by bucket width, so these are tracked separately, to the nanosecond.
 """
 
 from typing import Self
@@ -9,12 +9,12 @@ from typing import Self
 from hdrh.histogram import HdrHistogram
 
 LATENCY_NS_MAX = 24 * 3600 * 10**9
-"""A call that took longer is counted as this long in the percentiles; the exact figures are not affected."""
+"""Cap on latencies in the percentiles; the exact statistics are unaffected."""
 SIGNIFICANT_DIGITS = 3
 
 
 class Latencies:
-    """What calls of one kind took, in nanoseconds."""
+    """Latencies of one kind of call, in nanoseconds."""
 
     def __init__(self) -> None:
         self._histogram = HdrHistogram(1, LATENCY_NS_MAX, SIGNIFICANT_DIGITS)
@@ -24,7 +24,7 @@ class Latencies:
         self.max_ns = 0
 
     def record(self, latency_ns: int) -> None:
-        """One call more."""
+        """Record one call."""
         if latency_ns < 0:
             raise ValueError(f"a call cannot have taken {latency_ns} ns")
         self._histogram.record_value(min(latency_ns, LATENCY_NS_MAX))
@@ -34,7 +34,7 @@ class Latencies:
         self.sum_ns += latency_ns
 
     def merge(self, other: Self) -> None:
-        """Every call of `other` too, as if each had been recorded here."""
+        """Add all calls recorded in `other`."""
         if not other.count:
             return
         self._histogram.add(other._histogram)
@@ -49,7 +49,7 @@ class Latencies:
         return self.sum_ns / self.count if self.count else 0.0
 
     def percentile_ns(self, percentile: float) -> int:
-        """The call whose rank is nearest to `percentile` percent of all, to three digits; within the exact extremes."""
+        """Return the nearest-rank percentile to three significant digits, clamped to the exact extremes."""
         if not self.count:
             return 0
         value = int(self._histogram.get_value_at_percentile(percentile))

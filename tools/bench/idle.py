@@ -1,8 +1,8 @@
-"""What a store costs while nobody uses it: how often its processes wake up, their CPU time and their memory.
+"""Measure the cost of an idle store: wake-ups, CPU time and memory per process.
 
-A wake-up is a voluntary context switch, as the kernel counts them: a thread has waited for something and goes on.
-Memory is the proportional set size: processes that share a page divide it. A store on one machine (`madkv start`), the
-same store on three, and a cluster with three managers and three replicas are measured one after the other.
+A wake-up is a voluntary context switch as counted by the kernel. Memory is the proportional set size, which divides
+shared pages among processes. Three deployments are measured in sequence: one machine (`madkv start`), the same store on
+three machines, and a cluster of three managers and three replicas.
 """
 
 import argparse
@@ -23,7 +23,7 @@ COMMAND = "./justw bench::idle"
 REPLICAS = 3
 
 
-def used(pid: int) -> tuple[int, float]:
+def usage(pid: int) -> tuple[int, float]:
     """Return the wake-ups and the CPU seconds of a process so far."""
     wakes, nanoseconds = 0, 0
     for thread in Path(f"/proc/{pid}/task").iterdir():
@@ -40,13 +40,13 @@ def memory_bytes(pid: int) -> int:
 
 
 def measure(cluster: Cluster, options: argparse.Namespace) -> None:
-    """Print what the processes of a cluster cost while they have nothing to do."""
+    """Print the resource usage of an idle cluster's processes."""
     time.sleep(options.settle)
     pids = {str(node): pid for node in cluster.shape.nodes() if (pid := cluster.pid(node))}
-    before = {process: used(pid) for process, pid in pids.items()}
-    began = time.monotonic()
+    before = {process: usage(pid) for process, pid in pids.items()}
+    started = time.monotonic()
     time.sleep(options.seconds)
-    seconds = time.monotonic() - began
+    seconds = time.monotonic() - started
 
     def show(name: str, figures: Sequence[float]) -> None:
         wakes, cpu, memory = figures
@@ -54,20 +54,24 @@ def measure(cluster: Cluster, options: argparse.Namespace) -> None:
 
     rows = []
     for process, pid in pids.items():
-        wakes, cpu = ((now - was) / seconds for now, was in zip(used(pid), before[process], strict=True))
+        wakes, cpu = ((now - was) / seconds for now, was in zip(usage(pid), before[process], strict=True))
         rows.append((wakes, cpu, memory_bytes(pid)))
         show(f"  {process}", rows[-1])
     show(f"{len(pids)} process{'es' * (len(pids) > 1)}", [sum(column) for column in zip(*rows, strict=True)])
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Measure all, and return the exit status."""
+    """Run all measurements and return the exit status."""
     parser = Parser(prog=COMMAND, description=__doc__)
-    parser.add_argument("--seconds", type=float, default=30.0, help="of each measurement (default: %(default)s)")
-    parser.add_argument("--settle", type=float, default=5.0, help="seconds before it (default: %(default)s)")
+    parser.add_argument(
+        "--seconds", type=float, default=30.0, help="duration of each measurement (default: %(default)s)"
+    )
+    parser.add_argument(
+        "--settle", type=float, default=5.0, help="seconds to wait before measuring (default: %(default)s)"
+    )
     options = parser.parse_args(argv)
     if not options.seconds > 0 or options.settle < 0:
-        parser.error("seconds must be more than 0, and settle not less")
+        parser.error("seconds must be positive, and settle must not be negative")
     interrupt_on_terminate()
     try:
         with tempfile.TemporaryDirectory(prefix="madkv-idle-") as root:

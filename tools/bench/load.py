@@ -1,9 +1,8 @@
-"""Measure one store under many calls in flight on one connection: MadKV's Deferred client, or etcd's equal of it.
+"""Benchmark one store with pipelined requests on one connection, using TwistedClient or its etcd equivalent.
 
-For each size of values, kind of call, number in flight and rate: fresh processes, fresh data, one run. Without a rate
-the loop is closed, and shows what the store can do; with rates it is open, and shows what its callers would wait at
-that many calls a second (see `pipeline.py`). Figures go to stdout as they come; all of them are kept in load.json, and
-the tables in load.md.
+Each combination of value size, operation, concurrency and rate runs once, with fresh processes and fresh data. Without
+a rate the loop is closed and measures capacity; with a rate it is open and measures latency at that load (see
+`pipeline.py`). Results are printed as they arrive and saved to load.json, with tables in load.md.
 """
 
 import argparse
@@ -29,13 +28,13 @@ from tools.common.options import Parser, add_shared, whole
 from tools.recipes import certificates
 
 SYSTEM, SYSTEM_WITH_TLS = "madkv-rf3", "madkv-rf3-tls"
-"""Where none is named."""
+"""Default systems."""
 SYSTEMS = ["madkv-rf1", SYSTEM_WITH_TLS, *PIPELINED]
 SECONDS, QUICK_SECONDS = 20.0, 2.0
 IN_FLIGHT = [1, 4, 16, 64, 256]
 SIZES, QUICK_SIZES = [100, 1024, 16384, 65536], [1024]
 RATED_IN_FLIGHT = 256
-"""In an open loop, unless another number is given: enough not to be what calls wait for."""
+"""Default concurrency limit of an open loop, high enough not to be the bottleneck."""
 HEAD = [
     "",
     "calls/s",
@@ -50,19 +49,19 @@ Run = dict[str, Any]
 
 
 def numbers(least: int, most: int) -> Callable[[str], list[int]]:
-    """What reads whole numbers with commas between them."""
+    """Return an argparse type for comma-separated integers in a range."""
 
     def read(text: str) -> list[int]:
         found = [whole(word) for word in text.split(",")]
-        if wrong := [number for number in found if not least <= number <= most]:
-            raise argparse.ArgumentTypeError(f"{wrong[0]} is not from {least} to {most}")
+        if invalid := [number for number in found if not least <= number <= most]:
+            raise argparse.ArgumentTypeError(f"{invalid[0]} is not from {least} to {most}")
         return found
 
     return read
 
 
 def kinds(text: str) -> list[str]:
-    """What reads kinds of calls."""
+    """Parse a comma-separated list of operation kinds."""
     found = text.split(",")
     if unknown := [kind for kind in found if kind not in KINDS]:
         raise argparse.ArgumentTypeError(f"{unknown[0]!r} is not one of {', '.join(KINDS)}")
@@ -70,25 +69,25 @@ def kinds(text: str) -> list[str]:
 
 
 def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
-    """The command line; what `quick` stands for is filled in."""
+    """Parse the command line and fill in the defaults that depend on `quick`."""
     parser = Parser(prog="./justw bench::load", description=__doc__)
-    parser.add_argument("--quick", choices=("yes", "no"), default="no", help="a look, not figures (default: no)")
+    parser.add_argument("--quick", choices=("yes", "no"), default="no", help="short smoke run (default: no)")
     parser.add_argument("--system", choices=SYSTEMS, help=f"(default: {SYSTEM}, or {SYSTEM_WITH_TLS})")
     add_shared(parser, "tls")
     parser.add_argument("--kind", type=kinds, default=list(KINDS), help="write, read, or both (the default)")
-    parser.add_argument("--size", type=numbers(1, SIZE_MAX), help=f"bytes of a value (default: {SIZES})")
+    parser.add_argument("--size", type=numbers(1, SIZE_MAX), help=f"value size in bytes (default: {SIZES})")
     parser.add_argument(
         "--in-flight",
         type=numbers(1, IN_FLIGHT_MAX),
-        help=f"calls at the same time (default: {IN_FLIGHT}; with a rate at most {RATED_IN_FLIGHT})",
+        help=f"concurrent calls (default: {IN_FLIGHT}; with a rate at most {RATED_IN_FLIGHT})",
     )
     parser.add_argument(
-        "--rate", type=numbers(1, 1_000_000), default=[0], help="calls a second of an open loop (default: a closed one)"
+        "--rate", type=numbers(1, 1_000_000), default=[0], help="open-loop calls per second (default: closed loop)"
     )
-    parser.add_argument("--seconds", type=float, help=f"of each run (default: {SECONDS:g})")
-    parser.add_argument("--seed", type=whole, default=1, help="of the requests (default: %(default)s)")
+    parser.add_argument("--seconds", type=float, help=f"duration of each run (default: {SECONDS:g})")
+    parser.add_argument("--seed", type=whole, default=1, help="workload seed (default: %(default)s)")
     add_data(parser)
-    parser.add_argument("--out", type=Path, default=Path("report/load"), help="where results go (default: %(default)s)")
+    parser.add_argument("--out", type=Path, default=Path("report/load"), help="output directory (default: %(default)s)")
     options = parser.parse_args(argv)
     is_quick = options.quick == "yes"
     with_tls = certificates.tls_enabled(options)
@@ -105,7 +104,7 @@ def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
 
 
 def measure(system: System, options: argparse.Namespace, kind: str, size: int, in_flight: int, rate: int) -> Run:
-    """One run. Raises CellFailed."""
+    """Run one combination. Raises CellFailed."""
     settings = {"kind": kind, "size": size, "in-flight": in_flight, "rate": rate, "seed": options.seed}
     before_us = sync_us(options.data)
     with tempfile.TemporaryDirectory(prefix=f"madkv-{system.name}-", dir=options.data) as root:
@@ -119,7 +118,7 @@ def measure(system: System, options: argparse.Namespace, kind: str, size: int, i
 
 
 def row(run: Run) -> list[str]:
-    """A run as a line of a table."""
+    """Format a run as a table row."""
 
     def milliseconds(figures: dict[str, float], name: str) -> str:
         return f"{figures[name] / 1000:.2f}" if name in figures else "–"
@@ -137,12 +136,12 @@ def row(run: Run) -> list[str]:
 
 
 def document(record: dict[str, Any]) -> str:
-    """All runs as Markdown."""
-    quick = " **A quick look: too short to be quoted.**" if record["form"] == "quick" else ""
+    """Render all runs as Markdown."""
+    quick = " **Quick run: too short to quote.**" if record["form"] == "quick" else ""
     parts = [
         f"# {record['title']} with many calls in flight",
-        f"Made by `just bench::load` on {record['date']}; {record['seconds']:g} s each, one connection.{quick} In an "
-        "open loop (calls are due at a rate) latency counts from when a call was due.",
+        f"Generated by `just bench::load` on {record['date']}; {record['seconds']:g} s each, one connection.{quick} "
+        "In an open loop (fixed rate), latency is measured from a call's scheduled start.",
         "\n".join(f"* {name}: {fact}" for name, fact in record["machine"].items()),
         f"* durable when acknowledged: {record['durability']}",
     ]
@@ -153,7 +152,7 @@ def document(record: dict[str, Any]) -> str:
 
 
 def save(record: dict[str, Any], out: Path) -> None:
-    """Keep the figures and the tables."""
+    """Write load.json and load.md, each atomically."""
     for name, text in (("load.json", json.dumps(record, indent=1) + "\n"), ("load.md", document(record))):
         scratch = out / f"{name}.new"
         scratch.write_text(text)
@@ -161,9 +160,9 @@ def save(record: dict[str, Any], out: Path) -> None:
 
 
 def load(options: argparse.Namespace) -> int:
-    """All runs; the exit status."""
-    there, skipped = chosen([options.system])
-    if not there:
+    """Run all combinations and return the exit status."""
+    available, skipped = chosen([options.system])
+    if not available:
         complain(f"madkv load: {options.system}: {skipped[options.system]}")
         return 1
     system = BY_NAME[options.system]
@@ -196,7 +195,7 @@ def load(options: argparse.Namespace) -> int:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """The command; its exit status."""
+    """Run the command and return its exit status."""
     options = parse_arguments(argv)
     interrupt_on_terminate()
     return load(options)

@@ -1,4 +1,4 @@
-"""What a measurement was made on, and the record of which run made which log."""
+"""Provenance of benchmark logs: the machine, and the run that produced each log."""
 
 import datetime
 import hashlib
@@ -15,13 +15,13 @@ from tools.bench.disk import filesystem_of
 from tools.common.checkout import revision
 
 RECORD = "runs.json"
-"""The file beside the logs: the machine, and for each log the form of the run that made it and a digest of the log."""
+"""File in the log directory that records the machine, and each log's run form and digest."""
 BY_HAND = "by hand"
 FORMS = ("full", "quick", "full over TLS", "quick over TLS", BY_HAND)
 
 
 def machine_facts(data: Path | None = None) -> dict[str, str]:
-    """The machine and the programs on it, in words; with `data`, also what matters to stores that are there."""
+    """Describe the hardware and software; with `data`, also the niceness and that directory's file system."""
     more = {} if data is None else {"niceness": str(os.nice(0)), "file system": filesystem_of(data)}
     return {
         "processor": _processor(),
@@ -45,7 +45,7 @@ def _processor() -> str:
 
 
 def read_record(logs: Path) -> dict[str, Any]:
-    """The record beside the logs; an empty one when there is none, or when it cannot be read."""
+    """Return the record in the log directory, or an empty one if it is missing or unreadable."""
     try:
         record = json.loads((logs / RECORD).read_text())
     except (OSError, ValueError):
@@ -54,7 +54,7 @@ def read_record(logs: Path) -> dict[str, Any]:
 
 
 def form_name(quick: bool, tls: bool) -> str:
-    """The form of a run that is recorded."""
+    """Return the form name under which a run is recorded."""
     return ("quick" if quick else "full") + (" over TLS" if tls else "")
 
 
@@ -74,7 +74,7 @@ def note_run(logs: Path, name: str, log: Path, form: str, seconds: float) -> Non
 
 
 def form_of(record: dict[str, Any], name: str, log: Path) -> str:
-    """How the log came about, one of FORMS; BY_HAND when it is not the one that was recorded."""
+    """Return how the log was produced, one of FORMS; BY_HAND if it does not match the recorded digest."""
     run = record["runs"].get(name)
     if not run or not log.exists() or run.get("log") != _digest(log):
         return BY_HAND

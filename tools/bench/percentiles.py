@@ -1,4 +1,4 @@
-"""Latencies of one run as a few figures, in microseconds."""
+"""Latency summaries of a run, in microseconds."""
 
 from collections.abc import Iterable, Sequence
 from math import ceil
@@ -11,12 +11,12 @@ Summary = dict[str, float]
 
 
 def name_of(percentile: float) -> str:
-    """`p50`, `p99.9`."""
+    """Return a percentile's label, such as `p50` or `p99.9`."""
     return f"p{percentile:g}"
 
 
 def summary_of(latencies: Latencies) -> Summary:
-    """The figures of a histogram."""
+    """Summarise a histogram."""
     if not latencies.count:
         return {}
     figures = {name_of(each): latencies.percentile_ns(each) / 1000 for each in PERCENTILES}
@@ -24,7 +24,7 @@ def summary_of(latencies: Latencies) -> Summary:
 
 
 def exact_summary(nanoseconds: Iterable[int]) -> Summary:
-    """The figures of single latencies: each percentile is one of them, that of the nearest rank from above."""
+    """Summarise raw latencies, using exact nearest-rank percentiles."""
     ordered = sorted(nanoseconds)
     if not ordered:
         return {}
@@ -33,14 +33,14 @@ def exact_summary(nanoseconds: Iterable[int]) -> Summary:
 
 
 def ranked(ordered: Sequence[int], percentile: float) -> int:
-    """The smallest of these sorted numbers that at least `percentile` percent of them do not exceed."""
-    # Rounded first: 99.9 percent of 1,000 is 999, and not what floating point makes of it.
+    """Return the nearest-rank percentile of a sorted sequence."""
+    # Round first, so that floating-point error cannot push 99.9 percent of 1,000 above 999.
     return ordered[max(1, ceil(round(len(ordered) * percentile / 100, 6))) - 1]
 
 
-def together(latencies: Iterable[Latencies]) -> Latencies:
-    """All of these in one."""
-    whole = Latencies()
+def merge_all(latencies: Iterable[Latencies]) -> Latencies:
+    """Merge histograms into a new one."""
+    merged = Latencies()
     for each in latencies:
-        whole.merge(each)
-    return whole
+        merged.merge(each)
+    return merged

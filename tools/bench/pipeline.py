@@ -1,11 +1,10 @@
-"""Many calls in flight from one process, in a closed or in an open loop, and what each of them took.
+"""Closed-loop and open-loop load generation with pipelined calls, recording each call's latency.
 
-Theory of operation. In a closed loop `in_flight` calls are always under way: each answer starts the next call, until
-the time is over. In an open loop calls are due at fixed moments, whatever the store does, and a call's latency counts
-from the moment at which it was *due*: when the store stalls, the calls that pile up behind it are as late as a user of
-theirs would find them (no "coordinated omission"). There too at most `in_flight` calls are under way; what is due
-beyond that waits, and its waiting counts. What is not answered within `DRAIN_SECONDS` after the end counts with what it
-has waited by then, and is told apart as unfinished.
+A closed loop keeps `in_flight` calls outstanding: each response starts the next call until time is up. An open loop
+schedules calls at fixed times regardless of the store's progress, and measures latency from the *scheduled* time. Calls
+that queue up behind a stall are thus as late as a user would see them (no coordinated omission). The `in_flight` limit
+still applies; excess calls wait, and the wait counts as latency. Calls still outstanding `DRAIN_SECONDS` after the run
+are recorded with their latency so far and reported as unfinished.
 """
 
 import gc
@@ -25,7 +24,7 @@ Figures = dict[str, Any]
 
 
 class Pipeline:
-    """One run: use it once. `start` makes a call and returns what fires with its answer."""
+    """A single-use load run. `start` issues a call and returns a Deferred for its response."""
 
     def __init__(
         self,
@@ -40,98 +39,98 @@ class Pipeline:
         self._now_ns = now_ns
         self._latencies = array("q")
         self._late = array("q")
-        self._flying: set[int] = set()
-        """When each call that is under way was due; no two are due at the same nanosecond."""
+        self._outstanding: set[int] = set()
+        """Scheduled start times of the outstanding calls, unique to the nanosecond."""
         self._interval_ns = 0.0
         self._due = 0
-        """Calls of the open loop that have been started."""
-        self._began_ns = self._ends_ns = self._last_ns = 0
+        """Number of open-loop calls started."""
+        self._started_ns = self._deadline_ns = self._last_ns = 0
         self._timer: IDelayedCall | None = None
-        self._giving_up: IDelayedCall | None = None
+        self._drain_timer: IDelayedCall | None = None
         self._finished: Deferred[Figures] = Deferred()
 
     def closed(self, seconds: float) -> Deferred[Figures]:
-        """Run a closed loop. Fires with the figures, or fails with what a call failed with."""
+        """Run a closed loop. The Deferred fires with the results, or fails with the first call failure."""
         self._begin(seconds)
         for number in range(self._in_flight_max):
-            self._launch(self._began_ns + number)
+            self._launch(self._started_ns + number)
         return self._finished
 
     def open(self, rate: float, seconds: float) -> Deferred[Figures]:
-        """Run an open loop of `rate` calls a second. Fires as `closed`."""
+        """Run an open loop at `rate` calls per second. The Deferred fires as for `closed`."""
         self._interval_ns = 1e9 / rate
         self._begin(seconds)
-        self._giving_up = self._reactor.callLater(seconds + DRAIN_SECONDS, self._give_up)
-        self._pump(self._began_ns)
+        self._drain_timer = self._reactor.callLater(seconds + DRAIN_SECONDS, self._give_up)
+        self._pump(self._started_ns)
         return self._finished
 
     def _begin(self, seconds: float) -> None:
-        # Nothing here makes a cycle that matters; a collection in the middle would only be seen as latency.
+        # The loop creates no significant reference cycles, and a GC pause would show up as latency.
         gc.collect()
         gc.disable()
-        self._began_ns = self._last_ns = self._now_ns()
-        self._ends_ns = self._began_ns + round(seconds * 1e9)
+        self._started_ns = self._last_ns = self._now_ns()
+        self._deadline_ns = self._started_ns + round(seconds * 1e9)
 
     def _launch(self, due_ns: int) -> None:
-        self._flying.add(due_ns)
-        self._start().addCallbacks(self._answered, self._failed, callbackArgs=(due_ns,))
+        self._outstanding.add(due_ns)
+        self._start().addCallbacks(self._on_response, self._failed, callbackArgs=(due_ns,))
 
-    def _answered(self, _: Any, due_ns: int) -> None:
+    def _on_response(self, _: Any, due_ns: int) -> None:
         now_ns = self._last_ns = self._now_ns()
         if self._finished.called:
             return
         self._latencies.append(now_ns - due_ns)
-        self._flying.remove(due_ns)
+        self._outstanding.remove(due_ns)
         if self._interval_ns:
             self._pump(now_ns)
-        elif now_ns < self._ends_ns:
-            # Several may be answered at one reading of the clock.
-            while now_ns in self._flying:
+        elif now_ns < self._deadline_ns:
+            # Several responses can share one clock reading.
+            while now_ns in self._outstanding:
                 now_ns += 1
             self._launch(now_ns)
-        elif not self._flying:
+        elif not self._outstanding:
             self._finish()
 
     def _pump(self, now_ns: int) -> None:
-        """Start what is due, and see to it that the next one is started in time."""
+        """Start the calls that are due, and schedule a timer for the next one."""
         due_ns = self._due_ns()
-        while due_ns <= now_ns and due_ns < self._ends_ns and len(self._flying) < self._in_flight_max:
+        while due_ns <= now_ns and due_ns < self._deadline_ns and len(self._outstanding) < self._in_flight_max:
             self._late.append(self._now_ns() - due_ns)
             self._due += 1
             self._launch(due_ns)
             due_ns = self._due_ns()
-        if due_ns >= self._ends_ns:
-            if not self._flying:
+        if due_ns >= self._deadline_ns:
+            if not self._outstanding:
                 self._finish()
-        elif self._timer is None and len(self._flying) < self._in_flight_max:
-            self._timer = self._reactor.callLater(max(0.0, (due_ns - self._now_ns()) / 1e9), self._timed)
+        elif self._timer is None and len(self._outstanding) < self._in_flight_max:
+            self._timer = self._reactor.callLater(max(0.0, (due_ns - self._now_ns()) / 1e9), self._on_timer)
 
-    def _timed(self) -> None:
+    def _on_timer(self) -> None:
         self._timer = None
         self._pump(self._now_ns())
 
     def _due_ns(self) -> int:
-        return self._began_ns + round(self._due * self._interval_ns)
+        return self._started_ns + round(self._due * self._interval_ns)
 
     def _failed(self, why: Failure) -> None:
         if not self._finished.called:
-            self._end()
+            self._clean_up()
             self._finished.errback(why)
 
     def _give_up(self) -> None:
-        self._giving_up = None
+        self._drain_timer = None
         self._finish()
 
     def _finish(self) -> None:
-        self._end()
+        self._clean_up()
         now_ns = self._now_ns()
         answered = len(self._latencies)
-        waiting = [now_ns - due_ns for due_ns in self._flying]
-        while self._interval_ns and (due_ns := self._due_ns()) < self._ends_ns:
+        waiting = [now_ns - due_ns for due_ns in self._outstanding]
+        while self._interval_ns and (due_ns := self._due_ns()) < self._deadline_ns:
             waiting.append(now_ns - due_ns)
             self._due += 1
         self._latencies.extend(waiting)
-        seconds = max(1, self._last_ns - self._began_ns) / 1e9
+        seconds = max(1, self._last_ns - self._started_ns) / 1e9
         self._finished.callback(
             {
                 "calls": answered,
@@ -143,9 +142,9 @@ class Pipeline:
             }
         )
 
-    def _end(self) -> None:
+    def _clean_up(self) -> None:
         gc.enable()
-        for timer in (self._timer, self._giving_up):
+        for timer in (self._timer, self._drain_timer):
             if timer is not None and timer.active():
                 timer.cancel()
-        self._timer = self._giving_up = None
+        self._timer = self._drain_timer = None

@@ -1,9 +1,9 @@
-"""One measurement with many calls in flight on one connection, in a process of its own: its figures as JSON on stdout.
+"""Run one pipelined measurement on one connection, in its own process, and print the results as JSON.
 
-`tools.bench.pipelined madkv MANAGERS` uses MadKV's Deferred client; `tools.bench.pipelined etcd HOST:PORT` its equal
-for etcd, gRPC's bytes by hand (`peers/http2.py`): both under the same reactor and the same loop. The reactor is
-Twisted's on select(), whose waits are exact to microseconds; that of the others is a millisecond, too much for an open
-loop.
+`tools.bench.pipelined madkv MANAGERS` uses TwistedClient; `tools.bench.pipelined etcd HOST:PORT` uses an equivalent
+etcd client on a minimal gRPC implementation (`peers/http2.py`). Both share the same load loop and Twisted's select()
+reactor. Its timeouts have microsecond resolution; the millisecond resolution of the other reactors is too coarse for an
+open loop.
 """
 
 import argparse
@@ -25,18 +25,18 @@ from tools.common.options import Parser, whole
 KINDS = ("write", "read")
 KEYS_DEFAULT = 10_000
 STORED_BYTES_MAX = 64 << 20
-"""Of large values fewer keys are stored, so that loading does not take longer than measuring."""
+"""Cap on the loaded data: large values use fewer keys, so that loading does not outlast the measurement."""
 LOADING_IN_FLIGHT = 64
 IN_FLIGHT_MAX = 1024
 SIZE_MAX = 1 << 20
 
 
-class WrongAnswer(Exception):
-    """An answer that cannot be right; figures about those would be worth nothing."""
+class IncorrectResponse(Exception):
+    """The store returned an incorrect response, which invalidates the measurement."""
 
 
 class Target(Protocol):
-    """A store, as it is called here."""
+    """The client interface that this benchmark needs."""
 
     async def connect(self) -> None: ...
 
@@ -48,36 +48,36 @@ class Target(Protocol):
 
 
 class MadKV(TwistedClient):
-    """MadKV's own client, as it is."""
+    """MadKV's unmodified Twisted client."""
 
     def __init__(self, reactor: Any, managers: str) -> None:
         super().__init__(reactor, managers=managers)
 
     async def connect(self) -> None:
-        """It connects by itself."""
+        """Do nothing: the client connects on demand."""
 
 
 def target_of(kind: str, reactor: Any, address: str) -> Target:
-    """The client of that kind."""
+    """Return a client for the given kind of store."""
     if kind == "madkv":
         return MadKV(reactor, address)
-    # Only here: what it needs may not be installed.
+    # Imported lazily: its dependencies may not be installed.
     from tools.bench.peers.etcd_pipelined import PipelinedEtcd
 
     return PipelinedEtcd(reactor, address)
 
 
 def key_of(number: int) -> bytes:
-    """The key of a record; all are as long."""
+    """Return a record's fixed-length key."""
     return b"madkv-load-%010d" % number
 
 
 def keys_stored(size: int) -> int:
-    """How many records there are, by the size of their values."""
+    """Return the number of records to load for a value size."""
     return max(1, min(KEYS_DEFAULT, STORED_BYTES_MAX // size))
 
 
-async def loaded(target: Target, count: int, values: Sequence[bytes]) -> None:
+async def load_records(target: Target, count: int, values: Sequence[bytes]) -> None:
     """Store every record."""
     numbers = iter(range(count))
 
@@ -88,7 +88,7 @@ async def loaded(target: Target, count: int, values: Sequence[bytes]) -> None:
     await gatherResults([Deferred.fromCoroutine(work()) for _ in range(min(LOADING_IN_FLIGHT, count))])
 
 
-async def measured(reactor: Any, options: argparse.Namespace) -> Figures:
+async def measure(reactor: Any, options: argparse.Namespace) -> Figures:
     """Connect, load, measure."""
     random = Random(options.seed)
     table = bytes(VALUE_CHARACTERS[octet % len(VALUE_CHARACTERS)] for octet in range(256))
@@ -96,16 +96,16 @@ async def measured(reactor: Any, options: argparse.Namespace) -> Figures:
     count = keys_stored(options.size)
     target = target_of(options.target, reactor, options.address)
     await target.connect()
-    await loaded(target, count, values)
+    await load_records(target, count, values)
     draw = random.random
 
     def check(answer: bytes | None) -> None:
         if answer is None or len(answer) != options.size:
-            raise WrongAnswer(f"a record of {options.size} bytes was read as {answer and len(answer)} bytes")
+            raise IncorrectResponse(f"a record of {options.size} bytes was read as {answer and len(answer)} bytes")
 
     def check_found(found: bool) -> None:
         if not found:
-            raise WrongAnswer("a record that was stored before was said not to exist")
+            raise IncorrectResponse("a previously stored record was reported missing")
 
     def write() -> Deferred[Any]:
         return target.put(key_of(int(draw() * count)), values[int(draw() * 16)]).addCallback(check_found)
@@ -114,36 +114,36 @@ async def measured(reactor: Any, options: argparse.Namespace) -> Figures:
         return target.get(key_of(int(draw() * count))).addCallback(check)
 
     pipeline = Pipeline(reactor, write if options.kind == "write" else read, options.in_flight)
-    cpu_began = time.process_time()
+    cpu_started = time.process_time()
     running = pipeline.open(options.rate, options.seconds) if options.rate else pipeline.closed(options.seconds)
     figures = await running
-    cpu_us = (time.process_time() - cpu_began) / max(1, figures["calls"]) * 1e6
+    cpu_us = (time.process_time() - cpu_started) / max(1, figures["calls"]) * 1e6
     if not figures["unfinished"]:
         await target.close()
     return {**figures, "keys": count, "client_cpu_us": cpu_us}
 
 
 def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
-    """The command line."""
+    """Parse the command line."""
     parser = Parser(prog="tools.bench.pipelined", description=__doc__)
     parser.add_argument("target", choices=("madkv", "etcd"))
     parser.add_argument("address", help="managers of MadKV, or a member of etcd")
     parser.add_argument("--kind", choices=KINDS, default="write", help="(default: %(default)s)")
-    parser.add_argument("--size", type=whole, default=1024, help="of a value, in bytes (default: %(default)s)")
-    parser.add_argument("--in-flight", type=whole, default=64, help="calls at the same time (default: %(default)s)")
-    parser.add_argument("--rate", type=float, default=0, help="calls a second, 0 for a closed loop (the default)")
-    parser.add_argument("--seconds", type=float, default=20, help="how long (default: %(default)s)")
+    parser.add_argument("--size", type=whole, default=1024, help="value size in bytes (default: %(default)s)")
+    parser.add_argument("--in-flight", type=whole, default=64, help="concurrent calls (default: %(default)s)")
+    parser.add_argument("--rate", type=float, default=0, help="calls per second, 0 for a closed loop (the default)")
+    parser.add_argument("--seconds", type=float, default=20, help="duration (default: %(default)s)")
     parser.add_argument("--seed", type=whole, default=1, help="(default: %(default)s)")
     options = parser.parse_args(argv)
     if not (1 <= options.in_flight <= IN_FLIGHT_MAX and 1 <= options.size <= SIZE_MAX):
         parser.error(f"in-flight must be 1 to {IN_FLIGHT_MAX}, size 1 to {SIZE_MAX}")
     if options.rate < 0 or options.seconds <= 0:
-        parser.error("the rate is negative, or the time is not positive")
+        parser.error("rate must not be negative, and seconds must be positive")
     return options
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """The command; its exit status."""
+    """Run the command and return its exit status."""
     options = parse_arguments(argv)
     selectreactor.install()
     from twisted.internet import reactor
@@ -153,15 +153,15 @@ def main(argv: Sequence[str] | None = None) -> int:
     async def run(reactor: Any) -> None:
         nonlocal status
         try:
-            print(json.dumps(await measured(reactor, options)), flush=True)
+            print(json.dumps(await measure(reactor, options)), flush=True)
             status = 0
         except Exception as error:
             complain(f"madkv load: {type(error).__name__}: {error}")
 
     try:
         task.react(lambda reactor: Deferred.fromCoroutine(run(reactor)), _reactor=reactor)
-    except SystemExit as ended:
-        status = status or int(ended.code or 0)
+    except SystemExit as exited:
+        status = status or int(exited.code or 0)
     return status
 
 

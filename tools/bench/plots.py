@@ -1,7 +1,7 @@
-"""The report's plots, drawn so that they can be read without colour.
+"""Report plots, designed to be legible in greyscale.
 
-Lines differ in marker and dashes and carry their name at their end; bars differ in hatching. Whatever has no result yet
-is left out.
+Lines differ in marker and dash pattern and are labelled at their right end; bars differ in hatching. Points without a
+result are omitted.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -20,16 +20,16 @@ from tools.bench.results import KINDS, Phase
 DOTS_PER_INCH = 160
 WIDTH_INCHES = 9.0
 COLOURS = ("#0b3c5d", "#b5651d", "#4c8c4a", "#7a3b69", "#888888", "#c2a300", "#c0392b", "#2a9d8f")
-"""Dark to light in grey as well."""
+"""Also distinguishable in greyscale."""
 MARKERS = ("o", "s", "^", "D", "v", "P")
 DASHES = ("-", (0, (6, 2)), (0, (1, 1.5)), (0, (6, 2, 1, 2)), (0, (3, 1)), (0, (9, 3)))
 HATCHES = ("", "////", "....", "xxxx", "\\\\\\\\", "++", "oo", "--")
 LABEL_SHARE = 0.03
-"""How much of the x axis is left free at its end, for the names of the lines."""
+"""Fraction of the x axis reserved on the right for line labels."""
 LEGEND_POINTS = 27.0
-"""Left free for a legend between the axes and their title."""
+"""Space reserved for a legend between the axes and their title."""
 LABEL_GAP = 0.055
-"""What lies at least between the heights of two of these names, as a share of the y axis."""
+"""Minimum vertical distance between line labels, as a fraction of the y axis."""
 STYLE: Any = {
     "font.size": 10,
     "axes.spines.top": False,
@@ -41,22 +41,22 @@ STYLE: Any = {
 }
 
 SAME_PERCENT = 10
-"""Smaller differences mean nothing: repeated runs differ by as much."""
+"""Noise threshold: repeated runs differ by this much."""
 OUTLIER = "?"
-"""Stands above a point that is an outlier."""
+"""Marker drawn above an outlier."""
 
 Points = list[tuple[str, Phase]]
 
 
 def points_of(series: Series, results: Mapping[str, Result]) -> Points:
-    """What is known of a series: its places on the x axis and the run phase at each."""
+    """Return the available points of a series, as (x value, run phase) pairs."""
     return [(x, results[each.name].run) for x, each in series.points if each.name in results]
 
 
 def outliers(points: Points) -> list[str]:
-    """Return the places whose throughput lies clearly below that of both neighbours.
+    """Return the x values whose throughput is clearly below both neighbours'.
 
-    More clients do not cause that in a closed loop: something else on the machine took its time.
+    In a closed loop, adding clients cannot cause such a dip; it indicates interference from other processes.
     """
     rates = [run.throughput for _, run in points]
     return [
@@ -67,7 +67,7 @@ def outliers(points: Points) -> list[str]:
 
 
 def draw(figure: Figure, results: Mapping[str, Result], directory: Path) -> bool:
-    """Write the figure to `directory` as PNG; False, and nothing written, when it would be empty."""
+    """Write the figure to `directory` as PNG. Return False, without writing, if it would be empty."""
     with matplotlib.rc_context(STYLE):
         canvas = compose(figure, results)
         if canvas is None:
@@ -77,7 +77,7 @@ def draw(figure: Figure, results: Mapping[str, Result], directory: Path) -> bool
 
 
 def compose(figure: Figure, results: Mapping[str, Result]) -> Canvas | None:
-    """The figure with all that is known; None when it would be empty."""
+    """Draw the figure from the available results, or return None if it would be empty."""
     series = [(each.label, points_of(each, results)) for each in figure.series]
     if not any(points for _, points in series):
         return None
@@ -94,13 +94,13 @@ def compose(figure: Figure, results: Mapping[str, Result]) -> Canvas | None:
 
 
 def draw_workloads(canvas: Canvas, figure: Figure, series: Sequence[tuple[str, Points]]) -> None:
-    """Throughput by workload on the left; on the right latency, by kind of call if there is but one series."""
+    """Draw throughput by workload on the left and latency on the right, by kind of call if there is only one series."""
     left, right = canvas.subplots(1, 2)
-    places = [x for x, _ in figure.series[0].points]
+    categories = [x for x, _ in figure.series[0].points]
     throughputs = {label: {x: run.throughput for x, run in points} for label, points in series}
-    bars(left, places, throughputs, number=lambda value: f"{value:,.0f}")
+    bars(left, categories, throughputs, number=lambda value: f"{value:,.0f}")
     left.set_title("Throughput", pad=LEGEND_POINTS)
-    left.set(xlabel=figure.x_label, ylabel="calls a second")
+    left.set(xlabel=figure.x_label, ylabel="calls per second")
     if len(series) == 1:
         runs = series[0][1]
         kinds = [kind for kind in KINDS if any(kind in run.latencies for _, run in runs)]
@@ -110,25 +110,25 @@ def draw_workloads(canvas: Canvas, figure: Figure, series: Sequence[tuple[str, P
         worst = {
             kind: {x: run.latencies[kind].p99_us / 1000 for x, run in runs if kind in run.latencies} for kind in kinds
         }
-        bars(right, places, by_kind, whiskers=worst)
+        bars(right, categories, by_kind, whiskers=worst)
         right.set_title("Latency: average (bar), 99th percentile (tick)", pad=LEGEND_POINTS)
     else:
         means = {label: {x: run.mean_us / 1000 for x, run in points} for label, points in series}
-        bars(right, places, means)
+        bars(right, categories, means)
         right.set_title("Latency, average over all calls", pad=LEGEND_POINTS)
     right.set(xlabel=figure.x_label, ylabel="milliseconds")
 
 
 def draw_throughput(canvas: Canvas, figure: Figure, series: Sequence[tuple[str, Points]]) -> None:
-    """One line a series."""
+    """Draw one line per series."""
     axes = canvas.subplots()
     _lines(axes, [(label, [(float(x), run.throughput) for x, run in points]) for label, points in series])
     _mark(axes, series, lambda run: run.throughput)
-    axes.set(xlabel=figure.x_label, ylabel="calls a second")
+    axes.set(xlabel=figure.x_label, ylabel="calls per second")
 
 
 def draw_latency(canvas: Canvas, figure: Figure, series: Sequence[tuple[str, Points]]) -> None:
-    """The average on the left, the 99th percentile of the slowest kind of call on the right."""
+    """Draw mean latency on the left, and the 99th percentile of the slowest kind of call on the right."""
     left, right = canvas.subplots(1, 2)
     means = [(label, [(float(x), run.mean_us / 1000) for x, run in points]) for label, points in series]
     worst = [(label, [(float(x), worst_p99_us(run) / 1000) for x, run in points]) for label, points in series]
@@ -142,16 +142,16 @@ def draw_latency(canvas: Canvas, figure: Figure, series: Sequence[tuple[str, Poi
 
 
 def worst_p99_us(run: Phase) -> int:
-    """The 99th percentile of the kind of call whose one is the highest. (Percentiles of kinds cannot be averaged.)"""
+    """Return the highest 99th percentile among the kinds of call, since percentiles cannot be averaged."""
     return max(each.p99_us for each in run.latencies.values())
 
 
 def _mark(axes: Axes, series: Sequence[tuple[str, Points]], height: Callable[[Phase], float]) -> None:
     """Put a question mark above each outlier."""
     for _, points in series:
-        strange = outliers(points)
+        outlier_xs = outliers(points)
         for x, run in points:
-            if x in strange:
+            if x in outlier_xs:
                 axes.annotate(
                     OUTLIER,
                     (float(x), height(run)),
@@ -191,7 +191,7 @@ def _lines(axes: Axes, lines: Sequence[tuple[str, list[tuple[float, float]]]]) -
     axes.set_xticks(sorted({x for _, points in lines for x, _ in points}))
     axes.grid(axis="y", color="#dddddd", linewidth=0.8)
     axes.yaxis.set_major_formatter(lambda value, _: f"{value:,.0f}" if value >= 10 or value == 0 else f"{value:g}")
-    # Names at the ends of the lines, pushed apart where they would lie on one another; heights are shares of the axis.
+    # Label the line ends, moving overlapping labels apart. Heights are fractions of the axis.
     to_share = axes.transScale.transform
     (_, bottom), (_, top) = to_share([(1, each) for each in axes.get_ylim()])
     lowest = -1.0
@@ -211,20 +211,20 @@ def _lines(axes: Axes, lines: Sequence[tuple[str, list[tuple[float, float]]]]) -
 
 def bars(
     axes: Axes,
-    places: Sequence[str],
+    categories: Sequence[str],
     groups: Mapping[str, Mapping[str, float]],
     whiskers: Mapping[str, Mapping[str, float]] | None = None,
     number: Callable[[float], str] | None = None,
     has_legend: bool = True,
 ) -> None:
-    """Bars side by side at each place: only those that exist there, centred on it."""
-    width = 0.8 / max(1, max(sum(place in group for group in groups.values()) for place in places))
+    """Draw grouped bars, centring on each category the bars that have data for it."""
+    width = 0.8 / max(1, max(sum(category in group for group in groups.values()) for category in categories))
     labelled: set[str] = set()
-    for at, place in enumerate(places):
-        here = [(order, name) for order, name in enumerate(groups) if place in groups[name]]
+    for at, category in enumerate(categories):
+        here = [(order, name) for order, name in enumerate(groups) if category in groups[name]]
         for slot, (order, name) in enumerate(here):
             x = at + (slot - (len(here) - 1) / 2) * width
-            height = groups[name][place]
+            height = groups[name][category]
             axes.bar(
                 x,
                 height,
@@ -237,11 +237,11 @@ def bars(
             )
             labelled.add(name)
             if whiskers is not None:
-                top = whiskers[name][place]
+                top = whiskers[name][category]
                 axes.plot([x, x], [height, top], color="black", linewidth=0.8)
                 axes.plot([x], [top], color="black", marker="_", markersize=9)
             if number is not None:
-                # Upright beside its neighbours' numbers, which are as wide as several bars.
+                # Rotate the labels of grouped bars: horizontally, each would span several bars.
                 rotation = 90 if len(groups) > 1 else 0
                 axes.annotate(
                     number(height),
@@ -253,7 +253,7 @@ def bars(
                     fontsize=8,
                     rotation=rotation,
                 )
-    axes.set_xticks(range(len(places)), labels=list(places))
+    axes.set_xticks(range(len(categories)), labels=list(categories))
     axes.set_ylim(bottom=0, top=axes.get_ylim()[1] * (1.12 if number is not None and len(groups) > 1 else 1.05))
     axes.grid(axis="y", color="#dddddd", linewidth=0.8)
     axes.set_axisbelow(True)
@@ -261,7 +261,7 @@ def bars(
     if len(groups) > 1 and has_legend:
         handles, labels = axes.get_legend_handles_labels()
         in_order = sorted(zip(labels, handles, strict=True), key=lambda each: list(groups).index(each[0]))
-        # Above the axes and below their title: inside it would hide bars.
+        # Between the axes and the title: inside the axes it would cover bars.
         axes.legend(
             [handle for _, handle in in_order],
             [label for label, _ in in_order],

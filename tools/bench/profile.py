@@ -1,10 +1,9 @@
-"""Where the time of a call goes: CPU by room, in the client, the leader and the followers, and who waits for what.
+"""Profile a call: CPU time by layer in the client, leader and followers, and what each thread waits for.
 
-A cluster of one partition is started with `sampler.py` in each server, and line clients with it in them too. All are
-sampled while the clients make calls of one kind, once by CPU time and once by real time; a third run counts calls of
-Python functions. The CPU that each process has
-used is measured by the system, and shared out by the samples; so the figures of a room are about as good as one in a
-hundred, and sampling itself costs some per cent.
+Starts a single-partition cluster, with its servers and one line client under `sampler.py`. They are sampled while the
+clients make one kind of call, once by CPU time and once by wall-clock time; a third run counts Python function calls.
+The kernel's CPU time for each process is apportioned by sample counts, so a layer's share is accurate to about one per
+cent. Sampling itself adds a few per cent.
 """
 
 import argparse
@@ -36,13 +35,13 @@ from tools.harness.fleet import Fleet
 from tools.recipes import certificates
 
 SETTLE_SECONDS = 1.0
-"""From the first calls to the first sample."""
+"""Warm-up time before sampling starts."""
 WRITTEN_SECONDS_MAX = 10.0
 IDLE_SECONDS = 1.0
-"""How long servers are watched without any calls."""
+"""Duration of the idle baseline sample."""
 RECORDS = 1000
 GROUP = "s0"
-ROOMS: tuple[tuple[str, tuple[str, ...]], ...] = (
+LAYERS: tuple[tuple[str, tuple[str, ...]], ...] = (
     (
         "sockets",
         (
@@ -62,7 +61,7 @@ ROOMS: tuple[tuple[str, tuple[str, ...]], ...] = (
     ("service", ("madkv/server/service.py", "madkv/server/writing.py", "madkv/arguments.py", "madkv/histogram.py")),
     ("replica", ("madkv/replica/", "madkv/server/", "madkv.server", "madkv/node/", "madkv.node")),
 )
-"""By the file of the innermost frame, the first that fits."""
+"""Path fragments of each layer. A sample belongs to the first layer that matches its innermost frame's file."""
 OTHER = "other"
 WAITS = {
     "doPoll": "waits for sockets",
@@ -72,7 +71,7 @@ WAITS = {
     "commit": "in a commit",
     "__exit__": "in a commit",
 }
-"""What a thread does that a tick of real time finds in such a function."""
+"""A thread's activity when a wall-clock sample finds it in one of these functions."""
 KINDS = {
     "put": {"readproportion": "0", "updateproportion": "0", "insertproportion": "1"},
     "swap": {"readproportion": "0", "updateproportion": "1"},
@@ -80,14 +79,14 @@ KINDS = {
 }
 
 
-def room_of(file: str) -> str:
-    """The room that a file belongs to."""
-    return next((room for room, parts in ROOMS if any(part in file for part in parts)), OTHER)
+def layer_of(file: str) -> str:
+    """Return the layer that a file belongs to."""
+    return next((layer for layer, fragments in LAYERS if any(each in file for each in fragments)), OTHER)
 
 
 @attrs.frozen
 class Sampled:
-    """What one process did while it was sampled."""
+    """The samples of one process."""
 
     seconds: float
     user: float
@@ -97,21 +96,21 @@ class Sampled:
 
     @staticmethod
     def of(path: Path) -> "Sampled":
-        """What a sampler has written."""
+        """Load a sampler's output file."""
         facts = json.loads(path.read_text())
         return Sampled(facts["seconds"], facts["user"], facts["system"], [tuple(row) for row in facts["ticks"]])
 
     def cpu_us(self, calls: int) -> dict[str, float]:
-        """CPU microseconds a call, by room."""
-        by_room: Counter[str] = Counter()
+        """Return CPU microseconds per call, by layer."""
+        by_layer: Counter[str] = Counter()
         for _, file, _, count in self.ticks:
-            by_room[room_of(file)] += count
-        total = by_room.total() or 1
+            by_layer[layer_of(file)] += count
+        total = by_layer.total() or 1
         whole_us = (self.user + self.system) / max(1, calls) * 1e6
-        return {room: whole_us * count / total for room, count in by_room.most_common()}
+        return {layer: whole_us * count / total for layer, count in by_layer.most_common()}
 
     def without(self, idle: "Sampled | None") -> "Sampled":
-        """Return what is left without the ticks that an idle process has in the same time."""
+        """Subtract the ticks that an idle process accumulates in the same time."""
         if idle is None:
             return self
         share = self.seconds / idle.seconds
@@ -123,11 +122,11 @@ class Sampled:
         return attrs.evolve(self, ticks=[row for row in left if row[-1] > 0])
 
     def wall(self) -> dict[str, float]:
-        """What each thread that has something to do did, as a share of the time."""
+        """Return the activities of the main and disk threads, as fractions of wall-clock time."""
         by_thread: dict[str, Counter[str]] = {}
         for thread, file, function, count in self.ticks:
             if thread in ("MainThread", "madkv-disk"):
-                by_thread.setdefault(thread, Counter())[WAITS.get(function, f"in {room_of(file)}")] += count
+                by_thread.setdefault(thread, Counter())[WAITS.get(function, f"in {layer_of(file)}")] += count
         return {
             f"{'main' if thread == 'MainThread' else 'disk'}: {what}": count / counts.total()
             for thread, counts in sorted(by_thread.items(), reverse=True)
@@ -136,24 +135,24 @@ class Sampled:
 
 
 class SampledCluster(Cluster):
-    """Its servers can be sampled."""
+    """A cluster whose servers run under the sampler."""
 
     clock = "cpu"
 
     def program(self, node: NodeId) -> list[str]:
-        """twistd under the sampler; managers have no part in calls."""
+        """Return the twistd command, under the sampler for servers. Managers are not on the request path."""
         python, *rest = twistd()
         if node.group != GROUP:
             return [python, *rest]
         return [python, "-m", "tools.bench.sampler", str(self.samples(node).absolute()), self.clock, *rest]
 
     def samples(self, node: NodeId) -> Path:
-        """Where a server's sampler writes."""
+        """Return the path of a server's sample file."""
         return self.root / f"{node}.samples"
 
 
 def sample(root: Path, clock: str, options: argparse.Namespace) -> tuple[int, float, dict[str, Sampled]]:
-    """One run: calls while it was sampled, their mean latency in us, and what each process did by its part."""
+    """Run once. Return the number of sampled calls, their mean latency in us, and the samples by process role."""
     tls = certificates.tls_enabled(options)
     cluster = SampledCluster.local(root, partitions=1, rf=options.rf, managers=min(3, options.rf), tls=tls)
     cluster.clock = clock
@@ -187,13 +186,13 @@ def sample(root: Path, clock: str, options: argparse.Namespace) -> tuple[int, fl
         bench.stop()
         found = {"client": Sampled.of(client_samples)}
         for node in cluster.shape.nodes(GROUP):
-            part = "leader" if node == leader else f"follower {node}"
-            found[part] = Sampled.of(cluster.samples(node)).without(idle.get(str(node)))
+            role = "leader" if node == leader else f"follower {node}"
+            found[role] = Sampled.of(cluster.samples(node)).without(idle.get(str(node)))
     return int(run.throughput * options.seconds), 1e6 * options.clients / run.throughput, found
 
 
 def _calls_of_idle_servers(cluster: SampledCluster) -> dict[str, Sampled]:
-    """What servers do by themselves: heartbeats and timers."""
+    """Sample the servers' background activity: heartbeats and timers."""
     nodes = cluster.shape.nodes(GROUP)
     _signal_all([pid for node in nodes if (pid := cluster.pid(node)) is not None], IDLE_SECONDS)
     _wait_for([cluster.samples(node) for node in nodes])
@@ -203,16 +202,16 @@ def _calls_of_idle_servers(cluster: SampledCluster) -> dict[str, Sampled]:
     return idle
 
 
-def report_calls(calls: int, parts: dict[str, Sampled], say: Callable[[str], None]) -> None:
-    """How many Python functions one call runs through, in how many files."""
-    for part, sampled in parts.items():
+def report_calls(calls: int, roles: dict[str, Sampled], emit: Callable[[str], None]) -> None:
+    """Print the Python function calls per request, and the number of files involved."""
+    for role, sampled in roles.items():
         functions: Counter[tuple[str, str]] = Counter()
         for _, file, function, count in sampled.ticks:
             functions[file, function] += count
         often = [file for (file, _), count in functions.items() if count >= calls / 2]
         total = functions.total() / max(1, calls)
-        say(f"* {part}: {total:.0f} Python calls a call, in {len(set(often))} files")
-    say("")
+        emit(f"* {role}: {total:.0f} Python calls a call, in {len(set(often))} files")
+    emit("")
 
 
 def _signal_all(pids: Sequence[int], seconds: float) -> None:
@@ -232,32 +231,32 @@ def _wait_for(paths: Sequence[Path]) -> None:
         time.sleep(0.05)
 
 
-def report(kind: str, clients: int, cpu: Any, wall: Any, say: Callable[[str], None]) -> None:
-    """The tables, in Markdown."""
+def report(kind: str, clients: int, cpu: Any, wall: Any, emit: Callable[[str], None]) -> None:
+    """Print the tables as Markdown."""
     calls, latency_us, sampled = cpu
-    parts = list(sampled)
-    say(f"{kind}, {clients} client{'s' if clients > 1 else ''}: {latency_us:,.0f} us a call on average")
-    say("")
-    say("| CPU us a call | " + " | ".join(parts) + " |")
-    say("|---|" + "---:|" * len(parts))
-    # One of the clients was sampled, and made its share of the calls.
-    by_part = {part: each.cpu_us(calls // clients if part == "client" else calls) for part, each in sampled.items()}
-    for room in [*(room for room, _ in ROOMS), OTHER]:
-        if any(rooms.get(room, 0) >= 0.05 for rooms in by_part.values()):
-            say(f"| {room} | " + " | ".join(f"{by_part[part].get(room, 0):.1f}" for part in parts) + " |")
-    say("| **all** | " + " | ".join(f"**{sum(by_part[part].values()):.1f}**" for part in parts) + " |")
-    say("| of it in the system | " + " | ".join(
-        f"{sum(by_part[part].values()) * each.system / max(1e-9, each.user + each.system):.1f}"
-        for part, each in sampled.items()
+    roles = list(sampled)
+    emit(f"{kind}, {clients} client{'s' if clients > 1 else ''}: {latency_us:,.0f} us a call on average")
+    emit("")
+    emit("| CPU us a call | " + " | ".join(roles) + " |")
+    emit("|---|" + "---:|" * len(roles))
+    # Only one client was sampled, so use its share of the calls.
+    by_role = {role: each.cpu_us(calls // clients if role == "client" else calls) for role, each in sampled.items()}
+    for layer in [*(layer for layer, _ in LAYERS), OTHER]:
+        if any(layers.get(layer, 0) >= 0.05 for layers in by_role.values()):
+            emit(f"| {layer} | " + " | ".join(f"{by_role[role].get(layer, 0):.1f}" for role in roles) + " |")
+    emit("| **all** | " + " | ".join(f"**{sum(by_role[role].values()):.1f}**" for role in roles) + " |")
+    emit("| of it in the system | " + " | ".join(
+        f"{sum(by_role[role].values()) * each.system / max(1e-9, each.user + each.system):.1f}"
+        for role, each in sampled.items()
     ) + " |")  # fmt: skip
-    say("")
-    for part, each in wall[2].items():
-        say(f"* {part}: " + ", ".join(f"{what} {share:.0%}" for what, share in each.wall().items()))
-    say("")
+    emit("")
+    for role, each in wall[2].items():
+        emit(f"* {role}: " + ", ".join(f"{what} {share:.0%}" for what, share in each.wall().items()))
+    emit("")
 
 
 def profile(options: argparse.Namespace) -> int:
-    """Sample twice, and print the tables."""
+    """Sample with each clock and print the tables."""
     try:
         interrupt_on_terminate()
         with tempfile.TemporaryDirectory(prefix="madkv-profile-", dir=options.data) as root:
@@ -266,18 +265,18 @@ def profile(options: argparse.Namespace) -> int:
         complain(f"bench::profile: {error}")
         return 1
     report(options.kind, options.clients, cpu, wall, print)
-    calls, _, parts = counted
-    report_calls(calls, {part: sampled for part, sampled in parts.items() if part != "client"}, print)
+    calls, _, roles = counted
+    report_calls(calls, {role: sampled for role, sampled in roles.items() if role != "client"}, print)
     return 0
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """The command."""
+    """Run the command and return its exit status."""
     parser = Parser(prog="./justw bench::profile", description=__doc__)
-    parser.add_argument("--kind", choices=tuple(KINDS), default="put", help="of calls (default: %(default)s)")
-    parser.add_argument("--clients", type=whole, default=1, help="(default: %(default)s)")
+    parser.add_argument("--kind", choices=tuple(KINDS), default="put", help="kind of call (default: %(default)s)")
+    parser.add_argument("--clients", type=whole, default=1, help="number of clients (default: %(default)s)")
     parser.add_argument("--rf", type=whole, default=3, help="replicas (default: %(default)s)")
-    parser.add_argument("--seconds", type=float, default=10.0, help="of each of the three runs (default: %(default)g)")
+    parser.add_argument("--seconds", type=float, default=10.0, help="duration of each run (default: %(default)g)")
     add_data(parser)
     add_shared(parser, "tls")
     options = parser.parse_args(argv)

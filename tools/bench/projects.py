@@ -1,6 +1,6 @@
-"""What the report of each project needs: its configurations, its plots, and what each run is made against.
+"""Definitions of the project reports: their runs, their plots and the service each run targets.
 
-All of it is data. A project more is an entry in `PROJECTS` and a text in `tools/bench/prose/`.
+To add a project, add an entry to `PROJECTS` and its text to `tools/bench/prose/`.
 """
 
 import re
@@ -14,20 +14,20 @@ from tools.bench.results import Phase, parse_results, read_log
 from tools.common.checkout import ROOT
 
 SIZES = (1, 3, 5)
-"""Servers of project 2, replicas in project 3."""
+"""Number of servers in project 2, or of replicas in project 3."""
 CLIENTS = (1, 10, 20, 30)
 
 TOOLS = {"testcase": "tools.course.testcase", "fuzz": "tools.course.fuzz", "bench": "tools.bench.run"}
 _DIRECTORIES = {"testcase": "tests", "fuzz": "fuzz", "bench": "bench"}
 _ORIGIN = re.compile(r"# MadKV \S+, revision (\S+), checkout (.+)$", re.MULTILINE)
-"""What `tools.common.checkout.origin` writes."""
+"""Matches the line written by `tools.common.checkout.origin`."""
 _FUZZ_VERDICT = re.compile(r"Fuzz testing result: (PASSED|FAILED)\b")
 _VERDICT = re.compile(r"\b(PASSED|FAILED)\b[^\w\n]*\Z")
-"""Of a testcase: at the end of the last line."""
+"""Matches a testcase's verdict, at the end of the last line."""
 
 
 class Size(NamedTuple):
-    """How large a cluster is."""
+    """Cluster dimensions."""
 
     partitions: int
     rf: int | None
@@ -37,71 +37,71 @@ class Size(NamedTuple):
 
 @attrs.frozen
 class Configuration:
-    """One run that a report needs, named as its log is: `test1`, `fuzz-3-yes`, `bench-10-a`."""
+    """One run that a report needs, named after its log: `test1`, `fuzz-3-yes`, `bench-10-a`."""
 
     module: str
     kind: Literal["testcase", "fuzz", "bench"]
     arguments: tuple[str, ...]
-    """What its log is named after: as the recipe of its kind takes them."""
+    """Arguments of the default recipe for this kind, which also name the log."""
     cluster: Size | None = None
-    """What it is run against; None in project 1, and where the tool launches what it needs."""
+    """Cluster to run against; None in project 1, or if the tool starts its own."""
     recipe: tuple[str, ...] = ()
-    """The recipe and its arguments, where they are not those of its kind."""
+    """Recipe and arguments, if they differ from the default for this kind."""
     tool: tuple[str, ...] = ()
-    """The tool behind the recipe and its arguments, likewise."""
+    """Tool and arguments, if they differ from the default for this kind."""
 
     @property
     def name(self) -> str:
-        """What its log is called, and how a report's text refers to it."""
+        """The log's name, which the report text also uses to refer to it."""
         return f"test{self.arguments[0]}" if self.kind == "testcase" else "-".join((self.kind, *self.arguments))
 
     @property
     def command(self) -> str:
-        """How somebody runs it by hand."""
+        """The command to run this configuration manually."""
         name, *arguments = self.recipe or (self.kind, *self.arguments)
         return " ".join(("./justw", f"{self.module}::{name}", *arguments))
 
     @property
     def tool_words(self) -> list[str]:
-        """The module to run, with its arguments but for the address and the log."""
+        """The module to run and its arguments, excluding the address and the log."""
         if self.tool:
             return list(self.tool)
         return [TOOLS[self.kind], *self.arguments, "--module", self.module]
 
     @property
     def launches_its_own(self) -> bool:
-        """Whether the tool needs no service but the one that it launches itself."""
+        """Whether the tool starts its own service."""
         return self.cluster is None and self.module != "p1"
 
     def log(self, logs: Path) -> Path:
-        """Where its log is, below the directory `logs` of the project."""
+        """Return the log's path under the project's log directory."""
         return logs / _DIRECTORIES[self.kind] / f"{self.name}.log"
 
 
 @attrs.frozen
 class Result:
-    """What a complete log says: a verdict, or a benchmark's phases."""
+    """The contents of a complete log: a verdict, or a benchmark's phases."""
 
     text: str
     passed: bool
     phases: dict[str, Phase] = attrs.field(factory=dict)
     revision: str | None = None
-    """What it was made with; None when the log does not say, as with `checkout`."""
+    """Revision that produced the log. Like `checkout`, None if the log does not record it."""
     checkout: str | None = None
 
     @property
     def is_ours(self) -> bool:
-        """Whether it counts here: those of other checkouts do not."""
+        """False for results from other checkouts, which are ignored."""
         return self.checkout in (None, str(ROOT))
 
     @property
     def run(self) -> Phase:
-        """The phase that the plots are about."""
+        """The run phase, which the plots show."""
         return self.phases["Run"]
 
 
 def read_result(configuration: Configuration, logs: Path) -> Result | None:
-    """The result in the configuration's log; None when there is none, or the run broke off before its verdict."""
+    """Parse the configuration's log. Return None if it is missing or the run stopped before its verdict."""
     try:
         text = read_log(configuration.log(logs))
     except FileNotFoundError:
@@ -117,7 +117,7 @@ def read_result(configuration: Configuration, logs: Path) -> Result | None:
 
 @attrs.frozen
 class Series:
-    """Benchmarks that belong on one line or in one group of bars: each with its place on the x axis."""
+    """The benchmarks of one line or bar group, each with its x value."""
 
     label: str
     points: tuple[tuple[str, Configuration], ...]
@@ -125,7 +125,7 @@ class Series:
 
 @attrs.frozen
 class Figure:
-    """One plot; `form` is a function of `tools.bench.plots`."""
+    """One plot; `form` selects the drawing function in `tools.bench.plots`."""
 
     name: str
     form: Literal["workloads", "throughput", "latency"]
@@ -145,15 +145,15 @@ class Project:
     figures: tuple[Figure, ...]
 
     def configuration(self, name: str) -> Configuration:
-        """The configuration of this name. Raises KeyError."""
+        """Return the configuration with this name. Raises KeyError."""
         return {each.name: each for each in self.configurations}[name]
 
     def figure(self, name: str) -> Figure:
-        """The figure of this name. Raises KeyError."""
+        """Return the figure with this name. Raises KeyError."""
         return {each.name: each for each in self.figures}[name]
 
     def results(self, logs: Path) -> dict[str, Result]:
-        """Every result that is there and counts, by the name of its configuration."""
+        """Return this checkout's available results, by configuration name."""
         found = {each.name: read_result(each, logs) for each in self.configurations}
         return {name: result for name, result in found.items() if result and result.is_ours}
 
@@ -183,7 +183,7 @@ def _project_1() -> Project:
                 "one-client",
                 "workloads",
                 "One client on each workload",
-                "One client on each workload: calls a second, and what a call takes.",
+                "One client on each workload: throughput and latency.",
                 "YCSB workload",
                 by_workload,
             ),
@@ -191,7 +191,7 @@ def _project_1() -> Project:
                 "throughput-clients",
                 "throughput",
                 "Throughput by number of clients",
-                "Calls a second of all clients together, against their number.",
+                "Aggregate throughput by number of clients.",
                 "clients",
                 by_clients,
             ),
@@ -199,7 +199,7 @@ def _project_1() -> Project:
                 "latency-clients",
                 "latency",
                 "Latency by number of clients (logarithmic)",
-                "What a call takes, on average and at the 99th percentile, against the number of clients.",
+                "Mean and 99th percentile latency by number of clients.",
                 "clients",
                 by_clients,
             ),
@@ -210,7 +210,7 @@ def _project_1() -> Project:
 def _clustered(
     number: int, counted: str, cluster_of: Callable[[int], Size], testcases: int, runs: Sequence[Configuration]
 ) -> Project:
-    """The report of project 2 or 3, which compare clusters of different sizes, counted in servers or replicas."""
+    """Define the report of project 2 or 3, which compares cluster sizes counted in servers or replicas."""
     module = f"p{number}"
 
     def bench(clients: int, workload: str, size: int) -> Configuration:
@@ -243,7 +243,7 @@ def _clustered(
                 "ten-clients",
                 "workloads",
                 "Ten clients on each workload",
-                "Ten clients on each workload: calls a second, and what a call takes on average.",
+                "Ten clients on each workload: throughput and mean latency.",
                 "YCSB workload",
                 tuple(
                     Series(_counted(size, counted), tuple((each.arguments[1].upper(), each) for each in runs))
@@ -254,7 +254,7 @@ def _clustered(
                 "throughput-clients",
                 "throughput",
                 "Throughput on workload A by number of clients",
-                "Workload A: calls a second of all clients together, against their number.",
+                "Workload A: aggregate throughput by number of clients.",
                 "clients",
                 lines,
             ),
@@ -262,7 +262,7 @@ def _clustered(
                 "latency-clients",
                 "latency",
                 "Latency on workload A by number of clients (logarithmic)",
-                "Workload A: what a call takes, on average and at the 99th percentile, against the number of clients.",
+                "Workload A: mean and 99th percentile latency by number of clients.",
                 "clients",
                 lines,
             ),
@@ -275,7 +275,7 @@ def _counted(number: int, what: str) -> str:
 
 
 def _fuzz(module: str, size: int, crashing: str, cluster: Size) -> Configuration:
-    """Five clients on the same keys; when servers are to crash, by the tool that launches and crashes them."""
+    """Define a fuzz run of five clients on shared keys. Crash runs use the tool that starts and kills the servers."""
     arguments = (str(size), crashing)
     if crashing == "yes":
         recipe, tool = ("crashfuzz", str(size)), ("tools.faults.crashfuzz", module, str(size))

@@ -1,7 +1,7 @@
-"""A project's report: the prose of `tools/bench/prose/`, with the figures that the logs hold put in.
+"""Generate a project's report from the templates in `tools/bench/prose/` and the results in the logs.
 
-The prose is written by people and only read here. A line `<!-- madkv: WHAT ARGUMENT... -->` in it is replaced:
-`include FILE`, `about`, `machine`, `verdicts`, `log NAME`, `table FIGURE`, `figure FIGURE`, `trend FIGURE`.
+The templates are never modified. Each line `<!-- madkv: WHAT ARGUMENT... -->` is a directive: `include FILE`, `about`,
+`machine`, `verdicts`, `log NAME`, `table FIGURE`, `figure FIGURE` or `trend FIGURE`.
 """
 
 import argparse
@@ -29,15 +29,15 @@ DIRECTIVE = re.compile(r"^<!-- madkv: (\w+)((?: [\w.-]+)*) -->$", re.MULTILINE)
 EXCERPT_LINES_MAX = 40
 EXCERPT_COLUMNS_MAX = 110
 CONTINUED = "      "
-"""Before the rest of a line that is wrapped."""
+"""Indentation of a wrapped line's continuation."""
 
 
 class ReportError(Exception):
-    """The prose asks for something that does not exist."""
+    """A template refers to something that does not exist."""
 
 
 def listing(project: Project, results: Mapping[str, Result], logs: Path) -> str:
-    """Every configuration with its command, and whether its result is there."""
+    """List every configuration with its command and whether its result is available."""
     width = max(len(each.command) for each in project.configurations)
     lines = [f"project {project.number} needs {len(project.configurations)} results:"]
     here = revision()
@@ -46,18 +46,19 @@ def listing(project: Project, results: Mapping[str, Result], logs: Path) -> str:
         remark = ""
         if result is None:
             foreign = read_result(each, logs)
-            remark = f"  (this one does not count: it is of {foreign.checkout})" if foreign else ""
+            remark = f"  (ignored: produced by {foreign.checkout})" if foreign else ""
         elif result.revision not in (None, here):
             remark = f"  (revision {result.revision})"
-        there = "there  " if result else "MISSING"
-        lines.append(f"  {there}  {each.command:<{width}}  {each.log(logs)}{remark}")
+        availability = "there  " if result else "MISSING"
+        lines.append(f"  {availability}  {each.command:<{width}}  {each.log(logs)}{remark}")
     return "\n".join(lines)
 
 
 def excerpt(text: str) -> list[str]:
-    """A log's lines, the long ones wrapped; of a long log only whole blocks: the first ones, and the last.
+    """Return a log's lines, wrapped. A long log is reduced to its first blocks and its last one.
 
-    Blocks are what empty lines separate, so that no answer is shown in part. One too long by itself loses lines.
+    Blocks are separated by blank lines and kept whole, so that no response is truncated. An oversized last block loses
+    its middle lines.
     """
     blocks = [
         [
@@ -71,20 +72,20 @@ def excerpt(text: str) -> list[str]:
     ]
     last = blocks.pop()
     shown: list[list[str]] = []
-    room = EXCERPT_LINES_MAX - len(last)
-    while blocks and len(blocks[0]) < room:
-        room -= len(blocks[0]) + 1
+    lines_left = EXCERPT_LINES_MAX - len(last)
+    while blocks and len(blocks[0]) < lines_left:
+        lines_left -= len(blocks[0]) + 1
         shown.append(blocks.pop(0))
     if blocks:
-        shown.append([f"... {sum(map(len, blocks))} lines left out ..."])
+        shown.append([f"... {sum(map(len, blocks))} lines omitted ..."])
     elif len(last) > EXCERPT_LINES_MAX:
         half = EXCERPT_LINES_MAX // 2
-        last[half:-half] = [f"... {len(last) - 2 * half} lines left out ..."]
+        last[half:-half] = [f"... {len(last) - 2 * half} lines omitted ..."]
     return "\n\n".join("\n".join(block) for block in [*shown, last]).split("\n")
 
 
 class Report:
-    """One report in the making."""
+    """Builder for one report."""
 
     def __init__(self, project: Project, results: Mapping[str, Result], logs: Path, prose: Path, plots: Path) -> None:
         self._project = project
@@ -92,21 +93,21 @@ class Report:
         self._logs = logs
         self._prose = prose
         self._plots = plots
-        """Where plots go; the text refers to the directory by its name."""
+        """Output directory for plots; the text links to it by name."""
         self._record: dict[str, Any] = read_record(logs)
 
     def text(self) -> str:
-        """The whole report; plots are drawn on the way."""
+        """Render the whole report, drawing its plots as a side effect."""
         return self._fill(self._read(f"proj{self._project.number}.md"))
 
     def _read(self, name: str) -> str:
         try:
             return (self._prose / name).read_text()
         except OSError as error:
-            raise ReportError(f"the prose is not there: {error}") from error
+            raise ReportError(f"cannot read the report text: {error}") from error
 
     def _fill(self, text: str) -> str:
-        makers: dict[str, Callable[..., str]] = {
+        directives: dict[str, Callable[..., str]] = {
             "include": lambda name: self._fill(self._read(name)).rstrip(),
             "about": self._about,
             "machine": self._machine,
@@ -118,10 +119,10 @@ class Report:
         }
 
         def replace(match: re.Match[str]) -> str:
-            if match[1] not in makers:
+            if match[1] not in directives:
                 raise ReportError(f"no such directive: {match[0]}")
             try:
-                return str(makers[match[1]](*match[2].split()))
+                return str(directives[match[1]](*match[2].split()))
             except (KeyError, TypeError) as error:
                 raise ReportError(f"{match[0]}: {error}") from error
 
@@ -135,7 +136,7 @@ class Report:
         counted = ", ".join(f"{forms.count(form)} {form}" for form in FORMS if form in forms)
         today = datetime.datetime.now(datetime.UTC).date().isoformat()
         command = f"./justw {self._project.module}::report"
-        lines = [f"*Made on {today} by `{command}` from {len(forms)} runs ({counted or 'none'})."]
+        lines = [f"*Generated on {today} by `{command}` from {len(forms)} runs ({counted or 'none'})."]
         if any(form.startswith("quick") for form in forms):
             lines.append("Quick runs show that everything works; their figures are rougher than those of full ones.")
         here = revision()
@@ -144,17 +145,17 @@ class Report:
             if result.revision not in (None, here):
                 revisions.setdefault(str(result.revision), []).append(name)
         for other, names in revisions.items():
-            lines.append(f"Of revision {other}, and not of {here} as this report: {', '.join(names)}.")
-        lacking = len(self._project.configurations) - len(forms)
-        if lacking:
-            lines.append(f"{lacking} results are still missing.")
+            lines.append(f"From revision {other}, while this report is from {here}: {', '.join(names)}.")
+        missing = len(self._project.configurations) - len(forms)
+        if missing:
+            lines.append(f"{missing} results are still missing.")
         return " ".join(lines) + "*"
 
     def _form(self, configuration: Configuration) -> str:
         return form_of(self._record, configuration.name, configuration.log(self._logs))
 
     def _mixture(self, figure: Figure) -> str:
-        """A paragraph behind a plot or a table that joins runs that do not compare; else nothing."""
+        """Return a warning to follow a plot or table that mixes incomparable runs, or an empty string."""
         runs: dict[str, list[str]] = {}
         for each in dict.fromkeys(each for series in figure.series for _, each in series.points):
             if each.name in self._results:
@@ -162,14 +163,14 @@ class Report:
         if len(runs) < 2:
             return ""
         listed = "; ".join(f"{form}: {', '.join(names)}" for form, names in sorted(runs.items()))
-        return f"\n\n**Runs of different forms are joined here. {listed}.**"
+        return f"\n\n**This mixes runs of different forms. {listed}.**"
 
     def _machine(self) -> str:
         facts = self._record["machine"]
         lines = ["| | |", "|---|---|"]
         lines += [f"| {name} | {value} |" for name, value in (facts or machine_facts()).items()]
         if not facts:
-            lines += ["", "*The machine is the one that made this report: the runs did not record theirs.*"]
+            lines += ["", "*The runs did not record their machine; this is the one that generated the report.*"]
         return "\n".join(lines)
 
     def _verdicts(self) -> str:
@@ -190,7 +191,7 @@ class Report:
             return f"*No result yet: `{configuration.command}`.*"
         lines = excerpt(result.text)
         longest = max((len(run) for line in lines for run in re.findall(r"`+", line)), default=0)
-        fence = "`" * max(3, longest + 1)  # a value in the log may hold backticks
+        fence = "`" * max(3, longest + 1)  # a logged value may contain backticks
         return "\n".join([f"{fence}text", *lines, fence])
 
     def _table(self, name: str) -> str:
@@ -221,7 +222,7 @@ class Report:
 
 
 def write(project: Project, logs: Path, prose: Path, out: Path, results: Mapping[str, Result]) -> Path:
-    """Write the report and its plots below `out`, all or nothing; the path of the report."""
+    """Write the report and its plots under `out`, only once rendering has succeeded. Return the report's path."""
     out.mkdir(parents=True, exist_ok=True)
     plots = out / f"plots-{project.module}"
     with tempfile.TemporaryDirectory(dir=out, prefix=".report-") as scratch:
@@ -237,10 +238,10 @@ def write(project: Project, logs: Path, prose: Path, out: Path, results: Mapping
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """The command; its exit status."""
+    """Run the command and return its exit status."""
     parser = Parser(prog="./justw PROJECT::report", description="Write the report of a project.")
     parser.add_argument("project", choices=sorted(PROJECTS), help=argparse.SUPPRESS)
-    parser.add_argument("--partial", choices=("yes", "no"), default="no", help="write it although results are missing")
+    parser.add_argument("--partial", choices=("yes", "no"), default="no", help="write it even if results are missing")
     parser.add_argument("--logs", type=Path, help="the directory of the logs (default: /tmp/madkv-<project>)")
     parser.add_argument("--prose", type=Path, default=PROSE, help="default: tools/bench/prose")
     parser.add_argument("--out", type=Path, default=ROOT / "report", help="default: report")
@@ -249,11 +250,11 @@ def main(argv: Sequence[str] | None = None) -> int:
     logs: Path = arguments.logs or logs_of(project.module)
     results = project.results(logs)
     print(listing(project, results, logs), flush=True)
-    lacking = len(project.configurations) - len(results)
-    if lacking and arguments.partial == "no":
+    missing = len(project.configurations) - len(results)
+    if missing and arguments.partial == "no":
         print(
-            f"{lacking} results are missing: `./justw {project.module}::all` runs them;"
-            f" `./justw {project.module}::report partial=yes` goes without",
+            f"{missing} results are missing: `./justw {project.module}::all` runs them;"
+            f" `./justw {project.module}::report partial=yes` omits them",
             file=sys.stderr,
         )
         return 1

@@ -1,4 +1,4 @@
-"""A benchmark's figures as text, in the form that report scripts parse, and back."""
+"""Format and parse benchmark results in the text format that report scripts expect."""
 
 import re
 from collections.abc import Mapping
@@ -12,7 +12,7 @@ HEADING = "Benchmarking results:"
 KINDS = ("INSERT", "READ", "UPDATE", "SCAN")
 PHASES = ("Load", "Run")
 
-# A line may begin with what a logger or a wrapper puts before it, such as a time stamp.
+# A logger or wrapper may add a prefix to each line, such as a timestamp.
 _PHASE = re.compile(r"\[(Load|Run)\]\s+(\d+) ms\s*$")
 _THROUGHPUT = re.compile(r"\bThroughput:\s+([\d.]+) ops/sec\s*$")
 _LATENCY = re.compile(r"\b([A-Z]+)\s+ops\s+(\d+)\s+avg\s+([\d.]+)\s+min\s+(\d+)\s+max\s+(\d+)\s+p99\s+(\d+)\s+us\s*$")
@@ -23,7 +23,7 @@ _OVERWRITTEN = re.compile(r"[^\n]*\r(?!\n)")
 
 @attrs.frozen
 class Latency:
-    """What the calls of one kind took, in microseconds."""
+    """Latency statistics for one kind of call, in microseconds."""
 
     count: int
     mean_us: float
@@ -33,7 +33,7 @@ class Latency:
 
     @classmethod
     def of(cls, latencies: Latencies) -> "Latency":
-        """The figures of a histogram."""
+        """Summarise a histogram."""
         return cls(
             latencies.count,
             latencies.mean_ns / 1000,
@@ -45,16 +45,16 @@ class Latency:
 
 @attrs.frozen
 class Phase:
-    """One phase of one benchmark. `throughput` counts calls, and is theirs over the time from the first to the last."""
+    """One benchmark phase. `throughput` is calls per second, from the first request to the last response."""
 
     milliseconds: int
     throughput: float
     latencies: Mapping[str, Latency]
-    """By kind of call; a kind that did not occur is not here."""
+    """Statistics for each kind of call that occurred."""
 
     @classmethod
     def of(cls, elapsed_ns: int, latencies: Mapping[str, Latencies]) -> "Phase":
-        """The figures of what was measured."""
+        """Summarise a phase from its duration and histograms."""
         calls = sum(kind.count for kind in latencies.values())
         return cls(
             round(elapsed_ns / 1e6),
@@ -64,17 +64,17 @@ class Phase:
 
     @property
     def calls(self) -> int:
-        """How many calls the phase made."""
+        """Total number of calls."""
         return sum(latency.count for latency in self.latencies.values())
 
     @property
     def mean_us(self) -> float:
-        """The mean over all calls, whatever their kind."""
+        """Mean latency over all kinds of call."""
         return sum(each.mean_us * each.count for each in self.latencies.values()) / max(1, self.calls)
 
 
 def format_results(phases: Mapping[str, Phase]) -> str:
-    """The block of the phases `Load` and `Run`, heading included."""
+    """Format the `Load` and `Run` phases, with the heading."""
     lines = [HEADING]
     for name in PHASES:
         phase = phases[name]
@@ -98,7 +98,7 @@ def read_log(path: Path) -> str:
 
 
 def parse_results(text: str) -> dict[str, Phase] | None:
-    """The phases in a log; None unless both are there, each with its throughput and at least one latency."""
+    """Parse a log's phases. Return None unless both are present, each with a throughput and at least one latency."""
     phases: dict[str, Phase] = {}
     name, milliseconds, throughput = "", 0, -1.0
     heading_seen = False

@@ -1,9 +1,9 @@
-"""One YCSB benchmark against a running service: a load phase, a run phase, and the figures of both.
+"""Run one YCSB benchmark against a running service, and report its load and run phases.
 
-Theory of operation. Every client is a process of its own that speaks the line interface. The loop is closed: a client
-gets its next call as soon as its answer is here. That next call is made while the previous one is awaited, so what it
-costs to make it lies in no call's latency; a call's own clock starts right before its line is written and ends right
-after its answer was read. Every answer is checked: figures about wrong answers would be worth nothing.
+Each client is a separate process that speaks the line interface. The loop is closed: a client is sent its next call as
+soon as its response arrives. That call is generated while the previous one is in flight, so generation does not count
+towards latency, which runs from just before the line is written to just after the response is read. Every response is
+validated, since incorrect ones would make the results meaningless.
 """
 
 import argparse
@@ -23,7 +23,15 @@ from madkv.status.query import ask_map
 from tools.bench.histogram import Latencies
 from tools.bench.official import OfficialWorkload
 from tools.bench.results import Phase, format_results
-from tools.bench.workload import DEFAULTS, Call, CoreWorkload, WorkloadError, fault, read_properties, workload_text
+from tools.bench.workload import (
+    DEFAULTS,
+    Call,
+    CoreWorkload,
+    WorkloadError,
+    check_reply,
+    read_properties,
+    workload_text,
+)
 from tools.common.checkout import origin
 from tools.common.entry_point import complain, run_tool
 from tools.common.options import CLIENTS_MAX, Parser, add_shared, whole
@@ -32,17 +40,17 @@ from tools.harness.fleet import Completion, Fleet
 from tools.recipes import certificates
 
 READY = Call("READ", b"GET madkv-bench-ready", b"madkv-bench-ready", False, -1, [])
-"""The call that every client answers before the clock starts: by then it is started and connected."""
+"""Warm-up call that every client completes before timing starts, to exclude start-up and connection time."""
 STALL_SECONDS_DEFAULT = 120.0
 SHOWN_CHARACTERS = 200
 
 
 class BenchError(Exception):
-    """The benchmark cannot go on: a client ended, or an answer is wrong, or none comes any more."""
+    """The benchmark cannot continue: a client exited, returned an incorrect response, or stalled."""
 
 
 class Source(Protocol):
-    """What makes the calls."""
+    """A generator of benchmark calls."""
 
     def load(self) -> Iterator[Call]: ...
 
@@ -52,7 +60,7 @@ class Source(Protocol):
 
 
 class PhaseProgress(Progress):
-    """How far a phase is."""
+    """Progress display for a phase."""
 
     def __init__(self, name: str, calls_expected: int | None) -> None:
         super().__init__()
@@ -62,7 +70,7 @@ class PhaseProgress(Progress):
         self._shown_calls = 0
 
     def show_calls(self, now_ns: int, calls: int, recent: Latencies) -> None:
-        """Say where the phase is, with the rate and the latency since the last time."""
+        """Show progress, with the rate and latency since the last update."""
         rate = (calls - self._shown_calls) / max(1e-9, (now_ns - self._shown_ns) / 1e9)
         of = f" of {self._expected}" if self._expected else ""
         p99_us = recent.percentile_ns(99) / 1000
@@ -71,7 +79,7 @@ class PhaseProgress(Progress):
 
 
 class Bench:
-    """A fleet of line clients, and what they were asked."""
+    """Drives a fleet of line clients and records their results."""
 
     def __init__(
         self,
@@ -83,35 +91,35 @@ class Bench:
         self._source = source
         self._stall_seconds = stall_seconds
         self.partition_map: PartitionMap | None = None
-        """Where there are partitions."""
+        """None if the service is not partitioned."""
         self.by_partition: Counter[int] = Counter()
-        """Calls of the last phase, where there are partitions; a scan counts where it begins."""
+        """Calls per partition in the last phase. A scan is attributed to the partition of its start key."""
         self.latencies: dict[str, Latencies] = {}
-        """Those of the last phase, by kind of call."""
+        """Latencies in the last phase, by kind of call."""
         self.cpu_us_per_call = 0.0
-        """What this process itself used for each call of the last phase."""
+        """The driver's own CPU time per call in the last phase."""
 
     def ready(self) -> None:
-        """Wait until each client has answered a call."""
+        """Wait until every client has completed a call."""
         for number in range(len(self._fleet.clients)):
             self._fleet.send(number, READY.line)
         waited = len(self._fleet.clients)
         while waited:
-            for completion in self._answers():
+            for completion in self._completions():
                 waited -= 1
                 assert completion.reply is not None
-                if wrong := fault(READY, completion.reply):
-                    raise self._wrong(completion.client, READY.line, completion.reply, wrong)
+                if problem := check_reply(READY, completion.reply):
+                    raise self._response_error(completion.client, READY.line, completion.reply, problem)
 
     def stop(self) -> None:
-        """End the clients by STOP."""
-        for number, wrong in self._fleet.dismiss().items():
-            raise BenchError(f"client {number} {wrong}")
+        """Shut down the clients with STOP."""
+        for number, problem in self._fleet.dismiss().items():
+            raise BenchError(f"client {number} {problem}")
 
     def phase(
         self, name: str, streams: Sequence[Iterator[Call]], calls_expected: int | None = None, seconds: float = 0
     ) -> Phase:
-        """Run each client's stream to its end, or for `seconds` if that is not 0. Streams may be one and the same."""
+        """Run each client's stream until it is exhausted, or for `seconds` if non-zero. Clients may share a stream."""
         send = self._fleet.send
         partition_of = self.partition_map.partition_of if self.partition_map else None
         by_partition = self.by_partition = Counter()
@@ -121,12 +129,12 @@ class Bench:
         following = [next(stream, None) for stream in streams]
         current = list(following)
         calls = 0
-        # Nothing in the loop makes a cycle; a collection in the middle would only be seen as latency.
+        # The loop creates no reference cycles, and a GC pause would show up as latency.
         gc.collect()
         gc.disable()
-        cpu_began = time.process_time()
-        began_ns = ended_ns = time.monotonic_ns()
-        stop_ns = began_ns + int(seconds * 1e9) if seconds else None
+        cpu_started = time.process_time()
+        started_ns = ended_ns = time.monotonic_ns()
+        stop_ns = started_ns + int(seconds * 1e9) if seconds else None
         try:
             in_flight = 0
             for number, call in enumerate(current):
@@ -136,7 +144,7 @@ class Bench:
             for number, stream in enumerate(streams):
                 following[number] = next(stream, None)
             while in_flight:
-                for number, called_ns, returned_ns, reply in self._answers():
+                for number, called_ns, returned_ns, reply in self._completions():
                     call, upcoming = current[number], following[number]
                     if upcoming is not None and (stop_ns is None or returned_ns < stop_ns):
                         send(number, upcoming.line)
@@ -145,8 +153,8 @@ class Bench:
                         in_flight -= 1
                     current[number] = upcoming
                     assert call is not None and reply is not None
-                    if wrong := fault(call, reply):
-                        raise self._wrong(number, call.line, reply, wrong)
+                    if problem := check_reply(call, reply):
+                        raise self._response_error(number, call.line, reply, problem)
                     if call.kind not in recent:
                         recent[call.kind] = Latencies()
                     recent[call.kind].record(returned_ns - called_ns)
@@ -161,74 +169,74 @@ class Bench:
                 if ended_ns > progress.due_ns:
                     progress.show_calls(ended_ns, calls, merged(totals, recent))
         finally:
-            self.cpu_us_per_call = (time.process_time() - cpu_began) / max(1, calls) * 1e6
+            self.cpu_us_per_call = (time.process_time() - cpu_started) / max(1, calls) * 1e6
             progress.clear()
             gc.enable()
         merged(totals, recent)
-        return Phase.of(ended_ns - began_ns, totals)
+        return Phase.of(ended_ns - started_ns, totals)
 
-    def _answers(self) -> list[Completion]:
-        """At least one completion, each with a reply."""
+    def _completions(self) -> list[Completion]:
+        """Wait for at least one completion. Every completion returned has a reply."""
         completions = self._fleet.wait(self._stall_seconds)
         deadline = time.monotonic() + self._stall_seconds
         while not completions:
             self._check_alive()
             if time.monotonic() >= deadline:
-                raise BenchError(f"no client has answered for {self._stall_seconds:.0f} s{self._said()}")
+                raise BenchError(f"no client has responded for {self._stall_seconds:.0f} s{self._stderr_tail()}")
             completions = self._fleet.wait(self._stall_seconds)
         for completion in completions:
             if completion.reply is None:
-                raise self._ended(completion.client)
+                raise self._exit_error(completion.client)
         return completions
 
     def _check_alive(self) -> None:
-        """A client that ended between two calls never completes the second."""
+        """Detect a client that exited between two calls, whose pending call would never complete."""
         for client in self._fleet.clients:
             if client.ended and client.pending:
-                raise self._ended(client.number)
+                raise self._exit_error(client.number)
 
-    def _ended(self, number: int) -> BenchError:
+    def _exit_error(self, number: int) -> BenchError:
         client = self._fleet.clients[number]
         try:
-            status = f"with status {client.process.wait(1.0)}"
+            status = f"exited with status {client.process.wait(1.0)}"
         except subprocess.TimeoutExpired:
-            status = "its output"
-        for _ in range(3):  # what it said last may still be in the pipe
+            status = "closed its output"
+        for _ in range(3):  # its last output may still be in the pipe
             self._fleet.wait(0.05)
-        return BenchError(f"client {number} ended ({status}) in the middle of a call{self._said(number)}")
+        return BenchError(f"client {number} {status} during a call{self._stderr_tail(number)}")
 
-    def _said(self, number: int | None = None) -> str:
+    def _stderr_tail(self, number: int | None = None) -> str:
         said = [
             f"\n  client {client.number}: {line}"
             for client in self._fleet.clients
             if number in (None, client.number)
             for line in client.stderr_lines[-5:]
         ]
-        return ("; last on stderr:" + "".join(said[:20])) if said else "; it said nothing on stderr"
+        return ("; last on stderr:" + "".join(said[:20])) if said else "; nothing on stderr"
 
     @staticmethod
-    def _wrong(number: int, line: bytes, reply: bytes, why: str) -> BenchError:
+    def _response_error(number: int, line: bytes, reply: bytes, why: str) -> BenchError:
         call, answer = (repr(text[:SHOWN_CHARACTERS])[2:-1] for text in (line, reply))
         return BenchError(f"client {number} gave a wrong answer: {why}\n  call:   {call}\n  answer: {answer}")
 
 
 def merged(totals: dict[str, Latencies], recent: dict[str, Latencies]) -> Latencies:
-    """Move what is in `recent` to `totals`, kind by kind; all of it together is returned."""
-    together = Latencies()
+    """Move `recent` into `totals`, kind by kind. Return the moved latencies as one histogram."""
+    combined = Latencies()
     for kind, latencies in recent.items():
         totals.setdefault(kind, Latencies()).merge(latencies)
-        together.merge(latencies)
+        combined.merge(latencies)
     recent.clear()
-    return together
+    return combined
 
 
 def counted(clients: int) -> str:
-    """So many clients, in words."""
+    """Format a client count."""
     return "1 client" if clients == 1 else f"{clients} clients"
 
 
 def parse_arguments(argv: Sequence[str]) -> argparse.Namespace:
-    """The command line, with `name=value` words as options and `-p name=value` for properties."""
+    """Parse the command line, accepting `name=value` for options and `-p name=value` for properties."""
     joined: list[str] = []
     for word in argv:
         if joined and joined[-1] == "-p":
@@ -239,20 +247,22 @@ def parse_arguments(argv: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("nclis", type=whole, help=f"number of clients, 1 to {CLIENTS_MAX}, each a process of its own")
     parser.add_argument("wload", help="a letter from a to f, or the path of a YCSB property file")
     add_shared(parser, "module", "address", "just", "log", "tls")
-    parser.add_argument("--ops", type=whole, help="operations a client (default: the workload's operationcount, 10000)")
+    parser.add_argument(
+        "--ops", type=whole, help="operations per client (default: the workload's operationcount, 10000)"
+    )
     parser.add_argument("--records", type=whole, help="records to load (default: the workload's recordcount, 10000)")
     parser.add_argument("--seed", type=whole, default=1, help="the same seed gives the same requests (default: 1)")
-    parser.add_argument("--seconds", type=float, default=0, help="end the run phase after so long (default: 0, never)")
+    parser.add_argument("--seconds", type=float, default=0, help="time limit of the run phase (default: 0, none)")
     parser.add_argument(
         "--stall",
         type=float,
         default=STALL_SECONDS_DEFAULT,
-        help="give up when no client has answered for so many seconds (default: 120)",
+        help="give up when no client has responded for this many seconds (default: 120)",
     )
     parser.add_argument(
         "--ycsb", choices=("yes", "no"), default="no", help="requests from the official YCSB in ycsb/ (default: no)"
     )
-    parser.add_argument("--ycsb-home", type=Path, default=Path("ycsb"), help="where that is (default: ycsb)")
+    parser.add_argument("--ycsb-home", type=Path, default=Path("ycsb"), help="its directory (default: ycsb)")
     parser.add_argument(
         "-p",
         dest="properties",
@@ -267,12 +277,12 @@ def parse_arguments(argv: Sequence[str]) -> argparse.Namespace:
     if not 1 <= arguments.nclis <= CLIENTS_MAX:
         parser.error(f"the number of clients must be 1 to {CLIENTS_MAX}")
     if arguments.seconds < 0 or arguments.stall <= 0:
-        parser.error("a time is negative, or zero where it must not be")
+        parser.error("seconds must not be negative, and stall must be positive")
     return arguments
 
 
 def overrides(arguments: argparse.Namespace) -> dict[str, str]:
-    """The properties that the command line sets."""
+    """Return the workload properties set on the command line."""
     properties = {}
     for word in arguments.properties:
         name, equals, value = word.partition("=")
@@ -287,11 +297,11 @@ def overrides(arguments: argparse.Namespace) -> dict[str, str]:
 
 
 def run(arguments: argparse.Namespace) -> str:
-    """The whole benchmark; what is printed at its end."""
+    """Run the benchmark and return its output."""
     text = workload_text(arguments.wload)
     properties = {**read_properties(text), **overrides(arguments)}
     clients: int = arguments.nclis
-    core = CoreWorkload(properties, arguments.seed, clients)  # judges the properties in either case
+    core = CoreWorkload(properties, arguments.seed, clients)  # validates the properties for either source
     official = arguments.ycsb == "yes"
     source: Source = OfficialWorkload(arguments.ycsb_home, text, properties, clients) if official else core
     command = [arguments.just, f"{arguments.module}::client", arguments.address]
@@ -299,7 +309,7 @@ def run(arguments: argparse.Namespace) -> str:
     with Fleet(command, clients) as fleet:
         bench = Bench(fleet, source, arguments.stall)
         bench.ready()
-        partition_map = bench.partition_map = ask_map(arguments.address)  # not earlier: it may have been starting
+        partition_map = bench.partition_map = ask_map(arguments.address)  # once the service is known to be up
         load = source.load()
         load_phase = bench.phase("Load", [load] * clients, core.record_count)
         streams = [source.calls(client) for client in range(clients)]
@@ -330,14 +340,14 @@ def run(arguments: argparse.Namespace) -> str:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """The command; its exit status."""
+    """Run the command and return its exit status."""
     arguments = parse_arguments(sys.argv[1:] if argv is None else argv)
     interrupt_on_terminate()
     try:
         if arguments.log:
             arguments.log.parent.mkdir(parents=True, exist_ok=True)
-            if arguments.log.is_file():  # and no device
-                arguments.log.unlink()  # an old result must not pass for that of a run which fails
+            if arguments.log.is_file():  # never remove a device
+                arguments.log.unlink()  # a stale result must not be mistaken for that of a failed run
         certificates.use_tls(arguments)
         output = run(arguments)
         if arguments.log:

@@ -1,13 +1,12 @@
-"""Run a Python program, and note where it is at each tick of a clock: of the CPU time that it uses, or of real time.
+"""Run a Python program under a sampling profiler driven by CPU time or wall-clock time.
 
-`python -m tools.bench.sampler OUT CLOCK PROGRAM [ARGUMENT]...`; PROGRAM is a script, or `-m` and a module. CLOCK is
-`cpu` or `wall`; with `calls`, each call of a Python function is a tick.
-Ticks are counted between SIGUSR1 and SIGUSR2, which also has the counts written to OUT: a JSON object
-of the seconds sampled, the CPU seconds used in them (`user`, `system`), and of `[thread, file, function, ticks]` rows.
-File and function are those of the innermost Python frame; what C code and the system do for it counts as its.
+Usage: `python -m tools.bench.sampler OUT CLOCK PROGRAM [ARGUMENT]...`, where PROGRAM is a script, or `-m` and a module.
+CLOCK is `cpu`, `wall`, or `calls`, which counts every Python function call as a tick.
 
-The interpreter runs signal handlers on the main thread, which may have waited while another one used the CPU: when it
-waits, a tick of CPU time is that of the other thread.
+SIGUSR1 starts sampling. SIGUSR2 stops it and writes a JSON object to OUT with the seconds sampled, the CPU seconds used
+(`user`, `system`) and `[thread, file, function, ticks]` rows. Each tick is attributed to the innermost Python frame,
+including time in C code and the kernel. Signal handlers always run on the main thread, so a CPU tick that finds it
+waiting is attributed to another, busy thread.
 """
 
 import json
@@ -23,43 +22,43 @@ from types import FrameType
 
 TICK_SECONDS = 0.002
 WAITING = frozenset({"doPoll", "sigwait", "wait", "poll", "get", "_wait", "_run", "_lines"})
-"""Functions of the main thread, or of one with a queue, that do nothing but wait when a tick finds them."""
+"""Functions in which a sampled thread (the main thread or a queue consumer) is blocked rather than running."""
 
 
 class Sampler:
-    """Counts where each thread is."""
+    """Counts ticks by thread, file and function."""
 
     def __init__(self, out: Path, clock: str) -> None:
         self._out = out
         self._is_cpu = clock == "cpu"
         self._timer = signal.ITIMER_PROF if self._is_cpu else signal.ITIMER_REAL
         self._ticks: Counter[tuple[str, str, str]] = Counter()
-        self._began = (0.0, os.times())
+        self._started = (0.0, os.times())
         self._counts_calls = False
         if clock == "calls":
             self._timer = -1
             threading.setprofile(self._called)
             sys.setprofile(self._called)
         number = signal.SIGPROF if self._is_cpu else signal.SIGALRM
-        for each, handler in ((number, self._tick), (signal.SIGUSR1, self._begin), (signal.SIGUSR2, self._end)):
+        for each, handler in ((number, self._tick), (signal.SIGUSR1, self._start), (signal.SIGUSR2, self._stop)):
             signal.signal(each, handler)
 
-    def _begin(self, number: int, frame: FrameType | None) -> None:
+    def _start(self, number: int, frame: FrameType | None) -> None:
         self._ticks.clear()
-        self._began = (time.monotonic(), os.times())
+        self._started = (time.monotonic(), os.times())
         if self._timer < 0:
             self._counts_calls = True
         else:
             signal.setitimer(self._timer, TICK_SECONDS, TICK_SECONDS)
 
-    def _end(self, number: int, frame: FrameType | None) -> None:
+    def _stop(self, number: int, frame: FrameType | None) -> None:
         self._counts_calls = False
         if self._timer >= 0:
             signal.setitimer(self._timer, 0)
-        began, before = self._began
+        started, before = self._started
         after = os.times()
         facts = {
-            "seconds": time.monotonic() - began,
+            "seconds": time.monotonic() - started,
             "user": after.user - before.user,
             "system": after.system - before.system,
             "ticks": [[*where, count] for where, count in self._ticks.items()],
@@ -80,9 +79,9 @@ class Sampler:
         if frame is not None and main is not None:
             frames[main] = frame
         if self._is_cpu:
-            at_work = [ident for ident, each in frames.items() if each.f_code.co_name not in WAITING]
-            # One thread uses the CPU at a time, nearly: the main one, unless that waits.
-            chosen = [main] if main in at_work or not at_work else at_work[:1]
+            running = [ident for ident, each in frames.items() if each.f_code.co_name not in WAITING]
+            # Mostly only one thread runs at a time: assume the main thread unless it is waiting.
+            chosen = [main] if main in running or not running else running[:1]
         else:
             chosen = list(frames)
         for ident in chosen:
@@ -92,7 +91,7 @@ class Sampler:
 
 
 def main() -> None:
-    """Become the program."""
+    """Install the sampler and run the program in this process."""
     out, clock, *program = sys.argv[1:]
     Sampler(Path(out), clock)
     if program[0] == "-m":

@@ -1,7 +1,7 @@
-"""Run a server whose disk is slow: `python -m tools.bench.slowed MICROSECONDS PROGRAM [ARGUMENT]...`.
+"""Run a server with a simulated slow disk: `python -m tools.bench.slowed MICROSECONDS PROGRAM [ARGUMENT]...`.
 
-Each commit of its store takes so much longer. It waits as a sync waits: without the interpreter, on the thread that
-commits, before anybody is told.
+Every storage commit is delayed by that long. Like a real sync, the delay blocks the committing thread, releases the
+GIL, and precedes the completion callback.
 """
 
 import runpy
@@ -13,7 +13,7 @@ from madkv.storage.durable import DurableStorage
 
 
 def slow_down(seconds: float) -> None:
-    """From now on, in this process."""
+    """Delay every subsequent commit in this process."""
     write = DurableStorage.write
 
     def slow_write(storage: DurableStorage, batch: Batch) -> None:
@@ -24,7 +24,7 @@ def slow_down(seconds: float) -> None:
 
 
 def main() -> None:
-    """Become the program."""
+    """Install the delay and run the program in this process."""
     _, microseconds, *program = sys.argv
     slow_down(int(microseconds) / 1e6)
     sys.argv = program

@@ -1,4 +1,4 @@
-"""The stores that are measured beside one another: what each is, what it makes durable, how to get and to start it."""
+"""The stores under comparison: their settings, durability guarantees, installation checks and launchers."""
 
 import sys
 from collections.abc import Callable, Iterator, Sequence
@@ -18,32 +18,32 @@ from tools.harness.machines import Machines
 
 RF = "madkv-rf"
 TLS = "-tls"
-"""How the names of systems end that have TLS."""
+"""Name suffix of systems that use TLS."""
 SLOWER = 50
 
 
 @attrs.frozen
 class System:
-    """One store in one shape."""
+    """A store in a specific configuration."""
 
     name: str
     title: str
     durability: str
-    """What is on which disks when a write is acknowledged."""
+    """Description of what is durable when a write is acknowledged."""
     remarks: str
-    """Its settings, its client, and what else one has to know to judge its figures."""
+    """Settings, client and other context needed to interpret the results."""
     missing: Callable[[], str | None]
-    """What has to be done to have it; None when it is there."""
+    """Returns installation instructions, or None if the store is installed."""
     version: Callable[[], str]
     start: Callable[[Path, bool], AbstractContextManager[Deployment]]
-    """Start it on an empty directory; it is ended with the context.
+    """Starts the store in an empty directory; leaving the context stops it.
 
-    The second argument asks for an order of keys, where that is not there by itself.
+    The second argument requests ordered keys from stores that do not order them by default.
     """
     is_default: bool = True
-    """Whether it is measured where no names are given."""
+    """Whether to measure it when no systems are named."""
     only: frozenset[str] | None = None
-    """The cells that it takes part in; None for all that its clients can do."""
+    """The cells it runs in; None for all that its clients support."""
 
 
 @contextmanager
@@ -62,14 +62,14 @@ def _deployed(cluster: Cluster) -> Deployment:
 
 @contextmanager
 def _three_machines(root: Path) -> Iterator[Deployment]:
-    """One process of `madkv start` for each machine."""
+    """Run one `madkv start` process per machine."""
     with Machines(root, 3) as store:
         store.grow(3)
         yield _deployed(store)
 
 
 class _SlowDiskCluster(Cluster):
-    """The syncs of one of its servers take SLOWER times as long as they do on this disk."""
+    """A cluster in which one server's syncs take SLOWER times as long as usual."""
 
     slow_node: NodeId
     slow_us: int
@@ -87,7 +87,7 @@ def _madkv_with_a_slow_disk(root: Path) -> Iterator[Deployment]:
     cluster.slow_node = cluster.shape.nodes("s0")[-1]
     cluster.slow_us = int((SLOWER - 1) * sync_us(root))
     with cluster:
-        while cluster.leader("s0") == cluster.slow_node:  # it is to follow: asked to end, it hands over
+        while cluster.leader("s0") == cluster.slow_node:  # must be a follower; SIGTERM transfers leadership
             cluster.terminate(cluster.slow_node)
             cluster.start(cluster.slow_node)
             cluster.wait_until_serving()
@@ -132,7 +132,7 @@ SYSTEMS: tuple[System, ...] = (
         name=f"{RF}3-slow",
         title=f"MadKV, rf 3, one follower's disk {SLOWER} times slower",
         durability="LMDB, synced at each commit; on the disks of 2 of 3",
-        remarks=f"as rf 3; each commit of one follower takes longer by {SLOWER - 1} times what a sync takes here",
+        remarks=f"as rf 3; each commit of one follower is delayed by {SLOWER - 1} times the local sync latency",
         missing=lambda: None,
         version=lambda: f"{madkv.__version__} ({revision()})",
         start=lambda root, ordered: _madkv_with_a_slow_disk(root),
@@ -153,7 +153,7 @@ SYSTEMS: tuple[System, ...] = (
         name="etcd-thin",
         title="etcd, thin clients",
         durability=_ETCD_DURABILITY,
-        remarks=f"the same servers; {_SCANLESS}, gRPC's bytes by hand over a socket, as lean as MadKV's own",
+        remarks=f"the same servers; {_SCANLESS}, minimal gRPC over a plain socket, as lean as MadKV's own",
         missing=lambda: (
             launch.missing_program("etcd", "etcd-server") or launch.missing_module("hpack", "google.protobuf")
         ),
@@ -165,15 +165,15 @@ SYSTEMS: tuple[System, ...] = (
         title="PySyncObj",
         durability="its journal, with the msync added that it lacks; on the disks of 2 of 3",
         remarks="three nodes, appendEntriesUseBatch=False; every call goes through its log, reads too, since it has no "
-        "other linearizable read; clients talk to the leader over a socket of ours, which tries again what the library "
-        "drops",
+        "other linearizable read; clients talk to the leader over a socket of ours, which retries calls that the "
+        "library drops",
         missing=lambda: launch.missing_module("pysyncobj"),
         version=lambda: launch.module_version("pysyncobj"),
         start=lambda root, ordered: launch.pysyncobj(root, sync=True),
     ),
     System(
         name="pysyncobj-unsynced",
-        title="PySyncObj as it comes",
+        title="PySyncObj, unmodified",
         durability="NOT DURABLE: its journal is a mapped file that it never syncs",
         remarks="as above, without the msync",
         missing=lambda: launch.missing_module("pysyncobj"),
@@ -196,8 +196,8 @@ SYSTEMS: tuple[System, ...] = (
         name="redis",
         title="Redis",
         durability="append-only file, appendfsync always; on its one disk",
-        remarks="one server, no snapshots beside the file; redis-py with hiredis; for E alone a sorted set of the "
-        "keys, written with each pair, since Redis keeps no order of strings",
+        remarks="one server, no snapshots; redis-py with hiredis; for E only, a sorted set of the "
+        "keys, written with each pair, since Redis does not order its keys",
         missing=lambda: launch.missing_program("redis-server", "redis-server") or launch.missing_module("redis"),
         version=launch.redis_version,
         start=launch.redis,
@@ -219,20 +219,20 @@ DEFAULTS = [system.name for system in SYSTEMS if system.is_default]
 
 
 def why_no_tls(names: Sequence[str]) -> str | None:
-    """Why there is nothing to measure with TLS among these systems; None when there is."""
+    """Return an error message if none of these systems uses TLS, otherwise None."""
     if any(name.endswith(TLS) for name in names):
         return None
     secured = ", ".join(name for name in BY_NAME if name.endswith(TLS))
-    return f"{', '.join(names)}: without TLS; with it there is {secured}"
+    return f"{', '.join(names)}: no TLS support; for TLS use {secured}"
 
 
 def chosen(names: Sequence[str]) -> tuple[list[System], dict[str, str]]:
-    """Those of these systems that are there, and what is to be done for each that is not. Raises KeyError."""
-    there, skipped = [], {}
+    """Return the installed systems among `names`, and installation instructions for the rest. Raises KeyError."""
+    installed, skipped = [], {}
     for name in names:
         system = BY_NAME[name]
         if why := system.missing():
             skipped[name] = why
         else:
-            there.append(system)
-    return there, skipped
+            installed.append(system)
+    return installed, skipped

@@ -1,6 +1,6 @@
-"""How fast threads that share one blocking client make calls, next to threads with a client each.
+"""Compare the throughput of threads sharing one blocking client with that of one client per thread.
 
-Each thread puts, gets, swaps and deletes its own keys, and knows each answer in advance. Both ways take turns.
+Each thread puts, gets, swaps and deletes its own keys, so it can predict every response. The two setups alternate.
 """
 
 import argparse
@@ -18,22 +18,22 @@ from tools.harness.cluster import measure_on_cluster
 
 COMMAND = "./justw bench::threads"
 RATIO_MIN = 0.8
-"""The bound for the speed with one client, as a part of that with many."""
+"""Lower bound on shared-client throughput, relative to one client per thread."""
 KEYS = 10
-"""The keys of each thread."""
+"""Keys per thread."""
 
 
 def call(store: BlockingClient, thread: int, calls: int, seed: int) -> int:
-    """Make so many calls. Return how many answers were wrong."""
-    chance = random.Random(f"{seed} {thread}")
+    """Make `calls` calls and return the number of incorrect responses."""
+    rng = random.Random(f"{seed} {thread}")
     pairs: dict[bytes, bytes | None] = {b"threads.%d.%d" % (thread, number): None for number in range(KEYS)}
     for key in pairs:
         store.delete(key)
     wrong = 0
     for number in range(calls - KEYS):
-        key, value = chance.choice(list(pairs)), b"%d.%d" % (thread, number)
+        key, value = rng.choice(list(pairs)), b"%d.%d" % (thread, number)
         expected = pairs[key]
-        kind = chance.randrange(6)
+        kind = rng.randrange(6)
         if kind < 3:
             wrong += store.get(key) != expected
         elif kind == 3:
@@ -49,20 +49,20 @@ def call(store: BlockingClient, thread: int, calls: int, seed: int) -> int:
 
 
 def run(managers: str, clients: int, options: argparse.Namespace, seed: int) -> tuple[float, int]:
-    """Let the threads share so many clients. Return the calls per second, and the number of wrong answers."""
+    """Run the threads on `clients` clients. Return calls per second and the number of incorrect responses."""
     with ExitStack() as stack, ThreadPoolExecutor(options.threads) as threads:
         stores = [stack.enter_context(BlockingClient(managers=managers)) for _ in range(clients)]
         calls = options.calls // options.threads
-        began = time.monotonic()
+        started = time.monotonic()
         running = [
             threads.submit(call, stores[thread % clients], thread, calls, seed) for thread in range(options.threads)
         ]
         wrong = sum(each.result() for each in running)
-        return calls * options.threads / (time.monotonic() - began), wrong
+        return calls * options.threads / (time.monotonic() - started), wrong
 
 
 def measure(managers: str, options: argparse.Namespace) -> bool:
-    """Print the figures. Return whether the bounds are kept."""
+    """Print the results. Return whether the bounds are met."""
     ratios, wrong = [], 0
     for number in range(options.runs):
         speeds = {}
@@ -71,24 +71,24 @@ def measure(managers: str, options: argparse.Namespace) -> bool:
             wrong += more
         ratios.append(speeds[1] / speeds[options.threads])
         print(f"one client {speeds[1]:,.0f} calls/s, {options.threads} clients {speeds[options.threads]:,.0f} calls/s")
-    is_kept = not wrong and statistics.median(ratios) >= RATIO_MIN
+    is_met = not wrong and statistics.median(ratios) >= RATIO_MIN
     print(
         f"{options.threads} threads that share a client make {statistics.median(ratios):.2f} as many calls as with one "
-        f"each; {wrong} wrong answers\nbounds: {RATIO_MIN:g}, no wrong answer: {'kept' if is_kept else 'NOT KEPT'}"
+        f"each; {wrong} wrong answers\nbounds: {RATIO_MIN:g}, no wrong answer: {'kept' if is_met else 'NOT KEPT'}"
     )
-    return is_kept
+    return is_met
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Measure; return the exit status, 1 if a bound is not kept."""
+    """Run the benchmark. Return the exit status: 1 if a bound is violated."""
     parser = Parser(prog=COMMAND, description=__doc__)
-    parser.add_argument("--threads", type=whole, default=16, help="how many threads (default: %(default)s)")
-    parser.add_argument("--calls", type=whole, default=100_000, help="of all threads in a run (default: %(default)s)")
-    parser.add_argument("--runs", type=whole, default=3, help="of which the median counts (default: %(default)s)")
+    parser.add_argument("--threads", type=whole, default=16, help="number of threads (default: %(default)s)")
+    parser.add_argument("--calls", type=whole, default=100_000, help="total calls per run (default: %(default)s)")
+    parser.add_argument("--runs", type=whole, default=3, help="runs to take the median of (default: %(default)s)")
     parser.add_argument("--rf", type=whole, default=3, help="replicas of the partition (default: %(default)s)")
     options = parser.parse_args(argv)
     if options.threads < 2 or options.runs < 1 or options.calls < 2 * KEYS * options.threads:
-        parser.error(f"there must be a run, 2 threads, and {2 * KEYS} calls for each thread")
+        parser.error(f"at least 1 run, 2 threads and {2 * KEYS} calls per thread are required")
     check_cluster(parser, options.rf)
     return measure_on_cluster("madkv threads", options.rf, lambda cluster: measure(cluster.address, options))
 

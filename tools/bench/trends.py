@@ -1,4 +1,4 @@
-"""Sentences about the figures, made from the figures, so that they are true of every report."""
+"""Generate the report's commentary from its results, so that text and data always agree."""
 
 from collections.abc import Mapping
 from typing import Literal
@@ -10,7 +10,7 @@ KIND_NAMES = {"INSERT": "an insert", "READ": "a read", "UPDATE": "an update", "S
 
 
 def trend(figure: Figure, results: Mapping[str, Result]) -> str:
-    """One paragraph, or a list, about the figure."""
+    """Return a paragraph or list that describes the figure."""
     match figure.form:
         case "workloads":
             return _workloads(figure, results)
@@ -42,21 +42,21 @@ def _throughput(points: Points) -> str:
     last_x, last = points[-1]
     best_x, best = max(points, key=lambda point: point[1].throughput)
     enough_x = next(x for x, run in points if run.throughput >= best.throughput * (1 - SAME_PERCENT / 100))
-    text = f"{first.throughput:,.0f} calls a second with {_clients(first_x)}; "
+    text = f"{first.throughput:,.0f} calls per second with {_clients(first_x)}; "
     if best_x == first_x:
-        text += "more clients never make it more"
+        text += "more clients do not raise it"
     else:
         gain = best.throughput / first.throughput
-        text += f"the most, {best.throughput:,.0f} ({gain:.1f} times as many), with {best_x}"
+        text += f"it peaks at {best.throughput:,.0f} ({gain:.1f} times as many) with {best_x}"
     if enough_x not in (best_x, first_x):
         text += f", though {enough_x} clients already reach that within {SAME_PERCENT} %"
     elif enough_x == first_x and best_x != first_x:
-        text += f", which is within {SAME_PERCENT} % of where it began"
+        text += f", which is within {SAME_PERCENT} % of the starting value"
     change = (last.throughput / best.throughput - 1) * 100
     if last_x != best_x:
         held = change > -SAME_PERCENT
         text += (
-            f". With {last_x} it " + ("holds" if held else "falls to") + f" {last.throughput:,.0f} ({change:+.0f} %)"
+            f". With {last_x} it " + ("holds at" if held else "falls to") + f" {last.throughput:,.0f} ({change:+.0f} %)"
         )
     return text + "."
 
@@ -72,14 +72,14 @@ def _latency(points: Points) -> str:
     text += f"from {_us(worst_p99_us(first))} to {_us(worst_p99_us(last))}"
     waiting = last.throughput * last.mean_us / 1e6
     text += (
-        f". In a closed loop clients = throughput x latency: {last.throughput:,.0f} a second times"
-        f" {_us(last.mean_us)} is {waiting:.1f} of {last_x} clients awaiting an answer at any time"
+        f". In a closed loop clients = throughput x latency: {last.throughput:,.0f} per second times"
+        f" {_us(last.mean_us)} is {waiting:.1f} of {last_x} clients awaiting a response at any time"
     )
     return text + "."
 
 
 def _compared(figure: Figure, results: Mapping[str, Result]) -> str:
-    """Of several series over the same workloads: how each of the later ones compares with the first."""
+    """Compare each series with the first, over the same workloads."""
     first, *others = [(each.label, dict(points_of(each, results))) for each in figure.series]
     lines = []
     for label, points in others:
@@ -89,9 +89,9 @@ def _compared(figure: Figure, results: Mapping[str, Result]) -> str:
         listed = [f"{x} {ratio:.2f}" for x, ratio in ratios.items()]
         least, most = min(ratios, key=ratios.__getitem__), max(ratios, key=ratios.__getitem__)
         differ = not _same(ratios[least], ratios[most])
-        text = f"* **{label}**, calls a second as a multiple of those with {first[0]}: {_listed(listed)}"
+        text = f"* **{label}**, throughput relative to {first[0]}: {_listed(listed)}"
         if differ:
-            text += f"; {least} has the least of it, {most} the most"
+            text += f"; lowest on {least}, highest on {most}"
         lines.append(text + ".")
     return "\n".join(lines) or "*Too few results to compare.*"
 
@@ -104,9 +104,9 @@ def _workloads(figure: Figure, results: Mapping[str, Result]) -> str:
         return "*Too few results to compare.*"
     fastest_x, fastest = max(points, key=lambda point: point[1].throughput)
     slowest_x, slowest = min(points, key=lambda point: point[1].throughput)
-    rates = f"{fastest.throughput:,.0f} calls a second"
+    rates = f"{fastest.throughput:,.0f} calls per second"
     if _same(slowest.throughput, fastest.throughput):
-        text = f"all workloads run about as fast, with up to {rates}."
+        text = f"all workloads run at about the same speed, up to {rates}."
     else:
         text = f"workload {fastest_x} runs fastest with {rates}, {slowest_x} slowest with {slowest.throughput:,.0f}."
     lines = [f"{figure.series[0].label}: {text}"]
@@ -119,12 +119,12 @@ def _workloads(figure: Figure, results: Mapping[str, Result]) -> str:
         if kind in means:
             low, high = min(means[kind]), max(means[kind])
             spans.append(f"{name} {_us(low)}" + (f" to {_us(high)}" if high > low * 1.02 else ""))
-    lines.append(f"On average, over the workloads that have it, {_listed(spans)}.")
+    lines.append(f"Mean latency across workloads: {_listed(spans)}.")
     if "SCAN" in means and "READ" in means:
         ratio = min(means["SCAN"]) / (sum(means["READ"]) / len(means["READ"]))
         lines.append(
-            f"A scan takes {ratio:.1f} times as long as a read, and answers up to a hundred records (about fifty on"
-            " average) where a read answers one."
+            f"A scan takes {ratio:.1f} times as long as a read, and returns up to a hundred records (about fifty on"
+            " average) where a read returns one."
         )
     return "\n".join(lines)
 

@@ -1,8 +1,8 @@
-"""What watches cost a writer while their ranges do not change.
+"""Measure the overhead that idle watches impose on a writer.
 
-One client writes to a cluster of one partition, in turn without watches and with them. Each run with watches is
-compared with the mean of the runs before and after it, because the speed of a machine changes with time. Each watch has
-a client, and so a connection, of its own, and a range without any pairs.
+One client writes to a single-partition cluster, alternately without and with watches. Because machine speed drifts,
+each run with watches is compared with the mean of the runs before and after it. Each watch has its own client, hence
+its own connection, and covers an empty range.
 """
 
 import argparse
@@ -26,14 +26,14 @@ from tools.harness.cluster import Cluster, measure_on_cluster
 COMMAND = "./justw bench::watchers"
 GROUP = "s0"
 COST_MAX = 0.10
-"""The part of a writer's speed that watches may cost."""
+"""Upper bound on the fraction of write throughput lost to watches."""
 IN_FLIGHT = 1, 64
 FILES = 100
-"""Open files of a process next to its connections."""
+"""File descriptors that a process needs in addition to its connections."""
 
 
 async def hold(managers: str, count: int) -> None:
-    """Watch so many ranges, and leave the processors to the writer: usually, watchers are on other machines."""
+    """Hold `count` watches at low priority, since real watchers would run on other machines."""
     os.nice(19)
     raise_file_limit(count + FILES)
 
@@ -42,18 +42,18 @@ async def hold(managers: str, count: int) -> None:
             return await anext(change async for change in store.watch(prefix=b"watched.%d." % number) if change.key)
 
     changes = await asyncio.gather(*map(follow, range(count)))
-    raise AssertionError(f"ranges that nobody writes to have changed: {changes}")
+    raise AssertionError(f"unexpected changes in unwritten ranges: {changes}")
 
 
 async def write(managers: str, in_flight: int, seconds: float) -> float:
-    """Write for so long; return how many writes there were each second."""
+    """Write for `seconds` and return writes per second."""
     async with AsyncClient(managers=managers) as store:
         await store.put(b"written", b"")
         numbers = itertools.count()
-        ends = time.monotonic() + seconds
+        deadline = time.monotonic() + seconds
 
         async def put() -> None:
-            while time.monotonic() < ends:
+            while time.monotonic() < deadline:
                 number = next(numbers)
                 await store.put(b"written.%d" % (number % 1000), b"%0100d" % number)
 
@@ -62,14 +62,14 @@ async def write(managers: str, in_flight: int, seconds: float) -> float:
 
 
 def waiting(cluster: Cluster) -> int:
-    """Return how many watches wait at the leader."""
+    """Return the number of watches pending at the leader."""
     leader = cluster.leader(GROUP)
     status = None if leader is None else cluster.statuses([leader])[leader]
     return 0 if status is None else int(status["watches"])
 
 
 def measure(cluster: Cluster, options: argparse.Namespace) -> bool:
-    """Print all figures; return whether the bound is kept."""
+    """Print all results. Return whether the bound is met."""
     without: dict[int, list[float]] = {each: [] for each in IN_FLIGHT}
     watched: dict[int, list[float]] = {each: [] for each in IN_FLIGHT}
 
@@ -87,14 +87,14 @@ def measure(cluster: Cluster, options: argparse.Namespace) -> bool:
                 add_to(watched)
             finally:
                 watchers.kill()
-        cluster.wait_until(lambda: not waiting(cluster), "the end of all watches")
+        cluster.wait_until(lambda: not waiting(cluster), "all watches to close")
         add_to(without)
-    is_kept = True
+    is_met = True
     for each in IN_FLIGHT:
         around = [statistics.mean(two) for two in itertools.pairwise(without[each])]
         found = list(zip(around, watched[each], strict=True))
         cost = statistics.median(1 - with_them / without_them for without_them, with_them in found)
-        is_kept &= cost <= COST_MAX
+        is_met &= cost <= COST_MAX
         speeds = [statistics.median(speeds) for speeds in zip(*found, strict=True)]
         print(
             "  each run:", ", ".join(f"{without_them:,.0f} and {with_them:,.0f}" for without_them, with_them in found)
@@ -104,16 +104,16 @@ def measure(cluster: Cluster, options: argparse.Namespace) -> bool:
             f"{cost:.1%}, bound {COST_MAX:.0%}: {'kept' if cost <= COST_MAX else 'NOT KEPT'}",
             flush=True,
         )
-    return is_kept
+    return is_met
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Measure; return the exit status, 1 if the bound is not kept."""
+    """Run the benchmark. Return the exit status: 1 if the bound is violated."""
     parser = Parser(prog=COMMAND, description=__doc__)
-    parser.add_argument("--count", type=whole, default=1000, help="how many watches (default: %(default)s)")
+    parser.add_argument("--count", type=whole, default=1000, help="number of watches (default: %(default)s)")
     parser.add_argument("--rf", type=whole, default=3, help="replicas of the partition (default: %(default)s)")
-    parser.add_argument("--runs", type=whole, default=5, help="runs of which the median counts (default: %(default)s)")
-    parser.add_argument("--seconds", type=float, default=5.0, help="of each run (default: %(default)s)")
+    parser.add_argument("--runs", type=whole, default=5, help="runs to take the median of (default: %(default)s)")
+    parser.add_argument("--seconds", type=float, default=5.0, help="duration of each run (default: %(default)s)")
     parser.add_argument("--hold", help=argparse.SUPPRESS)
     options = parser.parse_args(argv)
     if min(options.count, options.runs) < 1 or not options.seconds > 0:

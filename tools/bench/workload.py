@@ -1,14 +1,14 @@
-"""YCSB's CoreWorkload as calls of the line interface, from YCSB's own property files.
+"""YCSB's CoreWorkload as line interface calls, configured by YCSB property files.
 
-Theory of operation. A `CoreWorkload` holds what all clients of one benchmark share: the properties, the key names, the
-insert counter and which records are known to be stored. `load` gives the inserts of the load phase, `calls` one
-client's operations of the run phase; both are iterators that make one call at a time, from what was acknowledged by
-then. The runner tells `acknowledged` of each finished insert, and asks `fault` whether an answer can be right.
+A `CoreWorkload` holds the state shared by a benchmark's clients: properties, key names, the insert counter and the
+records known to be stored. `load` yields the load phase's inserts and `calls` one client's run phase. Both generate
+calls lazily, based on the inserts acknowledged so far. The driver reports each completed insert to `acknowledged`, and
+validates responses with `check_reply`.
 
-YCSB's operations become calls as the well-known drivers translate them: READ is GET, INSERT is PUT of a whole record,
-UPDATE is SWAP of the one field that is written, a read-modify-write is a READ and then an UPDATE. The line interface's
-SCAN names its end rather than a count, so the end is the key of the last of the records asked for, among those known to
-be stored. A record is its fields `field0=...field1=...` without anything between them.
+Operations map to calls as in the common YCSB bindings: READ is GET, INSERT is a PUT of a whole record, UPDATE is a SWAP
+of the one field written, and a read-modify-write is a READ followed by an UPDATE. SCAN takes an end key rather than a
+count, so it ends at the last requested record among those known to be stored. A record is the concatenation of its
+fields: `field0=...field1=...`.
 """
 
 from argparse import ArgumentTypeError
@@ -25,9 +25,9 @@ from tools.bench.generators import AcknowledgedCounter, ScrambledZipfian, Skewed
 from tools.common.options import whole
 
 VALUE_TEXT_BYTES = 1 << 20
-"""Field texts are slices of one random text of this length (and one field more), cut at random places."""
+"""Field values are slices, at random offsets, of one random string of this length plus one field."""
 VALUE_CHARACTERS = bytes(range(ord("!"), 0x7F + 1))
-"""Printable ASCII from `!` to `~`, and DEL: what YCSB's own values hold, less the space."""
+"""Printable ASCII from `!` to `~`, plus DEL: YCSB's value alphabet without the space."""
 
 DEFAULTS = {
     "table": "usertable",
@@ -51,65 +51,65 @@ DEFAULTS = {
     "insertorder": "hashed",
     "zeropadding": "1",
 }
-"""The properties that are understood, and what CoreWorkload's documentation says they are when they are not set."""
+"""Supported properties, with the defaults from CoreWorkload's documentation."""
 
 
 class WorkloadError(ValueError):
-    """A workload that cannot be run: no such file, or a property that makes no sense."""
+    """A workload cannot be run: its file is missing or a property is invalid."""
 
 
 class Call(NamedTuple):
-    """One call of the line interface, and what is needed to judge its answer."""
+    """A line interface call, with the data needed to validate its response."""
 
     kind: str
     """INSERT, READ, UPDATE or SCAN."""
     line: bytes
     key: bytes
-    """The key, for a SCAN the first."""
+    """The key, or the start key of a SCAN."""
     stored: bool
     """Whether the key was known to be stored when the call was made."""
     number: int
     """An INSERT's record number; otherwise -1."""
     records: list[bytes]
-    """A SCAN's range held these keys when the call was made; more may have been added since."""
+    """Keys in a SCAN's range when the call was generated; more may have been added since."""
 
 
 def read_properties(text: str) -> dict[str, str]:
-    """What a Java property file sets: `name=value` or `name: value` a line; `#` and `!` begin comments."""
+    """Parse a Java property file: one `name=value` or `name: value` per line, with `#` or `!` comments."""
     properties = {}
     for line in text.splitlines():
         line = line.strip()
         if not line or line[0] in "#!":
             continue
-        cut = min((at for at in (line.find("="), line.find(":")) if at >= 0), default=-1)
-        if cut < 1:
+        separator = min((at for at in (line.find("="), line.find(":")) if at >= 0), default=-1)
+        if separator < 1:
             raise WorkloadError(f"not a property: {line!r} (expected name=value)")
-        properties[line[:cut].strip()] = line[cut + 1 :].strip()
+        properties[line[:separator].strip()] = line[separator + 1 :].strip()
     return properties
 
 
 def workload_text(name: str) -> str:
-    """The property file of workload `a` to `f`, or at a path."""
+    """Return the property file of a built-in workload, `a` to `f`, or the one at a path."""
     shipped = resources.files("tools.bench") / "workloads" / f"workload{name}"
     if len(name) == 1 and shipped.is_file():
         return shipped.read_text()
     if Path(name).is_file():
         text = Path(name).read_text(errors="replace")
         if not DEFAULTS.keys() & read_properties(text).keys():
-            raise WorkloadError(f"{name} is no YCSB property file: it sets nothing that is known here")
+            raise WorkloadError(f"{name} is not a YCSB property file: it sets no known property")
         return text
     raise WorkloadError(f"no workload {name!r}: give a letter from a to f, or the path of a YCSB property file")
 
 
 class CoreWorkload:
-    """One benchmark's requests. `clients` is how many streams it makes; the same seed gives the same streams."""
+    """Request generator for one benchmark, with one stream per client. The same seed yields the same streams."""
 
     def __init__(self, properties: Mapping[str, str], seed: int = 0, clients: int = 1) -> None:
         self._set = {**DEFAULTS, **properties}
         self._seed = seed
         self.record_count = self._number("recordcount", 1)
         self.operation_count = self._number("operationcount", 0)
-        """Operations of each client; a read-modify-write is one of them and makes two calls."""
+        """Operations per client. A read-modify-write counts as one operation but makes two calls."""
         self._field_count = self._number("fieldcount", 1)
         self._field_length = self._number("fieldlength", 1)
         self._write_all_fields = self._flag("writeallfields")
@@ -131,7 +131,7 @@ class CoreWorkload:
             raise WorkloadError("all proportions are zero: there is nothing to do")
         self._insert_share = self._proportions["insert"] / sum(self._proportions.values())
         self._expected_inserts = int(self.operation_count * clients * self._insert_share * 2)
-        """Zipfian requests spread over the records still to come too, twice as many as expected: YCSB's own margin."""
+        """Zipfian requests also cover future inserts. The factor of two is YCSB's own margin."""
 
         names = [self._set["fieldnameprefix"].encode() + b"%d=" % field for field in range(self._field_count)]
         self._field_names = names
@@ -155,7 +155,7 @@ class CoreWorkload:
 
     def _choice(self, name: str, known: tuple[str, ...]) -> str:
         if self._set[name] not in known:
-            raise WorkloadError(f"{name} is {self._set[name]!r}; known here: {', '.join(known)}")
+            raise WorkloadError(f"{name} is {self._set[name]!r}; expected one of: {', '.join(known)}")
         return self._set[name]
 
     def _proportion(self, name: str) -> float:
@@ -168,7 +168,7 @@ class CoreWorkload:
         return proportion
 
     def key(self, number: int) -> bytes:
-        """The key of record `number`."""
+        """Return the key of record `number`."""
         keys = self._keys
         while number >= len(keys):
             name = fnv_hash_64(len(keys)) if self._hashed else len(keys)
@@ -176,32 +176,32 @@ class CoreWorkload:
         return keys[number]
 
     def acknowledged(self, call: Call) -> None:
-        """That `call`, an INSERT, was answered, so that requests may now count on its record."""
+        """Record that the INSERT `call` has completed, so that later requests may rely on its record."""
         if self._sorted is not None:
             self._sorted.add(call.key)
         if call.number >= self.record_count:
             self._inserts.acknowledge(call.number)
 
     def skip_load(self) -> None:
-        """The records of the load phase are stored already, by a workload that was like this one."""
-        self.key(self.record_count - 1)  # Keys are made once, and not while anything is measured.
+        """Treat the load phase's records as already stored by an equivalent workload."""
+        self.key(self.record_count - 1)  # Precompute the keys outside the measurement.
         if self._sorted is not None:
             self._sorted.update(map(self.key, range(self.record_count)))
 
     @property
     def stored(self) -> int:
-        """Records 0 to this one, left out, are known to be stored."""
+        """Number of contiguous records known to be stored, starting at record 0."""
         return self._inserts.last + 1
 
     def load(self) -> Iterator[Call]:
-        """The inserts of the load phase, which all clients share."""
+        """Yield the inserts of the load phase, which all clients share."""
         record = self._record_maker(Random(f"{self._seed}/load"))
         for number in range(self.record_count):
             key = self.key(number)
             yield Call("INSERT", b"PUT %b %b" % (key, record()), key, False, number, [])
 
     def calls(self, client: int) -> Iterator[Call]:
-        """One client's calls of the run phase, which must not begin before the load phase is over."""
+        """Yield one client's calls for the run phase, which must not start before the load phase has finished."""
         random = Random(f"{self._seed}/run/{client}")
         record = self._record_maker(random)
         change = record if self._write_all_fields else self._field_maker(random)
@@ -231,7 +231,7 @@ class CoreWorkload:
                 yield Call("UPDATE", b"SWAP %b %b" % (key, change()), key, True, -1, [])
 
     def _chooser(self, random: Random) -> Callable[[], int]:
-        """Draws numbers of records that are known to be stored."""
+        """Return a generator of record numbers that are known to be stored."""
         inserts = self._inserts
         if self._distribution == "latest":
             return SkewedLatest(random, inserts)
@@ -248,7 +248,7 @@ class CoreWorkload:
         return choose
 
     def _field_maker(self, random: Random) -> Callable[[], bytes]:
-        """Makes the value of an UPDATE that writes one field."""
+        """Return a generator of single-field UPDATE values."""
         draw, text, names = random.random, self._text, self._field_names
         size = length(random, self._set["fieldlengthdistribution"], 1, self._field_length)
 
@@ -259,7 +259,7 @@ class CoreWorkload:
         return field
 
     def _record_maker(self, random: Random) -> Callable[[], bytes]:
-        """Makes the value of an INSERT: every field."""
+        """Return a generator of whole-record INSERT values."""
         draw, text, names = random.random, self._text, self._field_names
         size = length(random, self._set["fieldlengthdistribution"], 1, self._field_length)
 
@@ -275,33 +275,33 @@ class CoreWorkload:
 
 
 def scan_call(stored: SortedList, start: bytes, count: int) -> Call:
-    """The SCAN from `start` to the last of `count` records from there on (fewer at the end) that are in `stored`."""
+    """Return a SCAN from `start` that covers the next `count` records in `stored`, or as many as remain."""
     first = stored.bisect_left(start)
     records: list[bytes] = stored[first : first + count]
     end = records[-1] if records else start
     return Call("SCAN", b"SCAN %b %b" % (start, end), start, start in records[:1], -1, records)
 
 
-def fault(call: Call, reply: bytes) -> str | None:
-    """Why `reply` cannot be the answer to `call`; None when it can."""
+def check_reply(call: Call, reply: bytes) -> str | None:
+    """Return the reason why `reply` is not a valid response to `call`, or None if it is valid."""
     kind, key = call.kind, call.key
     if kind == "SCAN":
-        return _scan_fault(call, reply)
+        return _check_scan_reply(call, reply)
     verb = call.line[: call.line.index(b" ") + 1]
     if not reply.startswith(verb + key + b" "):
-        return "it does not repeat the call"
+        return "it does not echo the call"
     answer = reply[len(verb) + len(key) + 1 :]
     if kind == "INSERT":
-        return None if answer in (b"found", b"not_found") else "a PUT is answered found or not_found"
+        return None if answer in (b"found", b"not_found") else "a PUT must return found or not_found"
     if not answer or b" " in answer or b"\n" in answer:
-        return "it is not one value"
+        return "it is not a single value"
     if call.stored and answer == b"null":
-        return "the key was stored before, but the answer is null"
+        return "the key was stored before, but the response is null"
     return None
 
 
-def _is_plain_scan(call: Call, reply: bytes) -> bool:
-    """Whether the answer is just the records that were known: nearly always, and told without copying it apart."""
+def _is_exact_scan(call: Call, reply: bytes) -> bool:
+    """Fast path: check, without splitting the reply, whether it contains exactly the known records."""
     if not reply.startswith(call.line + b" BEGIN\n"):
         return False
     at = len(call.line) + len(b" BEGIN\n")
@@ -316,19 +316,19 @@ def _is_plain_scan(call: Call, reply: bytes) -> bool:
     return reply[at:] == b"SCAN END"
 
 
-def _scan_fault(call: Call, reply: bytes) -> str | None:
-    if _is_plain_scan(call, reply):
+def _check_scan_reply(call: Call, reply: bytes) -> str | None:
+    if _is_exact_scan(call, reply):
         return None
     if b"\n" not in reply:
-        return "it is one line"
+        return "it has only one line"
     first, *lines, last = reply.split(b"\n")
     if first != call.line + b" BEGIN" or last != b"SCAN END":
-        return "it does not repeat the call, or has no end"
+        return "it does not echo the call, or lacks SCAN END"
     keys = []
     for line in lines:
         space = line.find(b" ", 2)
         if not line.startswith(b"  ") or space < 3 or space + 1 == len(line) or line.find(b" ", space + 1) >= 0:
-            return f"a line of it is not a pair: {line[:60]!r}"
+            return f"a line is not a pair: {line[:60]!r}"
         keys.append(line[2:space])
     if keys == call.records:
         return None
@@ -336,7 +336,7 @@ def _scan_fault(call: Call, reply: bytes) -> str | None:
     if any(one >= other for one, other in pairwise(keys)):
         return "its keys are not in order"
     if keys and not start <= keys[0] <= keys[-1] <= end:
-        return "it holds a key outside of the range"
+        return "it contains a key outside the range"
     missing = set(call.records).difference(keys)
     if missing:
         return f"{len(missing)} of {len(call.records)} records known to be stored are missing, {min(missing)!r} first"

@@ -1,1 +1,1 @@
-"""Other stores, measured beside MadKV: how each is started, and a client of each that speaks the line interface."""
+"""The stores that MadKV is compared with: a launcher (`launch.py`) and a line client for each."""

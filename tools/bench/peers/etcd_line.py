@@ -1,4 +1,4 @@
-"""A line client of etcd on grpcio, the library that Google and the gRPC project keep: what a Python user would take."""
+"""Line client for etcd on grpcio, the official gRPC library and a Python user's usual choice."""
 
 import sys
 from typing import Any
@@ -10,7 +10,7 @@ from tools.bench.peers.serving import serve
 
 
 def connect(address: str) -> EtcdStore:
-    """A client of the member at `address`."""
+    """Return a client for the member at `address`."""
     unlimited = [("grpc.max_receive_message_length", -1), ("grpc.max_send_message_length", -1)]
     channel = grpc.insecure_channel(address, options=unlimited)
     methods: dict[str, Any] = {}

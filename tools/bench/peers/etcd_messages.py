@@ -1,7 +1,7 @@
-"""The messages of etcd's v3 API that a key-value client needs, made from its published field numbers.
+"""The key-value messages of etcd's v3 API, built from its published field numbers.
 
-Field numbers are those of etcd's `rpc.proto` and `kv.proto`; what a client here does not look at is left out, which
-protocol buffers allow. The classes are made at import, so that no generated code has to fit the installed version.
+Field numbers come from etcd's `rpc.proto` and `kv.proto`; unused fields are omitted, as protocol buffers allow. The
+classes are built at import time, so no generated code has to match the installed protobuf version.
 """
 
 from typing import Any
@@ -58,26 +58,26 @@ STATUS = "/etcdserverpb.Maintenance/Status"
 
 
 def range_end(end: bytes) -> bytes:
-    """The key right behind `end`: etcd's ranges leave their end out, a SCAN's does not."""
+    """Return the successor of `end`: etcd's upper bound is exclusive, while SCAN's is inclusive."""
     return end + b"\0"
 
 
 class EtcdStore:
-    """The line interface's calls as etcd's, over whatever makes one unary call; reads are linearizable, etcd's default.
+    """Maps line interface calls to unary etcd RPCs on any transport. Reads are linearizable, etcd's default.
 
-    A PUT or SWAP is one Put with `prev_kv`: etcd applies it and looks the old value up in the same transaction.
+    A PUT or SWAP is one Put with `prev_kv`, which writes and reads the old value in the same transaction.
     """
 
     def __init__(self, call: Any) -> None:
-        """`call(path, request, response_class)` makes one call and returns its response."""
+        """`call(path, request, response_class)` must perform one RPC and return its response."""
         self._call = call
 
     def put(self, key: bytes, value: bytes) -> bool:
-        """Whether the key existed."""
+        """Set the value and return whether the key existed."""
         return bool(self._put(key, value).HasField("prev_kv"))
 
     def swap(self, key: bytes, value: bytes) -> bytes | None:
-        """The old value."""
+        """Set the value and return the old one."""
         response = self._put(key, value)
         return response.prev_kv.value if response.HasField("prev_kv") else None
 
@@ -85,16 +85,16 @@ class EtcdStore:
         return self._call(PUT, PutRequest(key=key, value=value, prev_kv=True), PutResponse)
 
     def get(self, key: bytes) -> bytes | None:
-        """The value."""
+        """Return the value, or None."""
         found = self._call(RANGE, RangeRequest(key=key), RangeResponse).kvs
         return found[0].value if found else None
 
     def delete(self, key: bytes) -> bool:
-        """Whether the key existed."""
+        """Delete the key and return whether it existed."""
         return bool(self._call(DELETE, DeleteRangeRequest(key=key), DeleteRangeResponse).deleted)
 
     def scan(self, start: bytes, end: bytes) -> list[tuple[bytes, bytes]]:
-        """The pairs from `start` to `end`, in order."""
+        """Return the pairs from `start` to `end`, in key order."""
         if start > end:
             return []
         found = self._call(RANGE, RangeRequest(key=start, range_end=range_end(end)), RangeResponse).kvs

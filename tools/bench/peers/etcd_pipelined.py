@@ -1,4 +1,4 @@
-"""A client of etcd with many calls in flight on one connection, to be measured beside MadKV's Deferred client."""
+"""Pipelined single-connection etcd client, for comparison with MadKV's TwistedClient."""
 
 from typing import Any
 
@@ -13,7 +13,7 @@ from tools.bench.peers.http2 import Connection, RpcError
 
 
 class GrpcProtocol(Protocol):
-    """Calls over one connection. What is called in answer to one read goes out in one write, at its end."""
+    """gRPC calls over one connection. Requests issued while handling a read are batched into one write."""
 
     transport: Any
 
@@ -24,22 +24,22 @@ class GrpcProtocol(Protocol):
         self._is_reading = False
 
     def connectionMade(self) -> None:
-        """Open the conversation."""
+        """Send the HTTP/2 connection preface."""
         self.transport.setTcpNoDelay(True)
         self.transport.write(self._connection.greeting())
 
     def call(self, path: str, message: bytes) -> Deferred[bytes]:
-        """Make a call; fires with the message that answers it."""
+        """Send a request and return a Deferred for the response message."""
         stream, data = self._connection.call(path, message)
-        answered = self._waiting[stream] = Deferred()
+        pending = self._waiting[stream] = Deferred()
         if self._is_reading:
             self._outgoing.append(data)
         else:
             self._write(data)
-        return answered
+        return pending
 
     def dataReceived(self, data: bytes) -> None:
-        """Hand answers on."""
+        """Dispatch responses to their Deferreds."""
         try:
             done, reply = self._connection.receive(data)
         except RpcError as error:
@@ -57,7 +57,7 @@ class GrpcProtocol(Protocol):
             self._write(outgoing)
 
     def _write(self, data: bytes) -> None:
-        """Write through to the socket where nothing waits before it, as MadKV's client does."""
+        """Write directly to the socket if the send buffer is empty, as MadKV's client does."""
         transport = self.transport
         if transport.connected and transport.dataBuffer == b"" and transport._tempDataLen == 0:
             sent = transport.writeSomeData(data)
@@ -67,17 +67,17 @@ class GrpcProtocol(Protocol):
         transport.write(data)
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        """Fail whatever waits."""
+        """Fail all pending calls."""
         self._fail(RpcError("the connection to etcd was lost"))
 
     def _fail(self, error: RpcError) -> None:
         waiting, self._waiting = self._waiting, {}
-        for answered in waiting.values():
-            answered.errback(error)
+        for pending in waiting.values():
+            pending.errback(error)
 
 
 class PipelinedEtcd:
-    """Puts and gets of one member; reads are linearizable, etcd's default."""
+    """Pipelined puts and gets against one member. Reads are linearizable, etcd's default."""
 
     def __init__(self, reactor: Any, address: str) -> None:
         self._reactor = reactor
@@ -85,32 +85,32 @@ class PipelinedEtcd:
         self._protocol = GrpcProtocol(address)
 
     async def connect(self) -> None:
-        """To be done first."""
+        """Connect; required before any other call."""
         host, port = parse_address(self._address)
         await connectProtocol(TCP4ClientEndpoint(self._reactor, host, port), self._protocol)
 
     def put(self, key: bytes, value: bytes) -> Deferred[bool]:
-        """Whether the key existed."""
+        """Set the value; fires with whether the key existed."""
         message = etcd.PutRequest(key=key, value=value, prev_kv=True).SerializeToString()
         return self._protocol.call(etcd.PUT, message).addCallback(_existed)
 
     def get(self, key: bytes) -> Deferred[bytes | None]:
-        """The value."""
+        """Read a key; fires with its value, or None."""
         message = etcd.RangeRequest(key=key).SerializeToString()
         return self._protocol.call(etcd.RANGE, message).addCallback(_value)
 
     def close(self) -> Deferred[None]:
-        """Leave."""
+        """Close the connection."""
         self._protocol.transport.loseConnection()
         closed: Deferred[None] = Deferred()
         self._reactor.callLater(0, closed.callback, None)
         return closed
 
 
-def _existed(answer: bytes) -> bool:
-    return bool(etcd.PutResponse.FromString(answer).HasField("prev_kv"))
+def _existed(response: bytes) -> bool:
+    return bool(etcd.PutResponse.FromString(response).HasField("prev_kv"))
 
 
-def _value(answer: bytes) -> bytes | None:
-    found = etcd.RangeResponse.FromString(answer).kvs
+def _value(response: bytes) -> bytes | None:
+    found = etcd.RangeResponse.FromString(response).kvs
     return found[0].value if found else None

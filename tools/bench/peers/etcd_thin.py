@@ -1,4 +1,4 @@
-"""A line client of etcd that is as lean as MadKV's: gRPC's bytes by hand over one blocking socket."""
+"""Line client for etcd that is as lean as MadKV's: minimal gRPC over one blocking socket."""
 
 import socket
 import sys
@@ -13,7 +13,7 @@ READ_BYTES = 1 << 16
 
 
 class Caller:
-    """One call at a time on one connection."""
+    """A blocking gRPC connection with one call in flight at a time."""
 
     def __init__(self, address: str, timeout_seconds: float | None = None) -> None:
         self._socket = socket.create_connection(parse_address(address), timeout_seconds)
@@ -22,7 +22,7 @@ class Caller:
         self._socket.sendall(self._connection.greeting())
 
     def call(self, path: str, request: Any, response: Any) -> Any:
-        """Make a call; its response. Raises RpcError and OSError."""
+        """Perform an RPC and return its response. Raises RpcError or OSError."""
         _, data = self._connection.call(path, request.SerializeToString())
         self._socket.sendall(data)
         while True:
@@ -36,17 +36,17 @@ class Caller:
                 return response.FromString(done[0][1])
 
     def close(self) -> None:
-        """Leave."""
+        """Close the connection."""
         self._socket.close()
 
 
 def connect(address: str) -> EtcdStore:
-    """A client of the member at `address`."""
+    """Return a client for the member at `address`."""
     return EtcdStore(Caller(address).call)
 
 
 def status(address: str, timeout_seconds: float) -> tuple[str, bool]:
-    """A member's version, and whether it leads. Raises RpcError and OSError."""
+    """Return a member's version and whether it is the leader. Raises RpcError or OSError."""
     caller = Caller(address, timeout_seconds)
     try:
         answer = caller.call(STATUS, StatusRequest(), StatusResponse)

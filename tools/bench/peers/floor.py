@@ -1,11 +1,11 @@
-"""The bare floor: three processes, two sockets, one commit of LMDB each, and nothing else.
+"""The bare floor: a lower bound on replicated Put latency, with three processes, two sockets and one LMDB commit each.
 
-`tools.bench.peers.floor follower PORT DIRECTORY` commits what it is sent and says so.
-`tools.bench.peers.floor leader PORT DIRECTORY FOLLOWERS` takes PUTs from one client after another (`framed.py`), sends
-each to both followers, commits it itself meanwhile, and answers when its own commit and the first follower's are done.
-That is a replicated, durable Put without elections, terms, sessions, ownership, reads, retries or checks: no store at
-all, but what none on these parts can be faster than. Entries are appended under a rising number; LMDB syncs at each
-commit, its default.
+`tools.bench.peers.floor follower PORT DIRECTORY` commits and acknowledges each entry it receives.
+`tools.bench.peers.floor leader PORT DIRECTORY FOLLOWERS` serves one client at a time (`framed.py`). It sends each PUT
+to both followers, commits it locally in parallel, and responds once its own commit and one follower's are done.
+
+There are no elections, terms, sessions, ownership, reads, retries or checks, so no real store built from these
+components can be faster. Entries are appended under increasing numbers, and LMDB syncs every commit, its default.
 """
 
 import selectors
@@ -23,13 +23,13 @@ from tools.bench.peers import framed
 
 MAP_BYTES = 64 << 30
 TIMES = b"T"
-"""Asks the leader for the median of what its PUTs took inside it, in nanoseconds."""
+"""Request for the median PUT latency measured inside the leader, in nanoseconds."""
 DONE = b"."
 CONNECT_SECONDS_MAX = 30.0
 
 
 class Log:
-    """Entries on one disk."""
+    """An append-only log on disk."""
 
     def __init__(self, directory: Path) -> None:
         directory.mkdir(parents=True, exist_ok=True)
@@ -37,21 +37,21 @@ class Log:
         self._last = 0
 
     def close(self) -> None:
-        """Use no more."""
+        """Close the database."""
         self._environment.close()
 
     def append(self, entry: bytes) -> None:
-        """Have one entry more on the disk."""
+        """Durably append an entry."""
         self._last += 1
         with self._environment.begin(write=True) as transaction:
             transaction.put(struct.pack("!Q", self._last), entry, append=True)
 
 
 def serve_follower(port: int, directory: Path) -> None:
-    """Commit and acknowledge what comes, for one leader, until it goes."""
+    """Commit and acknowledge entries, serving one leader connection at a time."""
     log = Log(directory)
     with socket.create_server(("127.0.0.1", port)) as listener:
-        while True:  # whoever only looks whether it listens sends nothing
+        while True:  # readiness probes connect without sending anything
             leader, _ = listener.accept()
             leader.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             requests = framed.Requests()
@@ -63,47 +63,47 @@ def serve_follower(port: int, directory: Path) -> None:
 
 
 class Leader:
-    """One disk of its own, and two followers."""
+    """Replicates entries to its own log and two followers."""
 
     def __init__(self, directory: Path, followers: list[str]) -> None:
         self._log = Log(directory)
         self._poll = selectors.DefaultSelector()
-        self._behind: dict[socket.socket, int] = {}
-        """How many entries each follower has yet to acknowledge."""
-        self.took_ns: list[int] = []
+        self._unacknowledged: dict[socket.socket, int] = {}
+        """Unacknowledged entries per follower."""
+        self.durations_ns: list[int] = []
         for each in followers:
             follower = socket.create_connection(parse_address(each), CONNECT_SECONDS_MAX)
             follower.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            self._behind[follower] = 0
+            self._unacknowledged[follower] = 0
             self._poll.register(follower, selectors.EVENT_READ)
 
     def close(self) -> None:
-        """Leave the followers."""
-        for follower in self._behind:
+        """Disconnect from the followers and close the log."""
+        for follower in self._unacknowledged:
             follower.close()
         self._poll.close()
         self._log.close()
 
     def put(self, key: bytes, value: bytes) -> None:
-        """Have an entry on its own disk and on that of a follower."""
-        began_ns = time.monotonic_ns()
+        """Make an entry durable locally and on at least one follower."""
+        started_ns = time.monotonic_ns()
         entry = framed.request(framed.PUT, key, value)
-        for follower in self._behind:
+        for follower in self._unacknowledged:
             follower.sendall(entry)
-            self._behind[follower] += 1
+            self._unacknowledged[follower] += 1
         self._log.append(key + value)
-        while all(self._behind.values()):
+        while all(self._unacknowledged.values()):
             for selected, _ in self._poll.select():
                 follower = selected.fileobj  # type: ignore[assignment]
                 acknowledged = len(follower.recv(framed.READ_BYTES))
                 if not acknowledged:
-                    raise ConnectionError("a follower is gone")
-                self._behind[follower] -= acknowledged
-        self.took_ns.append(time.monotonic_ns() - began_ns)
+                    raise ConnectionError("a follower disconnected")
+                self._unacknowledged[follower] -= acknowledged
+        self.durations_ns.append(time.monotonic_ns() - started_ns)
 
 
 def serve_leader(port: int, directory: Path, followers: list[str]) -> None:
-    """Answer clients, one after the other."""
+    """Serve clients sequentially."""
     leader = Leader(directory, followers)
     with socket.create_server(("127.0.0.1", port)) as listener:
         while True:
@@ -112,12 +112,12 @@ def serve_leader(port: int, directory: Path, followers: list[str]) -> None:
             requests = framed.Requests()
             while data := client.recv(framed.READ_BYTES):
                 for letter, key, value in requests.feed(data):
-                    client.sendall(framed.answer(answered(leader, letter, key, value)))
+                    client.sendall(framed.answer(handle_request(leader, letter, key, value)))
             client.close()
 
 
-def answered(leader: Leader, letter: bytes, key: bytes, value: bytes) -> bytes:
-    """The payload that answers a request. It keeps no pairs: a GET finds nothing, a PUT never found one before."""
+def handle_request(leader: Leader, letter: bytes, key: bytes, value: bytes) -> bytes:
+    """Return the response payload for a request. No pairs are indexed, so GET and PUT never find a key."""
     if letter == framed.PUT:
         leader.put(key, value)
         return framed.NO
@@ -126,12 +126,12 @@ def answered(leader: Leader, letter: bytes, key: bytes, value: bytes) -> bytes:
     if letter == framed.LEADS:
         return framed.YES
     if letter == TIMES:
-        return b"%d" % statistics.median(leader.took_ns) if leader.took_ns else b"0"
-    raise ConnectionError(f"{letter!r} is not answered here")
+        return b"%d" % statistics.median(leader.durations_ns) if leader.durations_ns else b"0"
+    raise ConnectionError(f"unsupported request {letter!r}")
 
 
 def inside_p50_us(address: str) -> float:
-    """The median of a leader's PUTs, taken inside it: without the client and its socket."""
+    """Return the leader's internal median PUT latency, which excludes the client and its socket."""
     store = framed.FramedStore(address, CONNECT_SECONDS_MAX)
     try:
         return int(store.call(TIMES)) / 1000
@@ -140,7 +140,7 @@ def inside_p50_us(address: str) -> float:
 
 
 def main(role: str, port: str, directory: str, *followers: str) -> None:
-    """One of the processes."""
+    """Run a leader or a follower."""
     if role == "leader":
         serve_leader(int(port), Path(directory), list(followers))
     else:

@@ -1,7 +1,7 @@
-"""A small protocol of our own, for peers that come as a library and bring no server, and a line client that speaks it.
+"""A minimal length-prefixed protocol, and its line client, for peers that are libraries without a server.
 
-A request is a letter, the lengths of key and value, and both; an answer is its length and its bytes: `1` or `0` to PUT
-and DELETE, nothing or `+` and the value to GET and SWAP, to SCAN each pair with its lengths before it.
+A request is an opcode letter, the key and value lengths, then the key and value. A response is a length and a payload:
+`1` or `0` for PUT and DELETE; empty, or `+` and the value, for GET and SWAP; length-prefixed pairs for SCAN.
 """
 
 import socket
@@ -13,7 +13,7 @@ from madkv.addresses import parse_address
 from tools.bench.peers.serving import serve
 
 PUT, SWAP, GET, DELETE, SCAN, LEADS = b"P", b"S", b"G", b"D", b"C", b"L"
-"""LEADS asks whether this node leads: `1` or `0`."""
+"""Opcodes. LEADS queries whether the node is the leader: `1` or `0`."""
 HEAD = struct.Struct("!cII")
 LENGTH = struct.Struct("!I")
 PAIR = struct.Struct("!II")
@@ -24,17 +24,17 @@ Request = tuple[bytes, bytes, bytes]
 
 
 class PeerError(Exception):
-    """The other side went away."""
+    """The peer closed the connection."""
 
 
 class Requests:
-    """What comes from one client, cut into requests."""
+    """Incremental parser for one client's requests."""
 
     def __init__(self) -> None:
         self._rest = b""
 
     def feed(self, data: bytes) -> list[Request]:
-        """The requests that are complete now."""
+        """Buffer `data` and return the requests that it completes."""
         data = self._rest + data
         at = 0
         found = []
@@ -51,22 +51,22 @@ class Requests:
 
 
 def request(letter: bytes, key: bytes = b"", value: bytes = b"") -> bytes:
-    """What a client sends."""
+    """Encode a request."""
     return HEAD.pack(letter, len(key), len(value)) + key + value
 
 
 def answer(payload: bytes) -> bytes:
-    """What a server sends."""
+    """Encode a response."""
     return LENGTH.pack(len(payload)) + payload
 
 
 def optional(value: bytes | None) -> bytes:
-    """The payload of an answer to GET and SWAP."""
+    """Encode the payload of a GET or SWAP response."""
     return b"" if value is None else b"+" + value
 
 
 def pairs(found: Iterable[tuple[bytes, bytes]]) -> bytes:
-    """The payload of an answer to SCAN."""
+    """Encode the payload of a SCAN response."""
     return b"".join([PAIR.pack(len(key), len(value)) + key + value for key, value in found])
 
 
@@ -78,11 +78,11 @@ class FramedStore:
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
     def close(self) -> None:
-        """Leave."""
+        """Close the connection."""
         self._socket.close()
 
     def call(self, letter: bytes, key: bytes = b"", value: bytes = b"") -> bytes:
-        """Make a call; the payload of its answer. Raises PeerError and OSError."""
+        """Send a request and return the response payload. Raises PeerError or OSError."""
         self._socket.sendall(request(letter, key, value))
         data = b""
         while len(data) < LENGTH.size or len(data) < LENGTH.size + LENGTH.unpack_from(data)[0]:
@@ -93,23 +93,23 @@ class FramedStore:
         return data[LENGTH.size :]
 
     def put(self, key: bytes, value: bytes) -> bool:
-        """Whether the key existed."""
+        """Set the value and return whether the key existed."""
         return self.call(PUT, key, value) == YES
 
     def swap(self, key: bytes, value: bytes) -> bytes | None:
-        """The old value."""
+        """Set the value and return the old one."""
         return self.call(SWAP, key, value)[1:] or None
 
     def get(self, key: bytes) -> bytes | None:
-        """The value."""
+        """Return the value, or None."""
         return self.call(GET, key)[1:] or None
 
     def delete(self, key: bytes) -> bool:
-        """Whether the key existed."""
+        """Delete the key and return whether it existed."""
         return self.call(DELETE, key) == YES
 
     def scan(self, start: bytes, end: bytes) -> list[tuple[bytes, bytes]]:
-        """The pairs from `start` to `end`, in order."""
+        """Return the pairs from `start` to `end`, in key order."""
         payload = self.call(SCAN, start, end)
         found = []
         at = 0
@@ -122,7 +122,7 @@ class FramedStore:
 
 
 def leads(address: str, timeout_seconds: float) -> bool:
-    """Whether the node there says that it leads. Raises PeerError and OSError."""
+    """Return whether the node at `address` reports being the leader. Raises PeerError or OSError."""
     store = FramedStore(address, timeout_seconds)
     try:
         return store.call(LEADS) == YES

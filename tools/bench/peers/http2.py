@@ -1,9 +1,9 @@
-"""Unary gRPC calls over HTTP/2, as lean as MadKV's own boxes: what etcd's servers can do, without a heavy client.
+"""Minimal unary gRPC over HTTP/2, for measuring etcd's servers with a client as lean as MadKV's.
 
-Theory of operation. `Connection` holds no socket: `call` gives bytes to send, `receive` takes bytes that came and gives
-the calls that are complete. The peer is told to keep no table of headers (RFC 7541, SETTINGS_HEADER_TABLE_SIZE = 0), so
-that each header block means the same wherever it comes; blocks that came before are known by their bytes. Our windows
-are as wide as they may be; the peer's are kept to: what does not fit waits until it makes room.
+`Connection` does no I/O: `call` returns bytes to send, and `receive` consumes bytes and returns the completed calls.
+The peer's dynamic header table is disabled (RFC 7541, SETTINGS_HEADER_TABLE_SIZE = 0), so header blocks are
+context-free and can be cached by their bytes. Our flow-control windows are set to the maximum. The peer's are
+respected: data that does not fit is queued until the window opens.
 """
 
 import struct
@@ -19,20 +19,20 @@ WINDOW_DEFAULT = 65_535
 FRAME_BYTES_DEFAULT = 16_384
 FRAME_HEAD_BYTES = 9
 PREFIX_BYTES = 5
-"""Before each gRPC message: whether it is compressed, and its length."""
+"""Size of the gRPC message prefix: a compression flag and the length."""
 
 
 class RpcError(Exception):
-    """A call failed, or the connection did: what the other side said."""
+    """A call or the connection failed; the message gives the peer's reason."""
 
 
 def frame(kind: int, flags: int, stream: int, payload: bytes = b"") -> bytes:
-    """One frame."""
+    """Encode a frame."""
     return struct.pack("!IBI", len(payload) << 8 | kind, flags, stream) + payload
 
 
 class Connection:
-    """The calls of one connection. Use `greeting` first."""
+    """Client-side state of one connection. Send `greeting` first."""
 
     def __init__(self, authority: str) -> None:
         self._authority = authority
@@ -41,18 +41,18 @@ class Connection:
         self._decoder.header_table_size = 0
         self._statuses: dict[bytes, str] = {}
         self._next_stream = 1
-        self._room = WINDOW_DEFAULT
-        self._stream_room = WINDOW_DEFAULT
-        self._rooms: dict[int, int] = {}
-        """What may still be sent on a stream, for those whose request is not all sent."""
+        self._window = WINDOW_DEFAULT
+        self._initial_stream_window = WINDOW_DEFAULT
+        self._stream_windows: dict[int, int] = {}
+        """Remaining send window of each stream whose request is not yet fully sent."""
         self._frame_bytes = FRAME_BYTES_DEFAULT
         self._unsent: deque[tuple[int, bytes]] = deque()
         self._messages: dict[int, list[bytes]] = {}
         self._received = b""
-        self._taken = 0
+        self._consumed = 0
 
     def greeting(self) -> bytes:
-        """What opens the connection."""
+        """Return the connection preface and initial settings."""
         settings = ((HEADER_TABLE_SIZE, 0), (ENABLE_PUSH, 0), (INITIAL_WINDOW_SIZE, WINDOW_MAX))
         payload = b"".join(struct.pack("!HI", *each) for each in settings)
         return (
@@ -62,7 +62,7 @@ class Connection:
         )
 
     def call(self, path: str, message: bytes) -> tuple[int, bytes]:
-        """Begin a call: its number, and what to send now."""
+        """Start a call. Return its stream id and the bytes to send now."""
         stream = self._next_stream
         self._next_stream += 2
         self._messages[stream] = []
@@ -71,15 +71,17 @@ class Connection:
             head = self._heads[path] = self._head(path)
         body = b"\0" + struct.pack("!I", len(message)) + message
         opening = struct.pack("!IBI", len(head) << 8 | HEADERS, END_HEADERS, stream) + head
-        if not self._unsent and len(body) <= min(self._room, self._stream_room, self._frame_bytes):
-            self._room -= len(body)
+        if not self._unsent and len(body) <= min(self._window, self._initial_stream_window, self._frame_bytes):
+            self._window -= len(body)
             return stream, opening + struct.pack("!IBI", len(body) << 8 | DATA, END_STREAM, stream) + body
-        self._rooms[stream] = self._stream_room
+        self._stream_windows[stream] = self._initial_stream_window
         self._unsent.append((stream, body))
         return stream, opening + self._send_what_fits()
 
     def receive(self, data: bytes) -> tuple[list[tuple[int, bytes]], bytes]:
-        """The calls that these bytes complete, each with its answer, and what to send now. Raises RpcError."""
+        """Consume received bytes. Return the completed calls with their responses, and bytes to send. Raises
+        RpcError.
+        """
         data = self._received + data
         at, end = 0, len(data)
         done: list[tuple[int, bytes]] = []
@@ -92,7 +94,7 @@ class Connection:
             payload = data[at + FRAME_HEAD_BYTES : at + FRAME_HEAD_BYTES + size]
             at += FRAME_HEAD_BYTES + size
             if kind == DATA:
-                self._taken += size
+                self._consumed += size
                 self._messages[stream].append(payload[1 : size - payload[0]] if flags & PADDED else payload)
             elif kind == HEADERS:
                 if flags & END_STREAM:
@@ -100,9 +102,9 @@ class Connection:
             else:
                 replies.append(self._control(kind, flags, stream, payload))
         self._received = data[at:]
-        if self._taken > WINDOW_MAX // 2:
-            replies.append(frame(WINDOW_UPDATE, 0, 0, struct.pack("!I", self._taken)))
-            self._taken = 0
+        if self._consumed > WINDOW_MAX // 2:
+            replies.append(frame(WINDOW_UPDATE, 0, 0, struct.pack("!I", self._consumed)))
+            self._consumed = 0
         if self._unsent:
             replies.append(self._send_what_fits())
         return done, b"".join(replies)
@@ -117,15 +119,15 @@ class Connection:
             "te": "trailers",
         }
         encoded = b""
-        for name, value in fields.items():  # literals that enter no table (RFC 7541, 6.2.2); all are short
+        for name, value in fields.items():  # short literals without indexing (RFC 7541, 6.2.2)
             assert len(name) < 127 and len(value) < 127
             encoded += b"\0%c%b%c%b" % (len(name), name.encode(), len(value), value.encode())
         return encoded
 
     def _complete(self, stream: int, flags: int, block: bytes) -> bytes:
-        """The answer to a call whose last headers have come."""
+        """Return the response of a call whose trailers have arrived."""
         if not flags & END_HEADERS or flags & (PADDED | PRIORITY):
-            raise RpcError("headers came in a form that is not understood here")
+            raise RpcError("unsupported HEADERS frame flags")
         status = self._statuses.get(block)
         if status is None:
             fields = {_text(name): _text(value) for name, value in self._decoder.decode(block)}
@@ -134,48 +136,48 @@ class Connection:
                 raise RpcError(f"status {status}: {fields.get('grpc-message', 'no message')}")
             self._statuses[block] = status
         message = b"".join(self._messages.pop(stream))
-        self._rooms.pop(stream, None)
+        self._stream_windows.pop(stream, None)
         if message[:1] != b"\0" or len(message) != PREFIX_BYTES + int.from_bytes(message[1:PREFIX_BYTES]):
-            raise RpcError("the answer is not one message, or is compressed")
+            raise RpcError("the response is not a single uncompressed message")
         return message[PREFIX_BYTES:]
 
     def _control(self, kind: int, flags: int, stream: int, payload: bytes) -> bytes:
-        """Take what is not about an answer; what to send for it."""
+        """Handle a control frame and return the bytes to send in reply."""
         if kind == PING and not flags & ACK:
             return frame(PING, ACK, 0, payload)
         if kind == WINDOW_UPDATE:
             more = int.from_bytes(payload)
             if stream == 0:
-                self._room += more
-            elif stream in self._rooms:
-                self._rooms[stream] += more
+                self._window += more
+            elif stream in self._stream_windows:
+                self._stream_windows[stream] += more
         elif kind == SETTINGS and not flags & ACK:
             for name, value in struct.iter_unpack("!HI", payload):
                 if name == INITIAL_WINDOW_SIZE:
-                    change = value - self._stream_room
-                    self._stream_room = value
-                    self._rooms = {each: room + change for each, room in self._rooms.items()}
+                    change = value - self._initial_stream_window
+                    self._initial_stream_window = value
+                    self._stream_windows = {each: window + change for each, window in self._stream_windows.items()}
                 elif name == MAX_FRAME_SIZE:
                     self._frame_bytes = value
             return frame(SETTINGS, ACK, 0)
         elif kind in (GOAWAY, RST_STREAM):
             what = "connection" if kind == GOAWAY else "call"
-            raise RpcError(f"the server ended the {what}: {payload!r}")
+            raise RpcError(f"the server terminated the {what}: {payload!r}")
         return b""
 
     def _send_what_fits(self) -> bytes:
-        """Of the requests that wait, in order, as much as the peer's windows allow."""
+        """Encode queued requests, in order, as far as the peer's windows allow."""
         sent: list[bytes] = []
         while self._unsent:
             stream, body = self._unsent[0]
-            size = min(len(body), self._room, self._rooms[stream], self._frame_bytes)
+            size = min(len(body), self._window, self._stream_windows[stream], self._frame_bytes)
             if size <= 0:
                 break
-            self._room -= size
-            self._rooms[stream] -= size
+            self._window -= size
+            self._stream_windows[stream] -= size
             if size == len(body):
                 self._unsent.popleft()
-                del self._rooms[stream]
+                del self._stream_windows[stream]
                 sent.append(frame(DATA, END_STREAM, stream, body))
             else:
                 self._unsent[0] = stream, body[size:]

@@ -1,4 +1,4 @@
-"""How each peer is started, on free ports and an empty directory, and how one sees that it is not installed."""
+"""Start each peer store on free ports and an empty directory, and detect peers that are not installed."""
 
 import importlib.metadata
 import importlib.util
@@ -17,37 +17,37 @@ from tools.harness.service import START_SECONDS_MAX, Service, ServiceError, is_l
 
 HOST = "127.0.0.1"
 LEADER_SECONDS_MAX = 30.0
-LOOK_SECONDS = 0.05
-ASK_SECONDS_MAX = 2.0
-OXIDEDB_PORTS_MORE = (1000, 1001)
-"""How far behind a node's port lie those of its groups."""
+POLL_SECONDS = 0.05
+QUERY_TIMEOUT_SECONDS = 2.0
+OXIDEDB_PORT_OFFSETS = (1000, 1001)
+"""Offsets of the group ports from a node's base port."""
 ORDERED = "/ordered"
-"""Asks the Redis client to keep an order of keys."""
+"""Address suffix that makes the Redis client maintain an ordered key index."""
 
 
 @attrs.frozen
 class Deployment:
-    """A store that runs."""
+    """A running store."""
 
     client: Sequence[str]
-    """The command of a line client."""
+    """Command that starts a line client."""
     pids: Sequence[int]
-    """Its server processes."""
+    """Server process ids."""
     pipelined: Sequence[str] = ()
-    """What `tools.bench.pipelined` is given to reach it; empty when it has no client with many calls in flight."""
+    """Arguments for `tools.bench.pipelined`; empty if the store has no pipelined client."""
     extra: Callable[[], Mapping[str, float]] = dict
-    """Figures that the store itself has to add, to be asked for when its clients have gone."""
+    """Returns metrics reported by the store itself. Call it after the clients have disconnected."""
 
 
 def missing_program(program: str, package: str) -> str | None:
-    """What to do when the program is not on the PATH."""
+    """Return installation instructions if the program is not on the PATH."""
     if shutil.which(program):
         return None
     return f"no program `{program}` on the PATH: apt-get install {package} (its service need not run)"
 
 
 def missing_module(*modules: str, to_get: str = "-e '.[peers]'") -> str | None:
-    """What to do when one of these modules cannot be imported."""
+    """Return installation instructions if any of the modules cannot be imported."""
     for module in modules:
         try:
             found = importlib.util.find_spec(module)
@@ -59,44 +59,44 @@ def missing_module(*modules: str, to_get: str = "-e '.[peers]'") -> str | None:
 
 
 def module_version(distribution: str) -> str:
-    """The version of an installed distribution."""
+    """Return the version of an installed distribution."""
     return importlib.metadata.version(distribution)
 
 
 def etcd_version() -> str:
-    """The server's."""
-    return _said("etcd", "--version").splitlines()[0].rpartition(" ")[2]
+    """Return the etcd server's version."""
+    return _output_of("etcd", "--version").splitlines()[0].rpartition(" ")[2]
 
 
 def redis_version() -> str:
-    """The server's, and the client library's."""
-    words = dict(word.partition("=")[::2] for word in _said("redis-server", "--version").split() if "=" in word)
+    """Return the versions of the Redis server and client library."""
+    words = dict(word.partition("=")[::2] for word in _output_of("redis-server", "--version").split() if "=" in word)
     return f"{words.get('v', 'unknown')}, redis-py {module_version('redis')}"
 
 
-def _said(*command: str) -> str:
+def _output_of(*command: str) -> str:
     return subprocess.run(command, capture_output=True, text=True, check=True).stdout
 
 
 def _wait_for_leader(addresses: Sequence[str], leads: Callable[[str], bool], service: Service) -> str:
-    """The address of the node that leads. Raises ServiceError when none does in time."""
+    """Wait for a leader and return its address. Raises ServiceError on timeout."""
     deadline = time.monotonic() + LEADER_SECONDS_MAX
-    why = "none says that it leads"
+    why = "no node reports being the leader"
     while time.monotonic() < deadline:
         for address in addresses:
             try:
                 if leads(address):
                     return address
-            except Exception as error:  # of whatever kind: it may be starting
+            except Exception as error:  # any error is possible during start-up
                 why = f"{address}: {error}"
-        time.sleep(LOOK_SECONDS)
-    raise ServiceError(f"no leader within {LEADER_SECONDS_MAX:g} s ({why}); the nodes said:\n{service.said()}")
+        time.sleep(POLL_SECONDS)
+    raise ServiceError(f"no leader within {LEADER_SECONDS_MAX:g} s ({why}); node output:\n{service.said()}")
 
 
 @contextmanager
 def etcd(root: Path, client: str) -> Iterator[Deployment]:
-    """Three members, and line clients of the module `client` at the one that leads."""
-    # Only here: what it needs may not be installed.
+    """Run three members, with line clients from the module `client` connected to the leader."""
+    # Imported lazily: its dependencies may not be installed.
     from tools.bench.peers import etcd_thin
 
     ports = free_ports(6)
@@ -114,7 +114,9 @@ def etcd(root: Path, client: str) -> Iterator[Deployment]:
     ]
     with Service([], commands, ports[:3]) as service:
         addresses = [f"{HOST}:{port}" for port in ports[:3]]
-        leader = _wait_for_leader(addresses, lambda address: etcd_thin.status(address, ASK_SECONDS_MAX)[1], service)
+        leader = _wait_for_leader(
+            addresses, lambda address: etcd_thin.status(address, QUERY_TIMEOUT_SECONDS)[1], service
+        )
         yield Deployment(
             client=[sys.executable, "-m", f"tools.bench.peers.{client}", leader],
             pids=service.pids,
@@ -124,7 +126,7 @@ def etcd(root: Path, client: str) -> Iterator[Deployment]:
 
 @contextmanager
 def pysyncobj(root: Path, sync: bool) -> Iterator[Deployment]:
-    """Three nodes, and line clients at the one that leads."""
+    """Run three nodes, with line clients connected to the leader."""
     from tools.bench.peers import framed
 
     ports = free_ports(6)
@@ -139,13 +141,13 @@ def pysyncobj(root: Path, sync: bool) -> Iterator[Deployment]:
     ]
     with Service([], commands, ports[:3]) as service:
         addresses = [f"{HOST}:{port}" for port in ports[:3]]
-        leader = _wait_for_leader(addresses, lambda address: framed.leads(address, ASK_SECONDS_MAX), service)
+        leader = _wait_for_leader(addresses, lambda address: framed.leads(address, QUERY_TIMEOUT_SECONDS), service)
         yield Deployment(client=[sys.executable, "-m", framed.__name__, leader], pids=service.pids)
 
 
 @contextmanager
 def oxidedb(root: Path) -> Iterator[Deployment]:
-    """Three nodes of one shard."""
+    """Run one shard on three nodes."""
     module = [sys.executable, "-m", "tools.bench.peers.oxidedb_line"]
     ports = _oxidedb_ports()
     commands = [
@@ -170,16 +172,16 @@ def oxidedb(root: Path) -> Iterator[Deployment]:
 
 
 def _oxidedb_ports() -> list[int]:
-    """A port for each node, behind which the two others that it takes are free as well."""
+    """Return a base port for each node, such that its two group ports are free as well."""
     found = [
-        port for port in free_ports(30) if not any(is_listening(port + distance) for distance in OXIDEDB_PORTS_MORE)
+        port for port in free_ports(30) if not any(is_listening(port + distance) for distance in OXIDEDB_PORT_OFFSETS)
     ]
     return found[:3]
 
 
 @contextmanager
 def redis(root: Path, ordered: bool) -> Iterator[Deployment]:
-    """One server that syncs every write."""
+    """Run one server that syncs every write."""
     (port,) = free_ports(1)
     command = [
         *("redis-server", "--bind", HOST, "--port", str(port), "--dir", str(root), "--save", ""),
@@ -192,7 +194,7 @@ def redis(root: Path, ordered: bool) -> Iterator[Deployment]:
 
 @contextmanager
 def floor(root: Path) -> Iterator[Deployment]:
-    """A leader and two followers."""
+    """Run a leader and two followers."""
     from tools.bench.peers import floor as program
     from tools.bench.peers import framed
 

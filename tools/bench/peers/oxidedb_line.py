@@ -1,10 +1,10 @@
-"""A line client of OxideDB, and a node of it whose commits are synced.
+"""Line client for OxideDB, and a node launcher that syncs every commit.
 
-`tools.bench.peers.oxidedb_line HOST:PORT,HOST:PORT,…` is a line client, on OxideDB's own: a GET or SCAN is its `strong`
-read (ReadIndex at the leader), a PUT or SWAP a transaction that reads the old value and writes the new one; what is
-refused because another transaction is under way is tried again. `tools.bench.peers.oxidedb_line node …` is
-`oxidedb-launcher` with SQLite's `synchronous=FULL`: its own `NORMAL` syncs no commit in WAL mode, and an acknowledged
-write could be lost with the power.
+`tools.bench.peers.oxidedb_line HOST:PORT,HOST:PORT,…` runs a line client on top of OxideDB's own client. GET and SCAN
+are `strong` reads (ReadIndex at the leader); PUT and SWAP are transactions that read the old value and write the new
+one, retried on conflict. `tools.bench.peers.oxidedb_line node …` runs `oxidedb-launcher` with SQLite's
+`synchronous=FULL`. The default, `NORMAL`, does not sync commits in WAL mode, so a power loss could lose acknowledged
+writes.
 """
 
 import sys
@@ -21,14 +21,14 @@ from tools.bench.peers.serving import serve
 T = TypeVar("T")
 
 ATTEMPTS = 1000
-"""Of a call that others come between; their own client gives up sooner."""
+"""Attempt limit for a conflicting call; OxideDB's own client gives up sooner."""
 REFUSALS = (RuntimeError, SerializationError)
 AFTER = b"\x01"
-"""Makes of a key the first one behind it: a zero byte is in none of OxideDB's keys."""
+"""Suffix that turns a key into its successor, since OxideDB keys contain no zero bytes."""
 
 
 class OxideStore:
-    """The line interface's calls as OxideDB's."""
+    """Maps line interface calls to OxideDB calls."""
 
     def __init__(self, addresses: str) -> None:
         self._store = ClusterStore(addresses.split(","))
@@ -36,41 +36,41 @@ class OxideStore:
         self._client = self._store._client
 
     def put(self, key: bytes, value: bytes) -> bool:
-        """Whether the key existed."""
+        """Set the value and return whether the key existed."""
         return self.swap(key, value) is not None
 
     def swap(self, key: bytes, value: bytes) -> bytes | None:
-        """The old value."""
+        """Set the value and return the old one."""
         old: list[bytes | None] = []
 
         def work(transaction: int) -> None:
             old[:] = [self._client.read(transaction, key)]
             self._client.add_write(transaction, key, value)
 
-        again(lambda: self._client.run(work))
+        with_retries(lambda: self._client.run(work))
         return old[0]
 
     def get(self, key: bytes) -> bytes | None:
-        """The value."""
-        value: bytes | None = again(lambda: self._client.get(key))
+        """Return the value, or None."""
+        value: bytes | None = with_retries(lambda: self._client.get(key))
         return value
 
     def delete(self, key: bytes) -> bool:
-        """Whether the key existed, at some moment before: its delete is no transaction."""
+        """Delete the key and return whether it existed just before. OxideDB's delete is not transactional."""
         existed = self.get(key) is not None
         self._client.delete(key)
         return existed
 
     def scan(self, start: bytes, end: bytes) -> list[tuple[bytes, bytes]]:
-        """The pairs from `start` to `end`, in order."""
+        """Return the pairs from `start` to `end`, in key order."""
         if start > end:
             return []
-        pairs: list[tuple[bytes, bytes]] = again(lambda: self._client.scan(start, end + AFTER))
+        pairs: list[tuple[bytes, bytes]] = with_retries(lambda: self._client.scan(start, end + AFTER))
         return pairs
 
 
-def again(call: Callable[[], T]) -> T:
-    """Call until it is not refused."""
+def with_retries(call: Callable[[], T]) -> T:
+    """Retry `call` on conflict, up to ATTEMPTS attempts."""
     for _ in range(ATTEMPTS - 1):
         try:
             return call()

@@ -1,14 +1,14 @@
-"""One node of a replicated dictionary on PySyncObj, the usual Raft library of Python, with a door for clients.
+"""One node of a replicated dictionary on PySyncObj, Python's best-known Raft library, with a client listener.
 
-`tools.bench.peers.pysyncobj_node CLIENT_PORT OWN PEERS DIRECTORY` listens for clients on CLIENT_PORT and for its peers
-on OWN. Every call, a read too, goes through the replicated log: the library has no other read that is linearizable.
+`tools.bench.peers.pysyncobj_node CLIENT_PORT OWN PEERS DIRECTORY` listens for clients on CLIENT_PORT and for peers on
+OWN. Reads go through the replicated log too, because the library has no other linearizable read.
 
-What is set, and why. `appendEntriesUseBatch=False`, its setting for short answers: with the default a call waits for up
-to 0.1 s to be sent. The clients' sockets are in the library's own poll loop, in one thread, which costs it less than
-its default of a second thread. Its journal is a mapped file that it never syncs; here it is synced (one msync for
-whatever is new): by a follower before it answers, by the leader after it has sent and before it looks what is
-committed, once for all that came together. So a write is on the disks of a majority when it is acknowledged. With
-`MADKV_PYSYNCOBJ_SYNC=no` in the environment the journal is left as it comes: written, and not synced.
+`appendEntriesUseBatch=False` is the library's low-latency setting; by default a call waits up to 0.1 s to be sent.
+Client sockets share the library's poll loop on a single thread, which is cheaper than its default second thread.
+
+The journal is a memory-mapped file that the library never syncs, so this module adds one msync per batch. A follower
+syncs before it responds; the leader syncs after sending and before advancing its commit index. An acknowledged write is
+therefore durable on a majority. Set `MADKV_PYSYNCOBJ_SYNC=no` to leave the journal unsynced.
 """
 
 import os
@@ -32,7 +32,7 @@ TICK_SECONDS = 0.05
 
 
 class SyncedJournal(FileJournal):
-    """The library's journal, which knows whether something in it is not synced yet."""
+    """The library's journal, extended to track unsynced writes."""
 
     latest: "SyncedJournal"
 
@@ -42,19 +42,19 @@ class SyncedJournal(FileJournal):
         SyncedJournal.latest = self
 
     def add(self, command: bytes, idx: int, term: int) -> None:
-        """An entry more."""
+        """Append an entry."""
         super().add(command, idx, term)
         self.is_dirty = True
 
     def sync(self) -> None:
-        """Bring to the disk what is not there yet."""
+        """Flush unsynced writes to disk."""
         if self.is_dirty:
             self.flush()
             self.is_dirty = False
 
 
 class SyncingTransport(TCPTransport):
-    """Sends nothing before the journal is on the disk, but for a leader's new entries."""
+    """Syncs the journal before sending any message except a leader's new entries."""
 
     def send(self, node: Any, message: Any) -> bool:
         """Send to a peer."""
@@ -64,7 +64,7 @@ class SyncingTransport(TCPTransport):
 
 
 class Dictionary(SyncObj):
-    """The replicated state. Values are immutable, so results may go to callers as they are."""
+    """The replicated state. Values are immutable, so results need no copying."""
 
     def __init__(self, own: str, others: list[str], conf: SyncObjConf, transport: type) -> None:
         super().__init__(own, others, conf, transportClass=transport)
@@ -72,29 +72,29 @@ class Dictionary(SyncObj):
 
     @replicated
     def swap(self, key: bytes, value: bytes) -> bytes | None:
-        """Set a value; the old one."""
+        """Set the value and return the old one."""
         old = self._pairs.get(key)
         self._pairs[key] = value
         return old
 
     @replicated
-    def look(self, key: bytes) -> bytes | None:
-        """The value, at this point of the log."""
+    def read(self, key: bytes) -> bytes | None:
+        """Return the value at this log position."""
         return self._pairs.get(key)
 
     @replicated
     def remove(self, key: bytes) -> bytes | None:
-        """Remove a key; its value."""
+        """Remove a key and return its value."""
         return self._pairs.pop(key, None)
 
     @replicated
     def range(self, start: bytes, end: bytes) -> list[tuple[bytes, bytes]]:
-        """The pairs from `start` to `end`, at this point of the log."""
+        """Return the pairs from `start` to `end` at this log position."""
         return [(key, self._pairs[key]) for key in self._pairs.irange(start, end)]
 
 
-class Door:
-    """The clients of one node."""
+class ClientListener:
+    """Accepts and serves a node's client connections."""
 
     def __init__(self, dictionary: Dictionary, port: int) -> None:
         self._dictionary = dictionary
@@ -130,8 +130,8 @@ class Door:
 
         def done(result: Any, failure: int) -> None:
             if failure:
-                # As a user would: the leader has changed, say, or the library has dropped an entry again.
-                print(f"a call is tried again: reason {failure} of FAIL_REASON", file=sys.stderr, flush=True)
+                # Retry, as an application would: the leader may have changed, or the library dropped the entry.
+                print(f"retrying a call: FAIL_REASON {failure}", file=sys.stderr, flush=True)
                 self._call(number, client, letter, key, value)
                 return
             try:
@@ -140,7 +140,7 @@ class Door:
                 self._drop(number)
 
         if letter == framed.GET:
-            dictionary.look(key, callback=done)
+            dictionary.read(key, callback=done)
         elif letter in (framed.PUT, framed.SWAP):
             dictionary.swap(key, value, callback=done)
         elif letter == framed.SCAN:
@@ -168,7 +168,7 @@ def main(port: str, own: str, others: str, directory: str) -> None:
     root.mkdir(parents=True, exist_ok=True)
     syncs = os.environ.get("MADKV_PYSYNCOBJ_SYNC") != "no"
     if syncs:
-        # The library has no way to be given a journal.
+        # The library has no hook for a custom journal.
         pysyncobj.syncobj.createJournal = SyncedJournal
     conf = SyncObjConf(
         autoTick=False,
@@ -179,15 +179,15 @@ def main(port: str, own: str, others: str, directory: str) -> None:
     dictionary = Dictionary(own, others.split(","), conf, SyncingTransport if syncs else TCPTransport)
     if syncs:
         dictionary.addOnTickCallback(SyncedJournal.latest.sync)
-    Door(dictionary, int(port))
-    ending = False
+    ClientListener(dictionary, int(port))
+    stopping = False
 
-    def end(number: int, frame: FrameType | None) -> None:
-        nonlocal ending
-        ending = True
+    def stop(number: int, frame: FrameType | None) -> None:
+        nonlocal stopping
+        stopping = True
 
-    signal.signal(signal.SIGTERM, end)
-    while not ending:
+    signal.signal(signal.SIGTERM, stop)
+    while not stopping:
         dictionary.doTick(TICK_SECONDS)
 
 

@@ -1,8 +1,8 @@
-"""A line client of Redis on redis-py with its own C parser (hiredis), as redis-py recommends.
+"""Line client for Redis on redis-py, with the hiredis C parser that redis-py recommends.
 
-Pairs are plain strings. Redis keeps no order among them, so there is nothing to scan: started as `HOST:PORT/ordered`,
-the client keeps a sorted set of the keys beside them, written in the same transaction as each pair, and a SCAN reads
-both in one script, at one point.
+Pairs are plain Redis strings, which are unordered and cannot be range-scanned. With the address `HOST:PORT/ordered`,
+the client also maintains a sorted set of keys, updated in the same transaction as each pair. SCAN reads both atomically
+in one script.
 """
 
 import sys
@@ -31,7 +31,7 @@ return found
 
 
 class RedisStore:
-    """The line interface's calls as Redis commands."""
+    """Maps line interface calls to Redis commands."""
 
     def __init__(self, address: str) -> None:
         address, _, ordered = address.partition("/")
@@ -41,11 +41,11 @@ class RedisStore:
         self._scan = self._redis.register_script(SCAN)
 
     def put(self, key: bytes, value: bytes) -> bool:
-        """Whether the key existed."""
+        """Set the value and return whether the key existed."""
         return self.swap(key, value) is not None
 
     def swap(self, key: bytes, value: bytes) -> bytes | None:
-        """The old value: one SET with GET."""
+        """Set the value and return the old one, using SET with GET."""
         if not self._ordered:
             return self._redis.set(key, value, get=True)
         both = self._redis.pipeline(transaction=True)
@@ -54,11 +54,11 @@ class RedisStore:
         return both.execute()[0]
 
     def get(self, key: bytes) -> bytes | None:
-        """The value."""
+        """Return the value, or None."""
         return self._redis.get(key)
 
     def delete(self, key: bytes) -> bool:
-        """Whether the key existed."""
+        """Delete the key and return whether it existed."""
         if not self._ordered:
             return bool(self._redis.delete(key))
         both = self._redis.pipeline(transaction=True)
@@ -67,9 +67,9 @@ class RedisStore:
         return bool(both.execute()[0])
 
     def scan(self, start: bytes, end: bytes) -> list[tuple[bytes, bytes]]:
-        """The pairs from `start` to `end`, in order."""
+        """Return the pairs from `start` to `end`, in key order."""
         if not self._ordered:
-            raise InvalidArgument(f"this client keeps no order of keys; one of HOST:PORT{ORDERED} does")
+            raise InvalidArgument(f"SCAN needs a key index; connect to HOST:PORT{ORDERED}")
         found = self._scan(keys=[INDEX], args=[start, end])
         return list(zip(found[::2], found[1::2], strict=True))
 

@@ -1,4 +1,4 @@
-"""How a peer's client becomes a line client: MadKV's own line interface, around another store's calls."""
+"""Wrap another store's client in MadKV's line interface."""
 
 import os
 import sys
@@ -12,9 +12,9 @@ if TYPE_CHECKING:
 
 
 def serve(name: str, connect: "Callable[[str], Store]", failures: tuple[type[Exception], ...]) -> int:
-    """Read `ADDRESS` from the command line, connect, serve stdin; the exit status.
+    """Connect to the address on the command line, serve stdin and return the exit status.
 
-    A call that fails is one line on stderr and the end: these clients are measured, and do not retry.
+    A failed call prints one line to stderr and exits: benchmark clients do not retry.
     """
     if len(sys.argv) != 2:
         _complain(f"usage: python -m {name} HOST:PORT")
