@@ -124,8 +124,8 @@ def measure_scans(cluster: Cluster, workers: int, accounts: int, moves: bool, se
     print(
         f"{workers} {'workers move money' if moves else 'clients put'}: {len(durations)} scans of {accounts:,} "
         f"accounts take {median(durations):.2f} s in the median and {max(durations):.2f} s at most; "
-        f"{len(busy) / seconds:.0f} calls/s and "
-        f"{max(busy):.2f} s at most; without scans {len(quiet) / seconds:.0f} calls/s and {max(quiet):.2f} s; "
+        f"{len(busy) / seconds:.0f} calls/s and {max(busy):.2f} s at most; "
+        f"without scans {len(quiet) / seconds:.0f} calls/s and {max(quiet):.2f} s; "
         f"{'all money found' if totals == {INITIAL_BALANCE * accounts} else f'WRONG TOTALS: {totals}'}"
     )
     return is_met

@@ -79,8 +79,7 @@ class OfficialWorkload:
     def translate(self, line: bytes) -> Call | None:
         """Translate an output line into a call, or return None if it is not an operation.
 
-        Whitespace is stripped from values because the line interface cannot carry it; brackets and field names are
-        kept.
+        Whitespace is stripped from values because the line interface cannot carry it; brackets and names stay.
         """
         words = line.split(maxsplit=3)
         if len(words) < 4 or words[0] not in (b"READ", b"INSERT", b"UPDATE", b"SCAN"):
