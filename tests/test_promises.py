@@ -194,9 +194,9 @@ def test_a_port_buffers_128_mib_across_all_connections():
 
     admission = Admission(Clock(), 1000)
     for _ in range(128):
-        admission.holds(Connection(), MIB, got_on=False)
+        admission.report_held(Connection(), MIB, progressed=False)
     assert not closed
-    admission.holds(Connection(), MIB, got_on=False)
+    admission.report_held(Connection(), MIB, progressed=False)
     assert closed
 
 
