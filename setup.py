@@ -1,4 +1,4 @@
-"""Packaging of MadKV: `pip install .` gives the twistd plugin and the `madkv` command."""
+"""MadKV packaging: `pip install .` provides the twistd plugins and the `madkv` command."""
 
 import re
 from pathlib import Path
@@ -8,7 +8,7 @@ from setuptools import find_packages, setup
 HERE = Path(__file__).resolve().parent
 VERSION = re.search(r'__version__ = "([^"]+)"', (HERE / "madkv" / "__init__.py").read_text()).group(1)
 
-# What the daemons' option `--http` needs.
+# Required by the daemons' `--http` option.
 HTTP = ["prometheus-client>=0.20,<1"]
 TEST = [
     *HTTP,
@@ -22,7 +22,7 @@ TEST = [
     "ruff>=0.17,<0.18",
     "uvloop>=0.21,<1; sys_platform != 'win32' and platform_python_implementation == 'CPython'",
 ]
-# Clients of the stores that MadKV is compared with, and one of those stores.
+# Clients for the stores that MadKV is benchmarked against, plus PySyncObj itself.
 PEERS = [
     "grpcio>=1.60,<2",
     "hpack>=4,<5",
@@ -31,13 +31,13 @@ PEERS = [
     "redis[hiredis]>=5.1,<9",
 ]
 
-# The sets that recipes install when they first need them; SETS in justmod/bootstrap.py gives their order.
-# All recipes need the `just` program. Others look at processes, and `http=yes` serves metrics.
+# Sets that recipes install on first use, in the order of SETS in justmod/bootstrap.py. Every recipe needs `just`; some
+# inspect processes, and `http=yes` serves metrics.
 RECIPES = [*HTTP, "psutil>=5.9,<8", "rust-just>=1.36,<2"]
 BENCH = ["hdrhistogram>=0.10.3,<0.11"]
 REPORT = [*BENCH, "matplotlib>=3.8,<4"]
 DEV = [*RECIPES, *REPORT, *TEST]
-# This exists for some platforms only.
+# Available only on some platforms.
 FUZZ = ["atheris>=3,<4"]
 
 setup(

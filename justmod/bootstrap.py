@@ -1,9 +1,8 @@
-"""Make `.venv` and install the project into it, so that the checkout's own code is what runs.
+"""Create `.venv` and install the project into it in editable mode, so that the checkout's own code runs.
 
-Started by `justw` and `justmod/python` when `.venv/ready` does not fit, with the name of the set of packages that the
-recipe needs; needs only the standard library. The file `ready` is written last, so an interrupted installation is never
-taken for a finished one: it is started afresh. Several may be started at once: they take turns, and all but the first
-find the work done.
+`justw` and `justmod/python` run this when `.venv/ready` is stale, passing the package set that the recipe needs. It
+uses only the standard library. `ready` is written last, so an interrupted installation is never mistaken for a complete
+one and is simply redone. Concurrent runs are serialised by a lock; all but the first find nothing to do.
 """
 
 import fcntl
@@ -27,7 +26,7 @@ SETS = {
     "peers": "what comparisons with other stores need",
     "fuzz": "what fuzzing needs",
 }
-"""Extras of setup.py, and what they are for. Each set includes those before it, so recipes name only one."""
+"""The extras of setup.py, with descriptions. Each set includes the preceding ones, so a recipe names only one."""
 LOG_LINES_SHOWN = 15
 SAY_SECONDS = 10
 SAY_CHARACTERS_MAX = 50
@@ -36,8 +35,8 @@ VENV = ROOT / ".venv"
 PYTHON = str(VENV / "bin" / "python")
 READY = VENV / "ready"
 LOG = VENV / "install.log"
-# Builds without profile-guided optimisation, as pyenv makes them if it is not told otherwise, run a fifth slower.
-# Debian's builds have it, with flags that only show as an emptied setting.
+# Builds without profile-guided optimisation, which is pyenv's default, run about 20% slower. Debian's builds use it,
+# but reveal that only through an empty PGO_PROF_USE_FLAG.
 PROBE = """
 import sys, sysconfig
 setting = sysconfig.get_config_var
@@ -45,8 +44,8 @@ optimised = "--enable-optimizations" in str(setting("CONFIG_ARGS")) or not setti
 print(*sys.version_info[:3], int(optimised))
 import venv, ensurepip
 """
-# Import what daemons and clients do, which compiles it. A daemon compiles at each start what has no bytecode yet, and
-# those of a cluster all at once; also where PYTHONDONTWRITEBYTECODE keeps the first one from leaving it for the others.
+# Precompile the modules that daemons and clients import. Otherwise every daemon of a cluster compiles them
+# simultaneously, and at every start if PYTHONDONTWRITEBYTECODE is set.
 COMPILE = """
 import madkv.cli, madkv.client.line, madkv.manager.tap, madkv.monitor.metrics, madkv.server.tap
 import twisted.scripts.twistd
@@ -58,10 +57,10 @@ DISK_IS_FULL = re.compile(r"No space left on device|Disk quota exceeded")
 MISSING = re.compile(
     r"fatal error: (\S+\.h): No such|No such file or directory: '([\w.+-]+)'|command '([\w.+-]+)' failed: No such"
 )
-"""A header or a program that a build needs, as compilers, Python and setuptools report it."""
+"""A missing header or program, as reported by compilers, Python and setuptools."""
 UNREACHABLE = re.compile(r"connection broken by|Could not fetch URL|Connection ?Error|Read timed out")
 NOT_OFFERED = re.compile(r"No matching distribution found for ([^;\n]+)")
-# twistd finds plugins only in directories on sys.path, which some kinds of editable installation do without.
+# twistd finds plugins only in directories on sys.path, which some kinds of editable installation bypass.
 CHECK = f"""
 import sys, madkv, twisted.plugins
 root = {str(ROOT)!r}
@@ -70,7 +69,7 @@ sys.exit(not madkv.__file__.startswith(root + "/") or root + "/twisted/plugins" 
 
 
 class Interpreter(NamedTuple):
-    """What a Python says of itself. `optimised`: by a profile; `complete`: it can make environments."""
+    """A probed interpreter. `optimised`: built with PGO; `complete`: able to create virtual environments."""
 
     version: tuple[int, ...]
     optimised: bool
@@ -92,7 +91,7 @@ def give_up(message: str) -> NoReturn:
 
 
 def ask(path: str) -> Interpreter | None:
-    """Run a candidate: what a name on PATH promises need not be what it runs, or run at all."""
+    """Probe a candidate by running it: a name on PATH may be a different version, or may not run at all."""
     try:
         asked = subprocess.run(
             [path, "-I", "-c", PROBE], stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=30
@@ -105,18 +104,18 @@ def ask(path: str) -> Interpreter | None:
 
 def candidates() -> list[str]:
     names = [*(f"python3.{minor}" for minor in range(NEWEST[1], OLDEST[1] - 1, -1)), "python3"]
-    pyenv = Path(os.environ.get("PYENV_ROOT") or os.path.expanduser("~/.pyenv"))  # also without a home
+    pyenv = Path(os.environ.get("PYENV_ROOT") or os.path.expanduser("~/.pyenv"))  # works without a home too
     found = [shutil.which(name, path=directory) for name in names for directory in os.get_exec_path()]
     try:
         found += sorted(map(str, pyenv.glob("versions/3.*/bin/python3")))
     except OSError:
-        pass  # somebody else's: do without
+        pass  # another user's directory; skip it
     found.append(sys.executable)
     return list(dict.fromkeys(path for path in found if path))
 
 
 def choose() -> Interpreter:
-    """Return the newest optimised one of the supported versions. A still newer version is the last resort."""
+    """Return the newest supported interpreter, preferring optimised builds. Newer versions are a last resort."""
     named = os.environ.get("MADKV_PYTHON")
     asked = [ask(path) for path in ([named] if named else candidates())]
     fit = [one for one in asked if one and one.version >= OLDEST]
@@ -130,7 +129,7 @@ def choose() -> Interpreter:
 
 
 def stamp() -> list[str]:
-    """What `ready` says: the checkout it was made for, the interpreter asked for, its version, the installed sets."""
+    """Return the lines of `ready`: checkout path, requested interpreter, its version, and the installed sets."""
     try:
         return READY.read_text().splitlines()
     except OSError:
@@ -138,10 +137,10 @@ def stamp() -> list[str]:
 
 
 def run(words: list[str], lock: int) -> None:
-    """Run one step with its output in the log. The step holds the lock too: it may outlive us when we are killed."""
+    """Run one step, logging its output. The step inherits the lock, since it may outlive us if we are killed."""
     environment = {name: value for name, value in os.environ.items() if not name.startswith("PYTHON")}
     environment |= {"PIP_COMPILE": "0", "PIP_USER": "0", "PIP_DISABLE_PIP_VERSION_CHECK": "1", "PIP_NO_INPUT": "1"}
-    if os.path.expanduser("~") == "~":  # a user without a home directory: setuptools looks there for settings
+    if os.path.expanduser("~") == "~":  # no home directory, but setuptools needs one for its settings
         environment["HOME"] = str(VENV)
     with LOG.open("ab") as log:
         begins = log.tell()
@@ -168,7 +167,7 @@ def run(words: list[str], lock: int) -> None:
 
 
 def cause(output: str) -> str:
-    """Say why an installation failed, and what to do about it."""
+    """Diagnose a failed installation from its output, and suggest a remedy."""
     if DISK_IS_FULL.search(output):
         return "the disk is full"
     if missing := MISSING.search(output):
@@ -183,9 +182,9 @@ def cause(output: str) -> str:
 
 
 def doing() -> str:
-    """What the step has begun last, for people who wait."""
+    """Return the step's latest activity, for progress messages."""
     lines = [line.strip() for line in LOG.read_text(errors="replace").splitlines()]
-    steps = [line for line in lines if line[:1].isalpha() and not line.startswith("WARNING")]  # no bars of progress
+    steps = [line for line in lines if line[:1].isalpha() and not line.startswith("WARNING")]  # skip progress bars
     begun = steps[-1] if steps else "at work"
     return begun if len(begun) <= SAY_CHARACTERS_MAX else begun[:SAY_CHARACTERS_MAX] + "…"
 
@@ -195,7 +194,7 @@ def checkout_is_seen() -> bool:
 
 
 def refuse_a_link() -> None:
-    """What .venv links to is somebody else's, most likely another checkout's, unless it was made for this one."""
+    """Refuse a symlinked .venv that was not created for this checkout; it probably belongs to another one."""
     made_for = stamp()[:1]
     if VENV.is_symlink() and made_for != [str(ROOT)]:
         or_there = "".join(f", or run in {checkout}" for checkout in made_for)
@@ -203,7 +202,7 @@ def refuse_a_link() -> None:
 
 
 def empty_venv() -> None:
-    """Make .venv an empty directory, the stamp going first."""
+    """Empty or create .venv, removing the stamp first."""
     READY.unlink(missing_ok=True)
     VENV.mkdir(exist_ok=True)
     for entry in VENV.iterdir():
@@ -214,7 +213,7 @@ def empty_venv() -> None:
 
 
 def can_be_updated() -> bool:
-    """Whether .venv was made for this checkout, with the interpreter named now if one is named, and still runs."""
+    """Return whether .venv belongs to this checkout, matches MADKV_PYTHON if that is set, and still runs."""
     made_for = stamp()
     named = os.environ.get("MADKV_PYTHON")
     fits = made_for[:1] == [str(ROOT)] and (not named or made_for[1:2] == [named])
@@ -222,7 +221,7 @@ def can_be_updated() -> bool:
 
 
 def installed() -> list[str]:
-    """Return the sets that .venv has. The first versions installed all that tests need, and did not write it down."""
+    """Return the installed sets. Early versions installed everything up to `dev` without recording it."""
     made_for = stamp()
     return made_for[3].split() if len(made_for) > 3 else list(SETS)[: list(SETS).index("dev") + 1]
 
@@ -233,8 +232,8 @@ def install(needed: str, lock: int) -> None:
     if can_be_updated():
         made_for = stamp()[:3]
         sets = sets[: 1 + max(sets.index(name) for name in (needed, *installed()) if name in sets)]
-        if not is_ready(sets[0]):  # else recipes that need less go on meanwhile
-            os.utime(READY, (0, 0))  # not ready until it is through
+        if not is_ready(sets[0]):  # otherwise, recipes that need fewer sets keep working meanwhile
+            os.utime(READY, (0, 0))  # stale until the installation completes
     else:
         interpreter = choose()
         made_for = [str(ROOT), interpreter.path, interpreter.name]
@@ -260,7 +259,7 @@ def install(needed: str, lock: int) -> None:
 
 
 def is_ready(needed: str) -> bool:
-    """What `ready` in environment.sh asks, asked again once it is our turn."""
+    """Repeat the `ready` check of environment.sh, now that we hold the lock."""
     made_for = stamp()
     named = os.environ.get("MADKV_PYTHON")
     return (
@@ -274,7 +273,7 @@ def is_ready(needed: str) -> bool:
 
 def main(needed: str) -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
-    # The lock is on the checkout's directory itself: it needs no file of its own and goes with its holder.
+    # Lock the checkout directory itself: this needs no lock file, and is released when the holder exits.
     lock = os.open(ROOT, os.O_RDONLY)
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)

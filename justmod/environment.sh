@@ -1,9 +1,9 @@
-# Shared by ./justw and justmod/python, which source it with $root set to the checkout's real path and the checkout as
-# their working directory. `ensure SET` returns at once when .venv is ready for this checkout and has this set of packages
-# (see bootstrap.py); it starts no process then, since every client that a benchmark starts comes through here.
+# Sourced by ./justw and justmod/python from the checkout root, with $root set to its real path. If .venv is up to date
+# and has the package set (see bootstrap.py), `ensure SET` returns without starting a process, because every benchmark
+# client goes through it.
 
-# .venv/ready holds the checkout's path, the interpreter asked for, its version, and the sets that are installed; its time
-# is that of the setup.py it was made from.
+# .venv/ready holds the checkout path, the requested interpreter, its version, and the installed sets. Its mtime is that
+# of the setup.py it was built from.
 ready() {
     [ -x .venv/bin/python ] && [ -x .venv/bin/just ] && [ -f .venv/ready ] || return 1
     [ setup.py -nt .venv/ready ] && return 1
@@ -14,7 +14,7 @@ ready() {
     [ -z "${MADKV_PYTHON-}" ] || [ "$MADKV_PYTHON" = "$made_with" ]
 }
 
-# The first interpreter that can run bootstrap.py, which then chooses the one to use.
+# Run bootstrap.py with the first suitable interpreter; it then chooses the one for .venv.
 ensure() {
     ready "$1" && return
     for candidate in ${MADKV_PYTHON:+"$MADKV_PYTHON"} python3 python3.14 python3.13 python3.12 python3.11 \

@@ -1,1 +1,1 @@
-"""What a checkout has beside the product: the simulator, fuzzers, clusters under faults and benchmarks."""
+"""Development tools that are not part of the installed package: the simulator, fuzzers, fault injection, benchmarks."""

@@ -1,4 +1,4 @@
-"""The fuzzer with real clients and a real server: it passes what is right, and lets no lie through."""
+"""The fuzzer against real clients and a real server: correct behaviour passes, and every injected fault is caught."""
 
 import json
 import os
@@ -35,7 +35,7 @@ def command(*arguments: str) -> list[str]:
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[ServerProcess]:
-    """A server of our own: a Scan between our keys would answer with megabytes that other tests have stored."""
+    """A dedicated server: on a shared one, a Scan between our keys would return megabytes stored by other tests."""
     with ServerProcess() as process:
         yield process
 
@@ -49,7 +49,9 @@ def with_lie(server: ServerProcess, directory: Path, lie: str, *arguments: str) 
 
 
 @pytest.mark.parametrize(("clients", "conflict", "keys"), [("1", "no", 12), ("3", "no", 36), ("3", "yes", 48)])
-def test_a_right_service_passes(server: ServerProcess, tmp_path: Path, clients: str, conflict: str, keys: int) -> None:
+def test_a_correct_service_passes(
+    server: ServerProcess, tmp_path: Path, clients: str, conflict: str, keys: int
+) -> None:
     log = tmp_path / "logs" / "fuzz.log"
     just = just_script(tmp_path, "nothing")
     done = fuzz(clients, conflict, "--address", server.address, "--just", just, "--log", str(log), "ops=200")
@@ -57,7 +59,7 @@ def test_a_right_service_passes(server: ServerProcess, tmp_path: Path, clients: 
     assert done.stdout.splitlines()[-1] == PASSED
     assert log.read_text() == done.stdout
     about, history = read_history(log.with_suffix(".history.jsonl"))
-    assert len(history) == int(clients) * 201 + keys  # one each to see whether they are there; each key at the end
+    assert len(history) == int(clients) * 201 + keys  # one readiness probe per client, one final read per key
     read_back = history[-keys:]
     assert {each.kind for each in read_back} == {"GET"} and len({each.key for each in read_back}) == keys
     assert about["conflict"] == conflict
@@ -77,12 +79,12 @@ def test_a_right_service_passes(server: ServerProcess, tmp_path: Path, clients: 
         ("repeats", "repeated"),
     ],
 )
-def test_a_wrong_client_fails(server: ServerProcess, tmp_path: Path, lie: str, words: str) -> None:
+def test_a_faulty_client_fails(server: ServerProcess, tmp_path: Path, lie: str, words: str) -> None:
     done = with_lie(server, tmp_path, lie, "ops=150")
     assert done.returncode == 1, done.stderr
     assert done.stdout.splitlines()[-1] == FAILED
     assert words in done.stdout
-    assert "Failed:" not in done.stdout  # it was the checker that found out
+    assert "Failed:" not in done.stdout  # the checker caught it
 
 
 @pytest.mark.parametrize(
@@ -99,14 +101,14 @@ def test_a_wrong_client_fails(server: ServerProcess, tmp_path: Path, lie: str, w
     ],
 )
 def test_a_client_that_does_not_answer_fails(server: ServerProcess, tmp_path: Path, lie: str, words: str) -> None:
-    # The time for an answer counts from the start of a client: it must not be short on a busy machine.
+    # The call timeout includes client start-up, so it must be generous on a busy host.
     done = with_lie(server, tmp_path, lie, "ops=60", f"call-seconds={2 if lie == 'hangs' else 30}")
     assert done.returncode == 1, done.stderr
     assert done.stdout.splitlines()[-1] == FAILED
     assert words in done.stdout
 
 
-def test_a_check_without_time_is_no_pass(server: ServerProcess, tmp_path: Path) -> None:
+def test_a_check_that_times_out_does_not_pass(server: ServerProcess, tmp_path: Path) -> None:
     done = with_lie(server, tmp_path, "nothing", "ops=50", "check-seconds=0")
     assert done.returncode == 1
     assert "Not decided" in done.stdout
@@ -137,7 +139,7 @@ def test_a_history_can_be_checked_again(server: ServerProcess, tmp_path: Path) -
 
 @pytest.fixture
 def announcements(tmp_path: Path) -> Iterator[int]:
-    """The pipe to which clients write when they have answered once."""
+    """The pipe on which clients signal their first reply."""
     os.mkfifo(tmp_path / "announcements")
     pipe = os.open(tmp_path / "announcements", os.O_RDWR)
     yield pipe
@@ -153,7 +155,7 @@ def wait_for_bytes(pipe: int, count: int) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_an_interrupt_ends_the_clients(server: ServerProcess, tmp_path: Path, number: int, announcements: int) -> None:
+def test_an_interrupt_stops_the_clients(server: ServerProcess, tmp_path: Path, number: int, announcements: int) -> None:
     just = just_script(tmp_path, "announces")
     environment = {**os.environ, "MADKV_ANNOUNCE": str(tmp_path / "announcements")}
     arguments = ("3", "yes", "--address", server.address, "--just", just, "ops=1000000")
@@ -175,7 +177,7 @@ def test_an_interrupt_ends_the_clients(server: ServerProcess, tmp_path: Path, nu
     assert server.is_running
 
 
-def test_a_used_store_passes_and_so_does_one_with_strangers(server: ServerProcess, tmp_path: Path) -> None:
+def test_a_store_with_existing_or_foreign_keys_passes(server: ServerProcess, tmp_path: Path) -> None:
     seen = []
     for _ in range(2):
         done = with_lie(server, tmp_path, "nothing", "ops=100", "keys=8")
@@ -185,7 +187,7 @@ def test_a_used_store_passes_and_so_does_one_with_strangers(server: ServerProces
 
 
 # --- The plan --------------------------------------------------------------------------------------------------------
-def test_a_seed_makes_the_same_calls_again() -> None:
+def test_a_seed_reproduces_the_calls() -> None:
     def calls(seed: int, run: str) -> list[list[Call]]:
         plan = Plan(3, True, 300, seed, run, None)
         return [list(plan.calls(client)) for client in range(3)]
@@ -198,7 +200,7 @@ def test_a_seed_makes_the_same_calls_again() -> None:
     assert [[call.kind for call in each] for each in other_run] == [[call.kind for call in each] for each in one]
 
 
-def test_values_are_never_the_same_twice() -> None:
+def test_values_are_unique() -> None:
     plan = Plan(5, True, 2000, 3, "0" * 12, None)
     values = [call.value for client in range(5) for call in plan.calls(client) if call.kind in ("PUT", "SWAP")]
     assert len(values) == len(set(values))
@@ -214,7 +216,7 @@ def test_each_partition_is_called(partitions: int) -> None:
         assert {partition_map.partition_of(key) for key in plan.keys} == set(range(partitions))
 
 
-def test_without_conflict_nobody_calls_for_the_keys_of_others() -> None:
+def test_clients_use_disjoint_keys_without_conflict() -> None:
     plan = Plan(4, False, 500, 6, "123456789012", None)
     prefixes = [{call.key[:17] for call in plan.calls(client)} for client in range(4)]
     for number, one in enumerate(prefixes):
@@ -222,7 +224,7 @@ def test_without_conflict_nobody_calls_for_the_keys_of_others() -> None:
 
 
 # --- Replies ---------------------------------------------------------------------------------------------------------
-def test_replies_that_answer() -> None:
+def test_valid_replies_are_parsed() -> None:
     for call, reply, result in (
         (Call("PUT", b"k", b"v"), b"PUT k found", True),
         (Call("PUT", b"k", b"v"), b"PUT k not_found", False),
@@ -258,13 +260,13 @@ def test_replies_that_answer() -> None:
         (Call("SCAN", b"a", b"b"), b"SCAN a b BEGIN\n\nSCAN END"),
     ],
 )
-def test_replies_that_do_not_answer(call: Call, reply: bytes) -> None:
+def test_malformed_replies_are_rejected(call: Call, reply: bytes) -> None:
     with pytest.raises(MalformedReply):
         parse(call, reply)
 
 
-def test_a_store_that_others_filled_with_any_bytes_passes(tmp_path: Path) -> None:
-    """The line interface prints foreign values as they are, so a Scan may show lines that are no pairs of ours."""
+def test_a_store_with_foreign_binary_data_passes(tmp_path: Path) -> None:
+    """The line interface prints foreign values verbatim, so a Scan may contain lines that do not parse as pairs."""
     with ServerProcess() as server:
         with BlockingClient(server.address) as store:
             for first in "0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz":
@@ -275,7 +277,7 @@ def test_a_store_that_others_filled_with_any_bytes_passes(tmp_path: Path) -> Non
 
 
 def test_a_broken_pair_of_our_own_is_malformed() -> None:
-    """With our mark in it, a line must be a pair."""
+    """A line that contains our mark must be a valid pair."""
     scan = Call("SCAN", b"a", b"z")
     assert parse(scan, b"SCAN a z BEGIN\n  b two words\nline\n  c7 v\nSCAN END", b"7") == ((b"c7", b"v"),)
     with pytest.raises(MalformedReply):
@@ -283,8 +285,8 @@ def test_a_broken_pair_of_our_own_is_malformed() -> None:
 
 
 @pytest.mark.parametrize("row", [b"Traceback (most recent call last):", b"key value", b"  a b c d e", b""])
-def test_where_nobody_else_can_have_keys_every_line_is_a_pair(row: bytes) -> None:
-    """Between ends that begin alike, mark included, every key holds the mark."""
+def test_every_line_must_be_a_pair_in_a_private_range(row: bytes) -> None:
+    """If both bounds share a prefix that includes the mark, every key in the range contains the mark."""
     with pytest.raises(MalformedReply):
         parse(Call("SCAN", b"c70", b"c79"), b"SCAN c70 c79 BEGIN\n%b\nSCAN END" % row, b"7")
     for scan in (Call("SCAN", b"c7", b"d7"), Call("SCAN", b"c", b"c7"), Call("SCAN", b"c7", b"c")):

@@ -1,4 +1,4 @@
-"""`kill` ends the MadKV processes of its own checkout, and nothing else."""
+"""`kill` terminates the MadKV processes of its own checkout, and nothing else."""
 
 import os
 import subprocess
@@ -40,7 +40,7 @@ Start = Callable[..., subprocess.Popen[str]]
         ("/x/.venv/bin/pip install madkv", None),
     ],
 )
-def test_what_a_command_line_runs(command: str, name: str | None) -> None:
+def test_the_component_is_derived_from_the_command_line(command: str, name: str | None) -> None:
     assert kill.madkv_name(command.split()) == name
 
 
@@ -56,12 +56,12 @@ def test_what_a_command_line_runs(command: str, name: str | None) -> None:
         ("twistd -n madkv-server --partition", " s"),
     ],
 )
-def test_which_node_a_daemon_is(command: str, name: str) -> None:
+def test_the_node_name_is_derived_from_the_options(command: str, name: str) -> None:
     assert kill.node_name(command.split()) == name
 
 
 def make_checkout(root: Path) -> Path:
-    """A directory with `.venv/bin/python`, and modules that are called as MadKV's are but only wait."""
+    """Create a fake checkout with `.venv/bin/python` and MadKV-named modules that only sleep."""
     bin_directory = root / ".venv" / "bin"
     bin_directory.mkdir(parents=True)
     (bin_directory / "python").symlink_to(Path(sys.executable).resolve())
@@ -80,7 +80,7 @@ def start() -> Iterator[Start]:
     started: list[subprocess.Popen[str]] = []
 
     def start(root: Path, *words: str, command: str | None = None, **environment: str) -> subprocess.Popen[str]:
-        # -S: what waits here needs nothing installed, and is no code of ours whose coverage would count.
+        # -S: the sleeper needs no installed packages and should not be measured for coverage.
         process = subprocess.Popen(
             [command or f"{root}/.venv/bin/python", "-S", *words],
             cwd=root,
@@ -103,7 +103,7 @@ def pids(root: Path) -> set[int]:
     return {process.pid for process, _ in kill.find(root)}
 
 
-def test_finds_its_own_and_no_other(tmp_path: Path, start: Start) -> None:
+def test_finds_only_processes_of_its_own_checkout(tmp_path: Path, start: Start) -> None:
     ours = make_checkout(tmp_path / "a b")
     longer = make_checkout(tmp_path / "a b c")
     nested = make_checkout(ours / "inner")
@@ -153,7 +153,7 @@ def test_spares_itself_and_its_ancestors(tmp_path: Path) -> None:
     assert done.stdout == "[]\n"
 
 
-def test_ends_politely_and_then_by_force(tmp_path: Path, start: Start) -> None:
+def test_sends_sigterm_and_then_sigkill(tmp_path: Path, start: Start) -> None:
     ours = make_checkout(tmp_path / "ours")
     polite = start(ours, "-m", "madkv.polite")
     start(ours, "-m", "madkv.stubborn")
@@ -162,7 +162,7 @@ def test_ends_politely_and_then_by_force(tmp_path: Path, start: Start) -> None:
     assert kill.find(ours) == []
 
 
-def test_prints_what_it_ended(
+def test_lists_the_terminated_processes(
     tmp_path: Path, start: Start, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     ours = make_checkout(tmp_path / "ours")

@@ -1,4 +1,4 @@
-"""The checker against a brute-force one on small histories, and by itself on large ones."""
+"""The checker, compared with a brute-force oracle on small histories and run alone on large ones."""
 
 import heapq
 import math
@@ -20,9 +20,9 @@ from tools.linearizability.step import Mark, Step
 FOREVER = math.inf
 
 
-# --- A checker too simple to be wrong --------------------------------------------------------------------------------
+# --- Brute-force oracle ------------- --------------------------------------------------------------------------------
 def brute_force(steps: Sequence[Step], cell: bytes | None) -> bool:
-    """Try every order, and for steps of unknown outcome every choice of those that took effect."""
+    """Try every order, and every subset of the steps with unknown outcomes."""
     if all(step.optional for step in steps):
         return True
     for place, step in enumerate(steps):
@@ -43,46 +43,46 @@ def brute_force(steps: Sequence[Step], cell: bytes | None) -> bool:
     return False
 
 
-def random_steps(chance: random.Random, values: int) -> list[Step]:
-    """A few overlapping steps with answers that are mostly near the truth."""
+def random_steps(rng: random.Random, values: int) -> list[Step]:
+    """Generate a few overlapping steps with mostly plausible responses."""
     steps = []
     cell: bytes | None = None
     now = 0
-    for number in range(chance.randint(1, 7)):
-        now += chance.choice((0, 1, 1, 2))
-        called = now - chance.choice((0, 0, 1, 3, 6))
-        returned: float = now + chance.choice((0, 0, 1, 3, 6))
-        kind = chance.choice(("PUT", "PUT", "SWAP", "GET", "GET", "DELETE"))
-        value = b"%d" % (chance.randrange(values) if values else number)
+    for number in range(rng.randint(1, 7)):
+        now += rng.choice((0, 1, 1, 2))
+        called = now - rng.choice((0, 0, 1, 3, 6))
+        returned: float = now + rng.choice((0, 0, 1, 3, 6))
+        kind = rng.choice(("PUT", "PUT", "SWAP", "GET", "GET", "DELETE"))
+        value = b"%d" % (rng.randrange(values) if values else number)
         seen = cell
-        if chance.random() < 0.12:
-            seen = chance.choice([None, *(b"%d" % other for other in range(values or number + 1))])
+        if rng.random() < 0.12:
+            seen = rng.choice([None, *(b"%d" % other for other in range(values or number + 1))])
         expects: bytes | Mark | None = seen
         if kind in ("PUT", "DELETE") and seen is not None:
             expects = Mark.PRESENT
         leaves: bytes | Mark | None = Mark.KEEP if kind == "GET" else None if kind == "DELETE" else value
-        optional = kind != "GET" and chance.random() < 0.2
+        optional = kind != "GET" and rng.random() < 0.2
         if optional:
-            expects, returned = Mark.ANY, chance.choice((returned, FOREVER))
-            leaves_cell = cell if isinstance(leaves, Mark) or chance.random() < 0.5 else leaves
+            expects, returned = Mark.ANY, rng.choice((returned, FOREVER))
+            leaves_cell = cell if isinstance(leaves, Mark) or rng.random() < 0.5 else leaves
         else:
             leaves_cell = cell if isinstance(leaves, Mark) else leaves
             if kind == "DELETE" and expects is None:
                 leaves = Mark.KEEP
         steps.append(Step(called, returned, expects, leaves, None, optional))
         cell = leaves_cell
-    chance.shuffle(steps)
+    rng.shuffle(steps)
     return steps
 
 
 class AgainstBruteForce(SynchronousTestCase):
-    """The same verdicts as trying everything."""
+    """The checker's verdicts match exhaustive search."""
 
     def agrees(self, seed: int, values: int, initial: bytes | Mark | None, runs: int) -> None:
-        chance = random.Random(seed)
+        rng = random.Random(seed)
         verdicts = []
         for _ in range(runs):
-            steps = random_steps(chance, values)
+            steps = random_steps(rng, values)
             if initial is Mark.UNKNOWN:
                 observed = {step.expects for step in steps if isinstance(step.expects, bytes)}
                 expected = any(brute_force(steps, cell) for cell in (None, b"never", *observed))
@@ -109,11 +109,11 @@ class AgainstBruteForce(SynchronousTestCase):
     def test_unknown_initial_value(self) -> None:
         self.agrees(5, 4, Mark.UNKNOWN, 1000)
 
-    def test_a_reading_step_says_what_it_read(self) -> None:
+    def test_a_read_step_must_expect_a_concrete_value(self) -> None:
         for expects in (Mark.PRESENT, Mark.ANY):
             self.assertRaises(AssertionError, check_key, [Step(0, 1, None, b"0"), Step(2, 3, expects, Mark.KEEP)])
 
-    def test_an_optional_write_is_over_at_its_return(self) -> None:
+    def test_an_optional_write_cannot_take_effect_after_its_return(self) -> None:
         steps = [
             Step(1, 2, None, b"0"),
             Step(3, 4, Mark.ANY, None, None, True),
@@ -126,7 +126,7 @@ class AgainstBruteForce(SynchronousTestCase):
         )
 
 
-# --- Histories by hand -----------------------------------------------------------------------------------------------
+# --- Fixed histories -- -----------------------------------------------------------------------------------------------
 def done(
     kind: Kind, key: bytes, value: bytes | None, result: Result, called: int, returned: int | None, client: int = 0
 ) -> Operation:
@@ -138,12 +138,12 @@ PUT_TWO = done("PUT", b"k2", b"two", False, 20, 30)
 
 
 class Histories(SynchronousTestCase):
-    """Whole operations, and Scans among them."""
+    """Histories of complete operations, including Scans."""
 
     def verdict(self, *history: Operation) -> Verdict:
         return check(history).verdict
 
-    def test_each_answer_after_the_other(self) -> None:
+    def test_a_sequential_history_passes(self) -> None:
         history = (
             PUT_ONE,
             done("SWAP", b"k1", b"two", b"one", 20, 30),
@@ -154,7 +154,7 @@ class Histories(SynchronousTestCase):
         )
         self.assertEqual(self.verdict(*history), Verdict.OK)
 
-    def test_each_wrong_answer_alone(self) -> None:
+    def test_each_incorrect_response_is_a_violation(self) -> None:
         for wrong in (
             done("GET", b"k1", None, None, 20, 30),
             done("GET", b"k1", None, b"other", 20, 30),
@@ -168,12 +168,12 @@ class Histories(SynchronousTestCase):
         ):
             self.assertEqual(self.verdict(PUT_ONE, wrong), Verdict.VIOLATION, wrong)
 
-    def test_calls_that_overlap_may_stand_in_either_order(self) -> None:
+    def test_concurrent_calls_may_be_ordered_either_way(self) -> None:
         put = done("PUT", b"k1", b"two", True, 20, 40)
         for value in (b"one", b"two"):
             self.assertEqual(self.verdict(PUT_ONE, put, done("GET", b"k1", None, value, 25, 35)), Verdict.OK)
 
-    def test_reads_one_after_the_other_agree_on_the_order(self) -> None:
+    def test_sequential_reads_must_agree_on_the_order(self) -> None:
         put = done("PUT", b"k1", b"two", True, 20, 60)
         new, old = (done("GET", b"k1", None, value, 0, 0) for value in (b"two", b"one"))
         first = Operation(1, "GET", b"k1", None, 25, 30, new.result)
@@ -181,7 +181,7 @@ class Histories(SynchronousTestCase):
         second = Operation(2, "GET", b"k1", None, 35, 40, old.result)
         self.assertEqual(self.verdict(PUT_ONE, put, first, second), Verdict.VIOLATION)
 
-    def test_an_unknown_outcome_may_show_late_or_never_but_not_come_and_go(self) -> None:
+    def test_an_unknown_outcome_may_apply_late_or_never_but_cannot_revert(self) -> None:
         unknown = done("PUT", b"k1", b"two", None, 20, None)
         old = done("GET", b"k1", None, b"one", 1000, 1010)
         new = done("GET", b"k1", None, b"two", 2000, 2010)
@@ -192,12 +192,12 @@ class Histories(SynchronousTestCase):
         early = done("GET", b"k1", None, b"two", 5, 15)
         self.assertEqual(self.verdict(PUT_ONE, unknown, early), Verdict.VIOLATION)
 
-    def test_unknown_scans_and_gets_say_nothing(self) -> None:
+    def test_unanswered_scans_and_gets_are_ignored(self) -> None:
         unknown = (done("GET", b"k1", None, None, 20, None), done("SCAN", b"k1", b"k2", None, 20, None))
         self.assertEqual(self.verdict(PUT_ONE, *unknown), Verdict.OK)
 
-    def test_all_pairs_of_a_scan_have_one_point_in_time(self) -> None:
-        """Each pair alone was there at some time during the Scan."""
+    def test_a_scan_must_be_atomic(self) -> None:
+        """Each pair on its own was current at some point during the Scan."""
         for pairs, expected in (
             ((), True),
             (((b"k1", b"one"),), True),
@@ -206,28 +206,28 @@ class Histories(SynchronousTestCase):
         ):
             finding = check([PUT_ONE, PUT_TWO, done("SCAN", b"k1", b"k2", pairs, 5, 25)])
             self.assertEqual(finding.verdict, Verdict.OK if expected else Verdict.VIOLATION, pairs)
-        self.assertIn("its value of k1 had gone before that of k2 came", finding.why)
+        self.assertIn("its value of k1 was gone before that of k2 was written", finding.why)
         late = done("PUT", b"k1", b"one", False, 0, 21)
         self.assertEqual(self.verdict(late, PUT_TWO, done("SCAN", b"k1", b"k2", pairs, 5, 25)), Verdict.OK)
 
-    def test_other_reads_tell_when_a_value_had_gone(self) -> None:
-        """The Put of k1 and the Scan take long. But another client has seen the value before that of k2 was written."""
+    def test_other_reads_bound_when_a_value_was_current(self) -> None:
+        """The Put of k1 and the Scan are both slow, but another client read k1's value before k2's was written."""
         put = done("PUT", b"k1", b"one", False, 0, 100)
         scan = done("SCAN", b"k1", b"k2", ((b"k2", b"two"),), 0, 100)
         self.assertEqual(self.verdict(put, PUT_TWO, scan), Verdict.OK)
         seen = done("GET", b"k1", None, b"one", 10, 15)
         self.assertEqual(self.verdict(put, PUT_TWO, scan, seen), Verdict.VIOLATION)
 
-    def test_values_that_come_again_say_nothing(self) -> None:
+    def test_repeated_values_do_not_constrain_a_scan(self) -> None:
         back = done("PUT", b"k1", b"old", True, 14, 16), done("PUT", b"k1", b"old", True, 40, 50)
         scan = done("SCAN", b"k1", b"k2", ((b"k1", b"old"), (b"k2", b"two")), 12, 60)
         self.assertEqual(self.verdict(PUT_ONE, PUT_TWO, *back, scan), Verdict.OK)
 
-    def test_a_scan_outside_a_key_says_nothing_of_it(self) -> None:
+    def test_a_scan_does_not_constrain_keys_outside_its_range(self) -> None:
         self.assertEqual(self.verdict(PUT_ONE, done("SCAN", b"k2", b"k9", (), 20, 30)), Verdict.OK)
         self.assertEqual(self.verdict(PUT_ONE, done("SCAN", b"k9", b"k0", (), 20, 30)), Verdict.OK)
 
-    def test_the_rules_of_a_scan(self) -> None:
+    def test_scan_order_and_bounds_are_checked(self) -> None:
         one, two = (b"k1", b"one"), (b"k2", b"two")
         for start, end, pairs, fault in (
             (b"k1", b"k2", (one, two), None),
@@ -245,7 +245,7 @@ class Histories(SynchronousTestCase):
                 self.assertIn(fault, found or "")
                 self.assertEqual(self.verdict(PUT_ONE, PUT_TWO, scan), Verdict.VIOLATION)
 
-    def test_keys_of_others_in_a_scan(self) -> None:
+    def test_foreign_keys_in_a_scan(self) -> None:
         scan = done("SCAN", b"k1", b"k3", ((b"k1", b"one"), (b"k3", b"theirs")), 20, 30)
         self.assertEqual(check([PUT_ONE, scan]).verdict, Verdict.VIOLATION)
         self.assertEqual(check([PUT_ONE, scan], ours=lambda key: key != b"k3").verdict, Verdict.OK)
@@ -269,7 +269,7 @@ class Histories(SynchronousTestCase):
         history = [done("GET", b"a", None, b"x", 0, 1), PUT_ONE, PUT_TWO]
         self.assertEqual(check(history, out_of_time=lambda: next(looks, True)).verdict, Verdict.VIOLATION)
 
-    def test_the_file_keeps_everything(self) -> None:
+    def test_a_history_round_trips_through_a_file(self) -> None:
         every_byte = bytes(range(256))
         history = [
             done("PUT", every_byte, every_byte, True, 1, 2, 7),
@@ -293,33 +293,33 @@ class Histories(SynchronousTestCase):
 
 
 # --- Large histories -------------------------------------------------------------------------------------------------
-def honest_history(clients: int, calls: int, keys: int, seed: int, unknown: float = 0.0) -> list[Operation]:
-    """What a right store might have answered to clients that call all the time; times in microseconds."""
-    chance = random.Random(seed)
-    free = [(chance.random() * 10, client) for client in range(clients)]
+def linearizable_history(clients: int, calls: int, keys: int, seed: int, unknown: float = 0.0) -> list[Operation]:
+    """Generate a linearizable history of back-to-back calls, with times in microseconds."""
+    rng = random.Random(seed)
+    free = [(rng.random() * 10, client) for client in range(clients)]
     heapq.heapify(free)
     times = []
     for _ in range(calls):
         called, client = heapq.heappop(free)
-        takes_effect = called + chance.expovariate(0.2)
-        returned = takes_effect + chance.expovariate(0.2)
+        takes_effect = called + rng.expovariate(0.2)
+        returned = takes_effect + rng.expovariate(0.2)
         times.append((takes_effect, called, returned, client))
         heapq.heappush(free, (returned + 0.01, client))
     names = [b"k%04d" % number for number in range(keys)]
     store: dict[bytes, bytes] = {}
     history = []
     for number, (_, called, returned, client) in enumerate(sorted(times)):
-        kind = chance.choices(("PUT", "SWAP", "GET", "DELETE", "SCAN"), (30, 15, 30, 12, 13))[0]
-        place = chance.randrange(keys)
+        kind = rng.choices(("PUT", "SWAP", "GET", "DELETE", "SCAN"), (30, 15, 30, 12, 13))[0]
+        place = rng.randrange(keys)
         key = names[place]
         value: bytes | None = b"v%d" % number if kind in ("PUT", "SWAP") else None
         before = store.get(key)
-        is_unknown = chance.random() < unknown
+        is_unknown = rng.random() < unknown
         result: Result = before is not None if kind in ("PUT", "DELETE") else before
         if kind == "SCAN":
             value = names[min(keys - 1, place + 4)]
             result = tuple((each, store[each]) for each in names[place : place + 5] if each in store)
-        elif not is_unknown or chance.random() < 0.5:
+        elif not is_unknown or rng.random() < 0.5:
             if kind == "DELETE":
                 store.pop(key, None)
             elif value:
@@ -331,7 +331,7 @@ def honest_history(clients: int, calls: int, keys: int, seed: int, unknown: floa
 
 
 class LargeHistories(SynchronousTestCase):
-    """100 clients and many calls: with a check of all orders they would not end."""
+    """100 clients and many calls, far beyond the reach of brute force."""
 
     seconds_max = 60.0
 
@@ -339,10 +339,10 @@ class LargeHistories(SynchronousTestCase):
         deadline = time.process_time() + self.seconds_max
         return check(history, out_of_time=lambda: time.process_time() > deadline).verdict
 
-    def test_honest(self) -> None:
-        history = honest_history(100, 20_000, 50, 1)
+    def test_a_linearizable_history_passes_until_one_read_is_stale(self) -> None:
+        history = linearizable_history(100, 20_000, 50, 1)
         self.assertEqual(self.judged(history), Verdict.OK)
-        # One answer from the past in the midst of it all.
+        # Inject one stale response in the middle.
         place, old = next(
             (place, operation.result)
             for place, operation in enumerate(history)
@@ -358,7 +358,7 @@ class LargeHistories(SynchronousTestCase):
         """Most Scans that take half of their pairs from a later moment contradict other calls."""
         found = tried = 0
         for seed in range(20):
-            history = honest_history(5, 300, 8, seed)
+            history = linearizable_history(5, 300, 8, seed)
             scans = [each for each in history if each.kind == "SCAN" and len(each.result or ()) == 5]
             for one, other in pairwise(scans):
                 if one.key == other.key and one.returned_ns < other.called_ns and one.result[:2] != other.result[:2]:
@@ -369,42 +369,42 @@ class LargeHistories(SynchronousTestCase):
         self.assertGreater(tried, 5)
 
     def test_all_on_one_key(self) -> None:
-        self.assertEqual(self.judged(honest_history(100, 10_000, 1, 2)), Verdict.OK)
+        self.assertEqual(self.judged(linearizable_history(100, 10_000, 1, 2)), Verdict.OK)
 
     def test_unknown_outcomes(self) -> None:
-        self.assertEqual(self.judged(honest_history(100, 10_000, 20, 3, unknown=0.01)), Verdict.OK)
+        self.assertEqual(self.judged(linearizable_history(100, 10_000, 20, 3, unknown=0.01)), Verdict.OK)
 
 
-# --- The shortest stretch --------------------------------------------------------------------------------------------
+# --- Shrinking ---------- --------------------------------------------------------------------------------------------
 class Weakening(SynchronousTestCase):
-    """Cutting down never makes a violation of what was none, and shows what is one."""
+    """Shrinking never introduces a violation, and preserves an existing one."""
 
-    def test_moves_keep_what_is_linearizable_so(self) -> None:
-        chance = random.Random(7)
+    def test_moves_preserve_linearizability(self) -> None:
+        rng = random.Random(7)
         kept = 0
         for _ in range(600):
-            steps = random_steps(chance, chance.choice((0, 3)))
+            steps = random_steps(rng, rng.choice((0, 3)))
             if check_key(steps) is not Verdict.OK:
                 continue
             kept += 1
             for move in (
-                explain._blurred,
+                explain._with_unknown_outcomes,
                 explain._without_reads,
                 explain._without_answers,
                 explain._without_idle_writes,
             ):
-                chosen = {step for step in steps if chance.random() < 0.5}
+                chosen = {step for step in steps if rng.random() < 0.5}
                 self.assertEqual(check_key(move(steps, chosen.__contains__)), Verdict.OK, (move, steps, chosen))
-            moment = chance.choice(steps).called + chance.choice((0, 1))
+            moment = rng.choice(steps).called + rng.choice((0, 1))
             self.assertEqual(check_key(explain._until(steps, moment)), Verdict.OK, (steps, moment))
             self.assertEqual(check_key(explain._since(steps, moment), Mark.UNKNOWN), Verdict.OK, (steps, moment))
         self.assertGreater(kept, 200)
 
-    def test_what_is_left_is_a_violation(self) -> None:
-        chance = random.Random(8)
+    def test_the_shrunk_history_is_still_a_violation(self) -> None:
+        rng = random.Random(8)
         shown = 0
         for _ in range(1000):
-            steps = random_steps(chance, chance.choice((0, 3)))
+            steps = random_steps(rng, rng.choice((0, 3)))
             if check_key(steps) is Verdict.OK:
                 continue
             shown += 1
@@ -418,7 +418,7 @@ class Weakening(SynchronousTestCase):
         ((key, steps),) = finding.broken.items()
         return "\n".join(explain.in_words(explain.shortest(key, steps, lambda: False), 0))
 
-    def test_a_stale_read_in_words(self) -> None:
+    def test_a_stale_read_is_explained(self) -> None:
         others = [done("GET", b"k1", None, b"one", time, time + 1, 5) for time in range(11, 19)]
         text = self.words(
             done("PUT", b"k1", b"zero", False, -20, -10),
@@ -433,19 +433,19 @@ class Weakening(SynchronousTestCase):
         self.assertIn("After 1 the key holds two, but what must come next is 2 (told one).", text)
         self.assertNotIn("3.", text.replace("3.000", ""))
 
-    def test_a_value_from_nowhere_in_words(self) -> None:
+    def test_an_unwritten_value_is_explained(self) -> None:
         text = self.words(PUT_ONE, done("GET", b"k1", None, b"other", 20, 30))
         self.assertIn("1 was told other, which nobody had called to write before 1 returned.", text)
 
-    def test_a_scan_in_words(self) -> None:
+    def test_a_scan_violation_is_explained(self) -> None:
         text = self.words(PUT_ONE, PUT_TWO, done("SCAN", b"k1", b"k2", ((b"k2", b"two"),), 40, 50))
         self.assertIn("2. Client 0 called SCAN k1 k2 at 0.000 and at 0.000 was told that k1 holds nothing.", text)
 
-    def test_long_values_are_cut(self) -> None:
+    def test_long_values_are_truncated(self) -> None:
         text = self.words(done("GET", b"k1", None, b"x" * 100, 20, 30))
         self.assertIn("x" * 32 + "… (100 bytes)", text)
         self.assertNotIn("x" * 33, text)
 
-    def test_when_time_is_up_what_is_reached_is_shown(self) -> None:
+    def test_a_timeout_returns_the_best_counterexample_so_far(self) -> None:
         steps = [Step(0, 1, None, b"one"), Step(2, 3, b"one", Mark.KEEP), Step(4, 5, None, Mark.KEEP)]
         self.assertEqual(explain.shortest(b"k", steps, lambda: True).steps, steps)

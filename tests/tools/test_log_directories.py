@@ -1,4 +1,4 @@
-"""Logs of several users of one machine, and a /tmp in which others have made names."""
+"""Log directories on a multi-user host, where other users may have created entries in /tmp."""
 
 import os
 from pathlib import Path
@@ -25,7 +25,7 @@ def give_away(path: Path) -> None:
     os.lchown(path, OTHER_USER, OTHER_USER)
 
 
-def test_the_first_user_has_the_usual_directory(usual: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_first_user_gets_the_default_directory(usual: Path, capsys: pytest.CaptureFixture[str]) -> None:
     log = usual / "fuzz" / "fuzz-3-no.log"
     for _ in range(2):
         assert log_path(str(log), usual.parent) == log
@@ -34,12 +34,12 @@ def test_the_first_user_has_the_usual_directory(usual: Path, capsys: pytest.Capt
     assert capsys.readouterr().err == ""
 
 
-def test_another_log_is_where_its_name_says(tmp_path: Path) -> None:
+def test_other_log_paths_are_unchanged(tmp_path: Path) -> None:
     assert log_path("some.log", tmp_path) == Path("some.log")
     assert not list(tmp_path.iterdir())
 
 
-def test_another_user_has_a_directory_of_his_own(usual: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_another_user_gets_a_separate_directory(usual: Path, capsys: pytest.CaptureFixture[str]) -> None:
     usual.mkdir()
     give_away(usual)
     assert log_path(str(usual / "bench" / "b.log"), usual.parent) == own(usual) / "bench" / "b.log"
@@ -62,7 +62,7 @@ def test_links_of_other_users_are_not_followed(usual: Path, tmp_path: Path) -> N
         logs_of("p2", tmp_path)
 
 
-def test_what_is_no_directory(usual: Path) -> None:
+def test_a_non_directory_is_not_used(usual: Path) -> None:
     usual.write_text("")
     assert logs_of("p2", usual.parent) == own(usual)
     own(usual).rmdir()

@@ -1,4 +1,4 @@
-"""The model of transactions across partitions: its searches, and the real state machine in step with it."""
+"""The two-phase commit model: its searches, and the real state machine run in lockstep with it."""
 
 from typing import Any
 
@@ -30,7 +30,7 @@ KEY = b"key"
     "scene",
     [
         "a lock checked elsewhere",
-        pytest.param("a ring of transactions", marks=pytest.mark.full),  # has ten times as many states
+        pytest.param("a ring of transactions", marks=pytest.mark.full),  # ten times as many states
         "a scan and writers",
         "keys with leases",
     ],
@@ -42,7 +42,7 @@ def test_small_scenes_are_sound(scene):
 
 
 @pytest.mark.parametrize("mistake", KNOWN)
-def test_each_mistake_breaks_a_promise(mistake):
+def test_each_mutation_violates_an_invariant(mistake):
     MISTAKES.add(mistake)
     try:
         _, why, path = explore(first(*SCENES[KNOWN[mistake]]))
@@ -56,12 +56,12 @@ def test_random_schedules_are_sound():
 
 
 class RealGroups:
-    """The state machines of a server, one for each group of the model. They do what the groups of the model did."""
+    """One real state machine per model group, replaying the model's actions."""
 
     def __init__(self, count: int) -> None:
         self.groups = [Machine() for _ in range(count)]
         self.leases = [group.grant() for group in self.groups]
-        self.sessions: dict[tuple[int, int], int] = {}  # by group and name in the model
+        self.sessions: dict[tuple[int, int], int] = {}  # by group and model session name
 
     def id_of(self, model_id: tuple[int, int, int, int]) -> TransactionId:
         at, _, name, number = model_id
@@ -94,7 +94,7 @@ class RealGroups:
             self.settle(what[0][0], FORGET, what[0])
 
     def call(self, request: Any, answer: str) -> None:
-        """Make a PREPARE or COMMIT."""
+        """Apply a PREPARE or COMMIT."""
         kind, at, _, name, number, part, others = request
         checks = Checks()
         if part.read is not None:
@@ -111,7 +111,7 @@ class RealGroups:
             assert isinstance(outcome, UnknownSession if answer == "unknown session" else StaleCall)
 
     def compare(self, world: World) -> None:
-        """Check that all groups have the state of the model's."""
+        """Check that every group's state matches the model."""
         for real, group in zip(self.groups, world.groups, strict=True):
             prepared = real.machine.prepared
             assert real.pairs() == ({KEY: b"%d" % group.value} if group.value else {})
@@ -122,8 +122,8 @@ class RealGroups:
 
 
 @pytest.mark.parametrize("scene", [scene for scene in SCENES if "scan" not in scene])
-def test_real_groups_do_the_same(scene):
-    """In random schedules, with every late and repeated request; some groups restart after each step."""
+def test_real_groups_match_the_model(scene):
+    """Uses random schedules with delayed and duplicated requests; some groups restart after every step."""
     answers = set()
     for seed in range(15):
         groups = RealGroups(SCENES[scene][0])

@@ -1,4 +1,4 @@
-"""The judge of cuts: what is the state of one moment, and what is not."""
+"""The read view checker accepts point-in-time states and rejects all others."""
 
 import pytest
 
@@ -26,7 +26,7 @@ def allowed(cut: OF, began: int = 0, ended: int = 100, history: list[Operation] 
     return moments(history, cut, (b"a", b"b"), began, ended)
 
 
-def test_states_of_one_moment() -> None:
+def test_point_in_time_states_are_accepted() -> None:
     """A write takes effect at some moment between its call and its return."""
     assert allowed({}) == [(0, 20)]
     assert allowed({b"a": b"1"}) == [(10, 40)]
@@ -35,14 +35,14 @@ def test_states_of_one_moment() -> None:
     assert allowed({b"a": b"2", b"b": b"2"}) == [(70, 100)]
 
 
-def test_states_of_no_moment() -> None:
-    """Each key by itself held that once; not both at the same moment."""
+def test_torn_states_are_rejected() -> None:
+    """Each key held its value at some point, but never both at once."""
     for cut in ({b"b": b"1"}, {b"a": b"2"}, {b"a": b"1", b"b": b"2"}, {b"b": b"2"}):
         assert allowed(cut) == [], cut
     assert allowed({b"a": b"3"}) == [], "nobody wrote it"
 
 
-def test_states_of_moments_outside() -> None:
+def test_states_outside_the_interval_are_rejected() -> None:
     assert allowed({b"a": b"1"}, 45, 100) == [], "too old"
     assert allowed({b"a": b"2", b"b": b"2"}, 0, 65) == [], "from the future"
     assert allowed({b"a": b"1", b"b": b"1"}, 45, 55) == [(45, 55)]
@@ -54,7 +54,7 @@ def test_a_write_of_unknown_outcome() -> None:
     assert allowed({b"a": b"2"}, history=history) == [(50, 100)]
 
 
-def test_a_state_that_was_twice() -> None:
+def test_a_state_that_occurred_twice() -> None:
     history = [
         Operation(1, "SWAP", b"a", b"1", 10, 20, None),
         Operation(1, "DELETE", b"a", None, 30, 40, True),

@@ -1,4 +1,4 @@
-"""A scene: calls that must be answered, and calls that must not be."""
+"""Scenes check both calls that must return and calls that must block."""
 
 import os
 import sys
@@ -31,27 +31,27 @@ for line in sys.stdin:
 
 @pytest.fixture
 def fifo(tmp_path: Path) -> Path:
-    """Where clients wait that were asked for `slow`."""
+    """The FIFO on which clients block when asked for the key `slow`."""
     os.mkfifo(tmp_path / "fifo")
     return tmp_path / "fifo"
 
 
 @pytest.fixture
 def scene(fifo: Path, capsys: pytest.CaptureFixture[str]) -> Iterator[Scene]:
-    """Two clients."""
+    """A scene with two clients."""
     with Fleet([sys.executable, "-c", CLIENT, str(fifo)], 2) as fleet, Transcript(None) as out:
         yield Scene(fleet, out)
         fleet.stop(grace_seconds=0)
 
 
-def test_an_answer_to_a_call_in_vain_is_wrong(scene: Scene, capsys: pytest.CaptureFixture[str]) -> None:
-    scene.ask("A", get(b"k"), None)  # it has started: what follows it answers at once
+def test_a_response_to_a_call_that_must_block_fails(scene: Scene, capsys: pytest.CaptureFixture[str]) -> None:
+    scene.ask("A", get(b"k"), None)  # once started, the client replies immediately
     scene.ask_blocked({"A": get(b"k"), "B": get(b"slow")}, 0.5)
     assert scene.failures == ["A: GET k"]
     assert "A: GET k -> WRONG: an answer, where none can be known" in capsys.readouterr().out
 
 
-def test_a_late_answer_that_is_wrong_is_told(scene: Scene, fifo: Path) -> None:
+def test_an_incorrect_late_response_is_reported(scene: Scene, fifo: Path) -> None:
     scene.ask_blocked({"A": get(b"slow")}, 0.1)
     fifo.write_text("")
     scene.answer("A", b"something-else")

@@ -1,4 +1,4 @@
-"""The recipes' own machinery: what needs no installation of its own, since that takes half a minute and a network."""
+"""The recipes' setup scripts, tested without a real installation, which needs half a minute and a network."""
 
 import io
 import os
@@ -23,7 +23,7 @@ from tools.recipes import clean
 pytestmark = pytest.mark.ci
 
 ROOT = Path(__file__).resolve().parents[2]
-# An interpreter that runs comes first, so that no test waits for those that do not.
+# Put a working interpreter first, so that no test waits on broken ones.
 PATH = f"{Path(sys.executable).parent}:{os.defpath}"
 FAKE_INTERPRETER = '#!/bin/sh\nprintf "%s|" "$PWD" "$0" "$@"\n'
 FAKE_BOOTSTRAP = """
@@ -43,7 +43,7 @@ os.utime(ready, ns=(time_ns, time_ns))
 
 @pytest.fixture
 def checkout(tmp_path: Path) -> Path:
-    """The shell parts with an interpreter, a `just` and an installer that only say how they were called."""
+    """The shell scripts, with a fake interpreter, `just` and installer that only report their arguments."""
     root = tmp_path / "with some spaces"
     shutil.copytree(ROOT / "justmod", root / "justmod")
     for name in ("justw", "setup.py"):
@@ -58,7 +58,7 @@ def checkout(tmp_path: Path) -> Path:
 
 
 def call(root: Path, *words: str, **environment: str) -> tuple[list[str], bool]:
-    """Run a script of the checkout: how the fake program was called, and whether the installer ran."""
+    """Run a checkout script. Return the fake program's arguments and whether the installer ran."""
     done = subprocess.run(
         words, cwd="/", env={"PATH": PATH, "HOME": "/", **environment}, capture_output=True, text=True
     )
@@ -66,7 +66,7 @@ def call(root: Path, *words: str, **environment: str) -> tuple[list[str], bool]:
     return done.stdout.split("|")[:-1], "BOOTSTRAP" in done.stderr
 
 
-def test_justw_installs_once_and_becomes_just(checkout: Path) -> None:
+def test_justw_installs_once_and_executes_just(checkout: Path) -> None:
     expected = [
         str(checkout),
         f"{checkout}/.venv/bin/just",
@@ -92,13 +92,13 @@ def test_a_recipe_installs_what_it_needs_when_it_is_first_used(checkout: Path) -
     assert installed("--with=bench") == installed() == []
 
 
-def test_all_that_tests_need_is_installed_at_once(checkout: Path) -> None:
+def test_test_dependencies_are_installed_in_one_step(checkout: Path) -> None:
     done = subprocess.run([f"{checkout}/justw", "test"], env={"PATH": PATH}, capture_output=True, text=True)
     assert done.stderr.splitlines() == ["BOOTSTRAP dev"]
 
 
-def test_justw_takes_tls_from_among_the_words(checkout: Path) -> None:
-    """The fake `just` cannot show its environment; one that can says which directory is named."""
+def test_justw_extracts_tls_from_its_arguments(checkout: Path) -> None:
+    """The usual fake `just` does not print its environment, so use one that prints the certificate directory."""
     just = checkout / ".venv" / "bin" / "just"
     just.write_text('#!/bin/sh\nprintf "%s|" "${MADKV_TLS-none}" "$@"\n')
     named = ["--justfile", f"{checkout}/Justfile", "p1::fuzz", "3", "a b"]
@@ -108,8 +108,8 @@ def test_justw_takes_tls_from_among_the_words(checkout: Path) -> None:
     assert call(checkout, f"{checkout}/justw", *words, MADKV_TLS="/there")[0] == ["/there", *named]
 
 
-def test_justw_without_tls_hands_on_nothing_of_it(checkout: Path) -> None:
-    """Whatever the environment has: a recipe that knows no such word runs without, too."""
+def test_justw_without_tls_clears_the_tls_variables(checkout: Path) -> None:
+    """`tls=no` overrides the environment, even for recipes that have no such option."""
     just = checkout / ".venv" / "bin" / "just"
     just.write_text('#!/bin/sh\nprintf "%s|" "${MADKV_TLS-none}" "${MADKV_TLS_CA-none}" "$@"\n')
     words = [f"{checkout}/justw", "p1::server", "tls=no", "a:1"]
@@ -129,7 +129,7 @@ def test_clients_of_recipes_get_the_certificates_of_the_directory(checkout: Path
 @pytest.mark.parametrize(
     "change", ["newer", "older", "interpreter gone", "copied", "moved", "interrupted", "first version"]
 )
-def test_an_environment_that_does_not_fit_is_made_again(checkout: Path, change: str) -> None:
+def test_a_stale_environment_is_rebuilt(checkout: Path, change: str) -> None:
     call(checkout, f"{checkout}/justw")
     setup = checkout / "setup.py"
     time_s = int(setup.stat().st_mtime)
@@ -147,12 +147,12 @@ def test_an_environment_that_does_not_fit_is_made_again(checkout: Path, change: 
             checkout = checkout.rename(checkout.parent / "moved")
         case "interrupted":
             (checkout / ".venv" / "ready").unlink()
-        case "first version":  # without the installed sets
+        case "first version":  # no list of installed sets
             ready = checkout / ".venv" / "ready"
             ready.write_text("".join(ready.read_text().splitlines(keepends=True)[:3]))
             os.utime(ready, ns=(setup.stat().st_mtime_ns,) * 2)
     if change == "interpreter gone":
-        # The fake installer mends nothing: what counts is that it was asked.
+        # The fake installer repairs nothing; it only matters that it was invoked.
         done = subprocess.run([f"{checkout}/justw"], env={"PATH": PATH}, capture_output=True, text=True)
         assert "BOOTSTRAP" in done.stderr
         return
@@ -161,7 +161,7 @@ def test_an_environment_that_does_not_fit_is_made_again(checkout: Path, change: 
 
 
 def test_a_checkout_by_git_for_windows_starts(checkout: Path) -> None:
-    """It converts line ends, and is also what many use for a checkout that WSL runs."""
+    """Git for Windows converts line endings, and is often used for checkouts that run under WSL."""
     need("git")
     shutil.copy2(ROOT / ".gitattributes", checkout)
     clone = checkout.parent / "clone"
@@ -177,7 +177,7 @@ def test_a_checkout_by_git_for_windows_starts(checkout: Path) -> None:
     assert call(clone, f"{clone}/justw", "--list")[0][-1] == "--list"
 
 
-def test_without_a_usable_python_it_says_so(checkout: Path) -> None:
+def test_a_missing_python_is_reported(checkout: Path) -> None:
     empty = checkout / "empty"
     empty.mkdir()
     environment = {"PATH": str(empty), "HOME": str(empty)}
@@ -199,7 +199,7 @@ def make_interpreter(directory: Path, name: str, prints: str, status: int = 0, o
 
 @pytest.fixture
 def choose(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """Only interpreters made by the test are found, beside the one that runs it."""
+    """Limit discovery to the test's own interpreters and the one that runs the test."""
     monkeypatch.syspath_prepend(str(ROOT / "justmod"))
     import bootstrap
 
@@ -221,7 +221,7 @@ def chosen() -> str:
     return str(bootstrap.choose().path)
 
 
-def test_the_newest_that_runs_is_chosen(choose: Path) -> None:
+def test_the_newest_working_interpreter_is_chosen(choose: Path) -> None:
     make_interpreter(choose / "bin", "python3.13", "not set up", status=127)
     make_interpreter(choose / "bin", "python3.12", "3 12 4", status=1)
     make_interpreter(choose / "bin", "python3", "3 15 0")
@@ -238,8 +238,8 @@ def test_an_optimised_one_is_preferred(choose: Path) -> None:
     assert chosen() == older
 
 
-def test_a_user_without_a_home_has_interpreters_too(choose: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As in a container that runs with a user id of its own."""
+def test_interpreters_are_found_without_a_home_directory(choose: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """For example, in a container with an arbitrary user id."""
 
     def getpwuid(number: int) -> None:
         raise KeyError(f"getpwuid(): uid not found: {number}")
@@ -251,11 +251,11 @@ def test_a_user_without_a_home_has_interpreters_too(choose: Path, monkeypatch: p
     assert chosen() == there
 
 
-# --- An environment that is another's ---------------------------------------------------------------------------------
+# --- Another checkout's environment - ---------------------------------------------------------------------------------
 
 
 def link(tmp_path: Path, made_for: str | None) -> tuple[Path, Path]:
-    """A checkout whose .venv is a link, and what that leads to."""
+    """Create a checkout whose .venv is a symlink. Return the checkout and the link's target."""
     root, target = tmp_path / "here", tmp_path / "there" / ".venv"
     shutil.copytree(ROOT / "justmod", root / "justmod")
     shutil.copy2(ROOT / "setup.py", root)
@@ -283,11 +283,11 @@ def test_an_environment_of_another_checkout_is_left_alone(tmp_path: Path, made_f
     assert (root / ".venv").is_symlink()
 
 
-# --- Sets of packages -------------------------------------------------------------------------------------------------
+# --- Package sets --- -------------------------------------------------------------------------------------------------
 
 
 class Installer:
-    """The installer of a checkout, with steps that only note what pip is asked for."""
+    """A checkout's installer, with steps that only record pip's arguments."""
 
     def __init__(self, root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         import bootstrap
@@ -301,7 +301,7 @@ class Installer:
             monkeypatch.setattr(bootstrap, name, root / path)
         python = make_interpreter(root / ".venv/bin", "python", "3 12 1")
         make_interpreter(root / ".venv/bin", "just", "")
-        monkeypatch.setattr(bootstrap.fcntl, "flock", lambda *_: None)  # the lock goes with its process
+        monkeypatch.setattr(bootstrap.fcntl, "flock", lambda *_: None)  # normally released at process exit
         monkeypatch.setattr(bootstrap, "PYTHON", python)
         monkeypatch.setattr(bootstrap, "empty_venv", lambda: None)
         monkeypatch.setattr(bootstrap, "checkout_is_seen", lambda: True)
@@ -316,7 +316,7 @@ class Installer:
                 sys.exit("no network")
 
     def need(self, name: str) -> str:
-        """Run a recipe that needs this set. Return what pip was asked for; nothing if it was not started."""
+        """Run a recipe that needs this set. Return what pip was asked to install, or "" if it did not run."""
         self.asked.clear()
         self._bootstrap.main(name)
         return "".join(self.asked)
@@ -336,7 +336,7 @@ def test_sets_are_added_and_never_removed(installer: Installer) -> None:
     assert installer.ready_meanwhile == [False, True, False]
 
 
-def test_what_is_there_works_on_if_more_cannot_be_installed(installer: Installer) -> None:
+def test_installed_sets_keep_working_if_an_addition_fails(installer: Installer) -> None:
     installer.need("recipes")
     installer.fails = True
     with pytest.raises(SystemExit):
@@ -344,7 +344,7 @@ def test_what_is_there_works_on_if_more_cannot_be_installed(installer: Installer
     assert installer.need("recipes") == ""
 
 
-def test_an_environment_of_the_first_version_keeps_what_it_has(installer: Installer) -> None:
+def test_a_legacy_environment_keeps_its_sets(installer: Installer) -> None:
     installer.need("recipes")
     ready = installer._bootstrap.READY
     ready.write_text("".join(ready.read_text().splitlines(keepends=True)[:3]))
@@ -367,7 +367,7 @@ def test_an_environment_of_the_first_version_keeps_what_it_has(installer: Instal
 def test_a_failed_installation_says_why(
     choose: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], line: str, said: str
 ) -> None:
-    """An earlier installation in the same log has no say."""
+    """Output of an earlier installation in the same log is ignored."""
     import bootstrap
 
     monkeypatch.setattr(bootstrap, "ROOT", choose)
@@ -388,7 +388,7 @@ def make_files(root: Path, *names: str) -> None:
         (root / name).write_text("")
 
 
-def test_clean_spares_what_was_not_made_by_building(tmp_path: Path) -> None:
+def test_clean_removes_only_build_artefacts(tmp_path: Path) -> None:
     make_files(tmp_path, "madkv.egg-info/x", ".ruff_cache/x", ".coverage.1", "madkv/__pycache__/a.pyc", "report/r.md")
     make_files(tmp_path, "twisted/plugins/dropin.cache", ".venv/lib/__pycache__/b.pyc", "madkv/a.py", "ycsb/bin/ycsb")
     found = sorted(str(path.relative_to(tmp_path)) for path in clean.by_products(tmp_path))
@@ -398,7 +398,7 @@ def test_clean_spares_what_was_not_made_by_building(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("tool", ["check", "clean", "kill", "tree", "ycsb"])
 def test_outside_a_checkout_nothing_is_done(tmp_path: Path, tool: str) -> None:
-    """Of an installed MadKV, the directory above holds the packages of others."""
+    """For an installed MadKV, the parent directory holds unrelated packages."""
     for name in ("madkv", "tools"):
         shutil.copytree(ROOT / name, tmp_path / name, ignore=shutil.ignore_patterns("__pycache__"))
     make_files(tmp_path, "other.egg-info/x", "build/lib.py", "dist/main.py", ".coverage.1")
@@ -470,10 +470,8 @@ def test_ycsb_is_fetched_once(tmp_path: Path, release: str, monkeypatch: pytest.
     assert [path.name for path in tmp_path.iterdir()] == ["ycsb"]
 
 
-def test_ycsb_on_a_python_whose_archives_have_no_filters(
-    tmp_path: Path, release: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """As before 3.11.4."""
+def test_ycsb_unpacks_without_tarfile_filters(tmp_path: Path, release: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Python before 3.11.4 has no extraction filters."""
     unpack = tarfile.TarFile.extractall
 
     def extractall(self: Any, path: Any = ".", members: Any = None, *, numeric_owner: bool = False) -> None:
@@ -491,7 +489,7 @@ def test_ycsb_on_a_python_whose_archives_have_no_filters(
 
 
 @pytest.mark.parametrize("path", ["/cut", "/other", "/outside", "/page", "/missing", None])
-def test_ycsb_that_cannot_be_had_leaves_nothing(
+def test_a_failed_ycsb_download_leaves_nothing_behind(
     tmp_path: Path,
     release: str,
     monkeypatch: pytest.MonkeyPatch,

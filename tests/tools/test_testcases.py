@@ -1,4 +1,4 @@
-"""The testcases pass with a right client, more than once on the same store, and say what is wrong with a wrong one."""
+"""The testcases pass repeatedly on one store with a correct client, and report the fault of an incorrect one."""
 
 import subprocess
 import sys
@@ -26,7 +26,7 @@ testcase.__test__ = False  # type: ignore[attr-defined]
 
 
 @pytest.mark.parametrize("number", [1, 2, 3, 4, 5])
-def test_right_clients_pass_again_and_again(server: ServerProcess, tmp_path: Path, number: int) -> None:
+def test_correct_clients_pass_repeatedly(server: ServerProcess, tmp_path: Path, number: int) -> None:
     log = tmp_path / "logs" / "test.log"
     for _ in range(2):
         done = testcase(number, server, tmp_path, "nothing", "--log", str(log))
@@ -69,7 +69,7 @@ def test_single_client_testcases_cover_every_operation_and_answer(
         (5, "fails"),
     ],
 )
-def test_wrong_clients_fail(server: ServerProcess, tmp_path: Path, number: int, lie: str) -> None:
+def test_faulty_clients_fail(server: ServerProcess, tmp_path: Path, number: int, lie: str) -> None:
     done = testcase(number, server, tmp_path, lie)
     assert done.returncode == 1, done.stdout
     assert done.stdout.splitlines()[-1] == f"Testcase {number}: FAILED"

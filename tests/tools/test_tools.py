@@ -1,4 +1,4 @@
-"""What the tools behind the recipes have in common: how they read their words, and how they end."""
+"""Behaviour shared by the recipe tools: argument parsing and exit handling."""
 
 import multiprocessing
 import os
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.full
 SECONDS_MAX = 60
 
 
-# --- words ------------------------------------------------------------------------------------------------------------
+# --- Arguments --------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -38,11 +38,11 @@ SECONDS_MAX = 60
         (["--address", "-ptable=t"], ["-ptable=t"]),
     ],
 )
-def test_an_option_is_no_address(argv: Sequence[str], read: Sequence[str]) -> None:
+def test_an_option_is_not_taken_for_an_address(argv: Sequence[str], read: Sequence[str]) -> None:
     assert words(argv) == read
 
 
-# --- ends -------------------------------------------------------------------------------------------------------------
+# --- Exiting ----------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.usefixtures("signals_as_before")
@@ -67,8 +67,8 @@ def test_a_verdict(outcome: bool | BaseException, status: int, last: str, tmp_pa
 
 
 def interrupted(script: str, *arguments: str) -> tuple[int, str]:
-    """Run a script that says `up` on stdout, interrupt it alone; its status, and what it said on stderr."""
-    # A shell that runs the tests in the background has told them to ignore SIGINT, and their children would too.
+    """Run a script until it prints `up`, then interrupt only that process. Return its exit status and stderr."""
+    # A shell makes background jobs ignore SIGINT, and the tests' children would inherit that.
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
         process = subprocess.Popen(
@@ -89,8 +89,8 @@ def interrupted(script: str, *arguments: str) -> tuple[int, str]:
     return process.returncode, said
 
 
-def test_interrupted_simulations_end_at_once_with_their_processes() -> None:
-    """There would be hours of work left."""
+def test_interrupted_simulations_stop_their_workers_immediately() -> None:
+    """The remaining work would take hours."""
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     command = [sys.executable, "-m", "tools.sim", "run", "100000"]
     process = subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
@@ -98,7 +98,7 @@ def test_interrupted_simulations_end_at_once_with_their_processes() -> None:
     tool = psutil.Process(process.pid)
     workers: list[psutil.Process] = []
     try:
-        while not any(worker.cpu_times().user > 0.5 for worker in workers):  # they are at work
+        while not any(worker.cpu_times().user > 0.5 for worker in workers):  # wait until they are running
             assert process.poll() is None
             workers = tool.children(recursive=True)
         process.send_signal(signal.SIGINT)
@@ -112,8 +112,8 @@ def test_interrupted_simulations_end_at_once_with_their_processes() -> None:
     assert not any(worker.is_running() for worker in workers)
 
 
-def test_simulations_whose_progress_cannot_be_written_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The pool would wait for its other seeds, which never end here."""
+def test_simulations_exit_if_progress_cannot_be_written(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The pool would otherwise wait for its other seeds, which never finish here."""
 
     def attempt(seed: int) -> tuple[int, str]:
         while seed >= simulations.SEEDS_PER_TASK:
@@ -149,11 +149,11 @@ except KeyboardInterrupt:
 """
 
 
-def test_interrupted_checks_end_their_steps_and_leave_no_measurements(tmp_path: Path) -> None:
-    """Stand-ins for the first step and for what runs beside it: a step finds modules in the checkout first."""
+def test_interrupted_checks_stop_their_steps_and_leave_no_measurements(tmp_path: Path) -> None:
+    """Fakes for the first step and its concurrent step, which import from the checkout first."""
     (tmp_path / "twisted").mkdir()
     (tmp_path / "twisted" / "__init__.py").write_text("")
-    os.mkfifo(tmp_path / "fifo")  # the step says it when both are up
+    os.mkfifo(tmp_path / "fifo")  # the step prints `up` once both are running
     (tmp_path / "twisted" / "trial.py").write_text(STEP.format(name="trial", say='Path("fifo").write_text("up")'))
     (tmp_path / "ruff.py").write_text(STEP.format(name="ruff", say='print(Path("fifo").read_text(), flush=True)'))
     script = """

@@ -1,4 +1,4 @@
-"""Clients that lie, as the tools start them: in place of `just`."""
+"""Faulty line clients, which the tools start through a fake `just`."""
 
 import sys
 from pathlib import Path
@@ -9,5 +9,5 @@ LIAR = Path(__file__).with_name("liar.py")
 
 
 def just_script(directory: Path, lie: str) -> str:
-    """Write a script that stands for `just` and starts clients with this lie; its path."""
+    """Write a fake `just` that starts clients with the given fault, and return its path."""
     return processes.just_script(directory / f"just-{lie}", sys.executable, str(LIAR), lie)

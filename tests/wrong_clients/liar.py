@@ -1,6 +1,6 @@
-"""Line clients that are wrong in one way each: they wrap the real one, and now and then lie.
+"""Faulty line clients. Each wraps the real client and injects one kind of fault.
 
-Run as `liar.py LIE p1::client ADDRESS`. Lies come after fixed numbers of calls, so that a run always has plenty.
+Run as `liar.py LIE p1::client ADDRESS`. Faults occur at fixed call counts, so every run contains plenty.
 """
 
 import os
@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 
 class Client:
-    """Hands lines to a real line client and its replies back. A lie overrides the methods it needs."""
+    """A pass-through to a real line client. Subclasses override methods to inject faults."""
 
     def __init__(self, address: str) -> None:
         self._address = address
@@ -19,7 +19,7 @@ class Client:
         self.calls = 0
 
     def ask(self, line: bytes) -> bytes:
-        """The true reply."""
+        """Return the real client's reply."""
         if self._process is None:
             option = "--server" if sys.argv[2].startswith("p1::") else "--managers"
             command = [sys.executable, "-m", "madkv.client", option, self._address]
@@ -33,11 +33,11 @@ class Client:
         return reply
 
     def answer(self, line: bytes) -> bytes:
-        """The reply to give; a liar's may be another than the true one."""
+        """Return the reply to print, which a subclass may falsify."""
         return self.ask(line)
 
     def run(self) -> None:
-        """Answer all of stdin."""
+        """Answer each line of stdin until STOP or end of file."""
         for line in sys.stdin.buffer:
             self.calls += 1
             reply = b"STOP\n" if line == b"STOP\n" else self.answer(line)
@@ -50,7 +50,7 @@ class Client:
 
 
 class StaleReads(Client):
-    """Sometimes answers a Get with a value that it has overwritten itself."""
+    """Sometimes answers a Get with a value that it has already overwritten."""
 
     def __init__(self, address: str) -> None:
         super().__init__(address)
@@ -70,7 +70,7 @@ class StaleReads(Client):
 
 
 class LostPuts(Client):
-    """Sometimes acknowledges a Put that it never makes."""
+    """Sometimes acknowledges a Put without sending it."""
 
     def answer(self, line: bytes) -> bytes:
         verb, key, *_ = line.split()
@@ -81,7 +81,7 @@ class LostPuts(Client):
 
 
 class OwnStore(Client):
-    """Keeps everything to itself."""
+    """Serves everything from a private in-memory store."""
 
     def __init__(self, address: str) -> None:
         super().__init__(address)
@@ -103,7 +103,7 @@ class OwnStore(Client):
 
 
 class Forgets(Client):
-    """Now and then deletes all that it knows of, and tells nobody."""
+    """Periodically and silently deletes every key that it has written."""
 
     def __init__(self, address: str) -> None:
         super().__init__(address)
@@ -120,7 +120,7 @@ class Forgets(Client):
 
 
 class WrongFound(Client):
-    """Sometimes says found for not_found and the other way round."""
+    """Sometimes inverts found and not_found."""
 
     def __init__(self, address: str) -> None:
         super().__init__(address)
@@ -136,7 +136,7 @@ class WrongFound(Client):
 
 
 class SkippingScan(Client):
-    """Sometimes leaves the last pair of a Scan out."""
+    """Sometimes omits the last pair of a Scan."""
 
     def answer(self, line: bytes) -> bytes:
         rows = self.ask(line).split(b"\n")
@@ -146,7 +146,7 @@ class SkippingScan(Client):
 
 
 class RepeatingScan(Client):
-    """Sometimes gives the first pair of a Scan twice."""
+    """Sometimes duplicates the first pair of a Scan."""
 
     def answer(self, line: bytes) -> bytes:
         rows = self.ask(line).split(b"\n")
@@ -156,7 +156,7 @@ class RepeatingScan(Client):
 
 
 class BabblingScan(Client):
-    """Adds lines that are no pairs to every Scan."""
+    """Adds garbage lines to every Scan."""
 
     def answer(self, line: bytes) -> bytes:
         reply = self.ask(line)
@@ -167,7 +167,7 @@ class BabblingScan(Client):
 
 
 class Dies(Client):
-    """Ends in the middle."""
+    """Exits mid-run."""
 
     def answer(self, line: bytes) -> bytes:
         if self.calls == 50:
@@ -176,14 +176,14 @@ class Dies(Client):
 
 
 class Mumbles(Client):
-    """Gives a reply that is none."""
+    """Sends a malformed reply."""
 
     def answer(self, line: bytes) -> bytes:
         return b"ERROR\n" if self.calls == 50 else self.ask(line)
 
 
 class Confuses(Client):
-    """Answers about another key."""
+    """Replies with a different key."""
 
     def answer(self, line: bytes) -> bytes:
         reply = self.ask(line)
@@ -191,14 +191,14 @@ class Confuses(Client):
 
 
 class Hangs(Client):
-    """Does not answer any more."""
+    """Stops replying."""
 
     def answer(self, line: bytes) -> bytes:
         return b"" if self.calls == 50 else self.ask(line)
 
 
 class Announces(Client):
-    """Tells no lie, but writes to the pipe that MADKV_ANNOUNCE names when it has answered once."""
+    """Behaves correctly, and signals its first reply on the pipe named by MADKV_ANNOUNCE."""
 
     def answer(self, line: bytes) -> bytes:
         reply = self.ask(line)
@@ -209,7 +209,7 @@ class Announces(Client):
 
 
 class Pauses(Client):
-    """Tells no lie, and leaves the processor to others: for long runs where it matters what happens, not how often."""
+    """Behaves correctly but sleeps before each call, to save CPU in long runs where throughput is irrelevant."""
 
     def answer(self, line: bytes) -> bytes:
         time.sleep(0.01)
@@ -217,7 +217,7 @@ class Pauses(Client):
 
 
 class FailsAtLast(Client):
-    """Answers STOP as it should, and then exits with 4."""
+    """Acknowledges STOP, then exits with status 4."""
 
     def run(self) -> None:
         super().run()
@@ -225,7 +225,7 @@ class FailsAtLast(Client):
 
 
 class Chatters(Client):
-    """Says more than it was asked."""
+    """Prints an unsolicited extra line."""
 
     def answer(self, line: bytes) -> bytes:
         return self.ask(line) + b"anything else?\n" * (self.calls == 50)

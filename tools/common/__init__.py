@@ -1,1 +1,1 @@
-"""What all tools share."""
+"""Helpers shared by all tools: option parsing, entry points, log directories and output."""

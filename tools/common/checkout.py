@@ -1,4 +1,4 @@
-"""Finds the checkout, for tools that do not work with an installed MadKV."""
+"""Locates the source checkout, for tools that cannot run from an installed package."""
 
 import subprocess
 import sys
@@ -7,18 +7,18 @@ from pathlib import Path
 import madkv
 
 ROOT = Path(__file__).resolve().parents[2]
-"""The checkout. If MadKV was installed, this is the directory of all installed packages."""
+"""The checkout root, or site-packages if MadKV was installed."""
 
 
 def checkout() -> Path:
-    """Return the root of the checkout. Without one, exit with a message, because the files there are not MadKV's."""
+    """Return the checkout root. Outside a checkout, exit with a message, since the files there are not MadKV's."""
     if not (ROOT / "Justfile").is_file():
         sys.exit(f"madkv: {ROOT} is not a checkout of MadKV (it has no Justfile), so there is nothing to do here")
     return ROOT
 
 
 def revision() -> str:
-    """Return the commit of the checkout. With uncommitted changes, it ends with `-dirty`."""
+    """Return the checkout's commit, with `-dirty` appended if there are uncommitted changes."""
     command = ["git", "describe", "--always", "--dirty"]
     try:
         described = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)
@@ -28,5 +28,5 @@ def revision() -> str:
 
 
 def origin() -> str:
-    """Return a line that identifies the checkout in a log, because all checkouts write logs to the same directory."""
+    """Return a log line that identifies the checkout, since all checkouts share one log directory."""
     return f"# MadKV {madkv.__version__}, revision {revision()}, checkout {ROOT}"

@@ -1,7 +1,7 @@
-"""The directories for the recipes' logs: `/tmp/madkv-p1`, `-p2` and `-p3`, or others if another user owns these.
+"""Log directories for the recipes: `/tmp/madkv-p1`, `-p2` and `-p3`, with per-user fallbacks.
 
-Every user can create files in `/tmp`. So a directory, or a link to one, is used only if it belongs to this user or to
-root. Then no other user can replace it, or create links in it that make a tool overwrite other files.
+`/tmp` is world-writable, so a directory, or a link to one, is used only if it belongs to this user or to root. Other
+users then cannot replace it or plant links in it that make a tool overwrite unrelated files.
 """
 
 import os
@@ -11,13 +11,13 @@ from pathlib import Path
 from tools.common.entry_point import complain
 
 SHARED = Path("/tmp")
-"""This does not depend on TMPDIR, because other programs look for the logs here."""
+"""Independent of TMPDIR, because other programs expect the logs here."""
 
 
 def logs_of(module: str, under: Path = SHARED) -> Path:
-    """Return the directory for a module's logs, and create it if it is missing.
+    """Return a module's log directory, creating it if necessary.
 
-    Print a line if it is not the usual one. Raises OSError if no directory can be used.
+    Print a notice when using the per-user fallback. Raises OSError if neither directory is usable.
     """
     usual = under / f"madkv-{module}"
     if _is_usable(usual):
@@ -32,7 +32,7 @@ def logs_of(module: str, under: Path = SHARED) -> Path:
 
 
 def log_path(text: str, under: Path = SHARED) -> Path:
-    """Return the path of a log. If it is in a usual directory, use this user's directory instead."""
+    """Return a log's path, redirected to the per-user fallback if its default directory is unusable."""
     path = Path(text)
     for module in ("p1", "p2", "p3"):
         usual = under / f"madkv-{module}"
@@ -42,7 +42,7 @@ def log_path(text: str, under: Path = SHARED) -> Path:
 
 
 def _is_usable(directory: Path) -> bool:
-    """Return whether this user can write logs to a directory. Create it if it is missing."""
+    """Create the directory if necessary, and return whether this user can safely write logs to it."""
     try:
         directory.mkdir(mode=0o755, exist_ok=True)
         named, found = directory.lstat(), directory.stat()

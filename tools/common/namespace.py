@@ -1,4 +1,4 @@
-"""Runs a tool in new Linux namespaces. Its mounts and network devices are removed when the tool ends."""
+"""Runs a tool in new Linux namespaces, so that its mounts and network devices disappear when it exits."""
 
 import os
 import sys
@@ -11,9 +11,9 @@ def is_entered(mark: str) -> bool:
 
 
 def enter(mark: str, kinds: Sequence[str], prepare: str = "true") -> None:
-    """Restart this program in new namespaces, after the shell command `prepare`. There, this returns at once.
+    """Re-execute this program in new namespaces, after the shell command `prepare`. Do nothing if already inside.
 
-    `kinds` are options of `unshare`. `mark` is the name of an environment variable that marks the new process.
+    `kinds` are `unshare` options. `mark` names the environment variable that identifies the new process.
     """
     if is_entered(mark):
         return

@@ -1,4 +1,4 @@
-"""Parses the options of recipes for the tools: `ops=500` means `--ops 500`."""
+"""Parses recipe-style options for the tools: `ops=500` means `--ops 500`."""
 
 import argparse
 import random
@@ -15,7 +15,7 @@ from madkv.topology import Topology
 from tools.common.logs import log_path
 
 CLIENTS_MAX = 100
-"""The limit of clients in one run. Each is a process, with three pipes to this one."""
+"""The most clients in one run. Each is a child process with three pipes."""
 
 _ASSIGNMENT = re.compile(r"([a-z][a-z0-9-]*)=(.*)", re.DOTALL)
 _SHOWN = re.compile(r"--([a-z][a-z0-9-]*) ([A-Z_]+|{[^}]*}|\[[^]]*\])(   *|$)?", re.MULTILINE)
@@ -28,27 +28,27 @@ ADDRESSES = {
     "p2": "127.0.0.1:3666",
     "p3": "127.0.0.1:3666,127.0.0.1:3667,127.0.0.1:3668",
 }
-"""The default addresses of the services that a module's recipes start."""
+"""The default service address of each module."""
 
 
 class Parser(argparse.ArgumentParser):
-    """Accepts and shows options in the form of recipes: `root=ROOT`. It also accepts `--root ROOT`.
+    """A parser that accepts and displays recipe-style options (`root=ROOT`). `--root ROOT` also works.
 
-    Abbreviated names are refused, because their meaning could change when an option is added.
+    Abbreviations are rejected, because adding an option could change their meaning.
     """
 
     def __init__(self, **settings: Any) -> None:
         super().__init__(allow_abbrev=False, **settings)
 
     def parse_known_args(self, args: Sequence[str] | None = None, namespace: Any = None) -> tuple[Any, list[str]]:  # type: ignore[override]
-        """Parse the words. `parse_args` also calls this."""
+        """Parse the arguments. `parse_args` also goes through this method."""
         found, rest = super().parse_known_args(words(sys.argv[1:] if args is None else args), namespace)
         if getattr(found, "address", "") is None:
             found.address = ADDRESSES[found.module]
         return found, rest
 
     def error(self, message: str) -> NoReturn:
-        """Print one line about the error, and exit with status 2."""
+        """Print a one-line error and exit with status 2."""
         message = _GIVEN.sub(r"\1=", _BLAMED.sub(r"\1: ", message))
         self.exit(2, f"{self.prog}: error: {message} (see --help)\n")
 
@@ -62,16 +62,16 @@ class Parser(argparse.ArgumentParser):
 
 
 def _as_recipes(shown: re.Match[str]) -> str:
-    """Return an option in the form of recipes. Add spaces so that the column after it stays aligned."""
+    """Format an option in recipe style, padded to keep the next column aligned."""
     name, value, gap = shown.groups(default="")
     return f"{name}={value.strip('[]')}{gap and gap + '  '}"
 
 
 def words(argv: Sequence[str]) -> list[str]:
-    """Rewrite each `name=value` to `--name=value`, because users of `just` write options in this form.
+    """Rewrite each `name=value`, the form that `just` users write, to `--name=value`.
 
-    A recipe passes the word in the place of its address with `--address`. If this word is an option, the user has left
-    out the address.
+    A recipe passes its positional address argument as `--address`. If that argument is an option, the user omitted the
+    address.
     """
     rewritten = []
     for word, following in zip_longest(argv, argv[1:], fillvalue=""):
@@ -83,38 +83,42 @@ def words(argv: Sequence[str]) -> list[str]:
 
 
 JUST = Path(sys.executable).with_name("just")
-"""The `just` program in the virtual environment of the checkout."""
+"""The `just` executable in the checkout's virtual environment."""
 SHARED: dict[str, dict[str, Any]] = {
     "just": {"default": str(JUST) if JUST.exists() else "just", "help": "the just program (default: %(default)s)"},
-    "module": {"default": "p1", "choices": sorted(ADDRESSES), "help": "whose recipe `client` is run (default: p1)"},
-    "address": {"help": "given to the clients (default: where the module's `service` is)"},
-    "log": {"type": log_path, "help": "write what is printed here, too"},
-    "root": {"type": Path, "help": "keep the cluster's files and logs here (default: nowhere)"},
+    "module": {
+        "default": "p1",
+        "choices": sorted(ADDRESSES),
+        "help": "module whose `client` recipe to run (default: p1)",
+    },
+    "address": {"help": "service address for the clients (default: that of the module's `service`)"},
+    "log": {"type": log_path, "help": "also write the output to this file"},
+    "root": {"type": Path, "help": "keep the cluster's files and logs here (default: discard them)"},
     "tls": {"choices": ("yes", "no"), "help": "TLS on all connections (default: no)"},
     "partitions": {"type": whole, "default": 2, "help": "default: %(default)s"},
-    "rf": {"type": whole, "default": 3, "help": "replicas of each; 0: as in project 2 (default: %(default)s)"},
+    "rf": {"type": whole, "default": 3, "help": "replicas per partition; 0: as in project 2 (default: %(default)s)"},
     "managers": {"type": whole, "default": 3, "help": "default: %(default)s"},
 }
-"""Options that have the same meaning for several tools."""
+"""Options shared by several tools."""
 
 
 def add_shared(parser: argparse.ArgumentParser, *names: str) -> None:
-    """Add some of these options to a parser."""
+    """Add the named shared options to a parser."""
     for name in names:
         parser.add_argument(f"--{name}", **SHARED[name])
 
 
 def add_seed(parser: argparse.ArgumentParser, text: str) -> None:
-    """Add the option for a seed. Its default is random."""
+    """Add the `seed` option, which defaults to a random value."""
     parser.add_argument("--seed", type=whole, default=random.SystemRandom().randrange(10**6), help=text)
 
 
 def check_cluster(
     parser: argparse.ArgumentParser, rf: int | None, partitions: int = 1, managers: int = 1, clients: int = 1
 ) -> None:
-    """Exit with an error if there cannot be a cluster with these numbers, or too many clients.
+    """Exit with an error if the topology is invalid or the client count is out of range.
 
-    Without `rf`, it is a cluster of project 2.
+    An `rf` of None means a project 2 cluster.
     """
     if not 1 <= clients <= CLIENTS_MAX:
         parser.error(f"clients must be 1 to {CLIENTS_MAX}, not {clients}")

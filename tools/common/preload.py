@@ -1,4 +1,4 @@
-"""Builds small C libraries that are preloaded into processes, to observe them or to make their system calls fail."""
+"""Builds small C libraries that are preloaded into processes to trace their system calls or inject failures."""
 
 import shutil
 import subprocess
@@ -7,7 +7,7 @@ from pathlib import Path
 
 
 class NoCompiler(Exception):
-    """The library cannot be built on this machine."""
+    """The library cannot be built on this host."""
 
 
 @cache
@@ -17,7 +17,7 @@ def compiler() -> str | None:
 
 
 def build(source: Path, directory: Path) -> Path:
-    """Build the library of a source file into a directory. Raises NoCompiler."""
+    """Compile a source file into a shared library in `directory`. Raises NoCompiler."""
     command = compiler()
     if command is None:
         raise NoCompiler(f"no C compiler (cc, gcc or clang) found: {source.name} cannot be built")

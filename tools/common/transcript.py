@@ -1,4 +1,4 @@
-"""Prints the results of a tool to stdout and to a log, and its progress to stderr."""
+"""Tool output: results go to stdout and a log, progress to stderr."""
 
 import sys
 import time
@@ -10,7 +10,7 @@ OTHER_PAUSE_NS = 10 * 10**9
 
 
 def print_result(text: str) -> None:
-    """Print to stdout, and flush it. Raises OSError, which names stdout."""
+    """Print to stdout and flush. Any OSError names stdout as its file."""
     try:
         print(text, flush=True)
     except OSError as error:
@@ -18,34 +18,34 @@ def print_result(text: str) -> None:
 
 
 def duration(seconds: float) -> str:
-    """Return a time in words."""
+    """Format a duration in seconds or minutes."""
     return f"{seconds:.0f} s" if seconds < 100 else f"{seconds / 60:.0f} min"
 
 
 class Progress:
-    """Prints progress to stderr. On a terminal, each line replaces the last one. Elsewhere, there are fewer lines."""
+    """Prints progress to stderr: updated in place on a terminal, and less often otherwise."""
 
     def __init__(self) -> None:
         self._terminal = sys.stderr.isatty()
         self._pause_ns = TERMINAL_PAUSE_NS if self._terminal else OTHER_PAUSE_NS
         self.due_ns = time.monotonic_ns() + self._pause_ns
-        """The time when the next line is due, on the monotonic clock. Callers need not wait for it."""
+        """When the next line is due, on the monotonic clock. Callers may ignore it."""
 
     def show(self, text: str) -> None:
-        """Print the progress."""
+        """Print a progress line."""
         self.due_ns = time.monotonic_ns() + self._pause_ns
         sys.stderr.write(f"\r{text}\x1b[K" if self._terminal else text + "\n")
         sys.stderr.flush()
 
     def clear(self) -> None:
-        """Clear the progress line of a terminal, before a lasting line is printed."""
+        """Clear the terminal's progress line before printing permanent output."""
         if self._terminal:
             sys.stderr.write("\r\x1b[K")
             sys.stderr.flush()
 
 
 class Transcript:
-    """Prints results and progress, and writes the results to a log. Use it in a `with` statement."""
+    """A context manager that prints results and progress, and copies the results to a log."""
 
     def __init__(self, log: Path | None) -> None:
         self._log: TextIO | None = None
@@ -69,6 +69,6 @@ class Transcript:
             print(text, file=self._log, flush=True)
 
     def progress(self, text: str) -> None:
-        """Print the progress, if a line is due."""
+        """Print a progress line if one is due."""
         if time.monotonic_ns() >= self._progress.due_ns:
             self._progress.show(text)

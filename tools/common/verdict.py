@@ -17,11 +17,11 @@ def run_with_verdict(
     failed: str = "Failed",
     interrupted: str = "the clients and the cluster are stopped, nothing was judged.",
 ) -> int:
-    """Run a tool, which returns whether it passed. Print its `verdict`, and return the exit status.
+    """Call `run`, which returns whether the tool passed, then print `verdict` and return the exit status.
 
-    `{}` in the verdict is replaced by PASSED or FAILED. If an error stops the tool, it is printed first, after the word
-    `failed`. After an interrupt, there is no verdict, but the text `interrupted`. Raises OSError if the log or stdout
-    cannot be written, which `run_tool` reports.
+    `{}` in the verdict becomes PASSED or FAILED. An error that stops the tool is printed first, prefixed with `failed`.
+    An interrupt prints `interrupted` instead of a verdict. Raises OSError, which `run_tool` reports, if the log or
+    stdout cannot be written.
     """
     interrupt_on_terminate()
     with Transcript(log) as out:

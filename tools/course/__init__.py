@@ -1,1 +1,1 @@
-"""The testcases and the fuzzer of the course project."""
+"""The course project's testcases (`testcase`), fuzzer (`fuzz`) and YCSB download (`ycsb`)."""

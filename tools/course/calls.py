@@ -1,11 +1,11 @@
-"""Chooses the fuzzer's calls and keys. Everything follows from a seed, except the run's id in the keys.
+"""Generates the fuzzer's keys and calls. Everything is determined by the seed, except the run id in the keys.
 
-Keys are in groups of four with a common prefix, so a Scan over a group finds only keys of this run. Two thirds of the
-groups start with alphanumeric characters, spread evenly from `0` to `z`. The others look like those of YCSB
-(`usertable_user` and a digit). Each partition owns at least one group.
+Keys come in groups of four with a common prefix, so a Scan over a group finds only this run's keys. Two thirds of the
+groups start with an alphanumeric character, spread evenly from `0` to `z`; the rest resemble YCSB keys
+(`usertable_user` and a digit). Every partition owns at least one group.
 
-If clients share their keys, most calls at any time go to a few hot groups, with about two clients for each key. The hot
-groups change every few dozen calls. So there is contention for every key, but never too much for the checker.
+When clients share keys, most calls go to a few hot groups, with about two clients per key. The hot set rotates every
+few dozen calls, so every key sees contention, but never more than the checker can handle.
 """
 
 import random
@@ -20,18 +20,16 @@ ALPHANUMERIC = string.digits + string.ascii_uppercase + string.ascii_lowercase
 YCSB_PREFIX = b"usertable_user"
 KEYS_PER_GROUP = 4
 GROUPS_PER_CLIENT = 3
-"""The number if clients do not share keys. Otherwise there are SHARED_GROUPS, and one more for each
-CLIENTS_PER_HOT_GROUP clients."""
+"""Applies to disjoint keys. With shared keys there are SHARED_GROUPS, plus one per CLIENTS_PER_HOT_GROUP clients."""
 SHARED_GROUPS = 12
 CLIENTS_PER_HOT_GROUP = 8
 HOT_CALLS = 40
-"""After this many calls of one client, the hot groups change."""
+"""Calls per client between rotations of the hot set."""
 HOT_SHARE = 0.8
 
 KINDS_AND_WEIGHTS = {"PUT": 30, "SWAP": 15, "GET": 30, "DELETE": 12, "SCAN": 13}
 SIZES_AND_WEIGHTS = {(4, 30): 8000, (100, 120): 1500, (1000, 1100): 480, (3000, 5000): 18, (70_000, 100_000): 2}
-"""Sizes of values in bytes: short ones, those of YCSB's updates and inserts, longer ones, and some that do not fit into
-one AMP value."""
+"""Value size ranges in bytes: short, YCSB update, YCSB insert, long, and too large for a single AMP value."""
 _POOL_BYTES = 1 << 18
 
 
@@ -44,7 +42,7 @@ class Group:
 
 
 def make_groups(count: int, run: str, offset: int) -> list[Group]:
-    """Return `count` groups, spread over the key space from `offset` on, in no particular order. Each key has `run`."""
+    """Return `count` unordered groups, spread over the key space starting at `offset`. Every key contains `run`."""
     alphanumeric = count - count // 3
     groups = []
     for number in range(count):
@@ -57,7 +55,7 @@ def make_groups(count: int, run: str, offset: int) -> list[Group]:
     return groups
 
 
-def groups_for_the_rest(groups: Sequence[Group], run: str, partition_map: PartitionMap) -> list[Group]:
+def groups_for_uncovered_partitions(groups: Sequence[Group], run: str, partition_map: PartitionMap) -> list[Group]:
     """Return one group for each partition that owns none of `groups`."""
     missing = set(partition_map.owners) - {partition_map.partition_of(group.prefix) for group in groups}
     found: list[Group] = []
@@ -73,19 +71,19 @@ def groups_for_the_rest(groups: Sequence[Group], run: str, partition_map: Partit
 
 
 class Values:
-    """Makes values that are unique within a run."""
+    """Generates values that are unique within a run."""
 
-    def __init__(self, chance: random.Random) -> None:
+    def __init__(self, rng: random.Random) -> None:
         printable = bytes(range(0x21, 0x80))
-        self._alphanumeric = bytes(chance.choices(ALPHANUMERIC.encode(), k=_POOL_BYTES))
-        self._printable = bytes(chance.choices(printable, k=_POOL_BYTES))
+        self._alphanumeric = bytes(rng.choices(ALPHANUMERIC.encode(), k=_POOL_BYTES))
+        self._printable = bytes(rng.choices(printable, k=_POOL_BYTES))
 
-    def make(self, client: int, number: int, chance: random.Random) -> bytes:
-        """Return the value for the call with this number of a client."""
-        (least, most), *_ = chance.choices(list(SIZES_AND_WEIGHTS), list(SIZES_AND_WEIGHTS.values()))
-        size = chance.randint(least, most)
-        pool = self._printable if chance.random() < 0.1 else self._alphanumeric
-        start = chance.randrange(_POOL_BYTES - size)
+    def make(self, client: int, number: int, rng: random.Random) -> bytes:
+        """Return the value for a client's call with this number."""
+        (least, most), *_ = rng.choices(list(SIZES_AND_WEIGHTS), list(SIZES_AND_WEIGHTS.values()))
+        size = rng.randint(least, most)
+        pool = self._printable if rng.random() < 0.1 else self._alphanumeric
+        start = rng.randrange(_POOL_BYTES - size)
         return b"c%dn%dx" % (client, number) + pool[start : start + size]
 
 
@@ -102,37 +100,36 @@ class Plan:
         keys: int | None,
         partition_map: PartitionMap | None = None,
     ) -> None:
-        """Choose the keys. With a `partition_map` and without a number of `keys`, each partition owns some of them."""
+        """Choose the keys. Given a `partition_map` and no `keys` count, cover every partition."""
         self.mark = run.encode()
-        """A part of each key of this run, which no other key has."""
+        """A substring that identifies this run's keys."""
         self._conflict = conflict
         self._calls = calls
         self._seed = seed
-        chance = random.Random(f"{seed}")
+        rng = random.Random(f"{seed}")
         least = 1 if conflict else clients
         usual = SHARED_GROUPS + clients // CLIENTS_PER_HOT_GROUP if conflict else GROUPS_PER_CLIENT * clients
         count = usual if keys is None else max(least, -(-keys // KEYS_PER_GROUP))
-        self.groups = make_groups(count, run, chance.randrange(len(ALPHANUMERIC)))
+        self.groups = make_groups(count, run, rng.randrange(len(ALPHANUMERIC)))
         if keys is None and partition_map is not None:
-            self.groups += groups_for_the_rest(self.groups, run, partition_map)
-        self._order = chance.sample(self.groups, len(self.groups))
+            self.groups += groups_for_uncovered_partitions(self.groups, run, partition_map)
+        self._order = rng.sample(self.groups, len(self.groups))
         self._hot = min(len(self.groups), -(-clients // CLIENTS_PER_HOT_GROUP))
         self._clients = clients
-        self._values = Values(chance)
+        self._values = Values(rng)
         alphanumeric = sorted((each for each in self.groups if not each.prefix.startswith(YCSB_PREFIX)), key=_prefix)
-        # Some Scans extend into the next group. They must not include the data of benchmarks, whose keys begin with
-        # `usertable`.
+        # Some Scans extend into the next group. They must avoid benchmark data, whose keys start with `usertable`.
         self._next = {
             one.prefix: other for one, other in pairwise(alphanumeric) if not one.prefix[:1] <= b"u" <= other.prefix[:1]
         }
 
     @property
     def keys(self) -> list[bytes]:
-        """Return all keys that clients may write, in order."""
+        """All keys that clients may write, sorted."""
         return sorted(key for group in self.groups for key in group.keys)
 
     def share(self, client: int) -> list[bytes]:
-        """Return the keys that this client reads at the end: its own ones, or a part of the shared ones."""
+        """Return the keys that this client reads back at the end: its own, or its slice of the shared keys."""
         return [key for group in self.groups[client :: self._clients] for key in group.keys]
 
     def first_key(self, client: int) -> bytes:
@@ -140,31 +137,31 @@ class Plan:
         return self.groups[client % len(self.groups)].keys[0]
 
     def calls(self, client: int) -> Iterator[Call]:
-        """Yield the calls of one client. The same seed gives the same calls, except for the run's id."""
-        chance = random.Random(f"{self._seed} {client}")
+        """Yield one client's calls. The same seed gives the same calls, apart from the run id."""
+        rng = random.Random(f"{self._seed} {client}")
         kinds, weights = list(KINDS_AND_WEIGHTS), list(KINDS_AND_WEIGHTS.values())
         for number in range(self._calls):
-            group = self._group(client, number, chance)
-            kind = chance.choices(kinds, weights)[0]
-            key = chance.choice(group.keys)
+            group = self._group(client, number, rng)
+            kind = rng.choices(kinds, weights)[0]
+            key = rng.choice(group.keys)
             if kind in ("PUT", "SWAP"):
-                yield Call("PUT" if kind == "PUT" else "SWAP", key, self._values.make(client, number, chance))
+                yield Call("PUT" if kind == "PUT" else "SWAP", key, self._values.make(client, number, rng))
             elif kind == "SCAN":
-                yield Call("SCAN", *self._range(group, chance))
+                yield Call("SCAN", *self._range(group, rng))
             else:
                 yield Call("GET" if kind == "GET" else "DELETE", key)
 
-    def _group(self, client: int, number: int, chance: random.Random) -> Group:
+    def _group(self, client: int, number: int, rng: random.Random) -> Group:
         if not self._conflict:
-            return chance.choice(self.groups[client :: self._clients])
-        if chance.random() >= HOT_SHARE:
-            return chance.choice(self._order)
+            return rng.choice(self.groups[client :: self._clients])
+        if rng.random() >= HOT_SHARE:
+            return rng.choice(self._order)
         start = number // HOT_CALLS * self._hot
-        return self._order[(start + chance.randrange(self._hot)) % len(self._order)]
+        return self._order[(start + rng.randrange(self._hot)) % len(self._order)]
 
-    def _range(self, group: Group, chance: random.Random) -> tuple[bytes, bytes]:
-        first, last = sorted(chance.choices(group.keys, k=2))
-        shape = chance.random()
+    def _range(self, group: Group, rng: random.Random) -> tuple[bytes, bytes]:
+        first, last = sorted(rng.choices(group.keys, k=2))
+        shape = rng.random()
         if shape < 0.5:
             return first, last
         if shape < 0.85:
@@ -174,7 +171,7 @@ class Plan:
         if shape < 0.95:
             return last + b"x", first
         beyond = self._next.get(group.prefix) if self._conflict else None
-        return (first, chance.choice(beyond.keys)) if beyond else (first + b"x", last + b"x")
+        return (first, rng.choice(beyond.keys)) if beyond else (first + b"x", last + b"x")
 
 
 def _prefix(group: Group) -> bytes:
@@ -182,5 +179,5 @@ def _prefix(group: Group) -> bytes:
 
 
 def sample(keys: Sequence[bytes]) -> str:
-    """Return the first and the last of some keys as text."""
+    """Format a sorted list of keys as "first to last"."""
     return f"{keys[0].decode()} to {keys[-1].decode()}"

@@ -1,8 +1,8 @@
-"""Looks for wrong answers: many clients make random calls to a running service, and a checker examines the answers.
+"""The linearizability fuzzer: many clients make random calls to a running service, and the history is checked.
 
-Each client is a process with the line interface, and always has one call in flight. All calls are recorded with their
-times and answers. After that, `linearizability` looks for an order that explains all answers, key by key. Each run uses
-new keys, so other data in the store does not matter.
+Each client is a line-interface process with exactly one call in flight. Every call is recorded with its timing and
+response, and `tools.linearizability` then checks the history key by key. Each run uses fresh keys, so existing data in
+the store does not matter.
 """
 
 import argparse
@@ -40,8 +40,8 @@ from tools.sim.trace.calls import page_of_violation
 
 CALLS_PER_CLIENT = 10_000
 CALLS_MAX = 100_000
-"""Without `ops`, each client makes CALLS_PER_CLIENT calls, but all together at most CALLS_MAX."""
-UNENDING = 10**9
+"""Without `ops`, each client makes CALLS_PER_CLIENT calls, capped at CALLS_MAX in total."""
+UNLIMITED_CALLS = 10**9
 CALL_SECONDS = 120.0
 CHECK_SECONDS = 120.0
 EXPLAIN_SECONDS = 20.0
@@ -49,15 +49,15 @@ EXPLAINED_KEYS_MAX = 5
 RUN_ID_DIGITS = 12
 VERDICT = "Fuzz testing result: {}"
 EXIT_USAGE = 2
-"""The exit status of argparse for invalid arguments."""
+"""The status with which argparse exits on invalid arguments."""
 
 
 class FuzzFailed(Exception):
-    """A client has ended, has not answered in time, or has given a malformed answer."""
+    """A client exited, timed out or sent a malformed reply."""
 
 
 class Run:
-    """Makes the calls of all clients, and records them."""
+    """Drives all clients and records the history."""
 
     def __init__(
         self, fleet: Fleet, plan: Plan, calls_expected: int | None, call_seconds: float, out: Transcript
@@ -70,18 +70,18 @@ class Run:
         self._call_seconds = call_seconds
         self._out = out
         self.enough = False
-        """Set by another thread to end the run. Each client then stops after its current call."""
+        """Set by another thread to stop the run after each client's current call."""
         self.broken = ""
-        """Set by another thread if the run has to fail: the reason."""
+        """A failure reason, set by another thread to abort the run."""
 
     def follow(self, plan: Plan) -> None:
-        """Continue with the calls of this plan."""
+        """Switch to this plan's calls."""
         self._plan = plan
         self._upcoming: list[Iterator[Call]] = [plan.calls(client.number) for client in self._fleet.clients]
 
     @property
     def keys(self) -> list[bytes]:
-        """Return all keys that the clients may write."""
+        """All keys that the clients may write."""
         return self._plan.keys
 
     def ready(self) -> None:
@@ -93,7 +93,7 @@ class Run:
             self._out.progress(f"starting: {len(self.history)} of {count} clients answer")
 
     def go(self) -> float:
-        """Make all calls. Return how many seconds this took."""
+        """Issue all calls and return the elapsed seconds."""
         began = time.monotonic()
         for number in range(len(self._upcoming)):
             self._send_next(number)
@@ -105,11 +105,11 @@ class Run:
         return time.monotonic() - began
 
     def read_back(self) -> None:
-        """Let the clients read all keys before their next calls, to find lost writes. Any thread may call this."""
+        """Have the clients read every key before their next calls, to detect lost writes. Safe from any thread."""
         self._upcoming = [chain(self._reads(number), upcoming) for number, upcoming in enumerate(self._upcoming)]
 
     def finish(self) -> None:
-        """Read all keys once more, and make no other calls."""
+        """Discard the remaining calls and read every key one last time."""
         self._upcoming = [self._reads(number) for number in range(len(self._upcoming))]
         self.enough = False
         self.go()
@@ -119,12 +119,12 @@ class Run:
         return (Call("GET", key) for key in self._plan.share(number))
 
     def stop(self) -> None:
-        """End the clients with STOP. Raises FuzzFailed."""
+        """Shut the clients down with STOP. Raises FuzzFailed."""
         for number, fault in self._fleet.dismiss().items():
             raise FuzzFailed(f"client {number} {fault}")
 
     def abandon(self) -> None:
-        """Add the calls that have no answer to the history, with their outcome unknown."""
+        """Record the unanswered calls in the history, with unknown outcomes."""
         for number, call in self._current.items():
             client = self._fleet.clients[number]
             if client.called_ns:
@@ -141,28 +141,28 @@ class Run:
         self._fleet.send(number, line(call))
 
     def _answers(self) -> Iterator[int]:
-        """Record answers until all calls have one. Yield the number of each client that can make its next call."""
-        look = time.monotonic() + 1.0
+        """Record replies until no call is in flight, yielding each client's number as it becomes idle."""
+        next_check = time.monotonic() + 1.0
         while self._current:
             for number, called_ns, returned_ns, reply in self._fleet.wait(1.0):
                 call = self._current[number]
                 if reply is None:
-                    raise FuzzFailed(self._how_it_ended(number, call))
+                    raise FuzzFailed(self._describe_exit(number, call))
                 try:
                     result = parse(call, reply, self._plan.mark)
                 except MalformedReply as error:
-                    raise FuzzFailed(f"client {number}: {error}{self._last_words(number)}") from None
+                    raise FuzzFailed(f"client {number}: {error}{self._log_tail(number)}") from None
                 del self._current[number]
                 self._record(number, call, called_ns, returned_ns, result)
                 yield number
-            if time.monotonic() >= look:
-                look = time.monotonic() + 1.0
-                self._look_for_stalls()
+            if time.monotonic() >= next_check:
+                next_check = time.monotonic() + 1.0
+                self._check_for_stalls()
 
     def _record(self, number: int, call: Call, called_ns: int, returned_ns: int | None, result: Any) -> None:
         self.history.append(Operation(number, call.kind, call.key, call.value, called_ns, returned_ns, result))
 
-    def _look_for_stalls(self) -> None:
+    def _check_for_stalls(self) -> None:
         if self.broken:
             raise FuzzFailed(self.broken)
         now_ns = time.monotonic_ns()
@@ -171,30 +171,30 @@ class Run:
             seconds = (now_ns - self._fleet.clients[number].called_ns) / 1e9
             if seconds > self._call_seconds:
                 raise FuzzFailed(
-                    f"client {number} gave no answer to {show(line(call))} in {seconds:.0f} s{self._last_words(number)}"
+                    f"client {number} gave no answer to {show(line(call))} in {seconds:.0f} s{self._log_tail(number)}"
                 )
             waiting += seconds > 1.0
         if waiting:
-            self._out.progress(f"{len(self.history)} calls answered; {waiting} clients wait for more than a second")
+            self._out.progress(f"{len(self.history)} calls answered; {waiting} clients have waited over a second")
 
-    def _how_it_ended(self, number: int, call: Call) -> str:
+    def _describe_exit(self, number: int, call: Call) -> str:
         process = self._fleet.clients[number].process
         try:
             status = process.wait(STOP_SECONDS)
             how = f"was killed by signal {-status}" if status < 0 else f"exited with status {status}"
         except subprocess.TimeoutExpired:
             how = "closed its output"
-        self._fleet.wait(0)  # read its last lines
-        return f"client {number} {how} before it answered {show(line(call))}{self._last_words(number)}"
+        self._fleet.wait(0)  # drain its remaining output
+        return f"client {number} {how} before it answered {show(line(call))}{self._log_tail(number)}"
 
-    def _last_words(self, number: int) -> str:
+    def _log_tail(self, number: int) -> str:
         return self._fleet.clients[number].log_tail()
 
 
 def judge(
     history: Sequence[Operation], ours: Ours, check_seconds: float, out: Transcript, page: Path | None = None
 ) -> bool:
-    """Check a history, and print the result. Return whether it passed. If not, also write an explanation to `page`."""
+    """Check a history, print the result, and return whether it passed. Write any counterexample to `page`."""
     began = time.monotonic()
     deadline = began + check_seconds
     finding = check(
@@ -210,7 +210,7 @@ def judge(
             "and each Scan shows one point in time."
         )
     elif finding.verdict is Verdict.UNDECIDED:
-        out.say(f"Not decided after {took}: {finding.why}. Give more time (check-seconds=) or make fewer calls (ops=).")
+        out.say(f"Not decided after {took}: {finding.why}. Raise check-seconds= or lower ops=.")
     else:
         out.say(f"Checked in {took}: {finding.why}.")
         explain(finding, min(operation.called_ns for operation in history), out, page)
@@ -218,11 +218,11 @@ def judge(
 
 
 def explain(finding: Finding, origin_ns: int, out: Transcript, page: Path | None) -> None:
-    """Print the shortest part of the history that shows the violation."""
+    """Print a minimal counterexample."""
     if not finding.broken:
         return
     deadline = time.monotonic() + EXPLAIN_SECONDS
-    out.progress("looking for the shortest stretch that shows it")
+    out.progress("shrinking the counterexample")
     few = sorted(finding.broken.items(), key=lambda broken: len(broken[1]))[:EXPLAINED_KEYS_MAX]
     stretches = [shortest(key, steps, lambda: time.monotonic() > deadline) for key, steps in few]
     stretch = min(stretches, key=lambda stretch: len(stretch.steps))
@@ -243,13 +243,13 @@ def fuzz(
     out: Transcript,
     beside: Callable[[Run], AbstractContextManager[object]] | None = None,
 ) -> bool:
-    """Make a run, check it, and return whether it passed.
+    """Run the fuzzer, check the history, and return whether it passed.
 
-    `beside` returns a context manager that is entered when all clients answer. It ends the run by setting `enough`.
+    `beside` returns a context manager that is entered once all clients are up. It stops the run by setting `enough`.
     """
     conflict = options.conflict == "yes"
     run_id = options.run or "".join(secrets.choice("0123456789") for _ in range(RUN_ID_DIGITS))
-    calls = UNENDING if beside else calls_of(options)
+    calls = UNLIMITED_CALLS if beside else calls_of(options)
     partition_map: PartitionMap | None = None
 
     def plan() -> Plan:
@@ -305,19 +305,19 @@ def fuzz(
 
 
 def page_for(options: argparse.Namespace) -> Path | None:
-    """Return the path of the page that explains a violation. It is next to the history."""
+    """Return the path of the HTML violation report, next to the history file."""
     history: Path | None = options.history
     return history and history.with_suffix(".html")
 
 
 def count(history: Sequence[Operation]) -> str:
-    """Return the number of calls of each kind as text."""
+    """Format the number of calls by kind."""
     numbers = Counter(operation.kind for operation in history)
     return ", ".join(f"{numbers[kind]:,} {kind}" for kind in KINDS)
 
 
 def by_partition(partition_map: PartitionMap, history: Sequence[Operation]) -> str:
-    """Return the number of calls to each partition as text. A Scan counts for each partition that it reads."""
+    """Format the number of calls by partition. A Scan counts towards every partition that it reads."""
     numbers = Counter(
         partition
         for each in history
@@ -330,7 +330,7 @@ def by_partition(partition_map: PartitionMap, history: Sequence[Operation]) -> s
     return ", ".join(f"s{partition} {numbers[partition]:,}" for partition in range(len(partition_map.replicas)))
 
 
-def check_again(options: argparse.Namespace, out: Transcript) -> bool:
+def recheck(options: argparse.Namespace, out: Transcript) -> bool:
     """Check the history of an earlier run. Return whether it passed."""
     try:
         about, history = read_history(options.history)
@@ -344,22 +344,20 @@ def check_again(options: argparse.Namespace, out: Transcript) -> bool:
 
 def add_options(parser: argparse.ArgumentParser) -> None:
     """Add the options for the clients and the check."""
-    add_seed(parser, "makes the same calls again (default: another one each time)")
-    parser.add_argument("--run", help="the run's id in all keys, digits (default: another one each time)")
-    parser.add_argument(
-        "--keys", type=whole, help="number of keys (default: 12 for each client, or 48 and more to share)"
-    )
+    add_seed(parser, "seed for reproducing the calls (default: random)")
+    parser.add_argument("--run", help="numeric run id embedded in all keys (default: random)")
+    parser.add_argument("--keys", type=whole, help="number of keys (default: 12 per client, or at least 48 if shared)")
     parser.add_argument("--history", type=Path, help="where to write the history (default: beside the log)")
     parser.add_argument(
-        "--check-seconds", type=float, default=CHECK_SECONDS, help="time for the check (default: %(default)g)"
+        "--check-seconds", type=float, default=CHECK_SECONDS, help="time limit for the check (default: %(default)g)"
     )
     parser.add_argument(
-        "--call-seconds", type=float, default=CALL_SECONDS, help="time for one answer (default: %(default)g)"
+        "--call-seconds", type=float, default=CALL_SECONDS, help="time limit for each call (default: %(default)g)"
     )
 
 
 def check_options(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:
-    """Refuse invalid values of `ops` and the options of `add_options`. With a log, put the history next to it."""
+    """Validate `ops` and the options from `add_options`. The history path defaults to a sibling of the log."""
     if (options.ops is not None and options.ops < 1) or (options.keys is not None and options.keys < 1):
         parser.error("ops and keys must be at least 1")
     if options.run is not None and not (options.run.isascii() and options.run.isdigit()):
@@ -369,7 +367,7 @@ def check_options(parser: argparse.ArgumentParser, options: argparse.Namespace) 
 
 
 def parse_options(argv: Sequence[str]) -> argparse.Namespace:
-    """Parse the command line. Exit with a message if it is wrong."""
+    """Parse the command line, exiting with a message if it is invalid."""
     parser = Parser(
         prog="fuzz",
         description="Call a running service at random from many clients and check every answer. "
@@ -381,7 +379,7 @@ def parse_options(argv: Sequence[str]) -> argparse.Namespace:
     parser.add_argument(
         "--ops",
         type=whole,
-        help=f"calls of each client (default: {CALLS_PER_CLIENT:,}, but no more than {CALLS_MAX:,} together)",
+        help=f"calls per client (default: {CALLS_PER_CLIENT:,}, capped at {CALLS_MAX:,} in total)",
     )
     add_options(parser)
     parser.add_argument("--check-only", action="store_true", help="check the history of an earlier run again")
@@ -399,13 +397,13 @@ def parse_options(argv: Sequence[str]) -> argparse.Namespace:
 
 
 def fuzz_service(options: argparse.Namespace, out: Transcript) -> bool:
-    """Make a run with a service that runs already. Return whether it passed."""
+    """Fuzz an already running service and return whether it passed."""
     certificates.use_tls(options)
     return fuzz(options, out)
 
 
-def wrong_address(options: argparse.Namespace) -> str | None:
-    """Return why clients would refuse the address, if a node answers there; None if there is no reason."""
+def address_error(options: argparse.Namespace) -> str | None:
+    """Probe the address and return why clients would reject the node that answers there, or None."""
     text, is_single = options.address, options.module == "p1"
     try:
         certificates.use_tls(options)
@@ -416,7 +414,7 @@ def wrong_address(options: argparse.Namespace) -> str | None:
                 hello = ask(show_address(address), codec.HELLO, codec.integer(b"version", codec.PROTOCOL_VERSION))
                 router.check_hello(group, replica, hello)
             except (OSError, ProtocolError, TLSError, WrongPartition):
-                pass  # the service may start later, only other clients may support it, or it names its managers
+                pass  # the service may start later, may support only other clients, or redirects to its managers
     except certificates.CertificatesError:
         return None  # the run will report this
     except MadKVError as error:
@@ -425,14 +423,14 @@ def wrong_address(options: argparse.Namespace) -> str | None:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run the command. Return its exit status: 0 if the run passed, EXIT_USAGE if the address is wrong."""
+    """Run the command and return its exit status: 0 if the run passed, EXIT_USAGE for an invalid address."""
     options = parse_options(sys.argv[1:] if argv is None else argv)
-    if not options.check_only and (why := wrong_address(options)):
+    if not options.check_only and (why := address_error(options)):
         complain(f"madkv fuzz: {why}")
         return EXIT_USAGE
     return run_with_verdict(
         options.log,
-        lambda out: check_again(options, out) if options.check_only else fuzz_service(options, out),
+        lambda out: recheck(options, out) if options.check_only else fuzz_service(options, out),
         VERDICT,
         interrupted="the clients are stopped, nothing was judged.",
     )

@@ -1,4 +1,4 @@
-"""Runs a testcase with line clients, and prints each call with its answer, and the expected answer if it differs."""
+"""Drives line clients through a testcase, printing each call, its response, and the expected response on a mismatch."""
 
 import time
 from collections.abc import Collection, Mapping, Sequence
@@ -10,36 +10,36 @@ from tools.linearizability.history import Result
 from tools.linearizability.lines import Call, MalformedReply, line, parse, show
 
 NAMES = "ABCDEFGH"
-"""Clients are called A, B, C and so on."""
+"""Client names, in start order."""
 CALL_SECONDS = 120.0
 SHOWN_BYTES = 48
-"""How much of the beginning and of the end of long data is shown."""
+"""Bytes shown from each end of long data."""
 
 
 class SceneAborted(Exception):
-    """The testcase cannot continue: a client has ended, has not answered, or has given a malformed answer."""
+    """The testcase cannot continue: a client exited, timed out or sent a malformed reply."""
 
 
 class Anything:
-    """The expected answer of a call whose answer is checked later."""
+    """A wildcard expectation, for responses that are checked later."""
 
 
 ANYTHING: Final = Anything()
 
 
 class Scene:
-    """The clients of a testcase. `failures` has a line for each wrong answer so far."""
+    """The clients of a testcase. `failures` holds one line per failed check."""
 
     def __init__(self, fleet: Fleet, out: Transcript) -> None:
         self.failures: list[str] = []
         self._fleet = fleet
         self._out = out
-        self._in_vain: dict[str, Call] = {}
+        self._blocked: dict[str, Call] = {}
         self._late: dict[str, Completion] = {}
-        """Answers that the testcase has not requested yet."""
+        """Responses that have arrived but have not been consumed yet."""
 
     def tell(self, text: str) -> None:
-        """Print what the next calls show."""
+        """Print a caption for the next calls."""
         self._out.say("")
         self._out.say(text)
 
@@ -49,13 +49,15 @@ class Scene:
         self._out.say(f"  * client {name} starts")
 
     def ask(self, name: str, call: Call, expected: Result | Anything = ANYTHING) -> Result:
-        """Let a client make a call, and compare the answer."""
+        """Make a call through the named client and check the response."""
         return self.ask_together({name: (call, expected)})[name]
 
-    def ask_together(self, asked: Mapping[str, tuple[Call, Result | Anything]], told: bool = True) -> dict[str, Result]:
-        """Let several clients make a call each at the same time, and return their answers.
+    def ask_together(
+        self, asked: Mapping[str, tuple[Call, Result | Anything]], verbose: bool = True
+    ) -> dict[str, Result]:
+        """Make one call per client concurrently, and return the responses.
 
-        Wrong answers are always printed, right ones only if `told` is True.
+        Mismatches are always printed, expected responses only if `verbose` is set.
         """
         for name, (call, _) in asked.items():
             self._fleet.send(NAMES.index(name), line(call))
@@ -64,17 +66,17 @@ class Scene:
             name = NAMES[completion.client]
             results[name] = self._result(name, asked[name][0], completion)
         for name, (call, expected) in asked.items():
-            self._judge(name, call, results[name], expected, told)
+            self._judge(name, call, results[name], expected, verbose)
         return results
 
     def ask_blocked(self, asked: Mapping[str, Call], seconds: float) -> None:
-        """Let clients make a call each, and check that none gets an answer within this time. They stay in flight."""
+        """Make one call per client and check that all stay blocked for `seconds`. The calls remain in flight."""
         for name, call in asked.items():
             self._fleet.send(NAMES.index(name), line(call))
-        self._in_vain |= asked
+        self._blocked |= asked
         deadline = time.monotonic() + seconds
         while (left := deadline - time.monotonic()) > 0:
-            self._hear(self._fleet.wait(left))
+            self._receive(self._fleet.wait(left))
         for name, call in asked.items():
             if name in self._late:
                 self._out.say(f"  {name}: {_brief(line(call))} -> WRONG: an answer, where none can be known")
@@ -85,11 +87,11 @@ class Scene:
                 )
 
     def answer(self, name: str, expected: Result | Anything = ANYTHING) -> Result:
-        """Wait for the answer to a call of `ask_blocked`, and compare it."""
-        call = self._in_vain.pop(name)
+        """Wait for the response to an `ask_blocked` call and check it."""
+        call = self._blocked.pop(name)
         completion = self._late.pop(name, None) or next(iter(self._completions([name])))
         result = self._result(name, call, completion)
-        self._judge(name, call, result, expected, told=True)
+        self._judge(name, call, result, expected, verbose=True)
         return result
 
     def _result(self, name: str, call: Call, completion: Completion) -> Result:
@@ -99,22 +101,22 @@ class Scene:
         except MalformedReply as error:
             raise SceneAborted(f"client {name}: {error}") from None
 
-    def _judge(self, name: str, call: Call, result: Result, expected: Result | Anything, told: bool) -> None:
-        right = isinstance(expected, Anything) or result == expected
-        if told or not right:
-            verdict = "" if right else f"   WRONG: expected {_answer(expected)}"
+    def _judge(self, name: str, call: Call, result: Result, expected: Result | Anything, verbose: bool) -> None:
+        matches = isinstance(expected, Anything) or result == expected
+        if verbose or not matches:
+            verdict = "" if matches else f"   WRONG: expected {_answer(expected)}"
             self._out.say(f"  {name}: {_brief(line(call))} -> {_answer(result)}{verdict}")
-        if not right:
+        if not matches:
             self.failures.append(f"{name}: {_brief(line(call))}")
 
     def expect(self, holds: bool, what: str) -> None:
-        """Print a statement, and whether it is true. If not, the testcase fails."""
+        """Print a claim and whether it holds. If not, the testcase fails."""
         self._out.say(f"  {'Right' if holds else 'WRONG'}: {what}")
         if not holds:
             self.failures.append(what)
 
     def end(self) -> None:
-        """End all clients with STOP. Each must answer it and exit with 0."""
+        """Shut all clients down with STOP. Each must acknowledge it and exit with status 0."""
         faults = self._fleet.dismiss()
         for number, fault in faults.items():
             self.expect(False, f"client {NAMES[number]} {fault}")
@@ -122,25 +124,25 @@ class Scene:
             self.expect(True, "STOP is answered by STOP, and then the clients exit with 0")
 
     def _completions(self, names: Collection[str]) -> Sequence[Completion]:
-        """Wait for an answer from each of these clients. Keep those of others, which `ask_blocked` has called."""
+        """Wait for a response from each named client, buffering any that arrive for `ask_blocked` calls."""
         completions: dict[str, Completion] = {}
         deadline = time.monotonic() + CALL_SECONDS
         while len(completions) < len(names):
-            came = self._fleet.wait(max(0.0, deadline - time.monotonic()))
-            if not came and time.monotonic() >= deadline:
+            arrived = self._fleet.wait(max(0.0, deadline - time.monotonic()))
+            if not arrived and time.monotonic() >= deadline:
                 left = len(names) - len(completions)
                 raise SceneAborted(f"{left} of {len(names)} clients gave no answer within {CALL_SECONDS:g} s")
-            self._hear(came)
+            self._receive(arrived)
             for name in names:
                 if name in self._late:
                     completions[name] = self._late.pop(name)
         return list(completions.values())
 
-    def _hear(self, came: Sequence[Completion]) -> None:
-        for completion in came:
+    def _receive(self, arrived: Sequence[Completion]) -> None:
+        for completion in arrived:
             if completion.reply is None:
-                said = self._fleet.clients[completion.client].log_tail()
-                raise SceneAborted(f"client {NAMES[completion.client]} ended without an answer{said}")
+                log_tail = self._fleet.clients[completion.client].log_tail()
+                raise SceneAborted(f"client {NAMES[completion.client]} ended without an answer{log_tail}")
             self._late[NAMES[completion.client]] = completion
 
 

@@ -1,6 +1,6 @@
-"""Run a testcase, and print every step: `python -m tools.course.testcase NUM`.
+"""Run a testcase and print every step: `python -m tools.course.testcase NUM`.
 
-Those of project 1 need a running service. Those of projects 2 and 3, in which nodes fail, start their own clusters.
+Project 1 testcases need a running service. Project 2 and 3 testcases kill nodes, so they start their own clusters.
 """
 
 import argparse
@@ -35,7 +35,9 @@ def run(options: argparse.Namespace, out: Transcript) -> bool:
         prefix = f"test{options.num}x{run_id}".encode()
         out.say(f"Service: {options.address}.")
         certificates.use_tls(options)
-        return act_out(options, options.address, testcase.clients, lambda scene: testcase.act(scene, prefix), out)
+        return run_with_clients(
+            options, options.address, testcase.clients, lambda scene: testcase.act(scene, prefix), out
+        )
     with tempfile.TemporaryDirectory(prefix="madkv-testcase-") as root:
         tls = certificates.tls_enabled(options)
         cluster = Cluster.local(Path(root), testcase.partitions, testcase.rf, testcase.managers, tls)
@@ -45,7 +47,7 @@ def run(options: argparse.Namespace, out: Transcript) -> bool:
             f" {count(len(shape.servers), 'server')} ({listed(shape.nodes())})."
         )
         with cluster:
-            return act_out(
+            return run_with_clients(
                 options,
                 cluster.address,
                 testcase.clients,
@@ -54,7 +56,7 @@ def run(options: argparse.Namespace, out: Transcript) -> bool:
             )
 
 
-def act_out(
+def run_with_clients(
     options: argparse.Namespace, address: str, clients: int, act: Callable[[Scene], None], out: Transcript
 ) -> bool:
     """Start the clients, and run the testcase with them. Return whether it passed."""
@@ -62,12 +64,12 @@ def act_out(
     named = f"{count(clients, 'client')}, {', '.join(NAMES[:clients])}"
     out.say(f"Clients: {named}, started by: {' '.join(command)}")
     out.say(origin())
-    out.say("Each line below is a call and, behind the arrow, its answer.")
+    out.say("Each line below shows a call and, after the arrow, its response.")
     with Fleet(command, clients, expected_to_wait=options.module != "p1") as fleet:
         scene = Scene(fleet, out)
         try:
             act(scene)
-            scene.tell("All is done: the clients are told to stop.")
+            scene.tell("Done. Stopping the clients.")
             scene.end()
         except SceneAborted as error:
             out.say(f"  WRONG: {error}")
@@ -83,16 +85,18 @@ def act_out(
 
 
 def count(number: int, what: str) -> str:
-    """Return a number with its noun, such as `2 clients`."""
+    """Format a number with its noun, such as `2 clients`."""
     return f"{number} {what}{'' if number == 1 else 's'}"
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command. Return its exit status: 0 if the testcase passed."""
     parser = Parser(prog="testcase", description=__doc__)
-    parser.add_argument("num", type=whole, help="which testcase")
-    parser.add_argument("--module", choices=TESTCASES, default="p1", help="of which project (default: %(default)s)")
-    parser.add_argument("--address", default="127.0.0.1:3777", help="given to the clients (default: %(default)s)")
+    parser.add_argument("num", type=whole, help="testcase number")
+    parser.add_argument("--module", choices=TESTCASES, default="p1", help="project (default: %(default)s)")
+    parser.add_argument(
+        "--address", default="127.0.0.1:3777", help="service address for the clients (default: %(default)s)"
+    )
     add_shared(parser, "just", "log", "tls")
     options = parser.parse_args(argv)
     if options.num not in TESTCASES[options.module]:

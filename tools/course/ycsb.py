@@ -1,4 +1,4 @@
-"""Downloads the official YCSB 0.17.0 release to `ycsb/`, unless it exists."""
+"""Downloads the official YCSB 0.17.0 release to `ycsb/`, unless it is already there."""
 
 import os
 import shutil
@@ -17,32 +17,32 @@ from tools.common.entry_point import run_tool
 RELEASE = "ycsb-0.17.0"
 URL = f"https://github.com/brianfrankcooper/YCSB/releases/download/0.17.0/{RELEASE}.tar.gz"
 TIMEOUT_SECONDS = 30.0
-PIECE_BYTES = 1 << 20
+CHUNK_BYTES = 1 << 20
 BYTES_BETWEEN_PROGRESS = 50 << 20
 
 
 class FetchError(Exception):
-    """The release cannot be downloaded, or has unexpected content. The text is one line."""
+    """The download failed or has unexpected content. The message is a single line."""
 
 
-class _Counted:
-    """A stream that prints its progress to stderr, because the release has hundreds of megabytes."""
+class _ProgressReader:
+    """A stream wrapper that reports progress on stderr, since the release is hundreds of megabytes."""
 
     def __init__(self, stream: IO[bytes]) -> None:
         self._stream = stream
         self._read_bytes = 0
 
-    def read(self, size: int = PIECE_BYTES) -> bytes:
-        piece = self._stream.read(size)
+    def read(self, size: int = CHUNK_BYTES) -> bytes:
+        chunk = self._stream.read(size)
         before = self._read_bytes
-        self._read_bytes += len(piece)
+        self._read_bytes += len(chunk)
         if before // BYTES_BETWEEN_PROGRESS != self._read_bytes // BYTES_BETWEEN_PROGRESS:
             print(f"  {self._read_bytes >> 20} MiB …", file=sys.stderr, flush=True)
-        return piece
+        return chunk
 
 
 def _checked(archive: tarfile.TarFile) -> Iterator[tarfile.TarInfo]:
-    """Yield the members of an archive. Raises TarError for a path that leads out of the directory."""
+    """Yield the members of an archive. Raises TarError for a path that escapes the target directory."""
     for member in archive:
         for path in (member.name, member.linkname):
             if path.startswith("/") or ".." in path.split("/"):
@@ -51,15 +51,12 @@ def _checked(archive: tarfile.TarFile) -> Iterator[tarfile.TarInfo]:
 
 
 def fetch(url: str, target: Path) -> None:
-    """Download the release, and unpack it to `target`. This directory only appears when it is complete.
-
-    Raises FetchError.
-    """
+    """Download the release and unpack it to `target`, which appears atomically. Raises FetchError."""
     scratch = Path(tempfile.mkdtemp(prefix=f"{target.name}.partial.", dir=target.parent))
     try:
         with (
             urllib.request.urlopen(url, timeout=TIMEOUT_SECONDS) as response,
-            tarfile.open(fileobj=cast(IO[bytes], _Counted(response)), mode="r|gz") as archive,
+            tarfile.open(fileobj=cast(IO[bytes], _ProgressReader(response)), mode="r|gz") as archive,
         ):
             archive.extraction_filter = getattr(tarfile, "data_filter", None)  # new in Python 3.11.4
             archive.extractall(scratch, _checked(archive))

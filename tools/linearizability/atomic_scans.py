@@ -1,11 +1,11 @@
-"""Checks whether each Scan of a history shows one point in time, and not each of its pairs another one.
+"""Checks that every Scan in a history is atomic: all its pairs must belong to a single point in time.
 
-The calls that wrote or observed a value tell when it was there. If the value was written only once, all its calls come
-before all calls of the next one. So if a call of value v returned before a call of value w began, v was there first. It
-had gone when the first call of w returned, and w came after the last call of v had begun. A Scan shows one point in
-time only if there is one at which all its values can have been there.
+The calls that wrote or observed a value bound the interval in which it was current. If a value was written only once,
+all its calls are ordered before all calls of its successor. So if a call of value v returned before a call of value w
+started, v came first: v was gone by the time the first call of w returned, and w appeared after the last call of v
+started. A Scan is atomic only if the intervals of all its values intersect.
 
-This finds every Scan that contradicts the times of other calls. It does not compare Scans with each other.
+This finds every Scan that contradicts the timing of other calls. It does not compare Scans with each other.
 """
 
 import math
@@ -20,30 +20,30 @@ from tools.linearizability.step import Step
 
 Value = bytes | None
 Span = tuple[float, float]
-"""When a value may have been there: from the first time to the second."""
-EVER = -math.inf, math.inf
+"""The interval (start, end) in which a value may have been current."""
+UNBOUNDED = -math.inf, math.inf
 
 
 class Times:
-    """The calls that wrote or observed one value."""
+    """Time bounds of the calls that wrote or observed one value."""
 
     def __init__(self, value: Value) -> None:
         self.value = value
         self.returned = math.inf
-        """When the first one had returned."""
+        """The earliest return time."""
         self.called = -math.inf
-        """When the last one began."""
+        """The latest invocation time."""
 
     def add(self, step: Step) -> None:
-        """Add a call."""
+        """Extend the bounds with a step."""
         self.returned = min(self.returned, step.returned)
         self.called = max(self.called, step.called)
 
 
 def spans(steps: Sequence[Step]) -> dict[Value, Span]:
-    """Return when each observed value of a key may have been there. Values that were written repeatedly are left out.
+    """Return the span of each observed value of a key, omitting values that were written more than once.
 
-    No value (None) is included only if the key was never deleted.
+    Absence (None) is included only if the key was never deleted.
     """
     writes = Counter([step.leaves for step in steps])
     observed = {step.expects for step in steps}
@@ -58,7 +58,7 @@ def spans(steps: Sequence[Step]) -> dict[Value, Span]:
             times.setdefault(expects, Times(expects)).add(step)
     by_call = sorted(times.values(), key=lambda each: each.called)
     calls = [each.called for each in by_call]
-    # The two earliest returns from each place on, and the two latest calls up to it: one may be the value's own.
+    # The two earliest returns of each suffix and the two latest calls of each prefix: one may be the value's own.
     none: tuple[Times, ...] = ()
     returns = list(accumulate(reversed(by_call), _two_earliest, initial=none))[::-1]
     by_return = sorted(times.values(), key=lambda each: each.returned)
@@ -86,7 +86,7 @@ def _two_latest(some: tuple[Times, ...], other: Times) -> tuple[Times, ...]:
 
 
 def torn_scan(history: Iterable[Operation], steps_of: Mapping[bytes, Sequence[Step]]) -> str | None:
-    """Return why a Scan does not show one point in time; None if all do. `steps_of` has the steps of each key."""
+    """Describe the first non-atomic Scan, or return None. `steps_of` maps each key to its steps."""
     known = sorted(steps_of)
     spans_of: dict[bytes, dict[Value, Span]] = {}
     for scan in history:
@@ -99,11 +99,11 @@ def torn_scan(history: Iterable[Operation], steps_of: Mapping[bytes, Sequence[St
         for key in known[bisect_left(known, scan.key) : bisect_right(known, scan.value)]:
             if key not in spans_of:
                 spans_of[key] = spans(steps_of[key])
-            begin, end = spans_of[key].get(found.get(key), EVER)
+            begin, end = spans_of[key].get(found.get(key), UNBOUNDED)
             last_begin, first_end = max(last_begin, (begin, key)), min(first_end, (end, key))
         if last_begin[0] > first_end[0]:
             return (
                 f"client {scan.client}: SCAN {show(scan.key)} {show(scan.value)} shows no single point in time: "
-                f"its value of {show(first_end[1])} had gone before that of {show(last_begin[1])} came"
+                f"its value of {show(first_end[1])} was gone before that of {show(last_begin[1])} was written"
             )
     return None

@@ -1,22 +1,21 @@
-"""Checks whether a history is linearizable: whether some order of the calls explains all answers.
+"""Checks whether a history is linearizable, that is, whether some order of its calls explains every response.
 
-A store of independent keys is linearizable if each key is (Herlihy and Wing, 1990). So each key is checked alone, as a
-cell that has a value or is empty. An operation becomes a *step*: what it expects in the cell, and what it leaves there.
-A Scan is one reading step for each key in its range; `tools.linearizability.atomic_scans` checks it as a whole. Four
-rules make the search short. They are exact, so they never change the result.
+Linearizability is compositional (Herlihy and Wing, 1990), so each key is checked separately, as a register (`cell`)
+that holds a value or is empty. An operation becomes a *step*: the content that it expects in the register and the
+content that it leaves. A Scan is one read step per key in its range; `tools.linearizability.atomic_scans` checks its
+atomicity. Four reductions prune the search. They are exact, so they never change the verdict.
 
-1. All values that no step has observed are equivalent. They become one mark, UNSEEN.
-2. If a value was written only once, no other write can stand between its writer and the steps that observed it. So
-   these become one *item*: the writer, its readers, the Swap that replaced the value, the readers of that Swap's value,
-   and so on. It has the latest call and the earliest return of its steps (the zones of Gibbons and Korach, 1997).
-3. If an item that does not change the cell can come next, it is placed at once. Among items that expect and leave the
-   same, the one with the earliest return comes first. In any valid order, the two can be exchanged.
-4. A write of unknown outcome is placed only directly before a step that needs it. Anywhere else, it could be left out.
+1. All values that no step observed are equivalent, and collapse into one mark, UNSEEN.
+2. If a value was written only once, no other write can fall between its writer and the steps that observed it. These
+   merge into one *item*: the writer, its readers, the Swap that replaced the value, the readers of that Swap's value,
+   and so on. An item has the latest call and the earliest return of its steps (the zones of Gibbons and Korach, 1997).
+3. An eligible item that does not change the register is placed immediately. Among items that expect and leave the same
+   content, the earliest return goes first, since they are interchangeable in any valid order.
+4. A write with an unknown outcome is placed only directly before a step that needs it. Anywhere else it can be omitted.
 
-The rest is the search of Wing and Gong (1993), with Lowe's set of known configurations (2017). A configuration is the
-set of placed items and the content of the cell. If all values are unique and all outcomes known, there is never a
-choice, and the search has a single path. It is iterative and has limits. If it reaches one, the verdict is UNDECIDED,
-which is not a pass.
+The rest is the search of Wing and Gong (1993) with Lowe's cache of visited configurations (2017). A configuration is
+the set of placed items plus the register's content. If all values are unique and all outcomes known, the search never
+branches. It is iterative and bounded in time and memory; reaching a bound gives UNDECIDED, which is not a pass.
 """
 
 import enum
@@ -35,9 +34,9 @@ from tools.linearizability.lines import show
 from tools.linearizability.step import Mark, Step
 
 CONFIGURATIONS_MAX = 1_000_000
-"""Configurations that are remembered for one key, with about 200 bytes each. Beyond this, the verdict is UNDECIDED."""
-STEPS_BETWEEN_LOOKS = 256
-"""Steps of the search between two checks of the time limit."""
+"""Configurations cached per key, at about 200 bytes each. Beyond this, the verdict is UNDECIDED."""
+STEPS_PER_DEADLINE_CHECK = 256
+"""Search steps between deadline checks."""
 
 
 class Verdict(enum.Enum):
@@ -52,8 +51,8 @@ class Verdict(enum.Enum):
 class Finding:
     """The verdict on a history.
 
-    `why` is the reason for a verdict other than OK, in a few words. For a VIOLATION, `broken` has the steps of each key
-    whose answers no order explains. It is empty if a Scan's answer is wrong by itself.
+    `why` briefly explains any verdict other than OK. For a VIOLATION, `broken` maps each non-linearizable key to its
+    steps; it is empty if the fault lies in a Scan as a whole.
     """
 
     verdict: Verdict
@@ -71,10 +70,10 @@ def check(
     out_of_time: Callable[[], bool] = _never,
     checked: Callable[[int, int], None] = lambda done, total: None,
 ) -> Finding:
-    """Check a history of any number of keys, which are all absent at its beginning.
+    """Check a history over any number of keys, all initially absent.
 
-    Keys in the answers of Scans that are not `ours` are ignored. The check ends when `out_of_time` returns True. It
-    calls `checked` with the number of checked keys and of all keys.
+    Scanned keys that are not `ours` are ignored. The search stops once `out_of_time` returns True. `checked` reports
+    progress as (keys done, total keys).
     """
     history = list(history)
     for operation in history:
@@ -102,7 +101,9 @@ def check(
 
 
 def scan_fault(operation: Operation) -> str | None:
-    """Return what is wrong with a Scan's answer, whatever the store had: its order or bounds; None for no fault."""
+    """Describe an ordering or bounds error in a Scan's response, or return None. This needs no knowledge of the
+    store.
+    """
     if operation.kind != "SCAN" or operation.returned_ns is None:
         return None
     start, end, pairs = operation.key, operation.value, operation.result
@@ -122,7 +123,7 @@ def scan_fault(operation: Operation) -> str | None:
 
 
 def steps_by_key(history: Sequence[Operation], ours: Ours = lambda key: True) -> dict[bytes, list[Step]]:
-    """Return the steps of each key. A Scan reads all keys in its range; those missing in its answer were absent."""
+    """Group the steps by key. A Scan reads every key in its range; keys missing from its response were absent."""
     steps_of: defaultdict[bytes, list[Step]] = defaultdict(list)
     scans: list[tuple[Operation, dict[bytes, bytes]]] = []
     for operation in history:
@@ -148,7 +149,7 @@ def steps_by_key(history: Sequence[Operation], ours: Ours = lambda key: True) ->
 
 
 def _step(operation: Operation) -> Step | None:
-    """Return the step of an operation on one key; None for a Get without an answer, which has no effect."""
+    """Convert a single-key operation to a step. Return None for an unanswered Get, which has no effect."""
     kind, result = operation.kind, operation.result
     leaves = Mark.KEEP if kind == "GET" else None if kind == "DELETE" else operation.value
     if operation.returned_ns is None:
@@ -168,7 +169,7 @@ def _step(operation: Operation) -> Step | None:
 def check_key(
     steps: Sequence[Step], initial: bytes | Mark | None = None, out_of_time: Callable[[], bool] = _never
 ) -> Verdict:
-    """Check the steps of one key. `initial` is its first value, None if it was absent, or Mark.UNKNOWN."""
+    """Check the steps of one key. `initial` is its initial value, None if it was absent, or Mark.UNKNOWN."""
     if initial is not Mark.UNKNOWN:
         return _check_from(steps, initial, out_of_time)
     written = {step.leaves for step in steps}
@@ -176,7 +177,8 @@ def check_key(
     if unwritten:
         candidates: list[bytes | None] = [*sorted(unwritten)]
     else:
-        # The key was absent, or had a value that no step saw, or one that was seen early and written again later.
+        # The key was absent, held a value that no step observed, or held one that was observed early and rewritten
+        # later.
         certain_writes = [step for step in steps if step.leaves is not Mark.KEEP and not step.optional]
         horizon = min((step.returned for step in certain_writes), default=math.inf)
         early = {step.expects for step in steps if isinstance(step.expects, bytes) and step.called <= horizon}
@@ -198,8 +200,8 @@ def _fresh(written: set[bytes | Mark | None]) -> bytes:
     return value
 
 
-# --- From steps to items ---------------------------------------------------------------------------------------------
-# The search uses numbers for values, so that it can compare configurations quickly.
+# --- Merging into items ----------------------------------------------------------------------------------------------
+# Values are interned as integers so that configurations compare quickly.
 _ANY: Final = -1
 _PRESENT: Final = -2
 _KEEP: Final = -3
@@ -208,39 +210,39 @@ _UNSEEN: Final = 1
 
 
 class _Item(NamedTuple):
-    """Steps that must follow each other directly, or one write that may be left out."""
+    """A run of steps that must be consecutive, or a single optional write."""
 
     called: float
-    """The latest call of its steps. An item that returned before this time cannot come after this item."""
+    """The latest call of its steps. Any item that returned earlier must precede this one."""
     returned: float
-    """The earliest return of its steps; infinite for a write that may be left out."""
+    """The earliest return of its steps; infinite for an optional write."""
     expects: int
     leaves: int
     expires: float = math.inf
-    """For a write that may be left out, its return. Steps that were called later cannot come before it."""
+    """The return time of an optional write. Steps called later cannot precede it."""
 
 
 def _items(steps: Iterable[Step]) -> list[_Item] | None:
-    """Join steps into items (rule 2). Return None if this shows already that no order exists."""
+    """Merge steps into items (rule 2). Return None if that already proves a violation."""
     writers: defaultdict[bytes, int] = defaultdict(int)
     readers: defaultdict[bytes, list[Step]] = defaultdict(list)
-    takers: defaultdict[bytes, list[Step]] = defaultdict(list)
+    swappers: defaultdict[bytes, list[Step]] = defaultdict(list)
     for step in steps:
         if isinstance(step.leaves, bytes):
             writers[step.leaves] += 1
-        # A reading step that accepts any value could stand in the middle of an item, between a write and the steps that
-        # observed its value. The search could not place it there.
+        # A read that accepts any value could fall inside an item, between a write and its observers, where the search
+        # cannot place it.
         assert step.leaves is not Mark.KEEP or not isinstance(step.expects, Mark), "a reading step expects what it read"
         if isinstance(step.expects, bytes):
-            (readers if step.leaves is Mark.KEEP else takers)[step.expects].append(step)
-    for value in (*readers, *takers):
-        if value not in writers or (writers[value] == 1 and len(takers[value]) > 1):
-            return None  # seen but never written, or written once and replaced by two Swaps
+            (readers if step.leaves is Mark.KEEP else swappers)[step.expects].append(step)
+    for value in (*readers, *swappers):
+        if value not in writers or (writers[value] == 1 and len(swappers[value]) > 1):
+            return None  # observed but never written, or written once and replaced by two Swaps
 
     numbers: dict[bytes, int] = {}
     items: list[_Item] = []
-    observed = readers.keys() | takers.keys()
-    tied = 0
+    observed = readers.keys() | swappers.keys()
+    merged = 0
     writes = 0
     for step in steps:
         expects = step.expects
@@ -251,23 +253,23 @@ def _items(steps: Iterable[Step]) -> list[_Item] | None:
             continue
         writes += 1
         if once:
-            continue  # part of the item of the write that it observed
+            continue  # belongs to the item of the write that it observed
         called, returned = step.called, step.returned
         leaves: bytes | Mark | None = step.leaves
-        tied += 1
+        merged += 1
         while isinstance(leaves, bytes) and writers[leaves] == 1:
             latest_call = called
             for reader in readers[leaves]:
                 if reader.returned < latest_call:
                     return None
                 called, returned = max(called, reader.called), min(returned, reader.returned)
-            if not takers[leaves]:
+            if not swappers[leaves]:
                 break
-            taker = takers[leaves][0]
-            if taker.returned < called:
+            swapper = swappers[leaves][0]
+            if swapper.returned < called:
                 return None
-            called, returned, leaves = max(called, taker.called), min(returned, taker.returned), taker.leaves
-            tied += 1
+            called, returned, leaves = max(called, swapper.called), min(returned, swapper.returned), swapper.leaves
+            merged += 1
         unseen = isinstance(leaves, bytes) and (writers[leaves] == 1 or leaves not in observed)
         left = _UNSEEN if unseen else _number(leaves, numbers)
         certain = isinstance(step.leaves, bytes) and writers[step.leaves] == 1 and step.leaves in observed
@@ -275,8 +277,8 @@ def _items(steps: Iterable[Step]) -> list[_Item] | None:
             items.append(_Item(called, math.inf, _ANY, left, returned))
         else:
             items.append(_Item(called, returned, _number(expects, numbers), left))
-    # Swaps that only replaced each other's values form a cycle, which no order explains.
-    return items if tied == writes else None
+    # Swaps that only replaced each other's values form a cycle, which cannot be linearized.
+    return items if merged == writes else None
 
 
 def _number(value: bytes | Mark | None, numbers: dict[bytes, int]) -> int:
@@ -303,17 +305,16 @@ def _check_from(steps: Sequence[Step], initial: bytes | Mark | None, out_of_time
 
 
 class _Search:
-    """The search for an order of items. Items are sorted by their returns, and referred to by their places.
+    """Depth-first search for a valid order of items. Items are sorted by return time and referred to by index.
 
-    An item *enters* the search when the earliest return of all items that are not placed yet has reached its call. (An
-    item of several steps may have an earlier return than call. Then its return counts.) Before that, the item cannot be
-    placed next, and no other item has to wait for it.
+    An item *enters* the search once the earliest return among the unplaced items reaches its call. (A multi-step item
+    may return before its call, in which case its return counts.) Until then it cannot be placed next, and it blocks no
+    other item.
     """
 
     def __init__(self, items: list[_Item]) -> None:
         expected = {item.expects for item in items}
-        # The contents on which no answer depends. With both, it does not matter whether the cell has an unseen value or
-        # none.
+        # Register contents on which no response depends. If both qualify, an unseen value and absence are equivalent.
         self.idle = {_UNSEEN} - ({_UNSEEN} if _PRESENT in expected else set())
         self.idle |= {_ABSENT} - expected
         if self.idle == {_UNSEEN, _ABSENT}:
@@ -323,7 +324,7 @@ class _Search:
         self.optional_from = bisect_left(items, math.inf, key=attrgetter("returned"))
         self.entry = sorted(range(len(items)), key=lambda place: min(items[place].called, items[place].returned))
         self.enters = [min(items[place].called, items[place].returned) for place in self.entry]
-        # earliest_later[n]: the earliest return of all items that enter as number n or later.
+        # earliest_later[n]: the earliest return among the items that enter at position n or later.
         self.earliest_later = [math.inf] * (len(items) + 1)
         for number in reversed(range(len(items))):
             self.earliest_later[number] = min(self.earliest_later[number + 1], items[self.entry[number]].returned)
@@ -334,13 +335,13 @@ class _Search:
         seen: set[tuple[int, tuple[int, ...], int]] = set()
         stack: list[tuple[int, list[int], int, float]] = [(0, [], _ABSENT, -math.inf)]
         branched = False
-        until_look = 1
+        until_check = 1
         while stack:
             entered, pending, cell, latest_call = stack.pop()
             while True:
-                until_look -= 1
-                if not until_look:
-                    until_look = STEPS_BETWEEN_LOOKS
+                until_check -= 1
+                if not until_check:
+                    until_check = STEPS_PER_DEADLINE_CHECK
                     if out_of_time() or len(seen) > CONFIGURATIONS_MAX:
                         return Verdict.UNDECIDED
                 while entered < count and (not pending or enters[entered] <= items[pending[0]].returned):
@@ -349,11 +350,11 @@ class _Search:
                         insort(pending, entry[entered])
                     entered += 1
                 if not pending or pending[0] >= self.optional_from:
-                    return Verdict.OK  # all remaining items may be left out
-                at_once, moves = self._moves(entered, pending, cell)
-                if at_once:
-                    latest_call = max(latest_call, self._called(at_once))
-                    gone = set(at_once)
+                    return Verdict.OK  # all remaining items are optional
+                immediate, moves = self._moves(entered, pending, cell)
+                if immediate:
+                    latest_call = max(latest_call, self._called(immediate))
+                    gone = set(immediate)
                     pending = [place for place in pending if place not in gone]
                     continue
                 if branched:
@@ -374,12 +375,11 @@ class _Search:
         return Verdict.VIOLATION
 
     def _moves(self, entered: int, pending: list[int], cell: int) -> tuple[list[int], list[tuple[list[int], int]]]:
-        """Return the items to place at once. If there are none, return the choices: the next items and the content
-        after them."""
+        """Return the items to place immediately or, failing that, the branches as (items, resulting content)."""
         items = self.items
         first = pending[0]
         horizon = items[first].returned
-        at_once = []
+        immediate = []
         candidates: dict[tuple[int, int, int], int] = {}
         spare: dict[tuple[int, int], int] = {}
         expiry = self._expiry(pending)
@@ -387,24 +387,24 @@ class _Search:
             called, _, expects, leaves, _ = items[place]
             if called > horizon and not (place == first and called <= self._horizon_without_first(entered, pending)):
                 continue
-            # Placing this item excludes another optional write. So it is not equivalent to similar items.
+            # Placing this item rules out a pending optional write, so it is not interchangeable with similar items.
             kind = place if called > expiry else -1
             if place >= self.optional_from:
                 spare.setdefault((leaves, kind), place)
             elif kind != -1:
                 candidates[expects, leaves, kind] = place
             elif leaves == _KEEP and expects == cell:
-                at_once.append(place)
+                immediate.append(place)
             elif leaves == cell and (
                 (expects == _PRESENT and cell == _UNSEEN) or (expects == _ANY and cell in self.idle)
             ):
-                # Items after any later place of it would accept the content without it as well.
-                at_once.append(place)
+                # Wherever it could be placed later, the items that follow would accept the content without it.
+                immediate.append(place)
             else:
                 candidates.setdefault((expects, leaves, -1), place)
         moves: list[tuple[list[int], int]] = []
-        if at_once:
-            return at_once, moves
+        if immediate:
+            return immediate, moves
         for (expects, leaves, _), place in candidates.items():
             if _fits(expects, cell):
                 moves.append(([place], cell if leaves == _KEEP else leaves))
@@ -412,10 +412,10 @@ class _Search:
                 for (left, _), helper in spare.items():
                     if _fits(expects, left):
                         moves.append(([helper, place], left if leaves == _KEEP else leaves))
-        return at_once, moves
+        return immediate, moves
 
     def _expiry(self, pending: list[int]) -> float:
-        """Return the earliest return of all pending optional writes."""
+        """Return the earliest return time among the pending optional writes."""
         number = bisect_left(pending, self.optional_from)
         return self.items[pending[number]].expires if number < len(pending) else math.inf
 
@@ -423,7 +423,7 @@ class _Search:
         return max(self.items[place].called for place in places)
 
     def _without(self, pending: list[int], places: list[int]) -> list[int]:
-        """Return the pending items after these are placed. Leave out optional writes that had to come before them."""
+        """Return the items still pending after placing these, dropping optional writes that had to precede them."""
         called = self._called(places)
         return [place for place in pending if place not in places and self.items[place].expires >= called]
 

@@ -1,19 +1,17 @@
-"""Finds the shortest part of a history that no order explains, and describes it in words.
+"""Shrinks a non-linearizable history to a minimal counterexample and describes it in prose.
 
-The steps of a key are reduced by changes that only remove information. So if no order explains the reduced steps, none
-explains all of them:
+Every shrinking move only removes information, so if the reduced steps of a key are not linearizable, neither are the
+original ones. The moves are:
 
-* cut off the end: remove steps that were called later, and make the outcomes of pending ones unknown;
-* cut off the beginning: remove steps that had returned, make the outcomes of pending ones unknown, and assume any value
-  at the start;
-* remove a read;
-* ignore the answer to a write, but keep the write;
-* remove a write if no other step expects to see its result: any order that explains all steps also explains the others
-  without it;
-* make the outcome of a write unknown: it may have taken effect at any time after its call, or never.
+* truncate the end: drop steps that were called later, and treat the outcomes of pending ones as unknown;
+* truncate the start: drop steps that had returned, treat the outcomes of pending ones as unknown, and allow any initial
+  value;
+* drop a read;
+* ignore the response to a write, but keep the write;
+* drop a write whose result no other step expects: any valid order stays valid without it;
+* treat the outcome of a write as unknown: it may have taken effect at any time after its call, or never.
 
-The remaining steps are described one by one. Writes of unknown outcome whose values no other step has seen are only
-counted.
+The remaining steps are listed individually, except for unobserved writes with unknown outcomes, which are only counted.
 """
 
 import math
@@ -28,22 +26,21 @@ from tools.linearizability.lines import show
 from tools.linearizability.step import Mark, Step
 
 DEAD_ENDS_MAX = 6
-"""The number of orders that are described up to the point where they fail. If there are more, one sentence replaces
-them."""
+"""The most failing orders to describe individually. Beyond this, one summary sentence replaces them."""
 SHOWN_BYTES = 32
-"""How much of a long value is shown."""
+"""Bytes shown of a long value."""
 
 OutOfTime = Callable[[], bool]
 Chosen = Callable[[Step], bool]
-"""Returns whether a change applies to a step."""
+"""A predicate that selects the steps to which a move applies."""
 Move = Callable[[Sequence[Step], Chosen], list[Step]]
 
 
 @attrs.frozen
 class Stretch:
-    """Steps of one key that no order explains.
+    """A counterexample: steps of one key that cannot be linearized.
 
-    `initial` is None if the key did not exist at the start, and Mark.UNKNOWN if it may have had any value.
+    `initial` is None if the key was initially absent, and Mark.UNKNOWN if it may have held any value.
     """
 
     key: bytes
@@ -51,21 +48,21 @@ class Stretch:
     initial: Mark | None
 
     def shown(self) -> list[Step]:
-        """Return the steps that the explanation describes, in the order of their calls."""
+        """Return the steps that the explanation lists, in invocation order."""
         seen = {step.expects for step in self.steps if step.returned < math.inf}
         named = [step for step in self.steps if step.returned < math.inf or step.leaves in seen]
         return sorted(named, key=attrgetter("called"))
 
 
 def shortest(key: bytes, steps: Sequence[Step], out_of_time: OutOfTime) -> Stretch:
-    """Reduce the steps of a key that is not linearizable. When the time is over, return the shortest result so far."""
+    """Shrink the steps of a non-linearizable key. On timeout, return the smallest counterexample so far."""
     initial: Mark | None = None
 
     def broken(some: Sequence[Step], cell: Mark | None) -> bool:
         return not out_of_time() and check_key(some, cell, out_of_time) is Verdict.VIOLATION
 
-    def thinned(weaken: Move) -> list[Step]:
-        return _thinned(best, weaken, lambda some: broken(some, initial))
+    def shrink(weaken: Move) -> list[Step]:
+        return _shrink(best, weaken, lambda some: broken(some, initial))
 
     def without_beginning() -> tuple[list[Step], Mark | None]:
         starts = sorted({step.called for step in best}, reverse=True)
@@ -82,17 +79,17 @@ def shortest(key: bytes, steps: Sequence[Step], out_of_time: OutOfTime) -> Stret
             return Stretch(key, [step], None)
 
     best, initial = without_beginning()
-    best = thinned(_without_answers)
-    best = thinned(_without_reads)
-    best = thinned(_without_idle_writes)
+    best = shrink(_without_answers)
+    best = shrink(_without_reads)
+    best = shrink(_without_idle_writes)
     best, initial = without_beginning()
-    best = thinned(_blurred)
-    best = thinned(_without_idle_writes)
+    best = shrink(_with_unknown_outcomes)
+    best = shrink(_without_idle_writes)
     return Stretch(key, best, initial)
 
 
 def _first(count: int, holds: Callable[[int], bool]) -> int:
-    """Return the first place below `count` at which `holds` is true, by binary search; `count` if there is none."""
+    """Binary-search for the first index below `count` that satisfies `holds`; return `count` if there is none."""
     low, high = 0, count
     while low < high:
         middle = (low + high) // 2
@@ -110,14 +107,14 @@ def _until(steps: Sequence[Step], end: float) -> list[Step]:
 
 def _since(steps: Sequence[Step], start: float) -> list[Step]:
     late = [step for step in steps if step.returned >= start]
-    return _blurred(late, lambda step: step.called < start)
+    return _with_unknown_outcomes(late, lambda step: step.called < start)
 
 
 def _optional(step: Step) -> Step:
     return step._replace(expects=Mark.ANY, optional=True)
 
 
-def _blurred(steps: Sequence[Step], chosen: Chosen) -> list[Step]:
+def _with_unknown_outcomes(steps: Sequence[Step], chosen: Chosen) -> list[Step]:
     return [_optional(step) if chosen(step) else step for step in _without_reads(steps, chosen)]
 
 
@@ -142,12 +139,12 @@ def _without_idle_writes(steps: Sequence[Step], chosen: Chosen) -> list[Step]:
     return [step for step in steps if not (chosen(step) and idle(step))]
 
 
-def _thinned(
+def _shrink(
     steps: list[Step],
     weaken: Move,
     broken: Callable[[Sequence[Step]], bool],
 ) -> list[Step]:
-    """Apply a change to as many steps as possible: first to many together, then to fewer and fewer."""
+    """Apply a move to as many steps as possible, halving the chunk size after each pass."""
     size = len(steps)
     while size:
         place = 0
@@ -163,15 +160,15 @@ def _thinned(
     return steps
 
 
-# --- In words --------------------------------------------------------------------------------------------------------
+# --- Reporting -------------------------------------------------------------------------------------------------------
 def in_words(stretch: Stretch, origin_ns: int) -> list[str]:
-    """Return numbered sentences about the calls and their answers, and reasons why no order explains them.
+    """Return a numbered list of the calls and their responses, followed by the reasons why no order fits.
 
     Times are in milliseconds since `origin_ns`.
     """
     shown = stretch.shown()
     lines = [f"About the key {_text(stretch.key)}, with times in ms since the first call:"]
-    lines += [f"{number}. {_told(step, stretch.key, origin_ns)}" for number, step in enumerate(shown, 1)]
+    lines += [f"{number}. {_describe_step(step, stretch.key, origin_ns)}" for number, step in enumerate(shown, 1)]
     uncounted = len(stretch.steps) - len(shown)
     if uncounted:
         lines.append(
@@ -183,7 +180,7 @@ def in_words(stretch: Stretch, origin_ns: int) -> list[str]:
     return lines + [f"   {reason}" for reason in _reasons(stretch, shown)]
 
 
-def _told(step: Step, key: bytes, origin_ns: int) -> str:
+def _describe_step(step: Step, key: bytes, origin_ns: int) -> str:
     operation = step.source
     assert operation is not None
     call = f"{operation.kind} {_text(operation.key)}" + (f" {_text(operation.value)}" if operation.value else "")
@@ -198,7 +195,7 @@ def _ms(at_ns: int | None, origin_ns: int) -> str:
 
 
 def _answer(operation: Operation | None, key: bytes) -> str:
-    """Return the answer that the client received about this key."""
+    """Format the response that the client received for this key."""
     assert operation is not None
     result = operation.result
     if isinstance(result, tuple):
@@ -236,7 +233,7 @@ def _reasons(stretch: Stretch, shown: Sequence[Step]) -> list[str]:
 
 
 def _dead_ends(stretch: Stretch, shown: Sequence[Step]) -> Iterator[str]:
-    """Yield a description of each order of the calls, up to the point where it fails."""
+    """Yield a description of each candidate order, up to the point where it fails."""
     stack: list[tuple[tuple[int, ...], bytes | Mark | None]] = [((), stretch.initial)]
     while stack:
         placed, cell = stack.pop()

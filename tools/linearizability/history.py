@@ -1,8 +1,7 @@
-"""Histories: the calls of clients and their answers, as the checker reads them.
+"""Histories of client calls and responses: the checker's input, and its file format.
 
-A history is a list of operations in any order, with times of one clock. Files have the format JSON Lines. The first
-object describes the run, and each further one is an operation. Bytes are written as Latin-1 characters, which can
-represent all keys and values.
+A history is an unordered list of operations timed by a single clock. Files are JSON Lines: the first object describes
+the run, and each subsequent one is an operation. Bytes are encoded as Latin-1, which can represent any key or value.
 """
 
 import json
@@ -23,11 +22,11 @@ FORMAT = 1
 
 @attrs.frozen
 class Operation:
-    """A call of a client.
+    """One client call and its response.
 
-    A SCAN has its start in `key` and its end in `value`. `returned_ns` is None if the outcome is unknown, because the
-    client or the run ended before the answer. Then the operation may have taken effect at any time after its call, or
-    never, and `result` has no meaning.
+    For a SCAN, `key` and `value` hold the range bounds. `returned_ns` is None if the client or the run stopped before
+    the response arrived. The operation may then have taken effect at any time after its call, or never, and `result` is
+    meaningless.
     """
 
     client: int
@@ -40,7 +39,7 @@ class Operation:
 
 
 def write_history(path: Path, about: Mapping[str, Any], history: Iterable[Operation]) -> None:
-    """Write a history to a file. Create missing directories."""
+    """Write a history to a file, creating parent directories as needed."""
     path.parent.mkdir(parents=True, exist_ok=True)
     with path.open("w") as file:
         file.write(json.dumps({"madkv_history": FORMAT, **about}) + "\n")
@@ -52,13 +51,13 @@ def write_history(path: Path, about: Mapping[str, Any], history: Iterable[Operat
                 "value": _text(operation.value),
                 "called_ns": operation.called_ns,
                 "returned_ns": operation.returned_ns,
-                "result": _plain(operation.result),
+                "result": _to_json(operation.result),
             }
             file.write(json.dumps(record) + "\n")
 
 
 def read_history(path: Path) -> tuple[dict[str, Any], list[Operation]]:
-    """Return the description and the operations from a file that `write_history` wrote. Raises ValueError."""
+    """Read the header and the operations that `write_history` wrote. Raises ValueError."""
     with path.open() as file:
         try:
             about = json.loads(file.readline())
@@ -79,7 +78,7 @@ def _bytes(text: str | None) -> bytes | None:
     return None if text is None else text.encode("latin-1")
 
 
-def _plain(result: Result) -> bool | str | list[list[str]] | None:
+def _to_json(result: Result) -> bool | str | list[list[str]] | None:
     if isinstance(result, bytes):
         return result.decode("latin-1")
     if isinstance(result, tuple):
@@ -107,4 +106,4 @@ def _operation(record: dict[str, Any]) -> Operation:
 
 
 Ours = Callable[[bytes], bool]
-"""Returns whether a key belongs to the history, so that no other program can have written it."""
+"""A predicate for keys that belong to the history, which no other program can have written."""

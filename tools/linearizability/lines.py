@@ -1,4 +1,4 @@
-"""Encodes calls for the line interface, and parses its answers."""
+"""Encodes calls for the line interface and parses its replies."""
 
 from typing import NamedTuple
 
@@ -6,7 +6,7 @@ from tools.linearizability.history import Kind, Result
 
 
 class Call(NamedTuple):
-    """A call. A SCAN has its start in `key` and its end in `value`."""
+    """A line-interface call. For a SCAN, `key` and `value` hold the range bounds."""
 
     kind: Kind
     key: bytes
@@ -14,7 +14,7 @@ class Call(NamedTuple):
 
 
 class MalformedReply(Exception):
-    """An answer that does not belong to the call, or is malformed."""
+    """The reply is malformed or does not match the call."""
 
 
 def line(call: Call) -> bytes:
@@ -24,11 +24,11 @@ def line(call: Call) -> bytes:
 
 
 def parse(call: Call, reply: bytes, mark: bytes = b"") -> Result:
-    """Return the result in an answer, which is given without its last newline. Raises MalformedReply.
+    """Parse a reply, given without its trailing newline. Raises MalformedReply.
 
-    `mark` is a part of all keys of this run. In a Scan, rows without it are from other programs. Their keys and values
-    may contain spaces and newlines, so these rows are ignored if they cannot be parsed. If all keys in the range of the
-    Scan have the mark, all rows must be valid.
+    `mark` is a substring of every key in this run. Scan rows without it come from other programs and may contain spaces
+    and newlines, so they are skipped if they cannot be parsed. If every key in the Scan's range must contain the mark,
+    every row must be valid.
     """
     if call.kind == "SCAN":
         return _parse_scan(call, reply, mark)
@@ -51,12 +51,12 @@ def _parse_scan(call: Call, reply: bytes, mark: bytes) -> Result:
         raise MalformedReply(f"{show(line(call))} was answered {show(reply)}")
     assert call.value is not None
     marked_to = call.key.find(mark) + len(mark)
-    meets_others = mark not in call.key or not call.value.startswith(call.key[:marked_to])
+    may_be_foreign = mark not in call.key or not call.value.startswith(call.key[:marked_to])
     pairs = []
     for row in rest[:-1]:
         words = row.split(b" ")
         if len(words) != 4 or words[0] or words[1] or not words[2] or not words[3]:
-            if meets_others and mark not in row:
+            if may_be_foreign and mark not in row:
                 continue
             raise MalformedReply(f"{show(line(call))} was answered with the line {show(row)}")
         pairs.append((words[2], words[3]))
@@ -64,12 +64,12 @@ def _parse_scan(call: Call, reply: bytes, mark: bytes) -> Result:
 
 
 def show(data: bytes, first_bytes: int = 80, last_bytes: int = 40) -> str:
-    """Return bytes as text on one line. Long data is shortened to its beginning and its end."""
+    """Format bytes as a single line of text, eliding the middle of long data."""
     if len(data) <= first_bytes + last_bytes:
-        return _plain(data)
-    return f"{_plain(data[:first_bytes])}…{_plain(data[len(data) - last_bytes :])} ({len(data):,} bytes)"
+        return _escape(data)
+    return f"{_escape(data[:first_bytes])}…{_escape(data[len(data) - last_bytes :])} ({len(data):,} bytes)"
 
 
-def _plain(data: bytes) -> str:
+def _escape(data: bytes) -> str:
     text = data.decode("ascii", "backslashreplace")
     return "".join(character if character.isprintable() else repr(character)[1:-1] for character in text)

@@ -1,9 +1,9 @@
-"""Checks whether a cut of a group, such as a backup, shows its state as of one point in time.
+"""Checks that a read view of a group, such as a backup, is a point-in-time snapshot.
 
-A cut is correct if it equals a read of all keys at one moment. To test a moment for one key, a read that begins and
-ends at this moment is added to the key's history, and the checker looks for an order that explains all answers. The
-result cannot change between two consecutive calls or returns for the same key. So it is enough to test one moment in
-each interval between them. The cut is correct if all keys together allow at least one moment.
+A view is correct if it equals a read of all keys at a single instant. To test an instant for one key, a zero-duration
+read is added to the key's history, which must remain linearizable. The verdict cannot change between consecutive calls
+or returns for that key, so one sample per interval suffices. The view is correct if at least one instant is valid for
+every key.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -13,33 +13,33 @@ from tools.linearizability.checker import Verdict, check_key, steps_by_key
 from tools.linearizability.history import Operation
 from tools.linearizability.step import Mark, Step
 
-Stretch = tuple[float, float]
-"""The first and the last moment of an interval, in nanoseconds of the history's clock."""
+Interval = tuple[float, float]
+"""An interval (start, end), in nanoseconds on the history's clock."""
 
 
 def moments(
-    history: Sequence[Operation], cut: Mapping[bytes, bytes], keys: Iterable[bytes], began_ns: int, ended_ns: int
-) -> list[Stretch]:
-    """Return the moments from `began_ns` to `ended_ns` at which all keys may have had the values of the cut.
+    history: Sequence[Operation], view: Mapping[bytes, bytes], keys: Iterable[bytes], began_ns: int, ended_ns: int
+) -> list[Interval]:
+    """Return the intervals between `began_ns` and `ended_ns` in which all keys may have held their values in the view.
 
-    Keys that the cut does not contain must have been absent. The result is empty if the cut does not show the state of
-    one moment. No key existed at the beginning of the history.
+    Keys missing from the view must have been absent. An empty result means that the view is not a point-in-time
+    snapshot. All keys are absent at the start of the history.
     """
     steps_of = steps_by_key(history, lambda key: True)
-    left: list[Stretch] = [(began_ns, ended_ns)]
+    left: list[Interval] = [(began_ns, ended_ns)]
     for key in sorted(keys):
-        left = _both(left, moments_of_key(steps_of.get(key, []), cut.get(key), left))
+        left = _intersect(left, moments_of_key(steps_of.get(key, []), view.get(key), left))
         if not left:
             break
     return left
 
 
-def moments_of_key(steps: Sequence[Step], value: bytes | None, among: Sequence[Stretch]) -> list[Stretch]:
-    """Return the moments in `among` at which a key may have had this value; None stands for an absent key.
+def moments_of_key(steps: Sequence[Step], value: bytes | None, among: Sequence[Interval]) -> list[Interval]:
+    """Return the parts of `among` in which a key may have held this value (None for absent).
 
-    Moments for which the checker reaches no decision are left out.
+    Intervals for which the checker is undecided are omitted.
     """
-    allowed: list[Stretch] = []
+    allowed: list[Interval] = []
     for began, ended in among:
         inside = {at for step in steps for at in (step.called, step.returned) if began < at < ended}
         for start, end in pairwise([began, *sorted(inside), ended]):
@@ -52,7 +52,7 @@ def moments_of_key(steps: Sequence[Step], value: bytes | None, among: Sequence[S
     return allowed
 
 
-def _both(one: Sequence[Stretch], other: Sequence[Stretch]) -> list[Stretch]:
-    """Return the moments that are in both lists. Intervals that only touch have none in common."""
+def _intersect(one: Sequence[Interval], other: Sequence[Interval]) -> list[Interval]:
+    """Intersect two lists of intervals. Intervals that merely touch do not overlap."""
     common = [(max(a, c), min(b, d)) for a, b in one for c, d in other]
-    return sorted(stretch for stretch in common if stretch[0] < stretch[1])
+    return sorted(interval for interval in common if interval[0] < interval[1])

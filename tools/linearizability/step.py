@@ -7,20 +7,20 @@ from tools.linearizability.history import Operation
 
 
 class Mark(enum.Enum):
-    """What a step may expect or leave, and a cell may have at first, other than a value or None (no value)."""
+    """Special values for a step's `expects` and `leaves` and for initial content, besides bytes and None (absent)."""
 
-    ANY = "expects nothing in particular"
-    PRESENT = "expects some value"
-    KEEP = "leaves what it finds"
-    UNKNOWN = "holds nobody knows what"
+    ANY = "matches any content"
+    PRESENT = "matches any value but not absence"
+    KEEP = "leaves the content unchanged"
+    UNKNOWN = "unknown initial content"
 
 
 class Step(NamedTuple):
     """The effect of one operation on one key.
 
-    A reading step leaves Mark.KEEP, and expects a value or None. Only writes may expect a Mark. An optional step may
-    never have taken effect; it is a write, and expects Mark.ANY. If the outcome of an operation is unknown, `returned`
-    is infinite, because it may still take effect.
+    A read leaves Mark.KEEP and expects a value or None; only writes may expect a Mark. An optional step is a write that
+    may never have taken effect, and expects Mark.ANY. If the outcome is unknown, `returned` is infinite, because the
+    operation may still take effect.
     """
 
     called: float

@@ -1,10 +1,10 @@
-"""Searches the model of transactions across partitions for schedules that break a promise.
+"""Searches the model of cross-partition transactions for schedules that violate an invariant.
 
-python -m tools.model                   every scene: all states that can be reached, in about two minutes
-python -m tools.model "write skew"      this scene alone
-python -m tools.model --mistakes        the protocol with each known mistake, until a promise breaks
+python -m tools.model                   all reachable states of every scene, in about two minutes
+python -m tools.model "write skew"      only this scene
+python -m tools.model --mistakes        each known mutation of the protocol, until an invariant fails
 python -m tools.model --random 300      random schedules: 3 groups, 6 clients, no request is ever dropped
-python -m tools.model --load 20         how soon a scan ends while writers never pause
+python -m tools.model --load 20         steps that a scan needs under continuous writes
 """
 
 import sys
@@ -15,13 +15,13 @@ from tools.model.search import KNOWN, SCENES, STORM, explore, first, scan_under_
 
 
 def main() -> None:
-    """Run the searches that the arguments ask for."""
+    """Run the searches selected on the command line."""
     words = sys.argv[1:]
     count = int(words[1]) if len(words) > 1 and words[0].startswith("--") else 300
     if words[:1] == ["--random"]:
         print(storms(STORM, count))
     elif words[:1] == ["--load"]:
-        print("a scan under load ends after so many steps:", sorted(map(scan_under_load, range(count))))
+        print("steps until a scan under load finishes:", sorted(map(scan_under_load, range(count))))
     elif words[:1] == ["--mistakes"]:
         for mistake, name in KNOWN.items():
             MISTAKES.add(mistake)

@@ -1,4 +1,4 @@
-"""The clients of the model: what each can do next."""
+"""The model's clients and their transitions."""
 
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
@@ -19,7 +19,7 @@ from tools.model.model import (
 
 
 class Step(NamedTuple):
-    """Something that can happen next. `result` is what a caller gets: the values read, and those written."""
+    """An enabled transition. `result` is the outcome that the caller sees: the values read and written."""
 
     text: str
     world: World
@@ -28,57 +28,58 @@ class Step(NamedTuple):
 
 
 class Transact(NamedTuple):
-    """A client that reads and writes these keys in one transaction. The first key is that of the deciding group."""
+    """A client that reads and writes these keys in one transaction. The first key belongs to the coordinator."""
 
     reads: tuple[int, ...]
     writes: tuple[int, ...]
     calls: int = 1
-    tries: int = 2  # for all calls together
+    tries: int = 2  # shared by all calls
     step: str = "read"
     call: int = 1
     number: int = 1
     values: tuple[Any, ...] = ()
-    names: tuple[Any, ...] = ()  # of its sessions, by key
+    names: tuple[Any, ...] = ()  # session names, by key
     ready: frozenset[Any] = frozenset()
-    binds: bool = False  # whether it binds what it writes to leases
+    binds: bool = False  # whether its writes attach keys to leases
 
     @property
     def keys(self) -> tuple[int, ...]:
-        """Return all keys, that of the deciding group first."""
+        """All keys, the coordinator's first."""
         return tuple(dict.fromkeys(self.reads + self.writes))
 
 
 class Put(NamedTuple):
-    """A client that writes one key, `calls` times: the given values in turn."""
+    """A client that writes the given values to one key, in order."""
 
     key: int
     values: tuple[int, ...]
 
 
 class Get(NamedTuple):
-    """A client that reads these keys one after the other."""
+    """A client that reads these keys sequentially."""
 
     keys: tuple[int, ...]
 
 
 class Scan(NamedTuple):
-    """A client that reads all keys at one point: pages first, then one round in which nothing may have changed.
+    """A client that reads all keys atomically: it fetches the pages, then validates them in one round without changes.
 
-    After `patience` changes it lets the groups hold writes back: first new parts, and when no part is left, all writes.
+    After `patience` changes, it has the groups defer writes: first new prepares, then, once no prepared transaction
+    remains, all writes.
     """
 
     keys: tuple[int, ...]
     patience: int = 2
     pages: tuple[Any, ...] = ()  # (value, position) by key
     confirmed: frozenset[Any] = frozenset()
-    seen: frozenset[Any] = frozenset()  # all states of `db` since it began
+    seen: frozenset[Any] = frozenset()  # every state of `db` since the scan started
     hold: int = 0
-    held: frozenset[Any] = frozenset()  # keys that are held so
+    held: frozenset[Any] = frozenset()  # keys held at the current level
     is_done: bool = False
 
 
 def steps_of(world: World, who: int) -> Iterator[Step]:
-    """Yield what a client can do next."""
+    """Yield a client's enabled transitions."""
     client = world.clients[who]
 
     def after(new: Any, world: World = world) -> World:
@@ -114,30 +115,30 @@ def steps_of(world: World, who: int) -> Iterator[Step]:
         if len(client.ready) == len(requests) or "commits before all are ready" in MISTAKES:
             sent = world._replace(net=world.net | {*requests_of(client, who, "COMMIT")})
             yield Step(f"{who} sends COMMIT", after(client._replace(step="commit"), sent), who)
-        # Whatever goes wrong, also a mere time-out: without a COMMIT nothing can commit, so the client may start again.
-        yield again(world, client, who, "drops the attempt")
+        # Nothing can commit without a COMMIT, so the client may retry after any failure, even a mere timeout.
+        yield retry(world, client, who, "drops the attempt")
     elif client.step == "commit":
         (request,) = requests_of(client, who, "COMMIT")
         later, answer = execute(world, request)
         if answer == "ready":
-            yield told(later, client, who, "returns", True)
+            yield finish_call(later, client, who, "returns", True)
         elif answer == "conflict":
-            yield again(later, client, who, "had a conflict")
+            yield retry(later, client, who, "had a conflict")
         elif answer == "not now":
-            pass  # it sends the COMMIT again
+            pass  # the client resends the COMMIT
         elif "commit moves to a new session" in MISTAKES:
             later, new = open_session(world, client, who, client.keys[0])
             yield Step(f"{who} sends COMMIT in a new session", after(new, later), who)
         else:
-            yield told(later, client, who, "does not know the outcome", None)
+            yield finish_call(later, client, who, "does not know the outcome", None)
         if "runs again without an answer" in MISTAKES:
-            yield again(world, client, who, "has waited for too long")
+            yield retry(world, client, who, "has waited for too long")
 
 
 def get(world: World, key: int) -> int | None:
-    """A linearizable read; None if it has to wait for a part.
+    """Perform a linearizable read; return None if it must wait for a prepared transaction.
 
-    If END has arrived, the leader knows the new value, and need not wait until the group has executed END.
+    Once END has arrived, the leader knows the new value and need not wait for the group to apply it.
     """
     group = world.groups[key]
     value: int | None = group.value
@@ -153,7 +154,7 @@ def get(world: World, key: int) -> int | None:
 
 
 def steps_of_scan(world: World, scan: Scan, who: int, after: Callable[..., World]) -> Iterator[Step]:
-    """Yield what a scan can do next."""
+    """Yield a scan's enabled transitions."""
     if scan.is_done:
         return
     if len(scan.confirmed) == len(scan.keys) or (len(scan.pages) == len(scan.keys) and "no second round" in MISTAKES):
@@ -187,7 +188,7 @@ def steps_of_scan(world: World, scan: Scan, who: int, after: Callable[..., World
                 yield Step(f"{who} reads page {key}", after(scan._replace(pages=(*scan.pages, now))), who)
         elif scan.pages[at] == now or ("scan compares values" in MISTAKES and scan.pages[at][0] == now[0]):
             yield Step(f"{who} confirms {key}", after(scan._replace(confirmed=scan.confirmed | {key})), who)
-        else:  # take the change; now all others must be confirmed after this
+        else:  # adopt the change; all other pages must be confirmed again
             kept = scan.confirmed if "confirmations stay" in MISTAKES else frozenset()
             new = scan._replace(pages=put(scan.pages, at, now), confirmed=kept, patience=max(0, scan.patience - 1))
             if not new.patience:
@@ -201,7 +202,7 @@ def id_of(client: Transact, who: int) -> tuple[Any, ...]:
 
 
 def requests_of(client: Transact, who: int, kind: str) -> list[tuple[Any, ...]]:
-    """The requests of an attempt. They follow from what the client knows. Each key that it writes grows by 1."""
+    """Build an attempt's requests from the client's state. Each written key is incremented by 1."""
     values = dict(zip(client.reads, client.values, strict=True))
     whole = tuple((key, values.get(key), new_value(client, who, key)) for key in client.keys)
     requests = []
@@ -212,13 +213,13 @@ def requests_of(client: Transact, who: int, kind: str) -> list[tuple[Any, ...]]:
 
 
 def new_value(client: Transact, who: int, key: int) -> int | None:
-    """Return what the client writes to a key; None if it only reads it."""
+    """Return the value that the client writes to a key, or None if it only reads the key."""
     values = dict(zip(client.reads, client.values, strict=False))
     return values.get(key, 100 * who + 10 * client.call) + 1 if key in client.writes else None
 
 
 def open_session(world: World, client: Transact, who: int, key: int) -> tuple[World, Transact]:
-    """Use the client's session in a group. Open one if there is none."""
+    """Reuse the client's session in a group, or open one."""
     group = world.groups[key]
     if group.sessions[who] is None:
         sessions = put(group.sessions, who, Session(world.opened + 1, client.number))
@@ -230,7 +231,7 @@ def open_session(world: World, client: Transact, who: int, key: int) -> tuple[Wo
 
 
 def prepare(world: World, client: Transact, who: int) -> World:
-    """Reserve the number of the COMMIT, and send the other groups their parts."""
+    """Reserve the COMMIT's sequence number and send PREPARE to the participants."""
     client = client._replace(step="prepare", names=(0,) * len(client.keys))
     for key in client.keys:
         world, client = open_session(world, client, who, key)
@@ -238,10 +239,10 @@ def prepare(world: World, client: Transact, who: int) -> World:
     return world._replace(clients=put(world.clients, who, client), net=sent)
 
 
-def again(world: World, client: Transact, who: int, why: str) -> Step:
-    """End an attempt that has not committed. Run the function again, or fail."""
+def retry(world: World, client: Transact, who: int, why: str) -> Step:
+    """Abort an uncommitted attempt, then retry the transaction or fail."""
     if client.tries == 1:
-        return told(world, client, who, f"{why}, and fails", False)
+        return finish_call(world, client, who, f"{why}, and fails", False)
     ends = {("END", key, id_of(client, who), False) for key in client.keys[1:]}
     new = client._replace(
         step="read", values=(), names=(), ready=frozenset(), number=client.number + 1, tries=client.tries - 1
@@ -250,14 +251,14 @@ def again(world: World, client: Transact, who: int, why: str) -> Step:
     return Step(f"{who} {why}, and runs again", world, who)
 
 
-def told(world: World, client: Transact, who: int, text: str, commits: bool | None) -> Step:
-    """Give the caller a result; None stands for an unknown outcome. Then the client makes its next call."""
+def finish_call(world: World, client: Transact, who: int, text: str, commits: bool | None) -> Step:
+    """Report the outcome (None if unknown) to the caller, and advance the client to its next call."""
     call = who, client.call
     if commits is not None:
         ends = {("END", key, id_of(client, who), commits) for key in client.keys[1:]}
         world = world._replace(net=world.net | ends)
         if commits != (call in world.committed):
-            broken(f"the caller of {call} is told {'success' if commits else 'failure'}, which is wrong")
+            broken(f"the caller of {call} incorrectly sees {'success' if commits else 'failure'}")
     if not commits:
         world = world._replace(failed=world.failed | ({call} if commits is False else set()))
     reads = tuple(zip(client.reads, client.values, strict=True))
@@ -267,5 +268,5 @@ def told(world: World, client: Transact, who: int, text: str, commits: bool | No
         step="read", values=(), names=(), ready=frozenset(), call=client.call + 1, number=client.number + 1
     )
     if new.call > new.calls:
-        new = Transact((), (), calls=0)  # all ends are the same state
+        new = Transact((), (), calls=0)  # collapse all finished clients into one state
     return Step(f"{who} {text}", world._replace(clients=put(world.clients, who, new)), who, result)

@@ -1,112 +1,113 @@
-"""A model of transactions and scans across partitions. `python -m tools.model` searches it for mistakes.
+"""A model of cross-partition transactions and scans. `python -m tools.model` checks its invariants.
 
-**What is modelled.** A group is one state machine: its log orders what it executes, and a change of its leader shows
-only as lost answers and repeated requests. Key g belongs to group g. A request may arrive late, again, in another order
-or never. A client may stop after any step, since nothing forces it to continue. Sessions expire at any moment, while
-there are expiries left. The leader of a group may settle a part at any moment, also while its client is alive and fast,
-and several of them at the same time.
+**Assumptions.** A group is a single state machine whose log orders its operations; a leader change appears only as lost
+responses and repeated requests. Key g belongs to group g. Requests may be delayed, duplicated, reordered or lost. A
+client may stop after any step. Sessions may expire at any time, up to a budget per scene. A leader may start recovery
+of a prepared transaction at any time, even while its client is making progress, and several may do so concurrently.
 
-Each group may have one lease, to which transactions bind its key. The lease ends at any moment, and then the group
-deletes the key: it gets the value 0. A part that locks the key delays this until its END.
+Each group may have one lease, to which transactions attach its key. The lease may expire at any time, and the group
+then deletes the key by setting it to 0. A prepared transaction that locks the key delays this until its END.
 
-**The protocol.** One group of a transaction *decides*. Each other group gets its part by PREPARE, checks it, and locks
-what it reads and writes. When all are ready, the client sends COMMIT to the deciding group: one log entry checks,
-writes, and remembers the decision. END then finishes the parts, and FORGET drops the decision. The group of an old part
-asks the deciding group. If that has not decided, it records "conflict" as the answer to the COMMIT that may still come.
+**Protocol.** One group is the coordinator. Each participant receives a PREPARE, validates the read set, and locks the
+keys read and written. Once all are prepared, the client sends COMMIT to the coordinator, where a single log entry
+validates, writes and stores the commit record. END then resolves the participants, and FORGET drops the record. A
+participant with an old prepared transaction queries the coordinator (ASK). If the coordinator has not decided, it
+records "conflict" as the response to any COMMIT that may still arrive.
 
-**What is checked** at every state:
-* `db` has all pairs as they are after each commit, at once. Each Get returns what `db` has. What a transaction has read
-  is in `db` when it commits. A scan returns what `db` had at one moment of the scan. So all is strictly serializable.
-* A call commits at most once, and exactly once if its caller was told so. It never commits after the caller was told
-  that it has failed.
+**Invariants**, checked in every state:
+
+* `db` is the reference state, updated atomically at each commit. Every Get returns the value in `db`, a transaction's
+  reads match `db` when it commits, and a scan returns a state that `db` had during the scan. Together these give strict
+  serializability.
+* A call commits at most once, exactly once if it reported success, and never after it reported failure.
 * No key outlives its lease.
-* If all clients stop here, the groups alone end all parts, and then have exactly the pairs of `db`.
+* If all clients stop now, recovery alone resolves every prepared transaction and leaves the groups equal to `db`.
 
-This module has the groups and the promises, clients.py the clients, and search.py the network and the searches.
+This module holds the groups and invariants, clients.py the clients, and search.py the network and the searches.
 """
 
 from typing import Any, NamedTuple
 
 
 class Broken(Exception):
-    """A promise is broken."""
+    """An invariant is violated."""
 
 
 MISTAKES: set[str] = set()
-"""The mistakes that are in the protocol now. Each is one condition in this package."""
+"""The active protocol mutations. Each corresponds to one condition in this package."""
 INSIDE = [True]
-"""Whether `broken` raises. The judge from outside has to find violations without it."""
+"""Whether `broken` raises. Disabled to show that the black-box history check finds violations unaided."""
 
 
 def broken(text: str) -> None:
-    """Report a promise that is broken."""
+    """Report an invariant violation."""
     if INSIDE[0]:
         raise Broken(text)
 
 
 class Session(NamedTuple):
-    """What a group knows about a client."""
+    """A group's session state for one client."""
 
     name: int
     floor: int
-    records: tuple[tuple[int, str], ...] = ()  # (number, answer)
+    records: tuple[tuple[int, str], ...] = ()  # (sequence number, response)
 
 
 class Part(NamedTuple):
-    """What a transaction does in one group."""
+    """A transaction's reads and writes in one group."""
 
-    id: tuple[Any, ...]  # (deciding group, client, session, number)
+    id: tuple[Any, ...]  # (coordinator, client, session, sequence number)
     read: int | None  # the value that was read; None if the key is only written
     new: int | None  # the value to write; None if the key is only read
-    call: tuple[Any, ...]  # for the checks of this model alone
-    whole: tuple[Any, ...]  # the same: (key, read, new) for all groups
-    binds: bool = False  # whether the new value is bound to the group's lease
+    call: tuple[Any, ...]  # used only by the invariant checks
+    whole: tuple[Any, ...]  # likewise: (key, read, new) for every group
+    binds: bool = False  # whether the write attaches the key to the group's lease
 
 
 class Group(NamedTuple):
     """The replicated state of a group."""
 
     value: int = 0
-    position: int = 0  # of the last change; stays 0 in scenes without scans
-    sessions: tuple[Session | None, ...] = ()  # by client; None after it has expired
+    position: int = 0  # log position of the last change; stays 0 in scenes without scans
+    sessions: tuple[Session | None, ...] = ()  # by client; None once expired
     parts: frozenset[Part] = frozenset()
-    decided: frozenset[Any] = frozenset()  # (id, groups with parts), until all of them have finished
-    lease: int = 0  # 1: it exists; 2: it has ended; 0: the scene has none
-    is_bound: bool = False  # whether the key is bound to the lease
-    hold: int = 0  # 1: no new parts; 2: no writes either. The leader alone knows this, and may forget it at any moment
+    decided: frozenset[Any] = frozenset()  # commit records (id, participants), kept until all have resolved
+    lease: int = 0  # 0: no lease in this scene; 1: live; 2: expired
+    is_bound: bool = False  # whether the key is attached to the lease
+    hold: int = 0  # 1: defer prepares; 2: defer writes too. Volatile leader state, which may be lost at any time.
 
 
 class World(NamedTuple):
-    """The state of everything."""
+    """The global state."""
 
     groups: tuple[Group, ...]
     clients: tuple[Any, ...]
     db: tuple[int, ...]
     net: frozenset[Any] = frozenset()  # requests that may still arrive
-    committed: frozenset[Any] = frozenset()  # calls
-    failed: frozenset[Any] = frozenset()  # calls whose callers were told so
+    committed: frozenset[Any] = frozenset()  # calls that committed
+    failed: frozenset[Any] = frozenset()  # calls that reported failure
     expiries: int = 0
     opened: int = 0
-    did: tuple[Any, ...] = ()  # what groups did in the last step, for tests with real groups
+    did: tuple[Any, ...] = ()  # group actions in the last step, which tests replay on real state machines
 
 
 def put(items: tuple[Any, ...], at: int, item: Any) -> tuple[Any, ...]:
-    """Return the items with another one at this place."""
+    """Return a copy of the tuple with one item replaced."""
     return (*items[:at], item, *items[at + 1 :])
 
 
 def set_group(world: World, at: int, group: Group, *did: Any) -> World:
-    """Return the world with another state of a group. `did` says what the group did."""
+    """Return the world with one group's state replaced. `did` records the group's actions."""
     return world._replace(groups=put(world.groups, at, group), did=world.did + did)
 
 
 def answer_in(session: Session, number: int) -> str | None:
-    """Return the recorded answer to a call."""
+    """Return the recorded response to a call, if any."""
     return next((answer for each, answer in session.records if each == number), None)
 
 
 def is_free(group: Group, reads: bool, writes: bool) -> bool:
-    """Whether the parts allow this. Parts that only read the key allow others to read it."""
+    """Return whether the prepared transactions' locks allow this access. Read locks are shared."""
     if writes and group.parts and "writes ignore parts" not in MISTAKES:
         return False
     return not (reads and any(part.new is not None for part in group.parts))
@@ -120,7 +121,7 @@ def write(group: Group, new: int | None, binds: bool = False) -> Group:
 
 
 def lapse(world: World, at: int) -> World:
-    """Delete a key whose lease has ended, unless a part locks it."""
+    """Delete a key whose lease has expired, unless a prepared transaction locks it."""
     group = world.groups[at]
     if group.lease < 2 or not group.is_bound or group.parts:
         return world
@@ -128,7 +129,7 @@ def lapse(world: World, at: int) -> World:
 
 
 def execute(world: World, request: tuple[Any, ...]) -> tuple[World, str]:
-    """Execute a PREPARE or COMMIT, which are numbered writes of a session. Return the answer."""
+    """Apply a PREPARE or COMMIT, which the session deduplicates by sequence number. Return the response."""
     kind, at, who, name, number, part, others = request
     group = world.groups[at]
     session = group.sessions[who]
@@ -136,7 +137,7 @@ def execute(world: World, request: tuple[Any, ...]) -> tuple[World, str]:
         session = Session(name, number)
     if session is None or session.name != name:
         return set_group(world, at, group, (request, "unknown session")), "unknown session"
-    if number > session.floor:  # a client of this model makes one call at a time
+    if number > session.floor:  # model clients have one call in flight at a time
         session = Session(name, number, tuple(each for each in session.records if each[0] >= number))
         if "decision ends with its record" in MISTAKES:
             group = group._replace(decided=frozenset(each for each in group.decided if each[0][1] != who))
@@ -160,14 +161,14 @@ def execute(world: World, request: tuple[Any, ...]) -> tuple[World, str]:
 
 
 def ask(world: World, id: tuple[Any, ...]) -> tuple[World, bool]:
-    """Let the deciding group say whether a transaction has committed. If it has not, it never will."""
+    """Query the coordinator for a transaction's outcome. If it has not committed yet, it never will."""
     at, who, name, number = id
     group = world.groups[at]
     if any(each == id for each, _ in group.decided):
         return set_group(world, at, group, ("ASK", id, True)), True
     session = group.sessions[who]
     if session is None or session.name != name or number < session.floor:
-        return set_group(world, at, group, ("ASK", id, False)), False  # its COMMIT can never be executed
+        return set_group(world, at, group, ("ASK", id, False)), False  # its COMMIT can never be applied
     answer = answer_in(session, number)
     if answer is None and "ask leaves no trace" not in MISTAKES:
         session = session._replace(records=(*session.records, (number, "conflict")))
@@ -176,7 +177,7 @@ def ask(world: World, id: tuple[Any, ...]) -> tuple[World, bool]:
 
 
 def end(world: World, at: int, id: tuple[Any, ...], commits: bool, *did: Any) -> World:
-    """Finish a part, if it is there."""
+    """Commit or abort a prepared transaction, if the group holds it."""
     group = world.groups[at]
     for part in group.parts:
         if part.id == id or ("parts go by client" in MISTAKES and part.id[1] == id[1]):
@@ -187,18 +188,18 @@ def end(world: World, at: int, id: tuple[Any, ...], commits: bool, *did: Any) ->
     return world if "parts ignore the end of leases" in MISTAKES else lapse(world, at)
 
 
-# --- What should be true ----------------------------------------------------------------------------------------------
+# --- Invariants -------------------------------------------------------------------------------------------------------
 
 
 def commit(world: World, part: Part, others: tuple[int, ...]) -> World:
-    """Note in `db` that a transaction commits now."""
+    """Check the commit invariants and apply the transaction to `db`."""
     has_parts = all(any(each.id == part.id for each in world.groups[other].parts) for other in others)
     if not has_parts and "checks are not locked" not in MISTAKES:
-        broken(f"{part.call} commits while a group does not have its part")
+        broken(f"{part.call} commits before every participant is prepared")
     if part.call in world.committed:
         broken(f"{part.call} commits twice")
     if part.call in world.failed:
-        broken(f"{part.call} commits after its caller was told that it has failed")
+        broken(f"{part.call} commits after reporting failure")
     db = world.db
     for key, value, new in part.whole:
         if value not in (None, world.db[key]):
@@ -208,7 +209,7 @@ def commit(world: World, part: Part, others: tuple[int, ...]) -> World:
 
 
 def change(world: World, db: tuple[int, ...]) -> World:
-    """Set `db`, and note it for the scans in progress."""
+    """Set `db` and record the new state for the scans in progress."""
     clients = tuple(
         each._replace(seen=each.seen | {db}) if getattr(each, "seen", None) else each for each in world.clients
     )
@@ -216,13 +217,13 @@ def change(world: World, db: tuple[int, ...]) -> World:
 
 
 def check_end(world: World) -> tuple[int, ...]:
-    """Let the groups settle everything alone, and return their pairs: those of `db`. No part may be left."""
+    """Run recovery to completion and return the groups' values, which must equal `db`. Nothing may stay prepared."""
     for at in range(len(world.groups)):
         for part in world.groups[at].parts:
             world, commits = ask(world, part.id)
             world = end(world, at, part.id, commits)
     if any(group.parts for group in world.groups):
-        broken("a part stays for ever")
+        broken("a prepared transaction is never resolved")
     if any(group.lease == 2 and group.is_bound for group in world.groups):
         broken("a key outlives its lease")
     if (values := tuple(group.value for group in world.groups)) != world.db:

@@ -1,7 +1,7 @@
-"""The network of the model, and two searches for schedules that break a promise: all of them, and random ones.
+"""The model's network, and two searches for invariant violations: exhaustive and random.
 
-Random schedules are also judged from outside: there must be an order of all calls that explains every result and the
-last state, and keeps each call between its begin and its end.
+Random schedules also get a black-box check: some order of the calls must respect real time and explain every result and
+the final state.
 """
 
 import random
@@ -27,7 +27,7 @@ from tools.model.model import (
 
 
 def deliver(world: World, request: tuple[Any, ...]) -> World:
-    """Execute a request, for the first time or again."""
+    """Deliver a request, possibly a duplicate."""
     if request[0] != "END":
         return execute(world, request)[0]
     _, at, id, commits = request
@@ -35,18 +35,18 @@ def deliver(world: World, request: tuple[Any, ...]) -> World:
 
 
 def steps(world: World) -> Iterator[Step]:
-    """Yield all that can happen next."""
+    """Yield every enabled transition."""
     for who in range(len(world.clients)):
         yield from steps_of(world, who)
     for request in world.net:
         yield _by_group(world, f"{request[0]} {request[2:]} arrives at {request[1]}", deliver(world, request))
     for at, group in enumerate(world.groups):
-        for part in group.parts:  # the group's leader asks, and will then end the part
+        for part in group.parts:  # recovery: the leader queries the coordinator, then resolves
             asked, commits = (world, False) if "parts end by themselves" in MISTAKES else ask(world, part.id)
             end_it = "END", at, part.id, commits
             if end_it not in world.net:
                 yield Step(f"{at} asks about {part.id}: {commits}", asked._replace(net=asked.net | {end_it}))
-        for id, others in group.decided:  # END to all, by the client or by the group's leader, and then FORGET
+        for id, others in group.decided:  # the client or the leader sends END to all participants, then FORGET
             ends = {("END", other, id, True) for other in others}
             if not ends <= world.net and any(part.id == id for other in others for part in world.groups[other].parts):
                 yield Step(f"{at} sends END for {id}", world._replace(net=world.net | ends))
@@ -69,14 +69,14 @@ def steps(world: World) -> Iterator[Step]:
 
 
 def _by_group(world: World, text: str, later: World) -> Step:
-    """Return a step of a group. If it deletes the key of an ended lease, this counts as a call, for the judge."""
+    """Build a group's step. Deleting a key on lease expiry counts as a call in the black-box check."""
     deleted = tuple((at, 0) for at, value in enumerate(later.db) if value != world.db[at] and not value)
     is_lapse = deleted and later.committed == world.committed
     return Step(text, later, len(world.clients), ((), deleted)) if is_lapse else Step(text, later)
 
 
-def tidy(world: World) -> World:
-    """Drop requests that cannot change anything any more. `--random` keeps them all, and so tests that this is true."""
+def prune(world: World) -> World:
+    """Drop requests that can no longer have any effect. `--random` keeps them, which validates this reduction."""
     kept = set()
     for request in world.net:
         if request[0] != "END":
@@ -98,7 +98,7 @@ def tidy(world: World) -> World:
 # --- Searches ---------------------------------------------------------------------------------------------------------
 
 BOTH, BACK = Transact((0, 1), (0, 1), tries=2), Transact((1, 0), (1, 0), tries=2)
-SCENES: dict[str, tuple[Any, ...]] = {  # groups, expiries of sessions, clients
+SCENES: dict[str, tuple[Any, ...]] = {  # (groups, session expiries, *clients)
     "a transaction and a reader": (2, 1, BOTH._replace(tries=3), Get((1, 0, 1))),
     "two transactions": (2, 1, BOTH, BACK._replace(tries=1)),
     "two transactions and a reader": (2, 0, BOTH._replace(tries=1), BACK, Get((0, 1))),
@@ -113,7 +113,7 @@ SCENES: dict[str, tuple[Any, ...]] = {  # groups, expiries of sessions, clients
     "a scan and writers": (2, 0, Put(0, (1, 0, 2)), Put(1, (1, 2)), Scan((0, 1))),
     "a scan that holds writes back": (2, 0, BOTH._replace(tries=1), Put(0, (7,)), Scan((1, 0), 1)),
 }
-KNOWN = {  # mistakes, and the scenes in which they break something
+KNOWN = {  # each mutation, and a scene that exposes it
     "reads ignore parts": "a transaction and a reader",
     "reads trust all parts": "a transaction and a reader",
     "writes ignore parts": "a write without reads",
@@ -138,11 +138,11 @@ STORM = (
     *(3, 2, Transact((0, 1), (0, 1), 2, 4), Transact((2, 0, 1), (2, 1), 2, 4), Transact((), (1, 2), 2, 3)),
     *(Put(0, (7, 8)), Get((0, 1, 2, 1)), Scan((2, 0, 1))),
 )
-RARE = "drops", "asks", "expire", "waited"  # otherwise hardly any transaction would commit in random schedules
+RARE = "drops", "asks", "expire", "waited"  # down-weighted, or random schedules would rarely commit
 
 
 def first(groups: int, expiries: int, *clients: Any) -> World:
-    """Return the first state of a scene."""
+    """Return the initial state of a scene."""
     has_scan = any(isinstance(client, Scan) for client in clients)
     has_leases = any(getattr(client, "binds", False) for client in clients)
     group = Group(position=int(has_scan), sessions=(None,) * len(clients), lease=int(has_leases))
@@ -150,7 +150,7 @@ def first(groups: int, expiries: int, *clients: Any) -> World:
 
 
 def explore(world: World, states_max: int = 1_000_000) -> tuple[int, str, list[str]]:
-    """Visit every state that can be reached, nearest first. Return their number, what broke, and the steps to it."""
+    """Search all reachable states breadth-first. Return the state count, any violation, and the trace to it."""
     before: dict[World, tuple[World, str] | None] = {world: None}
     queue = deque([world])
     while queue and len(before) < states_max:
@@ -158,7 +158,7 @@ def explore(world: World, states_max: int = 1_000_000) -> tuple[int, str, list[s
         try:
             check_end(at)
             for step in steps(at):
-                new = tidy(step.world)
+                new = prune(step.world)
                 if new not in before:
                     before[new] = at, step.text
                     queue.append(new)
@@ -172,7 +172,7 @@ def explore(world: World, states_max: int = 1_000_000) -> tuple[int, str, list[s
 
 
 def wander(scene: tuple[Any, ...], seed: int, length: int) -> Iterator[Step]:
-    """Take random steps."""
+    """Yield the steps of a random walk."""
     rng, world = random.Random(seed), first(*scene)
     for _ in range(length):
         possible = list(steps(world))
@@ -185,10 +185,10 @@ def wander(scene: tuple[Any, ...], seed: int, length: int) -> Iterator[Step]:
 
 
 def storm(scene: tuple[Any, ...], seed: int, length: int = 150) -> tuple[str, int, int]:
-    """Take random steps, and judge the results from outside. Return what is wrong, and how many calls and commits."""
+    """Run a random schedule and check its history. Return any violation, and the numbers of calls and commits."""
     world = first(*scene)
     begun: dict[int, int] = {}
-    calls: list[Any] = []  # begin, end, whether it may have had no effect, reads, writes
+    calls: list[Any] = []  # (start, end, outcome unknown, reads, writes)
     for at, step in enumerate(wander(scene, seed, length)):
         world = step.world
         if step.who is not None:
@@ -204,18 +204,18 @@ def storm(scene: tuple[Any, ...], seed: int, length: int = 150) -> tuple[str, in
         if isinstance(client, Transact) and client.step == "commit":
             writes = tuple((key, new_value(client, who, key)) for key in client.writes)
             calls.append((began, length, True, tuple(zip(client.reads, client.values, strict=True)), writes))
-    is_right = is_explained(calls, (0,) * len(world.groups), check_end(world))
-    return "" if is_right else "no order explains the results", len(calls), len(world.committed)
+    is_valid = is_serializable(calls, (0,) * len(world.groups), check_end(world))
+    return "" if is_valid else "no order explains the results", len(calls), len(world.committed)
 
 
 def storms(scene: tuple[Any, ...], count: int) -> str:
-    """Run random schedules until one is wrong."""
+    """Run random schedules until one fails, and return a summary."""
     calls = commits = 0
     for seed in range(count):
         try:
             why, made, committed = storm(scene, seed)
-        except Broken as broke:
-            why, made, committed = str(broke), 0, 0
+        except Broken as violation:
+            why, made, committed = str(violation), 0, 0
         calls, commits = calls + made, commits + committed
         if why:
             return f"schedule {seed}: {why}"
@@ -223,7 +223,7 @@ def storms(scene: tuple[Any, ...], count: int) -> str:
 
 
 def scan_under_load(seed: int, length: int = 2000) -> int:
-    """Return after how many steps a scan ends while writers never pause, and are ten times as fast. 0: not at all."""
+    """Return the steps that a scan takes against continuous writers that are ten times faster; 0 if it starves."""
     rng, values = random.Random(seed), tuple(range(length))
     pairs = (0, 1), (1, 2)
     writers = *(Transact(keys, keys, length, length) for keys in pairs), Put(0, values), Put(2, values)
@@ -231,14 +231,14 @@ def scan_under_load(seed: int, length: int = 2000) -> int:
     for at in range(1, length):
         possible = [step for step in steps(world) if not any(word in step.text for word in RARE)]
         weights = [0.1 if step.who == len(writers) else 1 for step in possible]
-        world = tidy(rng.choices(possible, weights)[0].world)
+        world = prune(rng.choices(possible, weights)[0].world)
         if world.clients[-1].is_done:
             return at
     return 0
 
 
-def is_explained(calls: list[Any], db: tuple[int, ...], last: tuple[int, ...]) -> bool:
-    """Return whether there is an order of calls that gives their results and ends with the pairs `last`."""
+def is_serializable(calls: list[Any], db: tuple[int, ...], last: tuple[int, ...]) -> bool:
+    """Return whether some order of the calls produces their results and the final state `last`."""
     tried = set()
 
     def search(left: frozenset[int], db: tuple[int, ...]) -> bool:

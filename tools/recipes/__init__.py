@@ -1,1 +1,1 @@
-"""Small recipes."""
+"""Implementations of the small `just` recipes, one module each."""

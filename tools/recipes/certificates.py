@@ -1,4 +1,4 @@
-"""The recipe `tls::make`: `madkv certificates` for the nodes of a project; and which certificates other recipes use."""
+"""The `tls::make` recipe, which runs `madkv certificates` for a project's nodes, and TLS setup for other recipes."""
 
 import argparse
 import os
@@ -28,29 +28,29 @@ ADDRESSES = {
         "server-p2ps": _ports(3707, 6),
     },
 }
-"""The options for the addresses of each project's nodes, and their defaults."""
+"""Each project's node address options and their defaults."""
 
 
 def tls_enabled(options: argparse.Namespace) -> bool:
-    """Return whether a tool uses TLS: by its option, or else by the environment."""
+    """Return whether a tool should use TLS, according to its `tls` option or else the environment."""
     return bool(options.tls == "yes" or (options.tls is None and any(map(os.environ.get, (VARIABLE, *VARIABLES)))))
 
 
 def use_tls(options: argparse.Namespace) -> None:
-    """Make a tool and the clients that it starts use the certificates of this checkout.
+    """If TLS is enabled, point this tool and the clients that it starts at the checkout's certificates.
 
-    Certificates that the environment already names come first. Raises CertificatesError if there are none.
+    Certificates already set in the environment take precedence. Raises CertificatesError if there are none.
     """
     if not tls_enabled(options):
         return
     directory = Path(os.environ.get(VARIABLE) or ROOT / DIRECTORY)
-    # Variables that a recipe derived from the directory are not the user's choice.
+    # Variables that a recipe derived from the directory do not count as a user override.
     if os.environ.get(VARIABLES[0]) == str(directory / f"{CA}.pem") or not any(map(os.environ.get, VARIABLES)):
         os.environ.update(environment(require_directory(directory)))
 
 
 def require_directory(directory: Path) -> Path:
-    """Return a directory of certificates. Raises CertificatesError, which says what to do, if it does not exist."""
+    """Return the certificate directory. Raises CertificatesError, with a remedy, if it does not exist."""
     if not directory.is_dir():
         raise CertificatesError(
             f"there are no certificates in {directory}; `./justw tls::make p1`, or p2 or p3, makes them"
@@ -59,14 +59,16 @@ def require_directory(directory: Path) -> Path:
 
 
 def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
-    """Parse the command line; exit with a message if it is wrong."""
+    """Parse the command line, exiting with a message if it is invalid."""
     parser = Parser(prog="./justw tls::make", description=__doc__)
     projects = parser.add_subparsers(dest="project", required=True)
     for project, named in ADDRESSES.items():
-        each = projects.add_parser(project, help=f"of a service as {project}::service starts it")
+        each = projects.add_parser(project, help=f"for the nodes that {project}::service starts")
         each.set_defaults(managers=None, servers=None, server_rf="0")
         for name, default in named.items():
-            each.add_argument(f"--{name}", default=default, help="as the recipe takes it (default: %(default)s)")
+            each.add_argument(
+                f"--{name}", default=default, help="same as for the service recipe (default: %(default)s)"
+            )
         add_certificates(each, ROOT / DIRECTORY)
     options = parser.parse_args(argv)
     if options.project == "p2":

@@ -1,6 +1,6 @@
-"""Remove what building and testing leave in the checkout.
+"""Remove build and test artefacts from the checkout.
 
-The environment stays (so the next recipe starts at once, without a network too), and so do logs, reports and ycsb/.
+Logs, reports, ycsb/ and the virtual environment are kept, so the next recipe starts immediately, even offline.
 """
 
 import shutil

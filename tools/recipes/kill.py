@@ -1,8 +1,8 @@
-"""Ends all MadKV processes that were started from this checkout, and no others.
+"""Terminates the MadKV processes that were started from this checkout, and no others.
 
-Such a process runs an interpreter by its path in `.venv/bin` of this checkout. The interpreter runs a module of `madkv`
-or `tools`, the `madkv` command, or twistd with one of MadKV's plugins. The processes that started this one are left
-alone, so a program may call `kill` and continue.
+A process matches if its interpreter path is in this checkout's `.venv/bin` and it runs a `madkv` or `tools` module, the
+`madkv` command, or twistd with a MadKV plugin. Ancestors of this process are spared, so a program can call `kill` and
+continue.
 """
 
 import shutil
@@ -17,17 +17,17 @@ from tools.common.entry_point import run_tool
 
 GRACE_SECONDS = 5.0
 KILL_SECONDS = 5.0
-THIS_MODULE = "tools.recipes.kill"  # so two runs at the same time do not end each other
+THIS_MODULE = "tools.recipes.kill"  # so that concurrent runs do not kill each other
 PLUGINS = ("madkv-manager", "madkv-server")
 PACKAGES = ("madkv", "tools")
-# Interpreter options whose value is the next word.
+# Interpreter options that take a separate argument.
 OPTIONS_WITH_VALUE = ("-W", "-X", "--check-hash-based-pycs")
 
 
 def madkv_name(words: Sequence[str]) -> str | None:
-    """Return which part of MadKV a command line runs; None if it runs another program.
+    """Return the MadKV component that a command line runs, or None for any other program.
 
-    `words` are those after the interpreter.
+    `words` are the arguments after the interpreter.
     """
     rest = list(words)
     while rest and rest[0].startswith("-") and rest[0] not in ("-m", "-c", "-"):
@@ -44,7 +44,7 @@ def madkv_name(words: Sequence[str]) -> str | None:
 
 
 def node_name(words: Sequence[str]) -> str:
-    """Return the name of a cluster's node from a daemon's options, such as ` s0.1`; empty for other processes."""
+    """Derive the node name, such as ` s0.1`, from a daemon's options. Return "" for other processes."""
     plugin = next((word for word in words if word in PLUGINS), None)
     options: dict[str, str] = {}
     for word, following in zip_longest(words, words[1:], fillvalue=""):
@@ -58,9 +58,9 @@ def node_name(words: Sequence[str]) -> str:
 
 
 def interpreter_of(process: psutil.Process, command: str) -> Path | None:
-    """Return the path of a process's interpreter, with symbolic links in its directory resolved.
+    """Return the path of a process's interpreter, resolving symbolic links in its directory.
 
-    The interpreter itself is a link, too. It is not resolved, since it leads out of the virtual environment.
+    The interpreter is itself a link, which is left unresolved because it points outside the virtual environment.
     """
     if "/" not in command:
         found = shutil.which(command, path=process.environ().get("PATH"))
@@ -72,7 +72,7 @@ def interpreter_of(process: psutil.Process, command: str) -> Path | None:
 
 
 def find(root: Path) -> list[tuple[psutil.Process, str]]:
-    """Return the processes to end, each with the name of what it runs. Leave out this process and its ancestors."""
+    """Return the matching processes with their component names, excluding this process and its ancestors."""
     ourselves = psutil.Process()
     spared = {ourselves.pid, *(parent.pid for parent in ourselves.parents())}
     bin_directory = root.resolve() / ".venv" / "bin"
@@ -87,19 +87,19 @@ def find(root: Path) -> list[tuple[psutil.Process, str]]:
                 continue
             interpreter = interpreter_of(process, words[0])
         except (psutil.NoSuchProcess, psutil.AccessDenied, OSError):
-            continue  # it has ended, or belongs to another user
+            continue  # it has exited or belongs to another user
         if interpreter is not None and interpreter.parent == bin_directory:
             found.append((process, name + node_name(words)))
     return found
 
 
 def end(processes: Sequence[psutil.Process], grace_seconds: float = GRACE_SECONDS) -> list[psutil.Process]:
-    """Terminate processes, wait, and kill those that are left. Return those that still run after that."""
+    """Send SIGTERM, wait, then send SIGKILL to the survivors. Return any processes that are still running."""
     alive = list(processes)
-    for end_one, seconds in ((psutil.Process.terminate, grace_seconds), (psutil.Process.kill, KILL_SECONDS)):
+    for send_signal, seconds in ((psutil.Process.terminate, grace_seconds), (psutil.Process.kill, KILL_SECONDS)):
         for process in alive:
             try:
-                end_one(process)
+                send_signal(process)
             except psutil.NoSuchProcess:
                 pass
         _, alive = psutil.wait_procs(alive, seconds)

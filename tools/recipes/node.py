@@ -1,4 +1,4 @@
-"""Runs a node in the foreground, for recipes. This process becomes twistd.
+"""Runs a node in the foreground for the recipes, by executing twistd in place of this process.
 
 There are three forms:
 
@@ -6,10 +6,10 @@ There are three forms:
 * `tools.recipes.node p2 NODE MANAGER SERVERS BACKER_PREFIX OPTIONS...`
 * `tools.recipes.node p3 NODE MANAGERS MANAGER_P2PS SERVER_RF SERVERS SERVER_P2PS BACKER_PREFIX OPTIONS...`
 
-The options are passed to twistd's plugin, except for `http=` and `tls=`. `http=yes` uses a free port, which the log
-names; the others are `http=no` and `http=[ADDR:]PORT`. This option may also follow NODE directly. With `tls=yes` as the
-last option, or MADKV_TLS in the environment, the node gets its certificate from there. If the lists contradict each
-other, the exit status is 1, with one line on stderr.
+Options other than `http=` and `tls=` are passed to the twistd plugin. `http=yes` picks a free port and logs it;
+`http=no` and `http=[ADDR:]PORT` are also accepted, and the option may directly follow NODE. With `tls=yes` as the last
+option, or MADKV_TLS in the environment, the node loads its certificate from the certificate directory. Inconsistent
+address lists give exit status 1 and one line on stderr.
 """
 
 import os
@@ -27,7 +27,7 @@ from tools.recipes.certificates import require_directory
 
 WORDS = {"p2": 4, "p3": 7}
 MANAGERS = {"p2": "127.0.0.1:3666", "p3": "127.0.0.1:3666,127.0.0.1:3667,127.0.0.1:3668"}
-"""The recipes' defaults. They are used if an option follows NODE directly, in the place of the managers."""
+"""The recipes' default manager addresses, used when an option directly follows NODE."""
 
 USAGE = {
     "p2": "[m|s0|s1|... [MANAGER [SERVERS [BACKER_PREFIX]]]]",
@@ -35,13 +35,13 @@ USAGE = {
 }
 HELP = """usage: ./justw {0}::service {1} [http=yes] [tls=yes] [OPTIONS]
 
-Run one node in the foreground; Ctrl-C ends it. Lists have commas between their addresses, and are the same for all
-nodes. http=yes shows the node on a page, whose address it logs. OPTIONS are those of the daemon that the node is, see
+Run one node in the foreground; Ctrl-C stops it. Address lists are comma-separated and must be the same for all
+nodes. http=yes serves a status page and logs its address. OPTIONS are passed to the node's daemon; see
 `./justw {0}::manager --help` and `./justw {0}::server --help`."""
 
 
 def command(project: str, words: Sequence[str]) -> list[str]:
-    """Return the name of the plugin, and its options. Raises InvalidArgument and CertificatesError."""
+    """Return the plugin name and its options. Raises InvalidArgument and CertificatesError."""
     name, *lists, prefix = words[: WORDS[project]]
     options = [*words[WORDS[project] :]]
     if lists[0].startswith("http="):
@@ -53,7 +53,7 @@ def command(project: str, words: Sequence[str]) -> list[str]:
 
 
 def _for_twistd(options: Sequence[str]) -> list[str]:
-    """Replace `http=` by the daemons' option."""
+    """Translate `http=` to the daemons' `--http` option."""
     given = []
     for option in options:
         name, assigned, value = option.partition("=")
@@ -65,7 +65,7 @@ def _for_twistd(options: Sequence[str]) -> list[str]:
 
 
 def with_certificates(node: str, options: Sequence[str]) -> list[str]:
-    """Return the options of a node, with those for its certificates if TLS is wanted.
+    """Return a node's options, adding the certificate options if TLS is enabled.
 
     Raises CertificatesError if there are no certificates.
     """
@@ -77,12 +77,12 @@ def with_certificates(node: str, options: Sequence[str]) -> list[str]:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Become the node. Return an exit status only if this is impossible."""
+    """Execute the node's daemon. Return an exit status only if it is not started."""
     project, *words = sys.argv[1:] if argv is None else argv
     try:
         if project == "run" and len(words) > 1:
             node, plugin, *options = words
-            if "--help" in options:  # for example in the place of an address
+            if "--help" in options:  # possibly in place of an address
                 return become([plugin, "--help"])
             return become([plugin, *with_certificates(node, _for_twistd(options))])
         if project in WORDS and "--help" in words:

@@ -1,4 +1,4 @@
-"""The recipes `cluster::…`: `madkv cluster` with options as recipes take them, on `./backer.cluster`."""
+"""The `cluster::…` recipes: `madkv cluster` on `./backer.cluster`, with recipe-style options."""
 
 import os
 from collections.abc import Sequence
@@ -21,9 +21,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     commands = add_cluster(parser, ROOT / "backer.cluster")
     for name, command in commands.items():
         command.prog = f"./justw cluster::{name}"
-    commands["status"].add_argument(
-        "--managers", help="addresses of all managers of a cluster that was started by hand"
-    )
+    commands["status"].add_argument("--managers", help="all manager addresses of a manually started cluster")
     add_shared(commands["status"], "tls")
     options, unknown = parser.parse_known_args(argv)
     if unknown:

@@ -1,4 +1,4 @@
-"""Prints the project's files as a tree: those that git knows or would add, or without git, all except by-products."""
+"""Prints the project's tracked and unignored files as a tree; without git, every file except build artefacts."""
 
 import os
 import subprocess
