@@ -19,12 +19,12 @@ from typing import NamedTuple, NoReturn
 OLDEST = (3, 11)
 NEWEST = (3, 14)
 SETS = {
-    "recipes": "MadKV and what it needs (half a minute on a slow machine)",
-    "bench": "what benchmarks need",
-    "report": "what reports need",
-    "dev": "what tests need (half a minute, or two on a slow machine)",
-    "peers": "what comparisons with other stores need",
-    "fuzz": "what fuzzing needs",
+    "recipes": "MadKV and its dependencies (half a minute on a slow machine)",
+    "bench": "benchmark dependencies",
+    "report": "report dependencies",
+    "dev": "test dependencies (half a minute, or two on a slow machine)",
+    "peers": "dependencies for comparisons with other stores",
+    "fuzz": "fuzzing dependencies",
 }
 """The extras of setup.py, with descriptions. Each set includes the preceding ones, so a recipe names only one."""
 LOG_LINES_SHOWN = 15
@@ -121,7 +121,7 @@ def choose() -> Interpreter:
     fit = [one for one in asked if one and one.version >= OLDEST]
     usable = [one for one in fit if one.complete]
     if fit and not usable:
-        give_up(f"{fit[0].path} cannot make environments (on Debian and Ubuntu, install python3-venv)")
+        give_up(f"{fit[0].path} cannot create virtual environments (on Debian and Ubuntu, install python3-venv)")
     if not usable:
         give_up(f"{named or 'nothing found'} is not Python 3.11 or newer; MADKV_PYTHON can name one that is")
     supported = [one for one in usable if one.version[:2] <= NEWEST]
@@ -185,7 +185,7 @@ def doing() -> str:
     """Return the step's latest activity, for progress messages."""
     lines = [line.strip() for line in LOG.read_text(errors="replace").splitlines()]
     steps = [line for line in lines if line[:1].isalpha() and not line.startswith("WARNING")]  # skip progress bars
-    begun = steps[-1] if steps else "at work"
+    begun = steps[-1] if steps else "working"
     return begun if len(begun) <= SAY_CHARACTERS_MAX else begun[:SAY_CHARACTERS_MAX] + "…"
 
 
@@ -250,7 +250,7 @@ def install(needed: str, lock: int) -> None:
         (site,) = VENV.glob("lib/python3*/site-packages")
         (site / "madkv-checkout.pth").write_text(f"{ROOT}\n")
         if not checkout_is_seen():
-            give_up(f"the installation went through, but {PYTHON} does not import MadKV from {ROOT}")
+            give_up(f"the installation succeeded, but {PYTHON} does not import MadKV from {ROOT}")
     run([PYTHON, "-I", "-c", COMPILE], lock)
     fresh = VENV / "ready.new"
     fresh.write_text("\n".join([*made_for, " ".join(sets)]) + "\n")

@@ -246,7 +246,8 @@ def test_a_missing_certificate_directory_is_reported(tmp_path: Path, monkeypatch
     parser = Parser()
     add_shared(parser, "tls")
     with pytest.raises(
-        CertificatesError, match=r"there are no certificates in .*nowhere; `\./justw tls::make p1`, or p2 or p3, makes"
+        CertificatesError,
+        match=r"there are no certificates in .*nowhere; `\./justw tls::make p1`, or p2 or p3, creates",
     ):
         use_tls(parser.parse_args([]))
     monkeypatch.setenv(VARIABLES[0], str(tmp_path / "my.pem"))

@@ -114,7 +114,7 @@ def test_a_service_without_certificates_is_a_one_line_error(tmp_path: Path, monk
     done = subprocess.run(
         [sys.executable, "-m", "tools.bench.run", "1", "a"], cwd=ROOT, capture_output=True, text=True, timeout=60
     )
-    line = f"there are no certificates in {tmp_path}/nowhere; `./justw tls::make p1`, or p2 or p3, makes them"
+    line = f"there are no certificates in {tmp_path}/nowhere; `./justw tls::make p1`, or p2 or p3, creates them"
     assert (done.returncode, done.stderr) == (1, f"madkv bench: {line}\n")
 
 
@@ -128,7 +128,7 @@ def test_a_node_without_certificates_is_a_one_line_error(words: list[str], tmp_p
         text=True,
         timeout=60,
     )
-    line = f"there are no certificates in {tmp_path}/nowhere; `./justw tls::make p1`, or p2 or p3, makes them"
+    line = f"there are no certificates in {tmp_path}/nowhere; `./justw tls::make p1`, or p2 or p3, creates them"
     assert (done.returncode, done.stderr) == (1, f"madkv service: {line}\n")
 
 

@@ -190,4 +190,4 @@ def test_a_non_linearizable_history_is_rendered_as_a_page():
     assert [name for name, _ in data["lanes"]] == ["c1", "c2", "c3"]
     chain = [data["texts"][data["events"][number][3]] for number in data["violation"]["chain"]]
     assert chain == ["PUT k new → found", "GET k → old"]
-    assert data["violation"]["reasons"][-1].endswith("what must come next is 2 (told old).")
+    assert data["violation"]["reasons"][-1].endswith("the next call must be 2 (got old).")

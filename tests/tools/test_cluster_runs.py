@@ -47,7 +47,7 @@ def test_correct_clients_pass(tmp_path: Path, module: str, number: int) -> None:
     done = run("madkv.testing.testcase", tmp_path, "nothing", str(number), "--module", module, "--log", str(log))
     assert (done.returncode, done.stderr) == (0, ""), done.stdout
     assert done.stdout.splitlines()[-1] == f"Testcase {number}: PASSED"
-    assert "* killed (SIGKILL): s" in done.stdout and "* started again: s" in done.stdout
+    assert "* killed (SIGKILL): s" in done.stdout and "* restarted: s" in done.stdout
     assert "WRONG" not in done.stdout
     assert log.read_text() == done.stdout
 
@@ -78,7 +78,7 @@ def test_an_interrupted_run_stops_its_processes(tmp_path: Path) -> None:
             tool.send_signal(signal.SIGTERM)
             break
     rest, _ = tool.communicate(timeout=SECONDS_MAX)
-    assert rest.endswith("Interrupted: the clients and the cluster are stopped, nothing was judged.\n")
+    assert rest.endswith("Interrupted: the clients and the cluster are stopped, nothing was checked.\n")
     assert tool.returncode == 130
     assert nothing_is_left(tmp_path)
 

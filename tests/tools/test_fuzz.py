@@ -75,7 +75,7 @@ def test_a_correct_service_passes(
         ("own", "the key"),
         ("forgets", "the key holds"),
         ("found", "found)"),
-        ("skips", "holds nothing)"),
+        ("skips", "= null)"),
         ("repeats", "repeated"),
     ],
 )
@@ -92,10 +92,10 @@ def test_a_faulty_client_fails(server: ServerProcess, tmp_path: Path, lie: str, 
     [
         ("dies", "exited with status 1 before it answered"),
         ("dies", "stderr: the session of this client is too old"),
-        ("mumbles", "was answered ERROR"),
+        ("mumbles", "returned ERROR"),
         ("confuses", " other "),
         ("chatters", "anything else?"),
-        ("babbles", "was answered with the line Traceback (most recent call last):"),
+        ("babbles", "returned the invalid line Traceback (most recent call last):"),
         ("fails", "exited with status 4 after STOP"),
         ("hangs", "gave no answer to"),
     ],
@@ -127,7 +127,7 @@ def test_a_history_can_be_checked_again(server: ServerProcess, tmp_path: Path) -
     path.write_text("".join(json.dumps(record) + "\n" for record in records))
     changed = fuzz("--check-only", f"history={path}")
     assert (changed.returncode, changed.stdout.splitlines()[-1]) == (1, FAILED)
-    assert f"The same as a page: {path.with_suffix('.html')}" in changed.stdout
+    assert f"HTML report: {path.with_suffix('.html')}" in changed.stdout
     assert "Answers that no order of the calls explains" in path.with_suffix(".html").read_text()
     path.write_text("{}")
     strange = fuzz("--check-only", f"history={path}")
@@ -164,7 +164,7 @@ def test_an_interrupt_stops_the_clients(server: ServerProcess, tmp_path: Path, n
         with Process(command(*arguments), environment) as process:
             wait_for_bytes(announcements, 3)
             clients = psutil.Process(process.pid).children(recursive=True)
-            assert len(clients) == 6, "three clients, each around a real one"
+            assert len(clients) == 6, "three wrappers and their three real clients"
             process.signal(number)
             assert process.wait() == 130
             assert process.lines["stdout"][-1].startswith("Interrupted: ")

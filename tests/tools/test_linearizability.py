@@ -126,7 +126,7 @@ class AgainstBruteForce(SynchronousTestCase):
         )
 
 
-# --- Fixed histories -- -----------------------------------------------------------------------------------------------
+# --- Fixed histories --------------------------------------------------------------------------------------------------
 def done(
     kind: Kind, key: bytes, value: bytes | None, result: Result, called: int, returned: int | None, client: int = 0
 ) -> Operation:
@@ -375,7 +375,7 @@ class LargeHistories(SynchronousTestCase):
         self.assertEqual(self.judged(linearizable_history(100, 10_000, 20, 3, unknown=0.01)), Verdict.OK)
 
 
-# --- Shrinking ---------- --------------------------------------------------------------------------------------------
+# --- Shrinking -------------------------------------------------------------------------------------------------------
 class Weakening(SynchronousTestCase):
     """Shrinking never introduces a violation, and preserves an existing one."""
 
@@ -408,15 +408,15 @@ class Weakening(SynchronousTestCase):
             if check_key(steps) is Verdict.OK:
                 continue
             shown += 1
-            stretch = explain.shortest(b"k", steps, lambda: False)
-            self.assertEqual(check_key(stretch.steps, stretch.initial), Verdict.VIOLATION)
-            self.assertLessEqual(len(stretch.steps), len(steps))
+            counterexample = explain.shortest(b"k", steps, lambda: False)
+            self.assertEqual(check_key(counterexample.steps, counterexample.initial), Verdict.VIOLATION)
+            self.assertLessEqual(len(counterexample.steps), len(steps))
         self.assertGreater(shown, 120)
 
     def words(self, *history: Operation) -> str:
         finding = check(history)
         ((key, steps),) = finding.broken.items()
-        return "\n".join(explain.in_words(explain.shortest(key, steps, lambda: False), 0))
+        return "\n".join(explain.describe_violation(explain.shortest(key, steps, lambda: False), 0))
 
     def test_a_stale_read_is_explained(self) -> None:
         others = [done("GET", b"k1", None, b"one", time, time + 1, 5) for time in range(11, 19)]
@@ -428,18 +428,18 @@ class Weakening(SynchronousTestCase):
             done("GET", b"k1", None, b"one", 4_000_000, 5_000_000, 2),
             done("PUT", b"k1", b"three", True, 6_000_000, 7_000_000, 1),
         )
-        self.assertIn("1. Client 1 called PUT k1 two at 2.000 and at 3.000 was told found.", text)
-        self.assertIn("2. Client 2 called GET k1 at 4.000 and at 5.000 was told one.", text)
-        self.assertIn("After 1 the key holds two, but what must come next is 2 (told one).", text)
+        self.assertIn("1. Client 1 called PUT k1 two at 2.000 and at 3.000 got found.", text)
+        self.assertIn("2. Client 2 called GET k1 at 4.000 and at 5.000 got one.", text)
+        self.assertIn("After 1 the key holds two, but the next call must be 2 (got one).", text)
         self.assertNotIn("3.", text.replace("3.000", ""))
 
     def test_an_unwritten_value_is_explained(self) -> None:
         text = self.words(PUT_ONE, done("GET", b"k1", None, b"other", 20, 30))
-        self.assertIn("1 was told other, which nobody had called to write before 1 returned.", text)
+        self.assertIn("1 got other, but no write of that value had started before 1 returned.", text)
 
     def test_a_scan_violation_is_explained(self) -> None:
         text = self.words(PUT_ONE, PUT_TWO, done("SCAN", b"k1", b"k2", ((b"k2", b"two"),), 40, 50))
-        self.assertIn("2. Client 0 called SCAN k1 k2 at 0.000 and at 0.000 was told that k1 holds nothing.", text)
+        self.assertIn("2. Client 0 called SCAN k1 k2 at 0.000 and at 0.000 got k1 = null.", text)
 
     def test_long_values_are_truncated(self) -> None:
         text = self.words(done("GET", b"k1", None, b"x" * 100, 20, 30))

@@ -52,7 +52,7 @@ def test_links_of_other_users_are_not_followed(usual: Path, tmp_path: Path) -> N
     mine = tmp_path / "mine"
     mine.mkdir()
     usual.symlink_to(mine)
-    assert logs_of("p2", tmp_path) == usual, "a link of one's own is"
+    assert logs_of("p2", tmp_path) == usual, "the user's own link is followed"
     give_away(usual)
     assert logs_of("p2", tmp_path) == own(usual)
     own(usual).rmdir()

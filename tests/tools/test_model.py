@@ -20,8 +20,8 @@ from madkv.wire.two_phase import (
 from madkv.wire.writes import COMMIT, PREPARE, PUT
 from tests.state.machine import Machine
 from tools.fixtures.writes import entry
-from tools.model.model import MISTAKES, World
-from tools.model.search import KNOWN, SCENES, explore, first, storms, wander
+from tools.model.model import MUTATIONS, World
+from tools.model.search import KNOWN, SCENES, explore, initial_state, random_schedules, random_walk
 
 KEY = b"key"
 
@@ -36,23 +36,23 @@ KEY = b"key"
     ],
 )
 def test_small_scenes_are_sound(scene):
-    states, why, _ = explore(first(*SCENES[scene]))
+    states, why, _ = explore(initial_state(*SCENES[scene]))
     assert states > 1000
     assert why == ""
 
 
 @pytest.mark.parametrize("mistake", KNOWN)
 def test_each_mutation_violates_an_invariant(mistake):
-    MISTAKES.add(mistake)
+    MUTATIONS.add(mistake)
     try:
-        _, why, path = explore(first(*SCENES[KNOWN[mistake]]))
+        _, why, path = explore(initial_state(*SCENES[KNOWN[mistake]]))
     finally:
-        MISTAKES.clear()
+        MUTATIONS.clear()
     assert why and path
 
 
 def test_random_schedules_are_sound():
-    assert storms(SCENES["three groups"], 20).endswith("are sound")
+    assert random_schedules(SCENES["three groups"], 20).endswith("are sound")
 
 
 class RealGroups:
@@ -95,13 +95,13 @@ class RealGroups:
 
     def call(self, request: Any, answer: str) -> None:
         """Apply a PREPARE or COMMIT."""
-        kind, at, _, name, number, part, others = request
+        kind, at, _, name, number, txn, others = request
         checks = Checks()
-        if part.read is not None:
-            checks.value_check(KEY, b"%d" % part.read if part.read else None)
-        changes = [] if part.new is None else [Change(KEY, b"%d" % part.new, part.binds and self.leases[at])]
+        if txn.read is not None:
+            checks.value_check(KEY, b"%d" % txn.read if txn.read else None)
+        changes = [] if txn.new is None else [Change(KEY, b"%d" % txn.new, txn.binds and self.leases[at])]
         if kind == "PREPARE":
-            write = PREPARE, KEY, encode_prepare(PreparedTransaction(self.id_of(part.id), 1, checks, changes))
+            write = PREPARE, KEY, encode_prepare(PreparedTransaction(self.id_of(txn.id), 1, checks, changes))
         else:
             write = COMMIT, KEY, encode_commit(others, checks, changes)
         outcome = self.groups[at].apply(entry(*write, self.sessions[at, name], number, number))
@@ -115,10 +115,12 @@ class RealGroups:
         for real, group in zip(self.groups, world.groups, strict=True):
             prepared = real.machine.prepared
             assert real.pairs() == ({KEY: b"%d" % group.value} if group.value else {})
-            assert prepared.transactions.keys() == {self.id_of(part.id) for part in group.parts}
-            assert prepared.commit_records == {self.id_of(each)[1:]: list(others) for each, others in group.decided}
-            assert (prepared.writer_of(KEY) is None) is all(part.new is None for part in group.parts)
-            assert (prepared.holder_of(KEY) is None) is (not group.parts)
+            assert prepared.transactions.keys() == {self.id_of(txn.id) for txn in group.prepared}
+            assert prepared.commit_records == {
+                self.id_of(each)[1:]: list(others) for each, others in group.commit_records
+            }
+            assert (prepared.writer_of(KEY) is None) is all(txn.new is None for txn in group.prepared)
+            assert (prepared.holder_of(KEY) is None) is (not group.prepared)
 
 
 @pytest.mark.parametrize("scene", [scene for scene in SCENES if "scan" not in scene])
@@ -127,7 +129,7 @@ def test_real_groups_match_the_model(scene):
     answers = set()
     for seed in range(15):
         groups = RealGroups(SCENES[scene][0])
-        for step in wander(SCENES[scene], seed, 120):
+        for step in random_walk(SCENES[scene], seed, 120):
             for did in step.world.did:
                 if isinstance(did[0], tuple):
                     groups.call(*did)

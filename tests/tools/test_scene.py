@@ -48,7 +48,7 @@ def test_a_response_to_a_call_that_must_block_fails(scene: Scene, capsys: pytest
     scene.ask("A", get(b"k"), None)  # once started, the client replies immediately
     scene.ask_blocked({"A": get(b"k"), "B": get(b"slow")}, 0.5)
     assert scene.failures == ["A: GET k"]
-    assert "A: GET k -> WRONG: an answer, where none can be known" in capsys.readouterr().out
+    assert "A: GET k -> WRONG: answered, but should have blocked" in capsys.readouterr().out
 
 
 def test_an_incorrect_late_response_is_reported(scene: Scene, fifo: Path) -> None:

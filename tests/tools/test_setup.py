@@ -251,7 +251,7 @@ def test_interpreters_are_found_without_a_home_directory(choose: Path, monkeypat
     assert chosen() == there
 
 
-# --- Another checkout's environment - ---------------------------------------------------------------------------------
+# --- Another checkout's environment -----------------------------------------------------------------------------------
 
 
 def link(tmp_path: Path, made_for: str | None) -> tuple[Path, Path]:
@@ -283,7 +283,7 @@ def test_an_environment_of_another_checkout_is_left_alone(tmp_path: Path, made_f
     assert (root / ".venv").is_symlink()
 
 
-# --- Package sets --- -------------------------------------------------------------------------------------------------
+# --- Package sets -----------------------------------------------------------------------------------------------------
 
 
 class Installer:

@@ -52,7 +52,7 @@ def test_an_option_is_not_taken_for_an_address(argv: Sequence[str], read: Sequen
         (True, 0, "The result: PASSED"),
         (False, 1, "The result: FAILED"),
         (ClusterError("s0 ended"), 1, "The result: FAILED"),
-        (KeyboardInterrupt(), 130, "Interrupted: the clients and the cluster are stopped, nothing was judged."),
+        (KeyboardInterrupt(), 130, "Interrupted: the clients and the cluster are stopped, nothing was checked."),
     ],
 )
 def test_a_verdict(outcome: bool | BaseException, status: int, last: str, tmp_path: Path) -> None:

@@ -25,7 +25,7 @@ def logs_of(module: str, under: Path = SHARED) -> Path:
     own = under / f"madkv-{module}-{os.getuid()}"
     if not _is_usable(own):
         raise OSError(
-            f"{usual} and {own} belong to other users or are no directories: choose another with log= or logs="
+            f"{usual} and {own} belong to other users or are not directories: choose another with log= or logs="
         )
     complain(f"madkv: {usual} belongs to another user: the logs are in {own}")
     return own

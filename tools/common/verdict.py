@@ -15,7 +15,7 @@ def run_with_verdict(
     verdict: str,
     *,
     failed: str = "Failed",
-    interrupted: str = "the clients and the cluster are stopped, nothing was judged.",
+    interrupted: str = "the clients and the cluster are stopped, nothing was checked.",
 ) -> int:
     """Call `run`, which returns whether the tool passed, then print `verdict` and return the exit status.
 

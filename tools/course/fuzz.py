@@ -32,7 +32,7 @@ from tools.common.verdict import run_with_verdict
 from tools.course.calls import Plan, sample
 from tools.harness.fleet import STOP_SECONDS, Fleet
 from tools.linearizability.checker import Finding, Verdict, check
-from tools.linearizability.explain import in_words, shortest
+from tools.linearizability.explain import describe_violation, shortest
 from tools.linearizability.history import KINDS, Operation, Ours, read_history, write_history
 from tools.linearizability.lines import Call, MalformedReply, line, parse, show
 from tools.recipes import certificates
@@ -224,13 +224,15 @@ def explain(finding: Finding, origin_ns: int, out: Transcript, page: Path | None
     deadline = time.monotonic() + EXPLAIN_SECONDS
     out.progress("shrinking the counterexample")
     few = sorted(finding.broken.items(), key=lambda broken: len(broken[1]))[:EXPLAINED_KEYS_MAX]
-    stretches = [shortest(key, steps, lambda: time.monotonic() > deadline) for key, steps in few]
-    stretch = min(stretches, key=lambda stretch: len(stretch.steps))
-    for text in in_words(stretch, origin_ns):
+    counterexamples = [shortest(key, steps, lambda: time.monotonic() > deadline) for key, steps in few]
+    counterexample = min(counterexamples, key=lambda counterexample: len(counterexample.steps))
+    for text in describe_violation(counterexample, origin_ns):
         out.say(f"  {text}")
     if page is not None:
-        page.write_text(page_of_violation(stretch, finding.broken[stretch.key], origin_ns), encoding="utf-8")
-        out.say(f"The same as a page: {page}")
+        page.write_text(
+            page_of_violation(counterexample, finding.broken[counterexample.key], origin_ns), encoding="utf-8"
+        )
+        out.say(f"HTML report: {page}")
 
 
 def calls_of(options: argparse.Namespace) -> int:
@@ -432,7 +434,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         options.log,
         lambda out: recheck(options, out) if options.check_only else fuzz_service(options, out),
         VERDICT,
-        interrupted="the clients are stopped, nothing was judged.",
+        interrupted="the clients are stopped, nothing was checked.",
     )
 
 

@@ -79,12 +79,10 @@ class Scene:
             self._receive(self._fleet.wait(left))
         for name, call in asked.items():
             if name in self._late:
-                self._out.say(f"  {name}: {_brief(line(call))} -> WRONG: an answer, where none can be known")
+                self._out.say(f"  {name}: {_brief(line(call))} -> WRONG: answered, but should have blocked")
                 self.failures.append(f"{name}: {_brief(line(call))}")
             else:
-                self._out.say(
-                    f"  {name}: {_brief(line(call))} -> no answer within {seconds:g} s; {name} goes on waiting"
-                )
+                self._out.say(f"  {name}: {_brief(line(call))} -> no answer within {seconds:g} s; {name} keeps waiting")
 
     def answer(self, name: str, expected: Result | Anything = ANYTHING) -> Result:
         """Wait for the response to an `ask_blocked` call and check it."""
@@ -121,7 +119,7 @@ class Scene:
         for number, fault in faults.items():
             self.expect(False, f"client {NAMES[number]} {fault}")
         if not faults:
-            self.expect(True, "STOP is answered by STOP, and then the clients exit with 0")
+            self.expect(True, "the clients acknowledge STOP and exit with status 0")
 
     def _completions(self, names: Collection[str]) -> Sequence[Completion]:
         """Wait for a response from each named client, buffering any that arrive for `ask_blocked` calls."""
@@ -142,7 +140,7 @@ class Scene:
         for completion in arrived:
             if completion.reply is None:
                 log_tail = self._fleet.clients[completion.client].log_tail()
-                raise SceneAborted(f"client {NAMES[completion.client]} ended without an answer{log_tail}")
+                raise SceneAborted(f"client {NAMES[completion.client]} exited without answering{log_tail}")
             self._late[NAMES[completion.client]] = completion
 
 

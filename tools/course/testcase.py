@@ -43,7 +43,7 @@ def run(options: argparse.Namespace, out: Transcript) -> bool:
         cluster = Cluster.local(Path(root), testcase.partitions, testcase.rf, testcase.managers, tls)
         shape = cluster.shape
         out.say(
-            f"A cluster of its own: {count(len(shape.managers), 'manager')}, {count(shape.partitions, 'partition')},"
+            f"Dedicated cluster: {count(len(shape.managers), 'manager')}, {count(shape.partitions, 'partition')},"
             f" {count(len(shape.servers), 'server')} ({listed(shape.nodes())})."
         )
         with cluster:
@@ -106,7 +106,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         lambda out: run(options, out),
         f"Testcase {options.num}: {{}}",
         failed="WRONG",
-        interrupted="whatever it started is stopped.",
+        interrupted="all its processes are stopped.",
     )
 
 

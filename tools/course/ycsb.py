@@ -46,7 +46,7 @@ def _checked(archive: tarfile.TarFile) -> Iterator[tarfile.TarInfo]:
     for member in archive:
         for path in (member.name, member.linkname):
             if path.startswith("/") or ".." in path.split("/"):
-                raise tarfile.TarError(f"{path!r} leads out of the directory")
+                raise tarfile.TarError(f"{path!r} escapes the target directory")
         yield member
 
 
@@ -62,7 +62,7 @@ def fetch(url: str, target: Path) -> None:
             archive.extractall(scratch, _checked(archive))
         unpacked = scratch / RELEASE
         if not (unpacked / "bin").is_dir():
-            raise FetchError(f"what {url} holds is not {RELEASE}")
+            raise FetchError(f"the archive at {url} is not {RELEASE}")
         unpacked.rename(target)
     except (OSError, EOFError, ValueError, tarfile.TarError) as error:
         reason = getattr(error, "reason", None) or error
@@ -74,7 +74,7 @@ def fetch(url: str, target: Path) -> None:
 def main() -> int:
     target = checkout() / "ycsb"
     if target.exists():
-        print("ycsb/ is there")
+        print("ycsb/ already exists")
         return 0
     url = os.environ.get("MADKV_YCSB_URL", URL)
     print(f"fetching {url} …", file=sys.stderr, flush=True)

@@ -112,7 +112,7 @@ def scan_fault(operation: Operation) -> str | None:
     previous: bytes | None = None
     for key, _ in pairs:
         if start > end:
-            return f"{name} has its start after its end, and yet answered {show(key)}"
+            return f"{name} has its start after its end, but returned {show(key)}"
         if not start <= key <= end:
             return f"{name} answered {show(key)}, outside its bounds"
         if previous is not None and key <= previous:

@@ -37,7 +37,7 @@ Move = Callable[[Sequence[Step], Chosen], list[Step]]
 
 
 @attrs.frozen
-class Stretch:
+class Counterexample:
     """A counterexample: steps of one key that cannot be linearized.
 
     `initial` is None if the key was initially absent, and Mark.UNKNOWN if it may have held any value.
@@ -54,7 +54,7 @@ class Stretch:
         return sorted(named, key=attrgetter("called"))
 
 
-def shortest(key: bytes, steps: Sequence[Step], out_of_time: OutOfTime) -> Stretch:
+def shortest(key: bytes, steps: Sequence[Step], out_of_time: OutOfTime) -> Counterexample:
     """Shrink the steps of a non-linearizable key. On timeout, return the smallest counterexample so far."""
     initial: Mark | None = None
 
@@ -76,7 +76,7 @@ def shortest(key: bytes, steps: Sequence[Step], out_of_time: OutOfTime) -> Stret
     written = {step.leaves for step in best}
     for step in best:
         if isinstance(step.expects, bytes) and step.expects not in written:
-            return Stretch(key, [step], None)
+            return Counterexample(key, [step], None)
 
     best, initial = without_beginning()
     best = shrink(_without_answers)
@@ -85,7 +85,7 @@ def shortest(key: bytes, steps: Sequence[Step], out_of_time: OutOfTime) -> Stret
     best, initial = without_beginning()
     best = shrink(_with_unknown_outcomes)
     best = shrink(_without_idle_writes)
-    return Stretch(key, best, initial)
+    return Counterexample(key, best, initial)
 
 
 def _first(count: int, holds: Callable[[int], bool]) -> int:
@@ -161,23 +161,25 @@ def _shrink(
 
 
 # --- Reporting -------------------------------------------------------------------------------------------------------
-def in_words(stretch: Stretch, origin_ns: int) -> list[str]:
+def describe_violation(counterexample: Counterexample, origin_ns: int) -> list[str]:
     """Return a numbered list of the calls and their responses, followed by the reasons why no order fits.
 
     Times are in milliseconds since `origin_ns`.
     """
-    shown = stretch.shown()
-    lines = [f"About the key {_text(stretch.key)}, with times in ms since the first call:"]
-    lines += [f"{number}. {_describe_step(step, stretch.key, origin_ns)}" for number, step in enumerate(shown, 1)]
-    uncounted = len(stretch.steps) - len(shown)
+    shown = counterexample.shown()
+    lines = [f"About the key {_text(counterexample.key)}, with times in ms since the first call:"]
+    lines += [
+        f"{number}. {_describe_step(step, counterexample.key, origin_ns)}" for number, step in enumerate(shown, 1)
+    ]
+    uncounted = len(counterexample.steps) - len(shown)
     if uncounted:
         lines.append(
             f"{uncounted} more {'write' if uncounted == 1 else 'writes'} of this key may have taken effect in that "
-            "time: the answers above cannot be explained whether or not, and whenever, they did."
+            "time; no outcome or timing of theirs explains the responses above."
         )
-    if stretch.initial is Mark.UNKNOWN:
+    if counterexample.initial is Mark.UNKNOWN:
         lines.append("Whatever the key held before:")
-    return lines + [f"   {reason}" for reason in _reasons(stretch, shown)]
+    return lines + [f"   {reason}" for reason in _reasons(counterexample, shown)]
 
 
 def _describe_step(step: Step, key: bytes, origin_ns: int) -> str:
@@ -187,7 +189,7 @@ def _describe_step(step: Step, key: bytes, origin_ns: int) -> str:
     who = f"Client {operation.client} called {call} at {_ms(operation.called_ns, origin_ns)}"
     if step.optional:
         return f"{who}; when it took effect, if it did, does not matter here."
-    return f"{who} and at {_ms(operation.returned_ns, origin_ns)} was told {_answer(operation, key)}."
+    return f"{who} and at {_ms(operation.returned_ns, origin_ns)} got {_answer(operation, key)}."
 
 
 def _ms(at_ns: int | None, origin_ns: int) -> str:
@@ -200,7 +202,7 @@ def _answer(operation: Operation | None, key: bytes) -> str:
     result = operation.result
     if isinstance(result, tuple):
         found = dict(result).get(key)
-        return f"that {_text(key)} {_holds(found)}"
+        return f"{_text(key)} = {_text(found)}"
     if isinstance(result, bool):
         return "found" if result else "not_found"
     return _text(result)
@@ -216,25 +218,25 @@ def _text(value: bytes | Mark | None) -> str:
     return show(value, SHOWN_BYTES, 0)
 
 
-def _reasons(stretch: Stretch, shown: Sequence[Step]) -> list[str]:
-    written = {step.leaves for step in stretch.steps}
+def _reasons(counterexample: Counterexample, shown: Sequence[Step]) -> list[str]:
+    written = {step.leaves for step in counterexample.steps}
     for number, step in enumerate(shown, 1):
         value = step.expects
-        if stretch.initial is None and isinstance(value, bytes) and value not in written:
-            return [f"{number} was told {_text(value)}, which nobody had called to write before {number} returned."]
+        if counterexample.initial is None and isinstance(value, bytes) and value not in written:
+            return [f"{number} got {_text(value)}, but no write of that value had started before {number} returned."]
     reasons: list[str] = []
-    for reason in _dead_ends(stretch, shown):
+    for reason in _dead_ends(counterexample, shown):
         if reason in reasons:
             continue
         if len(reasons) == DEAD_ENDS_MAX:
-            return ["No order that puts each of these calls between its call and its return explains all the answers."]
+            return ["No order of these calls that respects real time explains all the responses."]
         reasons.append(reason)
     return reasons
 
 
-def _dead_ends(stretch: Stretch, shown: Sequence[Step]) -> Iterator[str]:
+def _dead_ends(counterexample: Counterexample, shown: Sequence[Step]) -> Iterator[str]:
     """Yield a description of each candidate order, up to the point where it fails."""
-    stack: list[tuple[tuple[int, ...], bytes | Mark | None]] = [((), stretch.initial)]
+    stack: list[tuple[tuple[int, ...], bytes | Mark | None]] = [((), counterexample.initial)]
     while stack:
         placed, cell = stack.pop()
         left = [place for place in range(len(shown)) if place not in placed]
@@ -248,13 +250,13 @@ def _dead_ends(stretch: Stretch, shown: Sequence[Step]) -> Iterator[str]:
                 then = step.expects if cell is Mark.UNKNOWN else cell
             stack.append(((*placed, place), then))
         if not fitting:
-            told = [f"{place + 1} (told {_answer(shown[place].source, stretch.key)})" for place in possible]
+            candidates = [f"{place + 1} (got {_answer(shown[place].source, counterexample.key)})" for place in possible]
             state = f"{_after(placed)} the key {'may hold anything' if cell is Mark.UNKNOWN else _holds(cell)}"
-            yield f"{state}, but what must come next is {' or '.join(told)}."
+            yield f"{state}, but the next call must be {' or '.join(candidates)}."
 
 
 def _after(placed: Sequence[int]) -> str:
-    return "After " + ", ".join(str(place + 1) for place in placed) if placed else "At first"
+    return "After " + ", ".join(str(place + 1) for place in placed) if placed else "Initially"
 
 
 def _fits(expects: bytes | Mark | None, cell: bytes | Mark | None) -> bool:

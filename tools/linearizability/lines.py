@@ -34,21 +34,21 @@ def parse(call: Call, reply: bytes, mark: bytes = b"") -> Result:
         return _parse_scan(call, reply, mark)
     head = call.kind.encode() + b" " + call.key + b" "
     if not reply.startswith(head):
-        raise MalformedReply(f"{show(line(call))} was answered {show(reply)}")
+        raise MalformedReply(f"{show(line(call))} returned {show(reply)}")
     word = reply[len(head) :]
     if call.kind in ("PUT", "DELETE"):
         if word not in (b"found", b"not_found"):
-            raise MalformedReply(f"{show(line(call))} was answered {show(reply)}, neither found nor not_found")
+            raise MalformedReply(f"{show(line(call))} returned {show(reply)}, neither found nor not_found")
         return word == b"found"
     if len(word.split()) != 1 or word.strip() != word:
-        raise MalformedReply(f"{show(line(call))} was answered {show(reply)}, which does not end in one value")
+        raise MalformedReply(f"{show(line(call))} returned {show(reply)}, which does not end in one value")
     return None if word == b"null" else word
 
 
 def _parse_scan(call: Call, reply: bytes, mark: bytes) -> Result:
     first, *rest = reply.split(b"\n")
     if first != line(call) + b" BEGIN" or not rest or rest[-1] != b"SCAN END":
-        raise MalformedReply(f"{show(line(call))} was answered {show(reply)}")
+        raise MalformedReply(f"{show(line(call))} returned {show(reply)}")
     assert call.value is not None
     marked_to = call.key.find(mark) + len(mark)
     may_be_foreign = mark not in call.key or not call.value.startswith(call.key[:marked_to])
@@ -58,7 +58,7 @@ def _parse_scan(call: Call, reply: bytes, mark: bytes) -> Result:
         if len(words) != 4 or words[0] or words[1] or not words[2] or not words[3]:
             if may_be_foreign and mark not in row:
                 continue
-            raise MalformedReply(f"{show(line(call))} was answered with the line {show(row)}")
+            raise MalformedReply(f"{show(line(call))} returned the invalid line {show(row)}")
         pairs.append((words[2], words[3]))
     return tuple(pairs)
 

@@ -10,8 +10,8 @@ python -m tools.model --load 20         steps that a scan needs under continuous
 import sys
 import time
 
-from tools.model.model import INSIDE, MISTAKES
-from tools.model.search import KNOWN, SCENES, STORM, explore, first, scan_under_load, storms
+from tools.model.model import CHECK_INVARIANTS, MUTATIONS
+from tools.model.search import KNOWN, RANDOM_SCENE, SCENES, explore, initial_state, random_schedules, scan_under_load
 
 
 def main() -> None:
@@ -19,23 +19,23 @@ def main() -> None:
     words = sys.argv[1:]
     count = int(words[1]) if len(words) > 1 and words[0].startswith("--") else 300
     if words[:1] == ["--random"]:
-        print(storms(STORM, count))
+        print(random_schedules(RANDOM_SCENE, count))
     elif words[:1] == ["--load"]:
         print("steps until a scan under load finishes:", sorted(map(scan_under_load, range(count))))
     elif words[:1] == ["--mistakes"]:
         for mistake, name in KNOWN.items():
-            MISTAKES.add(mistake)
-            states, why, path = explore(first(*SCENES[name]))
-            INSIDE[0] = False
-            outside = storms(SCENES[name], count)
-            INSIDE[0] = True
-            MISTAKES.clear()
+            MUTATIONS.add(mistake)
+            states, why, path = explore(initial_state(*SCENES[name]))
+            CHECK_INVARIANTS[0] = False
+            outside = random_schedules(SCENES[name], count)
+            CHECK_INVARIANTS[0] = True
+            MUTATIONS.clear()
             why = f"{why} ({len(path) + 1} steps, {states:,} states)" if why else "NOT CAUGHT"
             print(f"{mistake}: {why}. From outside: {outside}", flush=True)
     else:
         for name in words or SCENES:
             began = time.process_time()
-            states, why, path = explore(first(*SCENES[name]))
+            states, why, path = explore(initial_state(*SCENES[name]))
             print(f"{name:32} {states:9,} states {time.process_time() - began:5.0f} s  {why or 'sound'}", flush=True)
             for line in path:
                 print("   ", line)

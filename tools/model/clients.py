@@ -4,16 +4,16 @@ from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 from tools.model.model import (
-    MISTAKES,
-    Part,
+    MUTATIONS,
+    Prepared,
     Session,
     World,
-    broken,
     change,
     execute,
     is_free,
     put,
     set_group,
+    violated,
     write,
 )
 
@@ -112,7 +112,7 @@ def steps_of(world: World, who: int) -> Iterator[Step]:
                 if answer == "ready":
                     new = client._replace(ready=client.ready | {request[1]})
                     yield Step(f"{who} hears that {request[1]} is ready", after(new, later), who)
-        if len(client.ready) == len(requests) or "commits before all are ready" in MISTAKES:
+        if len(client.ready) == len(requests) or "commits before all are ready" in MUTATIONS:
             sent = world._replace(net=world.net | {*requests_of(client, who, "COMMIT")})
             yield Step(f"{who} sends COMMIT", after(client._replace(step="commit"), sent), who)
         # Nothing can commit without a COMMIT, so the client may retry after any failure, even a mere timeout.
@@ -126,12 +126,12 @@ def steps_of(world: World, who: int) -> Iterator[Step]:
             yield retry(later, client, who, "had a conflict")
         elif answer == "not now":
             pass  # the client resends the COMMIT
-        elif "commit moves to a new session" in MISTAKES:
+        elif "commit moves to a new session" in MUTATIONS:
             later, new = open_session(world, client, who, client.keys[0])
             yield Step(f"{who} sends COMMIT in a new session", after(new, later), who)
         else:
             yield finish_call(later, client, who, "does not know the outcome", None)
-        if "runs again without an answer" in MISTAKES:
+        if "runs again without an answer" in MUTATIONS:
             yield retry(world, client, who, "has waited for too long")
 
 
@@ -142,14 +142,14 @@ def get(world: World, key: int) -> int | None:
     """
     group = world.groups[key]
     value: int | None = group.value
-    if not is_free(group, True, False) and "reads ignore parts" not in MISTAKES:
-        (part,) = [part for part in group.parts if part.new is not None]
-        has_committed = ("END", key, part.id, True) in world.net or "reads trust all parts" in MISTAKES
-        if part.binds or not has_committed:
+    if not is_free(group, True, False) and "reads ignore parts" not in MUTATIONS:
+        (txn,) = [txn for txn in group.prepared if txn.new is not None]
+        has_committed = ("END", key, txn.id, True) in world.net or "reads trust all parts" in MUTATIONS
+        if txn.binds or not has_committed:
             return None
-        value = part.new
+        value = txn.new
     if value != world.db[key]:
-        broken(f"a Get returns {value} for key {key}, which is {world.db[key]}")
+        violated(f"a Get returns {value} for key {key}, which is {world.db[key]}")
     return value
 
 
@@ -157,10 +157,10 @@ def steps_of_scan(world: World, scan: Scan, who: int, after: Callable[..., World
     """Yield a scan's enabled transitions."""
     if scan.is_done:
         return
-    if len(scan.confirmed) == len(scan.keys) or (len(scan.pages) == len(scan.keys) and "no second round" in MISTAKES):
+    if len(scan.confirmed) == len(scan.keys) or (len(scan.pages) == len(scan.keys) and "no second round" in MUTATIONS):
         result = tuple(value for value, _ in scan.pages)
         if result not in {tuple(db[key] for key in scan.keys) for db in scan.seen}:
-            broken(f"a scan of {scan.keys} returns {result}, but the pairs were {sorted(scan.seen)}")
+            violated(f"a scan of {scan.keys} returns {result}, but the pairs were {sorted(scan.seen)}")
         found = tuple(zip(scan.keys, result, strict=True))
         freed = world._replace(groups=tuple(group._replace(hold=0) for group in world.groups))
         yield Step(f"{who} returns {result}", after(Scan(scan.keys, is_done=True), freed), who, (found, ()))
@@ -168,7 +168,7 @@ def steps_of_scan(world: World, scan: Scan, who: int, after: Callable[..., World
     scan = scan if scan.seen else scan._replace(seen=frozenset({world.db}))
     for at, key in enumerate(scan.keys):
         group = world.groups[key]
-        is_quiet = is_free(group, True, False) or "scan ignores parts" in MISTAKES
+        is_quiet = is_free(group, True, False) or "scan ignores parts" in MUTATIONS
         now = group.value, group.position
         if scan.hold and len(scan.held) < len(scan.keys):
             if key not in scan.held and group.hold < scan.hold:
@@ -178,7 +178,7 @@ def steps_of_scan(world: World, scan: Scan, who: int, after: Callable[..., World
                 new = scan._replace(held=scan.held | {key}, pages=put(scan.pages, at, now), confirmed=frozenset())
                 if len(new.held) == len(scan.keys) and scan.hold == 1:
                     new = new._replace(hold=2, held=frozenset())
-                elif len(new.held) == len(scan.keys) and "holds are trusted" in MISTAKES:
+                elif len(new.held) == len(scan.keys) and "holds are trusted" in MUTATIONS:
                     new = new._replace(confirmed=frozenset(scan.keys))
                 yield Step(f"{who} has {key}: {scan.hold}", after(new), who)
         elif key in scan.confirmed or not is_quiet:
@@ -186,10 +186,10 @@ def steps_of_scan(world: World, scan: Scan, who: int, after: Callable[..., World
         elif len(scan.pages) < len(scan.keys):
             if at == len(scan.pages):
                 yield Step(f"{who} reads page {key}", after(scan._replace(pages=(*scan.pages, now))), who)
-        elif scan.pages[at] == now or ("scan compares values" in MISTAKES and scan.pages[at][0] == now[0]):
+        elif scan.pages[at] == now or ("scan compares values" in MUTATIONS and scan.pages[at][0] == now[0]):
             yield Step(f"{who} confirms {key}", after(scan._replace(confirmed=scan.confirmed | {key})), who)
         else:  # adopt the change; all other pages must be confirmed again
-            kept = scan.confirmed if "confirmations stay" in MISTAKES else frozenset()
+            kept = scan.confirmed if "confirmations stay" in MUTATIONS else frozenset()
             new = scan._replace(pages=put(scan.pages, at, now), confirmed=kept, patience=max(0, scan.patience - 1))
             if not new.patience:
                 new = new._replace(hold=1, held=frozenset())
@@ -207,8 +207,8 @@ def requests_of(client: Transact, who: int, kind: str) -> list[tuple[Any, ...]]:
     whole = tuple((key, values.get(key), new_value(client, who, key)) for key in client.keys)
     requests = []
     for name, (key, value, new) in zip(client.names, whole, strict=True):
-        part = Part(id_of(client, who), value, new, (who, client.call), whole, client.binds)
-        requests.append((kind, key, who, name, client.number, part, client.keys[1:]))
+        txn = Prepared(id_of(client, who), value, new, (who, client.call), whole, client.binds)
+        requests.append((kind, key, who, name, client.number, txn, client.keys[1:]))
     return requests[1:] if kind == "PREPARE" else requests[:1]
 
 
@@ -258,7 +258,7 @@ def finish_call(world: World, client: Transact, who: int, text: str, commits: bo
         ends = {("END", key, id_of(client, who), commits) for key in client.keys[1:]}
         world = world._replace(net=world.net | ends)
         if commits != (call in world.committed):
-            broken(f"the caller of {call} incorrectly sees {'success' if commits else 'failure'}")
+            violated(f"the caller of {call} incorrectly sees {'success' if commits else 'failure'}")
     if not commits:
         world = world._replace(failed=world.failed | ({call} if commits is False else set()))
     reads = tuple(zip(client.reads, client.values, strict=True))

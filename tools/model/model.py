@@ -29,20 +29,20 @@ This module holds the groups and invariants, clients.py the clients, and search.
 from typing import Any, NamedTuple
 
 
-class Broken(Exception):
+class InvariantViolation(Exception):
     """An invariant is violated."""
 
 
-MISTAKES: set[str] = set()
+MUTATIONS: set[str] = set()
 """The active protocol mutations. Each corresponds to one condition in this package."""
-INSIDE = [True]
-"""Whether `broken` raises. Disabled to show that the black-box history check finds violations unaided."""
+CHECK_INVARIANTS = [True]
+"""Whether `violated` raises. Disabled to show that the black-box history check finds violations unaided."""
 
 
-def broken(text: str) -> None:
+def violated(text: str) -> None:
     """Report an invariant violation."""
-    if INSIDE[0]:
-        raise Broken(text)
+    if CHECK_INVARIANTS[0]:
+        raise InvariantViolation(text)
 
 
 class Session(NamedTuple):
@@ -53,7 +53,7 @@ class Session(NamedTuple):
     records: tuple[tuple[int, str], ...] = ()  # (sequence number, response)
 
 
-class Part(NamedTuple):
+class Prepared(NamedTuple):
     """A transaction's reads and writes in one group."""
 
     id: tuple[Any, ...]  # (coordinator, client, session, sequence number)
@@ -70,10 +70,10 @@ class Group(NamedTuple):
     value: int = 0
     position: int = 0  # log position of the last change; stays 0 in scenes without scans
     sessions: tuple[Session | None, ...] = ()  # by client; None once expired
-    parts: frozenset[Part] = frozenset()
-    decided: frozenset[Any] = frozenset()  # commit records (id, participants), kept until all have resolved
+    prepared: frozenset[Prepared] = frozenset()
+    commit_records: frozenset[Any] = frozenset()  # commit records (id, participants), kept until all have resolved
     lease: int = 0  # 0: no lease in this scene; 1: live; 2: expired
-    is_bound: bool = False  # whether the key is attached to the lease
+    is_attached: bool = False  # whether the key is attached to the lease
     hold: int = 0  # 1: defer prepares; 2: defer writes too. Volatile leader state, which may be lost at any time.
 
 
@@ -108,104 +108,104 @@ def answer_in(session: Session, number: int) -> str | None:
 
 def is_free(group: Group, reads: bool, writes: bool) -> bool:
     """Return whether the prepared transactions' locks allow this access. Read locks are shared."""
-    if writes and group.parts and "writes ignore parts" not in MISTAKES:
+    if writes and group.prepared and "writes ignore parts" not in MUTATIONS:
         return False
-    return not (reads and any(part.new is not None for part in group.parts))
+    return not (reads and any(txn.new is not None for txn in group.prepared))
 
 
 def write(group: Group, new: int | None, binds: bool = False) -> Group:
     """Change the value, unless `new` is None."""
     if new is None:
         return group
-    return group._replace(value=new, position=group.position and group.position + 1, is_bound=binds)
+    return group._replace(value=new, position=group.position and group.position + 1, is_attached=binds)
 
 
-def lapse(world: World, at: int) -> World:
+def delete_if_expired(world: World, at: int) -> World:
     """Delete a key whose lease has expired, unless a prepared transaction locks it."""
     group = world.groups[at]
-    if group.lease < 2 or not group.is_bound or group.parts:
+    if group.lease < 2 or not group.is_attached or group.prepared:
         return world
     return change(set_group(world, at, write(group, 0)), put(world.db, at, 0))
 
 
 def execute(world: World, request: tuple[Any, ...]) -> tuple[World, str]:
     """Apply a PREPARE or COMMIT, which the session deduplicates by sequence number. Return the response."""
-    kind, at, who, name, number, part, others = request
+    kind, at, who, name, number, txn, others = request
     group = world.groups[at]
     session = group.sessions[who]
-    if kind == "PREPARE" and "prepare without a session" in MISTAKES:
+    if kind == "PREPARE" and "prepare without a session" in MUTATIONS:
         session = Session(name, number)
     if session is None or session.name != name:
         return set_group(world, at, group, (request, "unknown session")), "unknown session"
     if number > session.floor:  # model clients have one call in flight at a time
         session = Session(name, number, tuple(each for each in session.records if each[0] >= number))
-        if "decision ends with its record" in MISTAKES:
-            group = group._replace(decided=frozenset(each for each in group.decided if each[0][1] != who))
+        if "decision ends with its record" in MUTATIONS:
+            group = group._replace(commit_records=frozenset(each for each in group.commit_records if each[0][1] != who))
     if number < session.floor:
         return set_group(world, at, group, (request, "stale")), "stale"
     answer = answer_in(session, number)
     if answer is None and group.hold >= (1 if kind == "PREPARE" else 2):
         return world, "not now"
     if answer is None:
-        holds = (part.read is None or part.read == group.value) and not (part.binds and group.lease == 2)
-        answer = "ready" if holds and is_free(group, part.read is not None, part.new is not None) else "conflict"
+        holds = (txn.read is None or txn.read == group.value) and not (txn.binds and group.lease == 2)
+        answer = "ready" if holds and is_free(group, txn.read is not None, txn.new is not None) else "conflict"
         if answer == "ready" and kind == "COMMIT":
-            world = commit(world, part, others)
-            group = write(group, part.new, part.binds)._replace(decided=group.decided | {(part.id, others)})
-        elif answer == "ready" and not (part.new is None and "checks are not locked" in MISTAKES):
-            group = group._replace(parts=group.parts | {part})
+            world = commit(world, txn, others)
+            group = write(group, txn.new, txn.binds)._replace(commit_records=group.commit_records | {(txn.id, others)})
+        elif answer == "ready" and not (txn.new is None and "checks are not locked" in MUTATIONS):
+            group = group._replace(prepared=group.prepared | {txn})
         session = session._replace(records=(*session.records, (number, answer)))
-    if kind == "COMMIT" or "prepare without a session" not in MISTAKES:
+    if kind == "COMMIT" or "prepare without a session" not in MUTATIONS:
         group = group._replace(sessions=put(group.sessions, who, session))
     return set_group(world, at, group, (request, answer)), answer
 
 
-def ask(world: World, id: tuple[Any, ...]) -> tuple[World, bool]:
+def query_status(world: World, id: tuple[Any, ...]) -> tuple[World, bool]:
     """Query the coordinator for a transaction's outcome. If it has not committed yet, it never will."""
     at, who, name, number = id
     group = world.groups[at]
-    if any(each == id for each, _ in group.decided):
+    if any(each == id for each, _ in group.commit_records):
         return set_group(world, at, group, ("ASK", id, True)), True
     session = group.sessions[who]
     if session is None or session.name != name or number < session.floor:
         return set_group(world, at, group, ("ASK", id, False)), False  # its COMMIT can never be applied
     answer = answer_in(session, number)
-    if answer is None and "ask leaves no trace" not in MISTAKES:
+    if answer is None and "ask leaves no trace" not in MUTATIONS:
         session = session._replace(records=(*session.records, (number, "conflict")))
         group = group._replace(sessions=put(group.sessions, who, session))
     return set_group(world, at, group, ("ASK", id, answer == "ready")), answer == "ready"
 
 
-def end(world: World, at: int, id: tuple[Any, ...], commits: bool, *did: Any) -> World:
+def resolve(world: World, at: int, id: tuple[Any, ...], commits: bool, *did: Any) -> World:
     """Commit or abort a prepared transaction, if the group holds it."""
     group = world.groups[at]
-    for part in group.parts:
-        if part.id == id or ("parts go by client" in MISTAKES and part.id[1] == id[1]):
-            group = group._replace(parts=group.parts - {part})
-            group = write(group, part.new, part.binds) if commits else group
+    for txn in group.prepared:
+        if txn.id == id or ("parts go by client" in MUTATIONS and txn.id[1] == id[1]):
+            group = group._replace(prepared=group.prepared - {txn})
+            group = write(group, txn.new, txn.binds) if commits else group
             break
     world = set_group(world, at, group, *did)
-    return world if "parts ignore the end of leases" in MISTAKES else lapse(world, at)
+    return world if "parts ignore the end of leases" in MUTATIONS else delete_if_expired(world, at)
 
 
 # --- Invariants -------------------------------------------------------------------------------------------------------
 
 
-def commit(world: World, part: Part, others: tuple[int, ...]) -> World:
+def commit(world: World, txn: Prepared, others: tuple[int, ...]) -> World:
     """Check the commit invariants and apply the transaction to `db`."""
-    has_parts = all(any(each.id == part.id for each in world.groups[other].parts) for other in others)
-    if not has_parts and "checks are not locked" not in MISTAKES:
-        broken(f"{part.call} commits before every participant is prepared")
-    if part.call in world.committed:
-        broken(f"{part.call} commits twice")
-    if part.call in world.failed:
-        broken(f"{part.call} commits after reporting failure")
+    all_prepared = all(any(each.id == txn.id for each in world.groups[other].prepared) for other in others)
+    if not all_prepared and "checks are not locked" not in MUTATIONS:
+        violated(f"{txn.call} commits before every participant is prepared")
+    if txn.call in world.committed:
+        violated(f"{txn.call} commits twice")
+    if txn.call in world.failed:
+        violated(f"{txn.call} commits after reporting failure")
     db = world.db
-    for key, value, new in part.whole:
+    for key, value, new in txn.whole:
         if value not in (None, world.db[key]):
-            broken(f"{part.call} commits after it has read {value} for key {key}, which is {world.db[key]}")
+            violated(f"{txn.call} commits after it has read {value} for key {key}, which is {world.db[key]}")
         db = db if new is None else put(db, key, new)
-    return change(world, db)._replace(committed=world.committed | {part.call})
+    return change(world, db)._replace(committed=world.committed | {txn.call})
 
 
 def change(world: World, db: tuple[int, ...]) -> World:
@@ -216,16 +216,16 @@ def change(world: World, db: tuple[int, ...]) -> World:
     return world._replace(db=db, clients=clients)
 
 
-def check_end(world: World) -> tuple[int, ...]:
+def check_recovery(world: World) -> tuple[int, ...]:
     """Run recovery to completion and return the groups' values, which must equal `db`. Nothing may stay prepared."""
     for at in range(len(world.groups)):
-        for part in world.groups[at].parts:
-            world, commits = ask(world, part.id)
-            world = end(world, at, part.id, commits)
-    if any(group.parts for group in world.groups):
-        broken("a prepared transaction is never resolved")
-    if any(group.lease == 2 and group.is_bound for group in world.groups):
-        broken("a key outlives its lease")
+        for txn in world.groups[at].prepared:
+            world, commits = query_status(world, txn.id)
+            world = resolve(world, at, txn.id, commits)
+    if any(group.prepared for group in world.groups):
+        violated("a prepared transaction is never resolved")
+    if any(group.lease == 2 and group.is_attached for group in world.groups):
+        violated("a key outlives its lease")
     if (values := tuple(group.value for group in world.groups)) != world.db:
-        broken(f"the groups end with {values} instead of {world.db}")
+        violated(f"the groups end with {values} instead of {world.db}")
     return values

@@ -11,17 +11,17 @@ from typing import Any
 
 from tools.model.clients import Get, Put, Scan, Step, Transact, new_value, steps_of
 from tools.model.model import (
-    MISTAKES,
-    Broken,
+    MUTATIONS,
     Group,
+    InvariantViolation,
     World,
     answer_in,
-    ask,
-    check_end,
-    end,
+    check_recovery,
+    delete_if_expired,
     execute,
-    lapse,
     put,
+    query_status,
+    resolve,
     set_group,
 )
 
@@ -31,7 +31,7 @@ def deliver(world: World, request: tuple[Any, ...]) -> World:
     if request[0] != "END":
         return execute(world, request)[0]
     _, at, id, commits = request
-    return end(world, at, id, commits, request)
+    return resolve(world, at, id, commits, request)
 
 
 def steps(world: World) -> Iterator[Step]:
@@ -41,29 +41,33 @@ def steps(world: World) -> Iterator[Step]:
     for request in world.net:
         yield _by_group(world, f"{request[0]} {request[2:]} arrives at {request[1]}", deliver(world, request))
     for at, group in enumerate(world.groups):
-        for part in group.parts:  # recovery: the leader queries the coordinator, then resolves
-            asked, commits = (world, False) if "parts end by themselves" in MISTAKES else ask(world, part.id)
-            end_it = "END", at, part.id, commits
-            if end_it not in world.net:
-                yield Step(f"{at} asks about {part.id}: {commits}", asked._replace(net=asked.net | {end_it}))
-        for id, others in group.decided:  # the client or the leader sends END to all participants, then FORGET
+        for txn in group.prepared:  # recovery: the leader queries the coordinator, then resolves
+            asked, commits = (world, False) if "parts end by themselves" in MUTATIONS else query_status(world, txn.id)
+            resolution = "END", at, txn.id, commits
+            if resolution not in world.net:
+                yield Step(f"{at} asks about {txn.id}: {commits}", asked._replace(net=asked.net | {resolution}))
+        for id, others in group.commit_records:  # the client or the leader sends END to all participants, then FORGET
             ends = {("END", other, id, True) for other in others}
-            if not ends <= world.net and any(part.id == id for other in others for part in world.groups[other].parts):
+            if not ends <= world.net and any(txn.id == id for other in others for txn in world.groups[other].prepared):
                 yield Step(f"{at} sends END for {id}", world._replace(net=world.net | ends))
-            have_ended = not any(part.id == id for other in others for part in world.groups[other].parts)
-            if have_ended or "forgets too early" in MISTAKES:
-                later = set_group(world, at, group._replace(decided=group.decided - {(id, others)}), ("FORGET", id))
+            all_resolved = not any(txn.id == id for other in others for txn in world.groups[other].prepared)
+            if all_resolved or "forgets too early" in MUTATIONS:
+                later = set_group(
+                    world, at, group._replace(commit_records=group.commit_records - {(id, others)}), ("FORGET", id)
+                )
                 yield Step(f"{at} forgets {id}", later)
         if group.lease == 1:
             ended = set_group(world, at, group._replace(lease=2), ("END OF LEASE", at))
-            yield _by_group(world, f"the lease of {at} ends", lapse(ended, at))
+            yield _by_group(world, f"the lease of {at} ends", delete_if_expired(ended, at))
         if group.hold:
             yield Step(f"the hold of {at} expires", set_group(world, at, group._replace(hold=0)))
         for who, session in enumerate(group.sessions):
             if world.expiries and session is not None:
                 lost = group._replace(sessions=put(group.sessions, who, None))
-                if "decision ends with its record" in MISTAKES:
-                    lost = lost._replace(decided=frozenset(each for each in lost.decided if each[0][1] != who))
+                if "decision ends with its record" in MUTATIONS:
+                    lost = lost._replace(
+                        commit_records=frozenset(each for each in lost.commit_records if each[0][1] != who)
+                    )
                 later = set_group(world, at, lost, ("EXPIRE", at, session.name))._replace(expiries=world.expiries - 1)
                 yield Step(f"the session of {who} at {at} expires", later)
 
@@ -71,8 +75,8 @@ def steps(world: World) -> Iterator[Step]:
 def _by_group(world: World, text: str, later: World) -> Step:
     """Build a group's step. Deleting a key on lease expiry counts as a call in the black-box check."""
     deleted = tuple((at, 0) for at, value in enumerate(later.db) if value != world.db[at] and not value)
-    is_lapse = deleted and later.committed == world.committed
-    return Step(text, later, len(world.clients), ((), deleted)) if is_lapse else Step(text, later)
+    is_expiry = deleted and later.committed == world.committed
+    return Step(text, later, len(world.clients), ((), deleted)) if is_expiry else Step(text, later)
 
 
 def prune(world: World) -> World:
@@ -83,14 +87,14 @@ def prune(world: World) -> World:
             _, at, who, name, number, *_ = request
             session = world.groups[at].sessions[who]
             is_possible = session is not None and session.name == name and number >= session.floor
-            if (is_possible and answer_in(session, number) is None) or "prepare without a session" in MISTAKES:
+            if (is_possible and answer_in(session, number) is None) or "prepare without a session" in MUTATIONS:
                 kept.add(request)
     coming = {(request[1], request[5].id) for request in kept if request[0] == "PREPARE"}
     for request in world.net:
         if request[0] == "END":
             _, at, id, _ = request
-            is_there = any(part.id == id for part in world.groups[at].parts)
-            if is_there or (at, id) in coming or "parts go by client" in MISTAKES:
+            is_there = any(txn.id == id for txn in world.groups[at].prepared)
+            if is_there or (at, id) in coming or "parts go by client" in MUTATIONS:
                 kept.add(request)
     return world._replace(net=frozenset(kept), did=())
 
@@ -134,14 +138,14 @@ KNOWN = {  # each mutation, and a scene that exposes it
     "scan ignores parts": "a scan and a transaction",
     "holds are trusted": "a scan that holds writes back",
 }
-STORM = (
+RANDOM_SCENE = (
     *(3, 2, Transact((0, 1), (0, 1), 2, 4), Transact((2, 0, 1), (2, 1), 2, 4), Transact((), (1, 2), 2, 3)),
     *(Put(0, (7, 8)), Get((0, 1, 2, 1)), Scan((2, 0, 1))),
 )
 RARE = "drops", "asks", "expire", "waited"  # down-weighted, or random schedules would rarely commit
 
 
-def first(groups: int, expiries: int, *clients: Any) -> World:
+def initial_state(groups: int, expiries: int, *clients: Any) -> World:
     """Return the initial state of a scene."""
     has_scan = any(isinstance(client, Scan) for client in clients)
     has_leases = any(getattr(client, "binds", False) for client in clients)
@@ -156,13 +160,13 @@ def explore(world: World, states_max: int = 1_000_000) -> tuple[int, str, list[s
     while queue and len(before) < states_max:
         at = queue.popleft()
         try:
-            check_end(at)
+            check_recovery(at)
             for step in steps(at):
                 new = prune(step.world)
                 if new not in before:
                     before[new] = at, step.text
                     queue.append(new)
-        except Broken as why:
+        except InvariantViolation as why:
             path, found = [], before[at]
             while found is not None:
                 path.append(found[1])
@@ -171,9 +175,9 @@ def explore(world: World, states_max: int = 1_000_000) -> tuple[int, str, list[s
     return len(before), "stopped at the limit" if queue else "", []
 
 
-def wander(scene: tuple[Any, ...], seed: int, length: int) -> Iterator[Step]:
+def random_walk(scene: tuple[Any, ...], seed: int, length: int) -> Iterator[Step]:
     """Yield the steps of a random walk."""
-    rng, world = random.Random(seed), first(*scene)
+    rng, world = random.Random(seed), initial_state(*scene)
     for _ in range(length):
         possible = list(steps(world))
         if not possible:
@@ -184,12 +188,12 @@ def wander(scene: tuple[Any, ...], seed: int, length: int) -> Iterator[Step]:
         world = step.world._replace(did=())
 
 
-def storm(scene: tuple[Any, ...], seed: int, length: int = 150) -> tuple[str, int, int]:
+def random_schedule(scene: tuple[Any, ...], seed: int, length: int = 150) -> tuple[str, int, int]:
     """Run a random schedule and check its history. Return any violation, and the numbers of calls and commits."""
-    world = first(*scene)
+    world = initial_state(*scene)
     begun: dict[int, int] = {}
     calls: list[Any] = []  # (start, end, outcome unknown, reads, writes)
-    for at, step in enumerate(wander(scene, seed, length)):
+    for at, step in enumerate(random_walk(scene, seed, length)):
         world = step.world
         if step.who is not None:
             begun.setdefault(step.who, at)
@@ -204,17 +208,17 @@ def storm(scene: tuple[Any, ...], seed: int, length: int = 150) -> tuple[str, in
         if isinstance(client, Transact) and client.step == "commit":
             writes = tuple((key, new_value(client, who, key)) for key in client.writes)
             calls.append((began, length, True, tuple(zip(client.reads, client.values, strict=True)), writes))
-    is_valid = is_serializable(calls, (0,) * len(world.groups), check_end(world))
+    is_valid = is_serializable(calls, (0,) * len(world.groups), check_recovery(world))
     return "" if is_valid else "no order explains the results", len(calls), len(world.committed)
 
 
-def storms(scene: tuple[Any, ...], count: int) -> str:
+def random_schedules(scene: tuple[Any, ...], count: int) -> str:
     """Run random schedules until one fails, and return a summary."""
     calls = commits = 0
     for seed in range(count):
         try:
-            why, made, committed = storm(scene, seed)
-        except Broken as violation:
+            why, made, committed = random_schedule(scene, seed)
+        except InvariantViolation as violation:
             why, made, committed = str(violation), 0, 0
         calls, commits = calls + made, commits + committed
         if why:
@@ -227,7 +231,7 @@ def scan_under_load(seed: int, length: int = 2000) -> int:
     rng, values = random.Random(seed), tuple(range(length))
     pairs = (0, 1), (1, 2)
     writers = *(Transact(keys, keys, length, length) for keys in pairs), Put(0, values), Put(2, values)
-    world = first(3, 0, *writers, Scan((0, 1, 2)))
+    world = initial_state(3, 0, *writers, Scan((0, 1, 2)))
     for at in range(1, length):
         possible = [step for step in steps(world) if not any(word in step.text for word in RARE)]
         weights = [0.1 if step.who == len(writers) else 1 for step in possible]

@@ -53,7 +53,7 @@ def require_directory(directory: Path) -> Path:
     """Return the certificate directory. Raises CertificatesError, with a remedy, if it does not exist."""
     if not directory.is_dir():
         raise CertificatesError(
-            f"there are no certificates in {directory}; `./justw tls::make p1`, or p2 or p3, makes them"
+            f"there are no certificates in {directory}; `./justw tls::make p1`, or p2 or p3, creates them"
         )
     return directory
 

@@ -89,7 +89,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             print(HELP.format(project, USAGE[project]))
             return 0
         if project not in WORDS or len(words) < WORDS[project]:
-            raise InvalidArgument("too few words: see `./justw p2` and `./justw p3`")
+            raise InvalidArgument("too few arguments: see `./justw p2` and `./justw p3`")
         options = command(project, words)
     except (InvalidArgument, CertificatesError) as error:
         complain(f"madkv service: {error}")

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 
 import attrs
 
-from tools.linearizability.explain import Stretch, in_words
+from tools.linearizability.explain import Counterexample, describe_violation
 from tools.linearizability.history import Operation
 from tools.linearizability.step import Step
 from tools.sim.trace.describe import answer_text, call_text
@@ -36,16 +36,16 @@ def add_calls(
     trace.events = sorted([*invocations, *trace.events, *responses], key=lambda event: event.at_ns)
 
 
-def page_of_violation(stretch: Stretch, steps: Sequence[Step], origin_ns: int) -> str:
+def page_of_violation(counterexample: Counterexample, steps: Sequence[Step], origin_ns: int) -> str:
     """Return a page of all calls on a key, highlighting the shortest non-linearizable subhistory."""
-    shown = [step.source for step in stretch.shown() if step.source is not None]
+    shown = [step.source for step in counterexample.shown() if step.source is not None]
     history = [_since(step.source, origin_ns) for step in steps if step.source is not None]
     lanes = {number: Lane(f"c{number}") for number in sorted({operation.client for operation in history})}
     trace = Trace(lambda: 0, lanes=[*lanes.values()])
     add_calls(trace, sorted(history, key=lambda operation: operation.called_ns), lanes.__getitem__, {})
     answers = {(lanes[each.client], (each.returned_ns or each.called_ns) - origin_ns) for each in shown}
     chain = [event for event in trace.events if event.kind is Kind.CALL and (event.lane, event.at_ns) in answers]
-    trace.violation = Violation(LINEARIZABILITY, in_words(stretch, origin_ns), chain)
+    trace.violation = Violation(LINEARIZABILITY, describe_violation(counterexample, origin_ns), chain)
     return page_of(trace, "A history that is not linearizable")
 
 

@@ -9,7 +9,7 @@ from traceback import extract_tb
 import attrs
 
 from tools.linearizability.checker import Finding, check
-from tools.linearizability.explain import in_words, shortest
+from tools.linearizability.explain import describe_violation, shortest
 from tools.linearizability.history import Operation
 from tools.sim.trace.calls import LINEARIZABILITY
 from tools.sim.trace.describe import OF_SESSION
@@ -228,15 +228,15 @@ def _of_history(trace: Trace, finding: Finding) -> tuple[list[str], list[Event]]
     The trace is truncated after the last of their responses.
     """
     key, steps = min(finding.broken.items())
-    stretch = shortest(key, steps, lambda: False)
-    calls = [step.source for step in stretch.shown() if step.source is not None]
+    counterexample = shortest(key, steps, lambda: False)
+    calls = [step.source for step in counterexample.shown() if step.source is not None]
     ends = {(f"c{call.client}", call.returned_ns or call.called_ns) for call in calls}
 
     def is_about(event: Event) -> bool:
         return event.kind is Kind.CALL and event.lane is not None and (event.lane.name, event.at_ns) in ends
 
     trace.end_with([event for event in trace.events if is_about(event)][-1])
-    _, *words = in_words(stretch, 0)
+    _, *words = describe_violation(counterexample, 0)
     return ["In ms since the run started:", *words], _with_faults(trace.events, is_about)
 
 
