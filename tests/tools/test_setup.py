@@ -396,7 +396,7 @@ def test_clean_removes_only_build_artefacts(tmp_path: Path) -> None:
     assert found == expected
 
 
-@pytest.mark.parametrize("tool", ["check", "clean", "kill", "tree", "ycsb"])
+@pytest.mark.parametrize("tool", ["check", "recipes.clean", "recipes.kill", "recipes.tree", "course.ycsb"])
 def test_outside_a_checkout_nothing_is_done(tmp_path: Path, tool: str) -> None:
     """For an installed MadKV, the parent directory holds unrelated packages."""
     for name in ("madkv", "tools"):
@@ -404,7 +404,7 @@ def test_outside_a_checkout_nothing_is_done(tmp_path: Path, tool: str) -> None:
     make_files(tmp_path, "other.egg-info/x", "build/lib.py", "dist/main.py", ".coverage.1")
     before = sorted(tmp_path.glob("**/*.*"))
     done = subprocess.run(
-        [sys.executable, "-B", "-m", f"tools.recipes.{tool}"], cwd=tmp_path, capture_output=True, text=True, timeout=20
+        [sys.executable, "-B", "-m", f"tools.{tool}"], cwd=tmp_path, capture_output=True, text=True, timeout=20
     )
     assert (done.returncode, done.stdout) == (1, "")
     assert (
