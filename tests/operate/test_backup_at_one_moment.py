@@ -34,7 +34,7 @@ class Bank(Cluster):
             host: Any = SimpleNamespace(
                 group=f"s{number}",
                 replica=group.replica,
-                machine=group.machine,
+                fsm=group.machine,
                 pairs=group.pairs,
                 storage=SimpleNamespace(file=SimpleNamespace(used_bytes=0)),
             )

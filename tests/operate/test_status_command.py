@@ -40,7 +40,7 @@ def test_range_ownership() -> None:
 
 def test_help() -> None:
     for words, expected in (
-        (("status", "--help"), ("--managers", "--json", "Exit status", "2 no manager answers")),
+        (("status", "--help"), ("--managers", "--json", "Exit status", "2 no manager responds")),
         (("client", "--help"), ("The line interface: PUT, SWAP, GET, DELETE, SCAN and STOP on stdin",)),
         (("--help",), ("shell", "client", "replace-disk", "status", "check")),
     ):
