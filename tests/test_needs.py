@@ -19,8 +19,10 @@ def bare_machine(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[No
     monkeypatch.setattr(needs, "find_spec", lambda name: None)
     monkeypatch.setattr(needs.pty, "openpty", openpty)
     needs.missing.cache_clear()
+    needs.compiler.cache_clear()
     yield
     needs.missing.cache_clear()
+    needs.compiler.cache_clear()
 
 
 @pytest.mark.parametrize(("ci", "outcome"), [("", pytest.skip.Exception), ("true", pytest.fail.Exception)])

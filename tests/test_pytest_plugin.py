@@ -38,4 +38,4 @@ def test_each_test_gets_an_empty_store(tmp_path: Path) -> None:
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=120, check=False)
     assert "21 passed" in done.stdout, done.stdout + done.stderr
     shown = subprocess.run([*command, "--fixtures"], cwd=ROOT, capture_output=True, text=True, timeout=120, check=False)
-    assert "A client of a MadKV server whose store is empty." in shown.stdout
+    assert "A client of an empty MadKV store." in shown.stdout

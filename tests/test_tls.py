@@ -150,7 +150,7 @@ def test_names() -> None:
         check_hello(names, {})
     check_hello(frozenset(["madkv://manager/m.0"]), {b"node": b"m.0", b"role": b"manager"})
     # It is accepted under its own name, but not as a manager, from which clients would take a partition map.
-    with pytest.raises(TLSError, match=r"^s0\.1 shows .* server s0\.1, but claims to be a manager$"):
+    with pytest.raises(TLSError, match=r"^s0\.1 presents .* server s0\.1, but claims to be a manager$"):
         check_hello(names, {b"node": b"s0.1", b"role": b"manager"})
     check_hello(None, {b"node": b"s0.1", b"role": b"manager"})
 

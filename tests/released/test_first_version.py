@@ -25,8 +25,8 @@ from twisted.internet.task import Clock
 from twisted.internet.testing import StringTransport
 from twisted.logger import formatEvent, globalLogPublisher
 from madkv.raft.configuration import Member
-from madkv.node.peer_port import PeerFactory
-from madkv.node.peers import PeerLinks
+from madkv.server.peer_port import PeerFactory
+from madkv.server.peers import PeerLinks
 from madkv.wire.boxes import parse_boxes
 
 lines, found = [], []
