@@ -156,8 +156,8 @@ have requests in flight: each may use only a share of the remaining capacity, so
 """
 CALLS_SHARE = CALLS_MAX // CALLS_PER_CONNECTION_MAX - 1
 CALL_BYTES_SHARE = CALL_BYTES_MAX // CALL_BYTES_PER_CONNECTION_MAX - 1
-"""A connection may use 1/CALLS_SHARE of the remaining requests and 1/CALL_BYTES_SHARE of the remaining bytes. For the
-only active connection, that equals the limits above.
+"""A connection may use 1/CALLS_SHARE of the remaining requests and 1/CALL_BYTES_SHARE of the remaining bytes. With a
+single active connection, this works out to the limits above.
 """
 
 READ_KEYS_MAX = 64

@@ -1,4 +1,4 @@
-"""Renews the certificate of a machine of `madkv start`."""
+"""Renews a `madkv start` machine's certificate daily, with `MachineCertificates.certify` in `madkv.pki`."""
 
 from twisted.application.service import Service
 from twisted.internet.interfaces import IDelayedCall

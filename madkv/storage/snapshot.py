@@ -51,7 +51,7 @@ class SnapshotReader:
     ) -> None:
         """Build the first chunk of `tables` (pairs, then sessions), which must not change until `close`.
 
-        A chunk is complete with the record that reaches `chunk_bytes` (default CHUNK_BYTES) or CHUNK_RECORDS.
+        A chunk is closed once it reaches `chunk_bytes` (default CHUNK_BYTES) or CHUNK_RECORDS.
         """
         self.head = head
         self.close = close

@@ -36,7 +36,9 @@ class TransferTest(SynchronousTestCase):
         self.assertEqual(self.group[2].payloads, [b"value"])
 
     def test_a_transfer_releases_entries_beyond_the_batch(self) -> None:
-        """The disk of 1 hangs and 3 is down, so the batch cannot commit. 2 must still receive the later entries."""
+        """Replica 1's disk hangs and replica 3 is down, so the batch cannot commit. 2 must still receive the later
+        entries.
+        """
         hung = self.leader
         hung.core.propose(b"the batch")
         self.group.collect()

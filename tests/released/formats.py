@@ -90,7 +90,7 @@ def snapshot(rows: dict[bytes, bytes | None]) -> bytes:
 
 
 def formats() -> dict[str, str]:
-    """Return everything, as hexadecimal digits, by names."""
+    """Return all encoded samples as hex strings, keyed by name."""
     found = {f"entry {number}": operations.encode(1234, each) for number, each in enumerate(OPERATIONS)}
     kinds = [kind for kind in vars(messages).values() if isinstance(kind, type) and issubclass(kind, messages.Message)]
     for kind in kinds:

@@ -162,7 +162,7 @@ def test_bytes_that_are_not_text_are_escaped(own_server: ServerProcess) -> None:
 
 
 def test_the_output_for_a_value_can_be_typed_as_input(own_server: ServerProcess) -> None:
-    """So two different values never look the same."""
+    """Output round-trips, so distinct values never print identically."""
     values = [b"a\\nb", b"a\nb", b"it's", b'"', b"a \\b", b'a "b', b"\\", b"#"]
     with BlockingClient(own_server.address) as client:
         for number, value in enumerate(values):
@@ -216,7 +216,7 @@ def test_completion_and_history_at_a_terminal(own_server: ServerProcess, tmp_pat
 
 @pytest.mark.parametrize("lacking", ["home", "readline", "write permission"])
 def test_a_terminal_without_readline_or_a_home(own_server: ServerProcess, tmp_path: Path, lacking: str) -> None:
-    """In a container, the user can have no name, or another user's home. Some platforms lack readline."""
+    """In a container, the UID may lack a passwd entry, or $HOME may be another user's. Some platforms lack readline."""
     lines = {
         "home": "import pwd\ndef getpwuid(uid): raise KeyError(uid)\npwd.getpwuid = getpwuid",
         "readline": "import sys\nsys.modules['readline'] = None",
