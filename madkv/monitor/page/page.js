@@ -227,7 +227,7 @@ async function poll() {
   byId("all").classList.toggle("stale", !gone.hidden);
   isPolling = false;
   clearTimeout(timer);
-  if (!document.hidden) timer = setTimeout(ask, Math.max(100, PERIOD_MS - (performance.now() - started)));
+  if (!document.hidden) timer = setTimeout(poll, Math.max(100, PERIOD_MS - (performance.now() - started)));
 }
 
 document.addEventListener("visibilitychange", () => { if (!document.hidden) poll(); });
