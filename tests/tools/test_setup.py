@@ -173,7 +173,7 @@ def test_a_checkout_by_git_for_windows_starts(checkout: Path) -> None:
         ("clone", "-q", "-c", "core.autocrlf=true", ".", str(clone)),
     ):
         subprocess.run([*git, *words], check=True, capture_output=True)
-    assert b"\r" not in b"".join(path.read_bytes() for path in (clone / "justmod").iterdir())
+    assert b"\r" not in b"".join(path.read_bytes() for path in (clone / "justmod").iterdir() if path.is_file())
     assert call(clone, f"{clone}/justw", "--list")[0][-1] == "--list"
 
 

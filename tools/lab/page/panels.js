@@ -101,7 +101,7 @@ function describeReplica({ name, role, term, isVoter, chances }) {
 
 // --- Logs. `logTable` is shared with trace pages, and reads its data through these four globals. -----------------------
 
-const story = { entries: [] };
+const trace = { entries: [] };
 const stateAt = (replica) => replica;
 const pairsAt = (replica) => new Map(replica.pairs);
 const logAt = (replica) => replica.positions;
@@ -111,11 +111,11 @@ const abbreviate = (command) =>
   command.startsWith("voters") ? `{${command.match(/\d+/g)}}` : command.replace(/^PUT (\S+) (\S+)$/, "$1 = $2");
 
 function renderLogs({ replicas }) {
-  story.entries = replicas.flatMap((replica) => replica.log);
-  for (const entry of story.entries) entry[2] = abbreviate(entry[2]);
+  trace.entries = replicas.flatMap((replica) => replica.log);
+  for (const entry of trace.entries) entry[2] = abbreviate(entry[2]);
   for (const replica of replicas) {
     replica.positions = [];
-    for (const entry of replica.log) replica.positions[entry[0]] = story.entries.indexOf(entry);
+    for (const entry of replica.log) replica.positions[entry[0]] = trace.entries.indexOf(entry);
   }
   element("moment").replaceChildren(logTable(replicas));
 }
