@@ -123,7 +123,7 @@ INVOCATIONS = {
     "cluster::rolling-restart": Invocation(service="cluster::up"),
     "cluster::start-node": Invocation(script="./justw cluster::kill-node {last}\n{command}", service="cluster::up"),
     "cluster::status": Invocation(service="cluster::up"),
-    "fuzz::all": until("runs", options="seconds=1"),
+    "fuzz::all": until("[0-9] inputs, ", options="seconds=1"),
     "fuzz::run": Invocation("seconds=1"),
     "fuzz::minimise": Invocation(arguments="target=lines"),
     "fuzz::processes": completes(HISTORY_CHECKED, "seconds=1"),
