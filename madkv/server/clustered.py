@@ -15,7 +15,7 @@ from twisted.internet.threads import deferToThread
 
 from madkv.addresses import Address, show_address
 from madkv.client.api import ReactorDriver
-from madkv.errors import NotLeader, ProtocolError, Rejected, Removed
+from madkv.errors import Interrupted, NotLeader, ProtocolError, Rejected, Removed
 from madkv.node.node import NO_MEMBERS, Node, ReplicaHost
 from madkv.node.options import Setup
 from madkv.partitions import group_name
@@ -213,14 +213,22 @@ class ClusteredServer(Node):
         assert self._host is not None
         return await self._host.transfer_leader(replica)
 
-    def _update_ownership(self) -> None:
+    def _update_ownership(self, is_current: bool = False) -> None:
         """As the leader, propose the ranges that the group owns. A stale assignment is harmless: epochs only
         increase.
         """
         host, assignment = self._host, self._assignment
         if host is None or assignment is None or not host.leads or assignment.ownership.epoch <= self._owned().epoch:
             return
-        if self._owned().epoch or host.level.is_initialised(self._update_ownership):
+        if not self._owned().epoch and not is_current:
+            # A leader that has just restarted owns nothing until it has applied its log. Taken for a new group, it
+            # would raise its format level without `finish-upgrade`, and without raising its fencing tokens.
+            def on_read(result: object) -> None:
+                if not isinstance(result, (NotLeader, Interrupted)):
+                    self._update_ownership(is_current=True)
+
+            host.replica.read(b"", on_read)
+        elif self._owned().epoch or host.level.is_initialised(self._update_ownership):
             host.replica.propose(Own(assignment.ownership), lambda outcome: None)
 
     def _update_group(self) -> None:
