@@ -233,7 +233,8 @@ def record(checkout: Path) -> dict[str, dict[str, Any]]:
         found["exit statuses"] = statuses
 
         view = pages["s0.0"] + "cluster.json"
-        wait_until(lambda: json.loads(get(view)[1])["events"], "an event on the status page")
+        for part in ("events", "history"):
+            wait_until(lambda part=part: json.loads(get(view)[1])[part], f"the status page's {part}")
         told = {f"/{path}": [texts[path][1]] for path in ("cluster.json", "healthz", "readyz")}
         told["/cluster.json"].append(get(view)[1])
         told |= {name: [run(command, places)[1]] for name, command in AS_JSON.items()}
