@@ -41,6 +41,8 @@ STRIKE_SECONDS_MAX = 0.012
 QUIET_SECONDS = 8.0
 """Time allowed for a healed group to return to normal latency, including elections and client backoff."""
 PROBE_SECONDS_MAX = 7.0
+SESSION_EXPIRY_CHANCE = 0.4
+"""Probability that sessions expire after a disconnection, so that a write in flight has an unknown outcome."""
 KEYS = (b"1", b"8", b"B", b"P", b"b", b"k", b"q", b"y", b"usertable_user1", b"usertable_user45", b"usertable_user8")
 
 
@@ -162,6 +164,8 @@ class GroupFaults(Faults):
         assert isinstance(leader, Node)
         self._record_fault("disconnected", str(leader))
         self._internet.break_connections(leader.host)
+        if self.world.rng.random() < SESSION_EXPIRY_CHANCE:
+            self._hours_pass()
 
 
 class ClusterSimulation:

@@ -20,6 +20,7 @@ from madkv.client.coordination.locks import CLOCK_ERROR, Lock
 from madkv.errors import LeaseLost, LockLost, LockTaken, OutcomeUnknown, Rejected
 from tools.sim.cluster_clients import ClientHost, HostedCallLoop
 from tools.sim.cluster_simulation import ClusterSimulation
+from tools.sim.world import World
 
 if TYPE_CHECKING:
     from madkv.client.api import DeferredTransaction, TwistedClient
@@ -44,10 +45,19 @@ def balance_in(value: bytes | None) -> int:
     return int(value.split()[0]) if value else 0
 
 
+def are_ttls_reliable(world: World) -> bool:
+    """Return whether clients may rely on their TTLs, which assume that all clocks run at the same rate.
+
+    A leader's clock jump breaks that assumption for the TTLs that were running at the time.
+    """
+    return world.now > world.clock_jumped_at + max(LEASE_SECONDS)
+
+
 class Ledger:
     """Checks the clients' combined view of the lock, the semaphore and the shared counter."""
 
-    def __init__(self) -> None:
+    def __init__(self, world: World) -> None:
+        self._world = world
         self._counts_begun = 0
         self._counted: set[int] = set()
         self.highest = 0
@@ -74,7 +84,7 @@ class Ledger:
 
     def used(self, lock: Lock) -> None:
         """Check that the lock has no other holder, and that this one has the highest fencing token."""
-        if lock.is_held:
+        if lock.is_held and are_ttls_reliable(self._world):
             held = [other for other in self._holders if other is not lock and other.is_held]
             assert not held, f"tokens {lock.token} and {held[0].token} hold the lock at the same time"
             assert lock.token >= self._token, f"token {lock.token} holds the lock after token {self._token}"
@@ -85,7 +95,8 @@ class Ledger:
         """Record that a client acquired a semaphore permit."""
         self._places.append(place)
         held = [each.name for each in self._places if each.is_held]
-        assert len(held) <= PLACES, f"the semaphore has the places {held} at the same time"
+        if are_ttls_reliable(self._world):
+            assert len(held) <= PLACES, f"the semaphore has the places {held} at the same time"
 
     def left(self, lock: Lock) -> None:
         """Record that a client released its lock or permit, or was killed."""
@@ -246,8 +257,9 @@ class Worker(HostedCallLoop):
                 values = await client.get_many((key, other))
                 lease.check()
                 expected = {key: value, other: value if number else None}
-                assert values == expected, f"before a lease has expired, its keys are {values}, not {expected}"
-                self._world.counts["coordination: leases seen"] += 1
+                if are_ttls_reliable(self._world):
+                    assert values == expected, f"before a lease has expired, its keys are {values}, not {expected}"
+                    self._world.counts["coordination: leases seen"] += 1
 
     async def _expire(self, client: "TwistedClient") -> None:
         seconds, now = self._world.rng.choice(LEASE_SECONDS), self._host.reactor.seconds
@@ -256,7 +268,7 @@ class Worker(HostedCallLoop):
         await client.put(key, b"here", seconds)
         await self._sleep(seconds)
         value = await client.get(key)
-        if now() < ends:
+        if now() < ends and are_ttls_reliable(self._world):
             assert value == b"here", "a key has expired too early"
             self._world.counts["coordination: expiring keys seen"] += 1
 
@@ -269,7 +281,7 @@ class CoordinationSimulation(ClusterSimulation):
 
     def __init__(self, seed: int) -> None:
         super().__init__(seed)
-        ledger = Ledger()
+        ledger = Ledger(self.world)
         for number, host in enumerate(self.clients):
             worker = Worker(host, 1000 + number, ledger)
             host.loops.append(worker)  # notifies the worker when its client is killed

@@ -5,6 +5,7 @@ storage overlay, sessions and state machines are production code.
 """
 
 import heapq
+import math
 import random
 from collections import Counter
 from collections.abc import Callable
@@ -54,6 +55,8 @@ class World:
         self.clock_error = clock_error
         self.now = 0.0
         """Seconds since the simulation started."""
+        self.clock_jumped_at = -math.inf
+        """When a machine's clock last jumped ahead of the others."""
         self._plans: list[tuple[float, int, ScheduledCall]] = []
         self._planned = 0
         self.rng = random.Random(seed)
@@ -112,6 +115,7 @@ class LocalClock:
     def jump(self, seconds: float) -> None:
         """Advance the clock without firing timers, as if the machine had been suspended."""
         self._offset += seconds
+        self._world.clock_jumped_at = self._world.now
 
     def seconds(self) -> float:
         """Return this machine's monotonic time."""
