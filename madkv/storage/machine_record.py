@@ -1,0 +1,111 @@
+"""The machine record: the MACHINE file, which says what the data directory of `madkv start` is.
+
+It is JSON with the fields of `MachineRecord`, and is replaced atomically. Only the process that holds the directory's
+lock writes it. Unknown fields are ignored, and release 846bc90 ignores the whole file.
+"""
+
+import json
+from collections.abc import Mapping
+from enum import StrEnum
+from pathlib import Path
+from threading import Lock
+from typing import Any
+
+import attrs
+from attrs.validators import deep_iterable, instance_of
+
+from madkv.addresses import Address, parse_address, show_address
+from madkv.errors import InvalidArgument
+from madkv.os_errors import reason
+from madkv.storage.directory import WrongDirectory, write_durably
+
+RECORD_FILE = "MACHINE"
+
+
+class TLSMode(StrEnum):
+    """Where a machine's certificate comes from."""
+
+    OFF = "off"
+    MANAGED = "managed"
+    """The store's own CA, in the `tls` subdirectory."""
+    PROVIDED = "provided"
+    """The operator's files: --tls-ca, --tls-cert and --tls-key."""
+
+
+@attrs.frozen
+class MachineRecord:
+    """A machine's durable identity and configuration."""
+
+    address: Address
+    """The advertised address, as the operator typed it."""
+    tls: TLSMode
+    cluster: str = attrs.field(default="", validator=instance_of(str))
+    """Empty until the machine has bootstrapped or joined a cluster."""
+    number: int = attrs.field(default=0, validator=instance_of(int))
+    """The replica number of all of its nodes."""
+    partitions: int = attrs.field(default=1, validator=instance_of(int))
+    peers: Mapping[int, Address] = attrs.field(factory=dict)
+    """The other machines' advertised addresses by number, as their operators typed them."""
+    listen: Address | None = None
+    """The listen address, if the operator gave one."""
+    names: tuple[str, ...] = attrs.field(default=(), validator=deep_iterable(instance_of(str)))
+    """Further host names and IP addresses for its certificate."""
+    joined_with: str = attrs.field(default="", validator=instance_of(str))
+    """A digest of the --join and --secret with which it joined; empty for a founder, or if they are unknown."""
+
+    def to_json(self) -> str:
+        """Return the content of the file."""
+        facts = attrs.asdict(self, recurse=False) | {
+            "address": show_address(self.address),
+            "peers": {str(number): show_address(address) for number, address in sorted(self.peers.items())},
+            "listen": self.listen and show_address(self.listen),
+        }
+        return json.dumps(facts, indent=2) + "\n"
+
+    @classmethod
+    def from_json(cls, text: str) -> "MachineRecord":
+        """Parse the content of the file. Raises ValueError."""
+        try:
+            facts = {name: value for name, value in json.loads(text).items() if name in attrs.fields_dict(cls)}
+            facts |= {
+                "address": parse_address(facts["address"]),
+                "tls": TLSMode(facts["tls"]),
+                "peers": {int(number): parse_address(address) for number, address in facts["peers"].items()},
+                "listen": None if facts["listen"] is None else parse_address(facts["listen"]),
+                "names": tuple(facts["names"]),
+            }
+            return cls(**facts)
+        except (KeyError, TypeError, AttributeError, RecursionError, InvalidArgument):
+            raise ValueError("not a machine record") from None
+
+
+def read_record(root: Path) -> MachineRecord | None:
+    """Return the record in a data directory, or None if it has none. Raises WrongDirectory if it is unreadable."""
+    path = root / RECORD_FILE
+    try:
+        return MachineRecord.from_json(path.read_text())
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    except OSError as error:
+        raise WrongDirectory(f"{path} cannot be read: {reason(error, path)}") from None
+    except ValueError:
+        raise WrongDirectory(f"{path} cannot be read: the directory is damaged") from None
+
+
+class RecordFile:
+    """The record of a running machine. Any thread may update it."""
+
+    def __init__(self, root: Path | None, record: MachineRecord) -> None:
+        """Wrap a record without writing it. Without a directory, it is in memory only."""
+        self.record = record
+        self._root = root
+        self._written: MachineRecord | None = None
+        self._lock = Lock()
+
+    def update(self, **changes: Any) -> None:
+        """Change these fields durably, as in `update(peers=…)`. Writing is skipped if nothing is new. Raises OSError."""
+        with self._lock:
+            self.record = attrs.evolve(self.record, **changes)
+            if self._root is not None and self.record != self._written:
+                write_durably(self._root / RECORD_FILE, self.record.to_json())
+                self._written = self.record
