@@ -27,7 +27,7 @@ from madkv.limits import (
     VALUE_BYTES_MAX,
 )
 
-LATEST = 4
+LATEST = 5
 """The highest level that this version of MadKV supports."""
 
 

@@ -191,7 +191,7 @@ def main() -> None:
     """Make what is missing."""
     missing = [(make, level, archive_of(level)) for level in range(1, LATEST + 1)]
     missing += [(go_on, level, archive_of(level, SECOND)) for level in (1, 2, 3)]
-    missing += [(join, LATEST, JOINED), (leave, LATEST, LEFT)]
+    missing += [(join, 4, JOINED), (leave, 4, LEFT)]
     for how, level, archive in missing:
         if not archive.exists():
             with tempfile.TemporaryDirectory(prefix="madkv-directories-") as scratch:

@@ -14,6 +14,7 @@ from twisted.internet.error import ConnectError, ConnectionClosed
 from twisted.internet.protocol import Factory, Protocol
 
 from madkv.errors import Interrupted, NotLeader, ProtocolError, Refused, Rejected
+from madkv.levels import LATEST
 from madkv.manager.cluster_state import VOTERS_MAX
 from madkv.manager.placement import ClusterFSM
 from madkv.raft.configuration import Configuration, Member
@@ -94,7 +95,7 @@ class GrowingFaults(GroupFaults):
         super().__init__(simulation, group)
         self._mixes = 0
         for node in group.nodes:
-            node.known_level = 4
+            node.known_level = LATEST
 
     def wipe_a_disk(self) -> None:
         self._simulation.lose_a_machine()

@@ -17,6 +17,7 @@ from tools.sim.fake_storage import FakeDisk
 
 KINDS_KNOWN = {1: {1, 2, 3, *range(16, 23)}, 2: {1, 2, 3, *range(16, 23), 24, 25}}
 KINDS_KNOWN[3] = KINDS_KNOWN[2] | {26}
+KINDS_KNOWN[4] = KINDS_KNOWN[3] | {27, 28, 29, 30, 31, 32}
 """The operation codes (second byte of an entry) that each level supports."""
 
 
