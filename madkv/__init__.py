@@ -12,7 +12,8 @@ public API; each name is imported on first use, so a program loads only the clie
 
 __version__ = "0.2.0"
 
-TYPE_CHECKING = False  # importing `typing` would slow down the start of the line client
+# Importing `typing` would slow down the start of the line client. Without the annotation, Jedi skips the block.
+TYPE_CHECKING: bool = False
 if TYPE_CHECKING:
     from madkv.client.aio import AsyncClient
     from madkv.client.api import DeferredTransaction, TwistedClient

@@ -11,7 +11,7 @@ import asyncio
 import logging
 import os
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable
-from typing import TYPE_CHECKING, Any, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar
 
 from madkv.addresses import Address
 from madkv.client.base import InFlightClient
@@ -92,15 +92,16 @@ class AsyncClient(InFlightClient):
             pass
         return self._calls
 
-    async def __aenter__(self) -> "AsyncClient":
+    async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, *_: object) -> None:
         await self.close()
 
-    # --- Operations, documented in BaseClient -------------------------------------------------------------------------
+    # --- Operations ---------------------------------------------------------------------------------------------------
 
     async def get(self, key: bytes) -> bytes | None:
+        """Return the value of a key, or None if it does not exist. The read is linearizable."""
         calls = self._current_calls()
         queued = calls.try_get(key)
         if queued is None:
@@ -114,25 +115,77 @@ class AsyncClient(InFlightClient):
         return await calls.retry_get(key, target, failure)
 
     async def put(self, key: bytes, value: bytes, seconds: float | None = None) -> bool:
+        """Set the value of a key, and return whether the key already existed.
+
+        `seconds` is a TTL, from 1 second to 31 days. Any later write to the key, except `add`, clears or replaces it.
+        See `BlockingClient.put` for the errors, which all writes share.
+        """
         if seconds is not None:
-            return await self._put_for(key, value, seconds)
+            from madkv.client.coordination.transactions import put_for
+
+            return await put_for(self._current_calls(), key, value, seconds)
         return bool(await self._current_calls().execute_write(PUT, key, value))
 
     async def swap(self, key: bytes, value: bytes) -> bytes | None:
+        """Set the value of a key, and return its previous value, or None if it did not exist."""
         old: bytes | None = await self._current_calls().execute_write(SWAP, key, value)
         return old
 
     async def delete(self, key: bytes) -> bool:
+        """Delete a key, and return whether it existed."""
         return bool(await self._current_calls().execute_write(DELETE, key))
 
     def _written(self, kind: int, key: bytes, value: bytes) -> Awaitable[Any]:
         """Issue a write of any kind. `madkv.wire.transactions` describes the kinds that have no method here."""
         return self._current_calls().execute_write(kind, key, value)
 
+    async def add(self, key: bytes, number: int = 1, seconds: float | None = None) -> int:
+        """Atomically add `number` to the integer in a key, and return the new value. A missing key counts as 0.
+
+        If this call creates the key, `seconds` is its TTL. Raises InvalidArgument unless both the key's value and the
+        result are signed 64-bit integers in decimal text.
+        """
+        from madkv.client.coordination.transactions import add
+
+        return await add(self._current_calls(), key, number, seconds)
+
+    async def compare_and_swap(self, key: bytes, expected: bytes | None, value: bytes | None) -> bool:
+        """Atomically set a key to `value` if its current value is `expected`, and return whether it was.
+
+        None stands for a missing key: `expected=None` creates the key, and `value=None` deletes it.
+        """
+        from madkv.client.coordination.transactions import compare_and_swap
+
+        return await compare_and_swap(self._ops(), key, expected, value)
+
+    async def get_many(self, keys: Iterable[bytes]) -> dict[bytes, bytes | None]:
+        """Return a dict of the values of `keys`, all as of one point in time. Missing keys map to None."""
+        return await self._current_calls().get_many(keys)
+
     async def scan(self, start: bytes, end: bytes) -> list[tuple[bytes, bytes]]:
+        """Return a list of all pairs with start <= key <= end in key order, all as of one point in time.
+
+        The whole result is held in memory; use `pairs` to iterate over a large range.
+        """
         return await self._current_calls().scan(start, end)
 
+    async def delete_range(
+        self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None
+    ) -> int:
+        """Delete the pairs with start <= key <= end, or whose keys start with `prefix`, and return their number.
+
+        This is not atomic. At least one argument is required; `prefix=b""` deletes everything.
+        """
+        from madkv.client.coordination.transactions import delete_range
+
+        return await delete_range(self._ops(), start, end, prefix)
+
     async def transact(self, function: "Callable[[AsyncTransaction], Awaitable[T]]") -> T:
+        """Run `await function(txn)` as an atomic transaction, and return its result.
+
+        Await `txn.get` and `txn.scan`; `txn.put` and `txn.delete` are buffered until the commit. After a conflict the
+        function is called again, so it must have no side effects. If it raises an exception, nothing is written.
+        """
         from madkv.client.coordination.transactions import transact
 
         return await transact(self._ops(), function)
@@ -145,6 +198,12 @@ class AsyncClient(InFlightClient):
         wait: float | None = None,
         on_lost: "Callable[[], object] | Literal['cancel'] | None" = None,
     ) -> "AsyncioLock":
+        """Return a distributed lock, for use as `async with store.lock(b"name") as lock:`.
+
+        `seconds` is its TTL, which the client renews, and `value` is what `lock_holder` reports. Entering the block
+        raises LockTaken after `wait` seconds. `on_lost` is called if the lock is lost; `on_lost="cancel"` cancels the
+        block, which then raises LockLost. `lock.token` is a fencing token. See `BlockingClient.lock` for details.
+        """
         from madkv.client.coordination.aio import AsyncioLock
 
         return AsyncioLock(self._lock_ops, name, seconds, value, wait, on_lost)
@@ -158,18 +217,37 @@ class AsyncClient(InFlightClient):
         wait: float | None = None,
         on_lost: "Callable[[], object] | Literal['cancel'] | None" = None,
     ) -> "AsyncioSemaphore":
+        """Return a permit, for use as `async with store.semaphore(b"name", 3):`.
+
+        At most `count` clients hold one at a time, in FIFO order. The other arguments are those of `lock`.
+        """
         from madkv.client.coordination.aio import AsyncioSemaphore
 
         return AsyncioSemaphore(self._lock_ops, name, count, seconds, value, wait, on_lost)
 
+    async def lock_holder(self, name: bytes) -> tuple[int, bytes] | None:
+        """Return the fencing token and the value of a lock's current holder, or None if the lock is free."""
+        from madkv.client.coordination.locks import lock_holder
+
+        return await lock_holder(self._ops(), name)
+
     def lease(
         self, seconds: float = 10, on_lost: "Callable[[], object] | Literal['cancel'] | None" = None
     ) -> "AsyncioLease":
+        """Return a lease, for use as `async with store.lease(10) as lease:`.
+
+        Keys written by `lease.put` are deleted when the block exits, or if no renewal reaches the store for `seconds`.
+        See `lock` for `on_lost`.
+        """
         from madkv.client.coordination.aio import AsyncioLease
 
         return AsyncioLease(self._lock_ops, seconds, on_lost)
 
     async def close(self) -> None:
+        """Release all locks and leases, and close all sessions and connections.
+
+        Calls made earlier are still sent, and have one second to complete before they raise Abandoned.
+        """
         calls = self._current_calls()
         await asyncio.sleep(0)  # let tasks that were created earlier issue their calls
         await calls.close()

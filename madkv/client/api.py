@@ -9,7 +9,6 @@ await each call before making the next.
 
 import os
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
-from functools import wraps
 from typing import Any, TypeVar
 
 from twisted.internet import error
@@ -20,7 +19,15 @@ from twisted.python.failure import Failure
 from madkv.addresses import Address
 from madkv.client.base import InFlightClient
 from madkv.client.certificates import default_tls_files
-from madkv.client.coordination.transactions import TransactionAdapter, transact
+from madkv.client.coordination.locks import lock_holder
+from madkv.client.coordination.transactions import (
+    TransactionAdapter,
+    add,
+    compare_and_swap,
+    delete_range,
+    put_for,
+    transact,
+)
 from madkv.client.core.driver import Driver
 from madkv.client.core.groups import FORKED
 from madkv.client.core.inflight import CallsInFlight, ReplicaRef
@@ -78,14 +85,6 @@ class TwistedClient(InFlightClient):
             self._begin()
         return self._calls
 
-    @staticmethod
-    def _adapted(method: Callable[..., Coroutine[Any, Any, Any]]) -> Callable[..., Any]:
-        @wraps(method)
-        def adapted(self: TwistedClient, *arguments: Any, **options: Any) -> Deferred[Any]:
-            return self._deferred(method(self, *arguments, **options))
-
-        return adapted
-
     def _deferred(self, work: Coroutine[Any, Any, T]) -> Deferred[T]:
         """Run a call. Its Deferred references this client until it fires, which keeps the client alive."""
         return Deferred.fromCoroutine(work).addBoth(self._keep_alive)
@@ -98,9 +97,10 @@ class TwistedClient(InFlightClient):
         if calls is not None and calls.is_connected and not calls.is_forked():
             self._driver.run_from_any_thread(calls.drop)
 
-    # --- Operations, documented in BaseClient -------------------------------------------------------------------------
+    # --- Operations ---------------------------------------------------------------------------------------------------
 
     def get(self, key: bytes) -> Deferred[bytes | None]:
+        """Return the value of a key, or None if it does not exist. The read is linearizable."""
         try:
             calls = self._current_calls()
             queued = calls.try_get(key)
@@ -127,23 +127,75 @@ class TwistedClient(InFlightClient):
         return waiter.addBoth(self._keep_alive)
 
     def put(self, key: bytes, value: bytes, seconds: float | None = None) -> Deferred[bool]:
+        """Set the value of a key, and return whether the key already existed.
+
+        `seconds` is a TTL, from 1 second to 31 days. Any later write to the key, except `add`, clears or replaces it.
+        See `BlockingClient.put` for the errors, which all writes share.
+        """
         if seconds is not None:
-            return self._put_for(key, value, seconds)
+            return self._deferred(put_for(self._current_calls(), key, value, seconds))
         return self._written(PUT, key, value)
 
     def swap(self, key: bytes, value: bytes) -> Deferred[bytes | None]:
+        """Set the value of a key, and return its previous value, or None if it did not exist."""
         return self._written(SWAP, key, value)
 
     def delete(self, key: bytes) -> Deferred[bool]:
+        """Delete a key, and return whether it existed."""
         return self._written(DELETE, key)
 
+    def add(self, key: bytes, number: int = 1, seconds: float | None = None) -> Deferred[int]:
+        """Atomically add `number` to the integer in a key, and return the new value. A missing key counts as 0.
+
+        If this call creates the key, `seconds` is its TTL. Raises InvalidArgument unless both the key's value and the
+        result are signed 64-bit integers in decimal text.
+        """
+        return self._deferred(add(self._current_calls(), key, number, seconds))
+
+    def compare_and_swap(self, key: bytes, expected: bytes | None, value: bytes | None) -> Deferred[bool]:
+        """Atomically set a key to `value` if its current value is `expected`, and return whether it was.
+
+        None stands for a missing key: `expected=None` creates the key, and `value=None` deletes it.
+        """
+        return self._deferred(compare_and_swap(self._ops(), key, expected, value))
+
+    def get_many(self, keys: Iterable[bytes]) -> Deferred[dict[bytes, bytes | None]]:
+        """Return a dict of the values of `keys`, all as of one point in time. Missing keys map to None."""
+        return self._deferred(self._current_calls().get_many(keys))
+
     def scan(self, start: bytes, end: bytes) -> Deferred[list[tuple[bytes, bytes]]]:
+        """Return a list of all pairs with start <= key <= end in key order, all as of one point in time.
+
+        The whole result is held in memory; use `pairs` to iterate over a large range.
+        """
         return self._deferred(self._current_calls().scan(start, end))
 
+    def delete_range(
+        self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None
+    ) -> Deferred[int]:
+        """Delete the pairs with start <= key <= end, or whose keys start with `prefix`, and return their number.
+
+        This is not atomic. At least one argument is required; `prefix=b""` deletes everything.
+        """
+        return self._deferred(delete_range(self._ops(), start, end, prefix))
+
     def transact(self, function: "Callable[[DeferredTransaction], Awaitable[T]]") -> Deferred[T]:
+        """Run `await function(txn)` as an atomic transaction, and return its result.
+
+        Await `txn.get` and `txn.scan`; `txn.put` and `txn.delete` are buffered until the commit. After a conflict the
+        function is called again, so it must have no side effects. If it raises an exception, nothing is written.
+        """
         return self._deferred(transact(self._ops(), lambda transaction: function(DeferredTransaction(transaction))))
 
+    def lock_holder(self, name: bytes) -> Deferred[tuple[int, bytes] | None]:
+        """Return the fencing token and the value of a lock's current holder, or None if the lock is free."""
+        return self._deferred(lock_holder(self._ops(), name))
+
     def close(self) -> Deferred[None]:
+        """Release all locks and leases, and close all sessions and connections.
+
+        Calls made earlier are still sent, and have one second to complete before they raise Abandoned.
+        """
         return self._deferred(self._current_calls().close())
 
 

@@ -12,7 +12,7 @@ import os
 import sys
 import time
 from _thread import get_ident
-from functools import partial, wraps
+from functools import partial
 
 from madkv.arguments import check_key, check_scan, check_value
 from madkv.client.base import BaseClient
@@ -35,7 +35,7 @@ if TYPE_CHECKING:  # importing typing would take as long as all other imports he
     import socket
     from collections.abc import Callable, Coroutine, Iterable
     from types import FrameType
-    from typing import Any, TypeVar
+    from typing import Any, Self, TypeVar
 
     from madkv.addresses import Address
     from madkv.client.coordination.blocking import (
@@ -47,6 +47,7 @@ if TYPE_CHECKING:  # importing typing would take as long as all other imports he
         BlockingTransaction,
         BlockingWatch,
     )
+    from madkv.client.coordination.store_ops import StoreOps
     from madkv.client.coordination.watches import Change
     from madkv.client.core.pairs import PairsIterator
     from madkv.client.io.event_loop import Connector
@@ -111,7 +112,7 @@ class BlockingClient(BaseClient):
         calls.abandoned_sessions = self._abandoned_sessions
         return FastPath(loop, calls)
 
-    def __enter__(self) -> BlockingClient:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
@@ -179,41 +180,99 @@ class BlockingClient(BaseClient):
             calls.loop.close()
         self._begin()
 
-    @staticmethod
-    def _adapted(method: Callable[..., Coroutine[Any, Any, Any]]) -> Callable[..., Any]:
-        @wraps(method)
-        def adapted(self: BlockingClient, *arguments: Any, **options: Any) -> Any:
-            return self._call(lambda calls: calls.run(method(self, *arguments, **options)))
+    def _run(self, work: Callable[[CallsInFlight], Coroutine[Any, Any, Result]]) -> Result:
+        """Run the coroutine `work(calls)` as one call, and return its result."""
+        return self._call(lambda path: path.run(work(path.calls)))
 
-        return adapted
+    def _run_ops(self, work: Callable[[StoreOps], Coroutine[Any, Any, Result]]) -> Result:
+        """Run the coroutine `work(ops)` as one call, and return its result."""
+        from madkv.client.coordination.store_ops import StoreOps
 
-    def _current_calls(self) -> CallsInFlight:
-        return self._taken[get_ident()][1].calls
+        return self._run(lambda calls: work(StoreOps(calls)))
 
-    # --- Operations, documented in BaseClient -------------------------------------------------------------------------
+    # --- Operations ---------------------------------------------------------------------------------------------------
 
     def get(self, key: bytes) -> bytes | None:
+        """Return the value of a key, or None if it does not exist.
+
+        The read is linearizable. Raises the same errors as `put`, except OutcomeUnknown.
+        """
         check_key(key)
         return self._call(FastPath.get, key)
 
     def put(self, key: bytes, value: bytes, seconds: float | None = None) -> bool:
+        """Set the value of a key, and return whether the key already existed.
+
+        `seconds` is a TTL, from 1 second to 31 days: the key is deleted once it has elapsed, at most two seconds late.
+        Any later write to the key, except `add`, clears or replaces the TTL.
+
+        Raises:
+
+        * InvalidArgument: the key or value is too long or not `bytes`. Nothing was sent.
+        * OutcomeUnknown: the response was lost, and the client stayed disconnected until its session expired.
+        * Rejected, VersionMismatch: an address belongs to a node that this client cannot use.
+        * OutOfFiles: the process has no file descriptor left for a connection.
+        * Abandoned: the client was closed before the response arrived.
+        * TimedOut: the client's `timeout` elapsed; WriteTimedOut if the write had already been sent.
+        """
         if seconds is not None:
-            return self._put_for(key, value, seconds)
+            from madkv.client.coordination.transactions import put_for
+
+            return self._run(partial(put_for, key=key, value=value, seconds=seconds))
         check_key(key)
         check_value(value)
         return bool(self._call(FastPath.write, PUT, key, value))
 
     def swap(self, key: bytes, value: bytes) -> bytes | None:
+        """Set the value of a key, and return its previous value, or None if it did not exist.
+
+        Raises the same errors as `put`.
+        """
         check_key(key)
         check_value(value)
         old: bytes | None = self._call(FastPath.write, SWAP, key, value)
         return old
 
     def delete(self, key: bytes) -> bool:
+        """Delete a key, and return whether it existed. Raises the same errors as `put`."""
         check_key(key)
         return bool(self._call(FastPath.write, DELETE, key, b""))
 
+    def add(self, key: bytes, number: int = 1, seconds: float | None = None) -> int:
+        """Atomically add `number` to the integer in a key, and return the new value. A missing key counts as 0.
+
+        If this call creates the key, `seconds` is its TTL, as in `put`. Later calls leave the TTL unchanged.
+
+        The integer is stored as decimal text, such as `b"-5"`, so `get` and `put` work on it. Raises InvalidArgument
+        and changes nothing if the key holds any other value, or if the result would overflow a signed 64-bit integer.
+        Otherwise raises the same errors as `put`.
+        """
+        from madkv.client.coordination.transactions import add
+
+        return self._run(lambda calls: add(calls, key, number, seconds))
+
+    def compare_and_swap(self, key: bytes, expected: bytes | None, value: bytes | None) -> bool:
+        """Atomically set a key to `value` if its current value is `expected`, and return whether it was.
+
+        None stands for a missing key: `expected=None` creates the key, and `value=None` deletes it. Raises the same
+        errors as `put`.
+        """
+        from madkv.client.coordination.transactions import compare_and_swap
+
+        return self._run_ops(lambda ops: compare_and_swap(ops, key, expected, value))
+
+    def get_many(self, keys: Iterable[bytes]) -> dict[bytes, bytes | None]:
+        """Return a dict of the values of `keys`, all as of one point in time. Missing keys map to None.
+
+        Raises the same errors as `get`.
+        """
+        return self._run(lambda calls: calls.get_many(keys))
+
     def scan(self, start: bytes, end: bytes) -> list[Pair]:
+        """Return a list of all pairs with start <= key <= end in key order, all as of one point in time.
+
+        The whole result is held in memory; use `pairs` to iterate over a large range. Raises the same errors as `get`.
+        """
         check_scan(start, end)
         return self._call(FastPath.scan, start, end) if start <= end else []
 
@@ -226,6 +285,14 @@ class BlockingClient(BaseClient):
         limit: int | None = None,
         reverse: bool = False,
     ) -> PairsIterator:
+        """Return an iterator over the pairs with start <= key <= end, or whose keys start with `prefix`.
+
+        It yields at most `limit` pairs in key order, descending if `reverse` is true, and holds only one page in
+        memory. Each page is read later than the one before; use `scan` for a consistent snapshot. You may make other
+        calls while iterating, and stop at any point.
+
+        Raises the same errors as `get`. The client's `timeout` applies to each page.
+        """
         from madkv.client.core.pairs import Pages, PairsIterator
 
         pages = Pages(start, end, prefix, limit, reverse)
@@ -234,6 +301,19 @@ class BlockingClient(BaseClient):
     def watch(
         self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None
     ) -> BlockingWatch[Change]:
+        """Return an endless iterator that yields the current pairs of a range, and then each change as it happens.
+
+        Pass a `prefix`, or the inclusive bounds `start` and `end`; without arguments, all keys are watched.
+
+        Each `Change` has a `key` and its new `value`, which is None for a deletion. If `change.is_start` is true,
+        discard everything received so far: all current pairs follow. The first item is such a marker, and it recurs
+        after a gap, such as a long disconnection. Otherwise no change is skipped. Changes to one key arrive in order;
+        changes in different partitions may not. `watch(...).together()` yields lists instead: first all pairs, then
+        each set of changes that was applied atomically.
+
+        Raises InvalidArgument immediately, and the same errors as `get` during iteration. The client's `timeout` limits
+        the wait for a server, not the wait for a change.
+        """
         from copy import copy
 
         from madkv.client.coordination.blocking import BlockingWatch
@@ -246,12 +326,37 @@ class BlockingClient(BaseClient):
     def live_copy(
         self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None
     ) -> BlockingLiveCopy:
+        """Return a context manager that keeps an in-memory copy of a range up to date.
+
+            with store.live_copy(prefix=b"settings/") as settings:
+                colour = settings.pairs[b"settings/colour"]
+
+        `settings.pairs` is an immutable mapping, consistent within each partition. Reading it involves no request, and
+        is safe from any thread. `settings.newer_than(pairs)` waits for the next change.
+        """
         from madkv.client.coordination.blocking import BlockingLiveCopy
         from madkv.client.coordination.watches import BatchedChanges
 
         return BlockingLiveCopy(self._in_background, BatchedChanges(start, end, prefix))
 
+    def delete_range(self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None) -> int:
+        """Delete the pairs with start <= key <= end, or whose keys start with `prefix`, and return their number.
+
+        This is not atomic: pairs are deleted in batches of up to 1,000, and other clients can observe the intermediate
+        states. At least one argument is required; `prefix=b""` deletes everything. Raises the same errors as `put`.
+        """
+        from madkv.client.coordination.transactions import delete_range
+
+        return self._run_ops(lambda ops: delete_range(ops, start, end, prefix))
+
     def transact(self, function: Callable[[BlockingTransaction], Result]) -> Result:
+        """Run `function(txn)` as a transaction, and return its result. All its reads and writes take effect atomically.
+
+        `txn` has the methods `get`, `scan`, `put` and `delete`; `txn.put` can attach a key to a lease or lock. The keys
+        may belong to any partitions. Concurrency control is optimistic: if another client modifies something that the
+        function has read, the function is called again, so it must have no side effects. If it raises an exception,
+        nothing is written, and the exception propagates.
+        """
         from madkv.client.coordination.blocking import transact_blocking
 
         # The transaction is a separate user, because the function may make other calls on this client.
@@ -272,6 +377,21 @@ class BlockingClient(BaseClient):
         wait: float | None = None,
         on_lost: Callable[[], object] | None = None,
     ) -> BlockingLock:
+        """Return a distributed lock, for use as `with store.lock(b"name") as lock:`. Only one client can hold it.
+
+        * `name`: the key that represents the lock.
+        * `seconds`: the lock's TTL, from 1 second to a day. The client renews it in the background. If no renewal
+          reaches the store for this long, the lock expires and another client can acquire it. `lock.is_held` turns
+          False before that.
+        * `value`: what `lock_holder` reports to other clients.
+        * `wait`: how many seconds to wait for the lock; None for no limit. Entering the block then raises LockTaken, or
+          its subclass LockTimedOut if the store did not respond. One attempt may take a few seconds, even with
+          `wait=0`.
+        * `on_lost`: called in a separate thread if the lock is lost.
+
+        `lock.token` is a fencing token, which increases with each new holder. A resource that rejects lower tokens is
+        safe from a holder that has lost the lock without noticing.
+        """
         from madkv.client.coordination.blocking import BlockingLock
 
         return BlockingLock(self._in_background, name, seconds, value, wait, on_lost)
@@ -285,11 +405,27 @@ class BlockingClient(BaseClient):
         wait: float | None = None,
         on_lost: Callable[[], object] | None = None,
     ) -> BlockingSemaphore:
+        """Return a permit, for use as `with store.semaphore(b"name", 3):`. At most `count` clients hold one at a time.
+
+        Waiting clients are served in FIFO order. Each holder and waiter owns a key under `name/`. The other arguments
+        and the methods are those of `lock`.
+        """
         from madkv.client.coordination.blocking import BlockingSemaphore
 
         return BlockingSemaphore(self._in_background, name, count, seconds, value, wait, on_lost)
 
+    def lock_holder(self, name: bytes) -> tuple[int, bytes] | None:
+        """Return the fencing token and the value of a lock's current holder, or None if the lock is free."""
+        from madkv.client.coordination.locks import lock_holder
+
+        return self._run_ops(lambda ops: lock_holder(ops, name))
+
     def lease(self, seconds: float = 10, on_lost: Callable[[], object] | None = None) -> BlockingLease:
+        """Return a lease, for use as `with store.lease(10) as lease:`. Keys written by `lease.put` are deleted with it.
+
+        The lease is revoked when the block exits. It expires if no renewal reaches the store for `seconds`, because the
+        process or its network has failed. See `lock` for `on_lost`.
+        """
         from madkv.client.coordination.blocking import BlockingLease
 
         return BlockingLease(self._in_background, seconds, on_lost)
@@ -305,6 +441,10 @@ class BlockingClient(BaseClient):
         return self._background
 
     def close(self) -> None:
+        """Release all locks and leases, and close all sessions and connections.
+
+        Calls made earlier are still sent, and have one second to complete before they raise Abandoned.
+        """
         thread = get_ident()
         if thread in self._taken:
             self._idle.append(self._free_calls(thread, thread))  # raises InUse in a signal handler

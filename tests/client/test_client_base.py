@@ -1,23 +1,46 @@
-"""All clients have the same methods, and `help` describes each of them."""
+"""All clients have the same methods, as plain functions that editors, `help` and `mock.create_autospec` understand."""
 
 import inspect
 from typing import Any
+from unittest import mock
 
 import pytest
 
-from madkv.client.aio import AsyncClient
-from madkv.client.api import TwistedClient
-from madkv.client.base import BaseClient, for_all_clients
-from madkv.client.blocking import BlockingClient
+from madkv import AsyncClient, BlockingClient, TwistedClient
 
-METHODS = [name for name, _ in inspect.getmembers(BaseClient, inspect.isfunction) if not name.startswith("_")]
-IN_EACH_CLIENT = [name for name in METHODS if not isinstance(vars(BaseClient)[name], for_all_clients)]
+all_clients = pytest.mark.parametrize("client", [BlockingClient, AsyncClient, TwistedClient])
 
 
-@pytest.mark.parametrize("client", [BlockingClient, AsyncClient, TwistedClient])
-def test_each_method_is_defined_and_documented(client: Any) -> None:
-    assert len(METHODS) > len(IN_EACH_CLIENT) > 10
-    assert [name for name in IN_EACH_CLIENT if getattr(client, name) is getattr(BaseClient, name)] == []
-    public = [member for name, member in inspect.getmembers(client, inspect.isfunction) if not name.startswith("_")]
-    assert [member for member in public if not inspect.getdoc(member)] == []
-    assert len(public) == len(METHODS)
+def public_names(client: type) -> list[str]:
+    return [name for name in dir(client) if not name.startswith("_")]
+
+
+def parameters(method: Any) -> list[tuple[str, object, object]]:
+    return [(each.name, each.kind, each.default) for each in inspect.signature(method).parameters.values()]
+
+
+@all_clients
+def test_all_clients_have_the_same_methods_and_parameters(client: type) -> None:
+    assert public_names(client) == public_names(BlockingClient)
+    for name in public_names(client):
+        assert parameters(getattr(client, name)) == parameters(getattr(BlockingClient, name)), name
+
+
+@all_clients
+def test_each_method_is_a_plain_function_with_its_own_docstring(client: type) -> None:
+    """Editors read the source, so they see neither inherited docstrings nor the results of descriptors."""
+    methods = {name: inspect.getattr_static(client, name) for name in public_names(client)}
+    assert [name for name, method in methods.items() if not (inspect.isfunction(method) and method.__doc__)] == []
+
+
+@all_clients
+def test_autospec_accepts_correct_calls_and_rejects_others(client: type) -> None:
+    store = mock.create_autospec(client, instance=True)
+    for name in public_names(client):
+        required = [b"x" for _, _, default in parameters(getattr(client, name)) if default is inspect.Parameter.empty]
+        result = getattr(store, name)(*required[1:])
+        assert inspect.iscoroutine(result) == inspect.iscoroutinefunction(getattr(client, name)), name
+        if inspect.iscoroutine(result):
+            result.close()
+        with pytest.raises(TypeError):
+            getattr(store, name)(*required[1:], misspelt=1)

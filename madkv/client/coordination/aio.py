@@ -42,6 +42,7 @@ class AsyncioLease(AsyncLease):
             raise self.lost(f"{self.shown} was lost") from raised[1]
 
     async def acquire(self) -> Self:
+        """Acquire the lock or lease without `async with`, and return it. Keep a reference, and call `release` later."""
         if self._cancels:
             raise InvalidArgument(f"on_lost={CANCEL!r} needs an `async with` block that can be cancelled")
         return await super().acquire()

@@ -319,7 +319,7 @@ class Lock(Lease):
         wait: float | None,
         on_lost: Callable[[], object] | None = None,
     ) -> None:
-        """See `BaseClient.lock`. Raises InvalidArgument."""
+        """See `BlockingClient.lock`. Raises InvalidArgument."""
         super().__init__(seconds, on_lost)
         check_key(name)
         check_value(value)

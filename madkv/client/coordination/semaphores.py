@@ -23,7 +23,7 @@ class Semaphore(Lock):
     """A semaphore permit. Its `name` is the permit's own key."""
 
     def __init__(self, name: bytes, count: int, *options: Any) -> None:
-        """See `BaseClient.semaphore`, and Lock for the other options. Raises InvalidArgument."""
+        """See `BlockingClient.semaphore`, and Lock for the other options. Raises InvalidArgument."""
         super().__init__(name, *options)
         check_key(name + SUFFIX % 0)
         if not isinstance(count, int) or count < 1:

@@ -461,14 +461,14 @@ def _escapes(result: object, transaction: AsyncTransaction) -> bool:
 
 
 async def add(calls: CallsInFlight, key: bytes, number: int, seconds: float | None) -> int:
-    """Implement `BaseClient.add`."""
+    """Implement `BlockingClient.add`."""
     if not isinstance(number, int) or not -(2**63) <= number < 2**63:
         raise InvalidArgument("the number to add must be an integer from -2**63 to 2**63-1")
     return int(await calls.execute_write(ADD, key, encode_addition(number, 0 if seconds is None else _ttl_ms(seconds))))
 
 
 async def put_for(calls: CallsInFlight, key: bytes, value: bytes, seconds: float) -> bool:
-    """Implement `BaseClient.put` for a key with a TTL."""
+    """Implement `BlockingClient.put` for a key with a TTL."""
     check_value(value)
     expiring = encode_expiring(value, _ttl_ms(seconds))
     if len(expiring) > VALUE_BYTES_MAX:
@@ -482,7 +482,7 @@ def _ttl_ms(seconds: float) -> int:
 
 
 async def compare_and_swap(ops: StoreOps, key: bytes, expected: bytes | None, value: bytes | None) -> bool:
-    """Implement `BaseClient.compare_and_swap`."""
+    """Implement `BlockingClient.compare_and_swap`."""
     check_key(key)
     for each in (expected, value):
         if each is not None:
@@ -493,7 +493,7 @@ async def compare_and_swap(ops: StoreOps, key: bytes, expected: bytes | None, va
 
 
 async def delete_range(ops: StoreOps, start: bytes | None, end: bytes | None, prefix: bytes | None) -> int:
-    """Implement `BaseClient.delete_range`.
+    """Implement `BlockingClient.delete_range`.
 
     Raises InvalidArgument if no bound is given, because a forgotten argument must not delete everything.
     """
