@@ -10,7 +10,7 @@ SEED = int(os.environ.get("MADKV_SEED", "0"))
 if {"pytest", "twisted.trial"} & sys.modules.keys():
     from hypothesis import settings
 
-    # No deadline, because examples run on loaded hosts and under coverage. Examples differ in each run, even on CI:
+    # No deadline, because examples run on loaded hosts and under coverage. Examples vary between runs, even on CI:
     # `./justw test` passes the seed to pytest.
     settings.register_profile("madkv", deadline=None, derandomize=False)
     settings.load_profile("madkv")

@@ -26,7 +26,7 @@ class Certificates:
         authority.make(other, {"s0": [LOOPBACK]}, ["client"])
         theirs, mine = files(other, "client"), self.of("client")
         self.of_another_ca = TLSFiles(mine.ca, theirs.certificate, theirs.key)
-        """Signed by another CA, but trusts this one."""
+        """Signed by another CA, but trusts ours."""
         self.trusting_another_ca = TLSFiles(theirs.ca, mine.certificate, mine.key)
 
     def of(self, name: str) -> TLSFiles:
@@ -34,7 +34,7 @@ class Certificates:
         return files(self.directory, name)
 
     def words(self, name: str) -> list[str]:
-        """Return those files as command-line options."""
+        """Return a node's or client's TLS files as command-line options."""
         return authority.options_of(self.directory, name)
 
     def issue(

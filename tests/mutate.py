@@ -1,4 +1,4 @@
-"""The released name of `python -m tools.mutations`."""
+"""Backward-compatible alias for `python -m tools.mutations`."""
 
 import runpy
 

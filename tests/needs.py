@@ -20,7 +20,7 @@ CHROMIUM = ("chromium", "chromium-browser")
 
 class Requirement(NamedTuple):
     probe: Callable[[], object]
-    """Returns a true value if this machine meets the requirement."""
+    """Returns a truthy value if this machine meets the requirement."""
     lack: str
     """Completes the sentence "This machine has …"."""
 
@@ -77,14 +77,14 @@ def missing(name: str) -> str | None:
 
 
 def need(*names: str) -> None:
-    """Require entries of `REQUIREMENTS`, from a test or a fixture."""
+    """Require the named `REQUIREMENTS`. Call this from a test or a fixture."""
     for name in names:
         if lack := missing(name):
             unmet(f"this machine has {lack}")
 
 
 def unmet(reason: str) -> NoReturn:
-    """For a requirement that only the test itself can probe."""
+    """Report an unmet requirement that only the test itself can probe."""
     if os.environ.get("CI") == "true":
         pytest.fail(f"{reason}; CI must not skip this test", pytrace=False)
     pytest.skip(reason)

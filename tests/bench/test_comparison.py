@@ -1,4 +1,4 @@
-"""Comparison logic without running stores: run order, medians, ratios and tables."""
+"""Comparison logic, tested without running any store: run order, medians, ratios and tables."""
 
 from typing import Any
 

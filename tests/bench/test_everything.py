@@ -1,4 +1,4 @@
-"""The `all` recipes: which runs each report needs, and running the missing ones."""
+"""The `all` recipes: finding the runs that each report needs, and executing the missing ones."""
 
 import os
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Peer stores: each line client, and one short real cell for every installed store."""
+"""Competing stores: their line clients, and one short real benchmark for every installed store."""
 
 import signal
 import subprocess
@@ -189,7 +189,7 @@ def test_the_floor_persists_each_put_on_two_disks(tmp_path: Path) -> None:
 
 
 def entries(directory: Path) -> list[bytes]:
-    """Return the entries in one of the floor's logs."""
+    """Return the entries in one of the `floor` baseline's logs."""
     with lmdb.open(str(directory), readonly=True) as environment, environment.begin() as transaction:
         return [bytes(entry) for _, entry in transaction.cursor()]
 

@@ -1,4 +1,4 @@
-"""Closed and open load loops, on a fake clock against scripted stores."""
+"""Closed-loop and open-loop load generation, on a fake clock against scripted stores."""
 
 from collections.abc import Callable
 from typing import Any

@@ -155,7 +155,7 @@ def test_each_workload_has_its_specified_operation_mix(name: str) -> None:
 def test_workload_f_reads_a_record_and_then_changes_it() -> None:
     calls = run(workload("f", recordcount=500, operationcount=4000))
     counts = Counter(call.kind for call in calls)
-    assert counts["READ"] == 4000  # each operation reads, and is counted
+    assert counts["READ"] == 4000  # every operation performs a read, and all are counted
     assert_share(counts["UPDATE"], 4000, 0.5)
     for before, call in pairwise(calls):
         if call.kind == "UPDATE":

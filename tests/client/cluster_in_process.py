@@ -128,7 +128,7 @@ class Group:
         self.interrupts = 0
         """The number of upcoming operations that are executed but reported as Interrupted."""
         self.refusals: list[MadKVError] = []
-        """The errors for the next requests, at whichever replica they arrive."""
+        """Errors to return for the next requests, whichever replica receives them."""
         self.sessions_opened = self.sessions_closed = 0
         alone = Alone(network)
         self.machine, self.replica, self.pairs = alone.machine, alone.replica, alone.pairs
@@ -191,7 +191,7 @@ class Manager(Listening):
 
 
 class Cluster:
-    """Groups and managers. `owners` names the group of each key range."""
+    """Groups and managers. `owners` maps each key range to its group."""
 
     def __init__(self, starts: list[bytes], owners: list[int], *, replicas: int = 1, managers: int = 1) -> None:
         self.groups = [Group(partition, replicas) for partition in range(max(owners) + 1)]
@@ -212,7 +212,7 @@ class Cluster:
 
     @property
     def managers_text(self) -> str:
-        """Return the managers' addresses as a client argument."""
+        """Return the managers' addresses, formatted as a client argument."""
         return ",".join(show_address(manager.address) for manager in self.managers)
 
     def status(self) -> dict[str, Any]:
@@ -296,7 +296,7 @@ class InLoop:
         self._thread.start()
 
     async def end(self) -> None:
-        """Close the client, and check that it leaves no task in its loop."""
+        """Close the client, and check that it leaks no tasks."""
         try:
             await self._run(self._client.close())
             left = await self._run(_tasks_that_stay())
@@ -316,7 +316,7 @@ class InLoop:
 
         def tell() -> None:
             if result.called:
-                return  # it was cancelled
+                return  # the call was cancelled
             if error := future.exception():
                 result.errback(error)
             else:
@@ -335,7 +335,7 @@ async def _tasks_that_stay() -> list[str]:
 
 
 class ClientOf:
-    """An async context manager for a client of one of the FACES, which it closes on exit."""
+    """An async context manager that creates one of the FACES clients and closes it on exit."""
 
     def __init__(self, face: str, **given: Any) -> None:
         make: Any = {

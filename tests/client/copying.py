@@ -1,6 +1,6 @@
 """A program that clones its client and runs a leader election among the clones: `copying.py FACE WAY ADDRESS KEY`.
 
-It prints how many clones won. The way "namespaces" needs permission to create PID namespaces.
+It prints how many clones won. WAY `namespaces` requires permission to create PID namespaces.
 """
 
 import asyncio
@@ -18,7 +18,7 @@ SECONDS_MAX = 60
 
 
 def client_of(face: str, address: str) -> Any:
-    """Return a client. An address with commas belongs to managers."""
+    """Return a client. A comma-separated address is treated as a list of managers."""
     store = {"managers" if "," in address else "server": address}
     if face == "asyncio":
         from madkv.client.aio import AsyncClient
@@ -59,7 +59,7 @@ def fork() -> int:
 
 
 def forked(work: Callable[[], int]) -> int:
-    """Return what `work` returns in a forked process."""
+    """Run `work` in a forked process and return its result."""
     child = fork()
     if not child:
         status = 100
@@ -109,7 +109,7 @@ def main(face: str, way: str, address: str, key: bytes) -> int:
     if way == "forks":
         return forks()
 
-    if way == "namespaces":  # so that each process has the id 1
+    if way == "namespaces":  # so that every process has PID 1
         os.unshare(os.CLONE_NEWPID)  # type: ignore[attr-defined]
         return forked(forks)
 
@@ -136,7 +136,8 @@ def main(face: str, way: str, address: str, key: bytes) -> int:
         for _ in range(COPIES):
             child = fork()
             if not child:
-                # A fork forgets the running loop and, from Python 3.14 on, the running task. A resumed image does not.
+                # Forking clears the running loop and, from Python 3.14 on, the current task. Restoring an image does
+                # not.
                 asyncio._set_running_loop(loop)
                 if loop and asyncio.current_task() is not task:
                     asyncio.tasks._enter_task(loop, task)

@@ -19,15 +19,15 @@ def command(address: str, option: str = "--server") -> list[str]:
 
 
 def run(address: str, data: bytes, option: str = "--server") -> subprocess.CompletedProcess[bytes]:
-    """Run a client on this input until it exits."""
+    """Run a client to completion on this input."""
     return subprocess.run(command(address, option), input=data, capture_output=True, cwd=ROOT, timeout=SECONDS_MAX)
 
 
 class LineClient:
-    """A client whose stdin and stdout are pipes of the test. Use it in a `with` statement."""
+    """A line client with its stdin and stdout piped to the test. Use it as a context manager."""
 
     def __init__(self, address: str, option: str = "--server", words: Sequence[str] = ()) -> None:
-        """`words` is a command to run instead of the line client."""
+        """If given, `words` is the command to run instead of the line client."""
         self.process = subprocess.Popen(
             words or command(address, option),
             cwd=ROOT,
@@ -52,7 +52,7 @@ class LineClient:
             stream.close()
 
     def send(self, *lines: bytes) -> None:
-        """Write lines to its stdin."""
+        """Write lines to the client's stdin."""
         self._stdin.write(b"".join(line + b"\n" for line in lines))
 
     def read_line(self, seconds: float = SECONDS_MAX) -> bytes:
@@ -69,20 +69,20 @@ class LineClient:
         return line
 
     def ask(self, line: bytes) -> bytes:
-        """Send one line, and return the first line of its answer."""
+        """Send one line, and return the first line of the response."""
         self.send(line)
         return self.read_line()
 
     def close_stdin(self) -> None:
-        """Close its stdin."""
+        """Close the client's stdin."""
         self._stdin.close()
 
     def close_stdout(self) -> None:
-        """Close the reading end of its stdout."""
+        """Close the read end of the client's stdout."""
         self._stdout.close()
 
     def stderr(self) -> bytes:
-        """Return its stderr output so far."""
+        """Return the client's stderr output so far."""
         while self._read_stderr(0):
             pass
         return self._said
@@ -101,7 +101,7 @@ class LineClient:
         return self.process.wait(seconds)
 
     def wait_for_stderr(self, text: bytes) -> None:
-        """Wait until its stderr contains `text`."""
+        """Wait until the client's stderr contains `text`."""
         deadline = time.monotonic() + SECONDS_MAX
         while text not in self._said:
             came = self._read_stderr(max(0.0, deadline - time.monotonic()))

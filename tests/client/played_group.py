@@ -20,7 +20,7 @@ PAGE_PAIRS = 2
 
 
 class Pairs(dict[bytes, bytes]):
-    """The pairs of a group, which tests may also change directly."""
+    """A group's key-value pairs, which tests may also modify directly."""
 
     put, exists = dict.__setitem__, dict.__contains__
 
@@ -32,7 +32,7 @@ class Pairs(dict[bytes, bytes]):
 
 
 class Group(Machine):
-    """A state machine for one group, with a time in seconds."""
+    """One group's state machine, with its clock exposed in seconds."""
 
     def __init__(self) -> None:
         self.pairs = Pairs()
@@ -52,12 +52,12 @@ class Group(Machine):
 
 
 class Played:
-    """The store operations of one client. Keys from `split` upwards belong to a second group."""
+    """One client's store operations. Keys at or above `split` belong to a second group."""
 
     cancelled = asyncio.CancelledError
 
     def __init__(self, group: Group, split: bytes = b"\xff") -> None:
-        self.driver = self  # with `call_later`
+        self.driver = self  # provides `call_later`
         self.group = group
         self.split = split
         self.told: list[str] = []
@@ -122,7 +122,7 @@ class Played:
 
     async def write(self, kind: int, key: bytes, value: bytes) -> Any:
         self.writes += 1
-        check_values(single(kind, key, value))  # like a server
+        check_values(single(kind, key, value))  # validate as a server would
         outcome = self.group.apply(entry(kind, key, value))
         self.after_write(kind)
         return outcome

@@ -27,7 +27,7 @@ class Fate(Enum):
 
 
 Decide = Callable[[str, Box], Fate]
-"""Called with "request" or "reply" and the box; from several threads, one at a time."""
+"""Called with "request" or "reply" and the box. Calls come from several threads, but are serialised."""
 
 
 def always_pass(direction: str, box: Box) -> Fate:
@@ -81,7 +81,7 @@ class Relay:
     def __init__(self, host: str, port: int) -> None:
         self.target = host, port
         self.refuse = threading.Event()
-        """While set, connections are closed as soon as they are made."""
+        """While set, new connections are closed immediately."""
         self.connections = 0
         self._ended = threading.Event()
         self._lock = threading.Lock()
@@ -222,7 +222,7 @@ def is_write(box: Box) -> bool:
 
 
 def is_written(box: Box) -> bool:
-    """Whether this is the answer to a write."""
+    """Whether this is the response to a write."""
     return b"found" in box or b"outcomes" in box
 
 

@@ -41,7 +41,7 @@ class Peer:
         self._boxes: list[Box] = []
 
     async def asked(self) -> Box:
-        """Return the next call."""
+        """Return the next request."""
         while not self._boxes:
             data = await self._reader.read(1 << 16)
             assert data, "the client closed the connection"
@@ -50,12 +50,12 @@ class Peer:
         return self._boxes.pop(0)
 
     async def answer(self, box: Box, fields: bytes = b"") -> None:
-        """Answer a call."""
+        """Respond to a request."""
         self.writer.write(codec.answer(box[b"_ask"], fields))
         await self.writer.drain()
 
     async def is_left(self) -> None:
-        """Wait until the client closes the connection. Ignore its calls."""
+        """Wait until the client closes the connection, ignoring its requests."""
         try:
             while await self._reader.read(1 << 16):
                 pass
@@ -72,7 +72,7 @@ class Port:
 
     @property
     def text(self) -> str:
-        """The address, as an argument for a client."""
+        """The address, formatted as a client argument."""
         return f"{self.address[0]}:{self.address[1]}"
 
     async def peer(self) -> Peer:
@@ -80,7 +80,7 @@ class Port:
         return await self._came.get()
 
     async def greeted(self, more: bytes = b"") -> Peer:
-        """Return the next connection after answering its handshake like a server."""
+        """Return the next connection after completing the server side of its handshake."""
         peer = await self.peer()
         hello = await peer.asked()
         assert hello[COMMAND] == codec.HELLO
@@ -116,7 +116,7 @@ async def a_connection(try_seconds: float = ATTEMPT_SECONDS_MAX) -> AsyncIterato
 
 
 KINDS = ["asyncio", "uvloop", "eager"]
-"""The event loops, and asyncio's eager tasks."""
+"""The event loop variants, including asyncio with eager tasks."""
 
 
 @pytest.fixture(autouse=True, params=KINDS)
@@ -133,7 +133,7 @@ def kind(request: pytest.FixtureRequest) -> Iterator[str]:
 
 _run_on: list[str] = []
 ON_ASYNCIO = pytest.mark.parametrize("kind", ["asyncio"], indirect=True)
-"""Use asyncio's own event loop, for tests that do not depend on the loop or that set its time."""
+"""Use the stock asyncio loop, for tests that are loop-independent or that control its clock."""
 
 
 def loop_of(kind: str) -> asyncio.AbstractEventLoop:
@@ -241,7 +241,7 @@ async def test_a_call_without_a_response_times_out() -> None:
 
 @in_event_loop
 async def test_an_error_of_a_cancelled_call_is_not_reported() -> None:
-    """Otherwise asyncio would log it if the task is cancelled just as the connection is lost."""
+    """Otherwise asyncio would log the error if the task were cancelled just as the connection is lost."""
     async with a_connection() as (connection, _):
         call = connection.call(codec.GET, b"")
         await connection.abort()
@@ -314,7 +314,7 @@ async def test_one_notice_for_all_calls_that_wait() -> None:
 async def test_an_unresponsive_address_does_not_delay_the_next(
     monkeypatch: pytest.MonkeyPatch, server: ServerProcess
 ) -> None:
-    """For example IPv6, if its packets are lost."""
+    """This happens when IPv6 packets are dropped, for example."""
     monkeypatch.setattr(aio_connection, "CONNECT_SECONDS_MAX", 60)
     with silent_address() as silent:
         resolve(monkeypatch, (silent, socket.AF_INET), ((server.host, int(server.port)), socket.AF_INET))
@@ -336,7 +336,9 @@ async def test_the_error_is_that_of_the_first_address(monkeypatch: pytest.Monkey
 async def test_a_host_name_that_is_unknown_at_first(
     server: ServerProcess, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """It may be a container that starts later, so the client retries, or a typo, so the client also reports it."""
+    """The name may belong to a container that starts later, so the client retries. It may be a typo, so the client also
+    reports it.
+    """
     resolve, unknown = socket.getaddrinfo, iter([True, True])
 
     def getaddrinfo(host: str, *arguments: Any, **options: Any) -> Any:
@@ -384,7 +386,7 @@ async def test_a_write_cancelled_in_flight_does_not_pin_the_floor() -> None:
         put = asyncio.create_task(store.put(b"k", b"2"))
         second = await peer.asked()
         assert (second[b"session"], second[b"sequence"], second[b"floor"]) == (b"7", b"2", b"2")
-        # The answer to the first one arrives, and is ignored.
+        # The response to the first call arrives, and is ignored.
         await peer.answer(first, field(b"found", b"False"))
         await peer.answer(second, field(b"found", b"True"))
         assert await put is True

@@ -33,7 +33,7 @@ def test_addresses_are_checked_at_once(address: str) -> None:
 
 
 def read_request(connection: socket.socket) -> bytes:
-    """Return one small request; b"" at the end of the stream."""
+    """Read one small request. Return b"" at EOF."""
     received = b""
     while not received.endswith(b"\0\0"):
         data = connection.recv(1 << 16)
@@ -52,14 +52,14 @@ def requests_on(connection: socket.socket) -> Iterator[Box]:
 
 
 def greet(connection: socket.socket) -> None:
-    """Answer the handshake like a server."""
+    """Complete the server side of the handshake."""
     read_request(connection)
     fields = codec.integer(b"version", codec.PROTOCOL_VERSION) + field(b"node", b"s0") + field(b"boot", b"boot")
     connection.sendall(codec.answer(b"1", fields))
 
 
 def test_attempts_time_out_and_cause_one_notice(monkeypatch: pytest.MonkeyPatch) -> None:
-    """First the server accepts the connection and never answers. Then it answers only the handshake."""
+    """At first the server accepts the connection but never responds. Later it completes only the handshake."""
     monkeypatch.setattr(retry, "ATTEMPT_SECONDS_MAX", 0.1)
     tries = 0
 
@@ -97,7 +97,7 @@ def test_attempts_time_out_and_cause_one_notice(monkeypatch: pytest.MonkeyPatch)
     ids=["http", "tls", "empty-box", "other-tag", "no-boot", "twice", "cut-short", "closed", "unknown-error"],
 )
 def test_garbage_instead_of_a_handshake(server: ServerProcess, garbage: bytes) -> None:
-    """The client retries until a server has the address."""
+    """The client retries until a real server is listening at the address."""
     connections = 0
 
     def behave(connection: socket.socket) -> None:
@@ -164,7 +164,7 @@ def test_a_write_with_an_invalid_answer_is_retried(wrong: bytes) -> None:
 
 @pytest.mark.parametrize("wrong", [b"", b"\2", b"\5", b"\1\1"], ids=["none", "a-swap's", "ask-again", "two"])
 def test_a_write_with_an_outcome_of_another_kind_is_retried(wrong: bytes) -> None:
-    """If the answer to Hello has the field `writes`, the client uses the command Write."""
+    """If the Hello response has a `writes` field, the client uses the Write command."""
     sent: list[bytes] = []
 
     def behave(connection: socket.socket) -> None:
@@ -205,7 +205,7 @@ def test_the_client_backs_off_when_new_sessions_are_lost() -> None:
             connection.sendall(answer)
 
     with port_that(behave) as address, BlockingClient(address, notice=waits.append) as client:
-        client._idle[0].calls.router.jitter = 1.0  # it normally differs between clients
+        client._idle[0].calls.router.jitter = 1.0  # normally randomised per client
         begun = time.monotonic()
         assert client.put(b"k", b"v") is False
         assert time.monotonic() - begun > 2 * RETRY_SECONDS_MIN
@@ -253,7 +253,7 @@ def test_a_closed_stdout_is_noticed_with_a_fast_server(server: ServerProcess) ->
 
 
 def test_an_interrupted_call_does_not_answer_the_next(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The answer to the interrupted call arrives later. The next call must not get it."""
+    """The response to the interrupted call arrives late, and must not be returned by the next call."""
     with BlockingClient(server.address) as client:
         client.put(b"bk.int", b"1")
         with monkeypatch.context() as patched:
@@ -298,7 +298,7 @@ def test_a_forked_child_has_a_new_client(
 
 
 class Struck(Exception):
-    """The exception of a signal handler that interrupts a call."""
+    """Raised by a signal handler to interrupt a call."""
 
 
 def struck_at(step: int, call: Callable[[], object]) -> bool:
@@ -370,7 +370,7 @@ def test_a_first_get_can_be_interrupted_at_any_line(server: ServerProcess) -> No
 
 @INTERRUPTED
 def test_no_change_is_lost_when_a_watch_is_interrupted_at_any_line(server: ServerProcess) -> None:
-    """If an interruption could lose a change, the watch starts again."""
+    """If an interruption could lose a change, the watch restarts."""
     first, second = (b"bk.watch.1", b""), (b"bk.watch.2", b"")
     step, is_struck = 0, True
     with BlockingClient(server.address) as client:

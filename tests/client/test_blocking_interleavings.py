@@ -1,4 +1,6 @@
-"""The blocking client with a timeout and the real state machine, while calls are lost, delayed and repeated."""
+"""The blocking client with a timeout, against the real state machine, while requests are lost, delayed and
+duplicated.
+"""
 
 import random
 from collections import Counter
@@ -67,7 +69,7 @@ class World:
 
 
 class Connection(Caller):
-    """A connection of the client to one replica."""
+    """A client connection to one replica."""
 
     def __init__(self, world: World, loop: "WorldLoop", port: int) -> None:
         super().__init__(try_seconds=1.0)
@@ -102,7 +104,7 @@ class Connection(Caller):
         self.resume(command, answered)
 
     def _exchange(self, command: bytes, fields: bytes) -> Box | Exception | None:
-        """Return the answer, the error of the connection, or None if there is no answer."""
+        """Return the response, the connection error, or None if there is no response."""
         world = self._world
         (box,) = boxes_of(codec.request(1, command, fields))
         if command == codec.GET_MAP:
@@ -142,7 +144,7 @@ class Connection(Caller):
     def _operation(self, command: bytes, box: Box) -> Operation:
         if command == codec.OPEN_SESSION:
             self._client_ids.add(box[b"client_id"])
-            if len(self._client_ids) > SESSIONS_PER_CONNECTION_MAX:  # like the server
+            if len(self._client_ids) > SESSIONS_PER_CONNECTION_MAX:  # evict as the server does
                 raise AssertionError("too many clients on one connection")
             return OpenSession(box[b"client_id"])
         if command == codec.CLOSE_SESSION:

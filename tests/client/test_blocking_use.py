@@ -77,7 +77,7 @@ def test_an_invalid_timeout(timeout: Any) -> None:
 
 
 def test_a_call_that_was_not_sent_has_no_effect(server: ServerProcess, proxy: Proxy) -> None:
-    """First the client cannot connect, and then the server does not answer the handshake."""
+    """First the client cannot connect, and then the server does not complete the handshake."""
     with BlockingClient(proxy.address, timeout=SECONDS) as client:
         proxy.refuse.set()
         for call in (lambda: client.get(b"use.a"), lambda: client.put(b"use.a", b"1"), lambda: client.scan(b"a", b"z")):
@@ -95,7 +95,7 @@ def test_a_call_that_was_not_sent_has_no_effect(server: ServerProcess, proxy: Pr
 
 
 def test_an_abandoned_write_has_no_effect_after_a_later_one(server: ServerProcess, proxy: Proxy) -> None:
-    """It arrives at the server after the next write of this client."""
+    """The abandoned write reaches the server after the same client's next write."""
     with BlockingClient(proxy.address, timeout=SECONDS) as client:
         client._timeout = None
         client.put(b"use.late", b"0")
@@ -115,7 +115,8 @@ def test_an_abandoned_write_has_no_effect_after_a_later_one(server: ServerProces
 def test_an_abandoned_write_has_no_effect_after_another_threads_write(server: ServerProcess, proxy: Proxy) -> None:
     with BlockingClient(proxy.address) as client:
         client.put(b"use.late", b"0")
-        client.transact(lambda txn: client.put(b"use.other", b"0"))  # now there are two sessions, as for two threads
+        # The client now has two sessions, as it would with two threads
+        client.transact(lambda txn: client.put(b"use.other", b"0"))
         client._timeout = SECONDS
         proxy.decide = hold_writes
         with pytest.raises(WriteTimedOut):
@@ -166,7 +167,7 @@ def test_the_error_says_whether_a_write_of_any_kind_was_sent(
 def test_the_error_says_whether_the_put_of_a_lock_was_sent(
     server: ServerProcess, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The client gives up because the server no longer answers."""
+    """The client gives up because the server has stopped responding."""
     monkeypatch.setattr(retry, "ATTEMPT_SECONDS_MAX", SECONDS)
     with BlockingClient(proxy.address, timeout=SECONDS) as client, client.lock(b"use.lock", seconds=60) as lock:
         lock.put(b"use.bound", b"1")
@@ -204,7 +205,7 @@ def test_a_timeout_bounds_a_whole_scan(server: ServerProcess, monkeypatch: pytes
 def test_an_unresponsive_address_does_not_delay_the_next(
     server: ServerProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """For example IPv6, if its packets are lost."""
+    """This happens when IPv6 packets are dropped, for example."""
     monkeypatch.setattr(event_loop, "CONNECT_SECONDS_MAX", 60)
     with silent_address() as silent:
         resolve(monkeypatch, (silent, socket.AF_INET), ((server.host, int(server.port)), socket.AF_INET))
@@ -213,7 +214,7 @@ def test_an_unresponsive_address_does_not_delay_the_next(
 
 
 def test_an_address_of_a_family_that_the_system_lacks(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Names also resolve to IPv6 on machines without it."""
+    """Names can resolve to IPv6 addresses even on hosts without IPv6."""
     address = server.host, int(server.port)
     resolve(monkeypatch, (address, LACKING), (address, socket.AF_INET))
     with BlockingClient(TWO, timeout=10) as client:
@@ -299,7 +300,7 @@ def test_a_call_that_begins_while_another_thread_closes_the_client(
 
 
 def test_close_waits_once_for_the_connections_of_all_threads(proxy: Proxy, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The server does not answer when their sessions are closed."""
+    """The server does not respond to the requests that close the threads' sessions."""
     monkeypatch.setattr(inflight, "CLOSE_SECONDS_MAX", SECONDS)
     client, together = BlockingClient(proxy.address), threading.Barrier(4)
 
@@ -429,7 +430,7 @@ def test_ctrl_c_while_an_exit_stack_waits_for_a_lock(server: ServerProcess, monk
             pass
 
 
-@pytest.mark.filterwarnings("ignore:coroutine")  # which the interrupted method has not started
+@pytest.mark.filterwarnings("ignore:coroutine")  # the interrupted method never starts its coroutine
 def test_ctrl_c_at_the_end_of_a_lock(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
     with BlockingClient(server.address) as client, BlockingClient(server.address) as other:
         with (
@@ -461,7 +462,9 @@ def test_threads_that_enter_a_lock_at_the_same_moment(server: ServerProcess, mon
 
 
 def test_ctrl_c_in_the_thread_that_renews_locks(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
-    """With gevent, this thread is a greenlet, and may run signal handlers. Their exceptions go to the main greenlet."""
+    """With gevent, the renewal thread is a greenlet and may run signal handlers. Their exceptions go to the main
+    greenlet.
+    """
     passed_on: list[Any] = []
     monkeypatch.setattr(coordination, "start_new_thread", lambda _, errors: passed_on.extend(errors))
     with BlockingClient(server.address) as client, client.lock(b"use.greenlet", seconds=60) as lock:
@@ -616,7 +619,7 @@ def test_several_threads_one_after_another(server: ServerProcess) -> None:
 
 
 def test_many_threads_that_do_not_wait_for_each_other(server: ServerProcess) -> None:
-    """Each call gets its own answer."""
+    """Each call receives its own response."""
     answers: list[tuple[bytes, bytes | None]] = []
 
     def call(number: int) -> None:
@@ -663,7 +666,7 @@ def test_a_signal_handler_that_interrupts_a_call(server: ServerProcess, monkeypa
 
 
 def in_children(calls: list[Callable[[], object]]) -> list[str]:
-    """Make each call in its own forked process, all at the same time. Return their results as text."""
+    """Run each call concurrently in its own forked process. Return the results as text."""
     pipes = []
     for call in calls:
         reading, writing = os.pipe()
@@ -689,7 +692,7 @@ def in_children(calls: list[Callable[[], object]]) -> list[str]:
 def test_forked_workers_elect_one_leader(
     server: ServerProcess, monkeypatch: pytest.MonkeyPatch, has_own_pid: bool
 ) -> None:
-    """In new PID namespaces, children can have the process id of their parent."""
+    """In a new PID namespace, a child can have the same PID as its parent."""
     key = b"use.fork.%d" % has_own_pid
     if not has_own_pid:
         monkeypatch.setattr(os, "getpid", lambda: 1)
@@ -702,7 +705,7 @@ def test_forked_workers_elect_one_leader(
 
 @pytest.mark.filterwarnings("ignore:.*fork")
 def test_a_child_forked_in_a_transaction_cannot_commit_it(server: ServerProcess) -> None:
-    """Only the parent can commit it."""
+    """Only the parent can commit the transaction."""
     with BlockingClient(server.address, timeout=20) as client:
         children: list[int] = []
 
@@ -724,7 +727,7 @@ def test_a_child_forked_in_a_transaction_cannot_commit_it(server: ServerProcess)
 
 @pytest.mark.filterwarnings("ignore:.*fork")
 def test_resumed_images_elect_one_leader(server: ServerProcess, proxy: Proxy, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A restored image can tell that it is a copy only because its idle connection is closed."""
+    """A restored image can detect that it is a copy only from its idle connection being closed."""
     monkeypatch.setattr(blocking, "process_mark", lambda: (1, 0))
     monkeypatch.setattr(event_loop.Loop, "process_mark", lambda _: (1, 0))
     with BlockingClient(proxy.address) as client:
@@ -780,9 +783,9 @@ def test_a_process_without_open_files(server: ServerProcess, monkeypatch: pytest
 
 
 def test_the_line_client_waits_for_open_files(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It retries indefinitely; in this test, until its timeout."""
+    """The line client retries indefinitely, so this test gives it a timeout."""
     monkeypatch.setattr(retry, "OUT_OF_FILES_SECONDS", 0.0)
-    monkeypatch.setattr(_Client, "_call", BlockingClient._call)  # this version supports timeouts
+    monkeypatch.setattr(_Client, "_call", BlockingClient._call)  # the base class's `_call` supports timeouts
     with _Client(server.address, notice=len, timeout=2 * SECONDS) as client:
         with no_open_files(), pytest.raises(TimedOut, match="Too many open files"):
             client.get(b"use.files")
@@ -804,7 +807,9 @@ def test_waits_are_logged_without_a_notice(caplog: pytest.LogCaptureFixture) -> 
 
 @pytest.mark.filterwarnings("ignore:unclosed:ResourceWarning")
 def test_a_client_that_is_not_closed_leaves_no_socket(server: ServerProcess, proxy: Proxy) -> None:
-    """Its sockets are closed immediately, without the garbage collector, even after retries or timeouts."""
+    """The client's sockets are closed immediately, without waiting for garbage collection, even after retries or
+    timeouts.
+    """
     client = BlockingClient(proxy.address, timeout=20)
     client.put(b"use.left", b"1")
     cut(proxy)

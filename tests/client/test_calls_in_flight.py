@@ -74,7 +74,7 @@ async def test_more_calls_in_flight_than_the_window_allows(face: str, server: Se
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
 async def test_swaps_continue_when_their_answers_fill_the_session(face: str, server: ServerProcess) -> None:
-    """The server then executes only the oldest one. If that one backed off, throughput would be one or two per
+    """The server then executes only the oldest swap. If that swap backed off, throughput would drop to one or two per
     second.
     """
     of = face.encode()  # a key prefix, because all tests share the server
@@ -121,7 +121,7 @@ async def test_a_cancelled_call_does_not_affect_others(face: str, server: Server
     of = face.encode()  # a key prefix, because all tests share the server
     async with ClientOf(face, server=server.address) as client:
         puts = [client.put(of + b".cancel.%d" % number, b"") for number in range(SESSION_CALLS_MAX + 200)]
-        # Cancel some before the connection exists, some in flight, and some that wait for a window slot.
+        # Cancel some calls before the connection exists, some in flight, and some while they wait for a window slot.
         for put in puts[::3]:
             put.cancel()
         await client.get(of + b".cancel")
@@ -138,7 +138,7 @@ async def test_a_cancelled_call_does_not_affect_others(face: str, server: Server
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
 async def test_close_abandons_waiting_calls(face: str, server: ServerProcess) -> None:
-    """It leaves nothing scheduled."""
+    """Closing the client leaves no delayed calls behind."""
 
     of = face.encode()  # a key prefix, because all tests share the server
 

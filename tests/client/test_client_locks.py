@@ -36,7 +36,7 @@ def leave(lock: Any) -> None:
 
 
 def renew(steps: Played, seconds: float) -> None:
-    """Run the renewals of the only lease for some seconds, or until they stop."""
+    """Run the sole lease's renewal loop for this many seconds, or until it stops."""
     end = steps.group.time + seconds
 
     def look() -> None:
@@ -139,7 +139,7 @@ def test_renewals_keep_a_lock(steps: Played) -> None:
 
 
 def test_the_holder_notices_expiry_before_the_group_does(steps: Played) -> None:
-    """It measures the TTL from when it sent the last acknowledged renewal."""
+    """The holder measures the TTL from when it sent the last acknowledged renewal."""
     steps.after_write = lambda kind: steps.group.pass_time(2)
     lock = enter(lock_of(steps))
     steps.after_write = lambda kind: None
@@ -226,7 +226,7 @@ def test_a_lock_that_is_dropped_is_revoked_at_its_next_renewal(steps: Played) ->
 
 
 def test_a_lock_released_during_a_renewal_is_not_reported_lost(steps: Played) -> None:
-    """The blocking client renews it in another thread."""
+    """The blocking client renews the lock in another thread."""
     lock = enter(lock_of(steps))
     steps.after_write = lambda kind: kind == RENEW and leave(lock)
     renew(steps, 100)
@@ -261,7 +261,7 @@ def test_a_forked_process_does_not_hold_the_lock_of_its_parent(steps: Played) ->
     lock = enter(lock_of(steps))
     steps.process = 2
     assert not lock.is_held
-    leave(lock)  # the child leaves the block, too
+    leave(lock)  # the child also exits the block
     assert steps.group.pairs
     with pytest.raises(LockTaken):
         enter(lock)
@@ -327,7 +327,7 @@ def test_a_put_whose_grant_was_answered_late_does_not_end_the_lock() -> None:
 
 
 def test_a_late_grant_of_an_earlier_use_does_not_end_a_lease() -> None:
-    """A put waits for its grant while another task leaves the block and enters it again."""
+    """A put waits for its grant while another task exits the block and re-enters it."""
     group = Group()
     steps = Played(group)
     made = [Played(group), steps]
@@ -356,7 +356,7 @@ def test_a_released_lease_accepts_no_keys(steps: Played) -> None:
 
 
 def test_a_put_during_the_release_of_its_lease_is_rejected(steps: Played) -> None:
-    """Another task leaves the block in the meantime."""
+    """Another task exits the block in the meantime."""
     lease = enter(AsyncLease(lambda: steps, 10))
     steps.after_write = lambda kind: kind == GRANT and leave(lease)
     with pytest.raises(LeaseLost, match="the lease was released"):

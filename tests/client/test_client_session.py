@@ -1,4 +1,4 @@
-"""The client side of exactly-once calls: each rule in isolation, and then all of them against the real server side."""
+"""The client side of exactly-once calls: each rule in isolation, then all together against the real server side."""
 
 from collections import Counter
 from copy import deepcopy
@@ -33,7 +33,7 @@ def opened_session(index: int = 7, boot: bytes = b"boot 1") -> Session:
 
 
 class NumbersTests(SynchronousTestCase):
-    """Sequence numbers, the floor, the window."""
+    """Sequence numbers, the session floor and the window."""
 
     def test_numbers_count_from_one_and_are_never_used_again(self) -> None:
         session = opened_session()
@@ -80,7 +80,7 @@ class NumbersTests(SynchronousTestCase):
 
 
 class LostSessionTests(SynchronousTestCase):
-    """The server refuses a call because it does not know the session."""
+    """The server rejects a request because it does not know the session."""
 
     def test_refused_at_the_first_attempt_a_call_is_made_in_a_new_session(self) -> None:
         session = opened_session(7)
@@ -95,16 +95,16 @@ class LostSessionTests(SynchronousTestCase):
     def test_after_an_uncertain_attempt_the_outcome_is_unknown(self) -> None:
         session = opened_session(7)
         call = session.begin()
-        session.sending(call)  # its answer is lost
+        session.sending(call)  # the response is lost
         session.sending(call)
         self.assertRaises(OutcomeUnknown, session.lost, call, 7)
         self.assertIsNone(session.index, "the next call opens a new session")
 
     def test_a_session_lost_by_one_call_is_lost_for_those_that_are_uncertain(self) -> None:
-        """If the client repeated such a call in the new session, it could take effect twice."""
+        """If the client retried such a call in the new session, it could take effect twice."""
         session = opened_session(7)
         uncertain, certain = session.begin(), session.begin()
-        session.sending(uncertain)  # its answer is lost
+        session.sending(uncertain)  # the response is lost
         session.sending(certain)
         session.lost(certain, 7)
         session.opened(8)
@@ -137,7 +137,7 @@ class LostSessionTests(SynchronousTestCase):
 
 
 class BootTests(SynchronousTestCase):
-    """The server restarts, and is empty."""
+    """The server restarts and loses all its state."""
 
     def test_all_waiting_calls_are_made_again(self) -> None:
         session = opened_session(7, b"boot 1")
@@ -150,7 +150,7 @@ class BootTests(SynchronousTestCase):
         session.opened(7)  # another session with the same index
         for call in calls:
             session.sending(call)
-        session.lost(calls[0], 7)  # nothing is uncertain here: no attempt was lost in this boot
+        session.lost(calls[0], 7)  # the outcome is known: no attempt was lost since this boot
         self.assertEqual([call.sequence for call in calls], [1, 2, 3])
 
     def test_the_same_boot_keeps_the_session(self) -> None:
@@ -183,7 +183,7 @@ class BusyTests(SynchronousTestCase):
     def test_busy_after_a_lost_answer_leaves_it_uncertain(self) -> None:
         session = opened_session(7)
         call = session.begin()
-        session.sending(call)  # its answer is lost
+        session.sending(call)  # the response is lost
         session.sending(call)
         session.not_executed(call)
         session.sending(call)
@@ -191,7 +191,7 @@ class BusyTests(SynchronousTestCase):
 
 
 class MovedTests(SynchronousTestCase):
-    """The group refuses the call, because another group owns the key now."""
+    """The group rejects the request because another group now owns the key."""
 
     def test_a_call_that_was_not_executed_can_be_made_at_another_group(self) -> None:
         session = opened_session(7, b"")
@@ -204,14 +204,14 @@ class MovedTests(SynchronousTestCase):
     def test_after_a_lost_answer_the_outcome_is_unknown(self) -> None:
         session = opened_session(7, b"")
         call = session.begin()
-        session.sending(call)  # its answer is lost
+        session.sending(call)  # the response is lost
         session.sending(call)
         session.not_executed(call)
         self.assertRaises(OutcomeUnknown, session.moved, call)
 
 
 class ReservedNumberTests(SynchronousTestCase):
-    """Other groups know a transaction by the session and the number of its COMMIT."""
+    """Participants identify a transaction by the session and sequence number of its COMMIT."""
 
     def setUp(self) -> None:
         self.session = opened_session(7, b"")
@@ -237,7 +237,7 @@ class ReservedNumberTests(SynchronousTestCase):
         self.assertRaises(OutcomeUnknown, self.session.sending, self.call)
 
     def test_a_new_connection_makes_it_void(self) -> None:
-        """Otherwise a copy of the client could send another COMMIT with the same number."""
+        """Otherwise a clone of the client could send another COMMIT with the same sequence number."""
         self.session.connected(b"", b"two")
         self.assertTrue(self.session.is_void(self.call))
 
@@ -297,7 +297,7 @@ class CopiesTests(SynchronousTestCase):
         self.assertEqual(session.to_close, 7)
 
     def test_after_an_interruption_the_session_is_closed(self) -> None:
-        """A write may have been sent in it, and could take effect after later ones."""
+        """A write may already have been sent in the session, and could take effect after later ones."""
         session = opened_session(7, b"boot")
         self.assertEqual(session.next_fast_sequence(), 1)
         renewed = session.rebuilt().rebuilt()
@@ -347,7 +347,7 @@ class Store(dict[bytes, bytes]):
 
 
 class Server:
-    """One run of a server: the real state machine and sessions, with a table that fills up quickly."""
+    """One incarnation of a server: the real state machine, with a session table that fills up quickly."""
 
     def __init__(self, number: int) -> None:
         self.boot = b"boot %d" % number
@@ -368,18 +368,18 @@ class Server:
 
 @attrs.define(eq=False)
 class Caller:
-    """A call, with facts that the test knows and the client does not."""
+    """A call, together with ground truth that is hidden from the client."""
 
     call: Call
     key: bytes
     value: bytes  # unique, so that it identifies the call in the store
     attempt: "Message | None" = None
-    lost_attempts: int = 0  # since the last start of the server
+    lost_attempts: int = 0  # since the server last started
 
 
 @attrs.define(eq=False)
 class Message:
-    """A request in the network. It can arrive late or twice, as long as its server runs."""
+    """A request in the network. It may be delayed or duplicated for as long as its server runs."""
 
     caller: Caller
     write: WriteBatch
@@ -388,7 +388,7 @@ class Message:
 
 
 class Exactly(RuleBasedStateMachine):
-    """Many calls of one client, with a network and a server that fail at random."""
+    """Many calls from one client, with random network and server failures."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -401,7 +401,9 @@ class Exactly(RuleBasedStateMachine):
         self.waiting: list[Caller] = []
         self.given_up: list[Caller] = []
         self.settled: dict[bytes, int] = {}
-        """For writes abandoned before an acknowledged one: how often each had been executed by then, keyed by value."""
+        """For each write abandoned before a later one was acknowledged: its execution count at that time, keyed by
+        value.
+        """
         self.network: list[Message] = []
         self._connect()
 
@@ -494,7 +496,7 @@ class Exactly(RuleBasedStateMachine):
 
     @rule()
     def lose_connection(self) -> None:
-        """Requests in the network may still arrive, but their answers are lost."""
+        """Drop the connection. Requests in the network may still arrive, but their responses are lost."""
         for caller in self.waiting:
             if caller.attempt:
                 caller.attempt = None
@@ -538,7 +540,7 @@ class Exactly(RuleBasedStateMachine):
     def teardown(self) -> None:
         """Once the faults stop, every call completes, and late requests change nothing."""
         self.lose_connection()
-        self.now_ms += LIFE_MS + 1  # the sessions of other clients expire, which makes room
+        self.now_ms += LIFE_MS + 1  # other clients' sessions expire, which frees space
         for _ in range(5):
             for caller in list(self.waiting):
                 self._send(caller)

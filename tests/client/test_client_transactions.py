@@ -109,7 +109,7 @@ def test_repeated_conflicts_cause_waits_and_notices(steps: Played) -> None:
 
 
 def test_after_a_conflict_a_writer_takes_its_turn(steps: Played) -> None:
-    """For a while, so do the client's next transactions that start with the same key."""
+    """For a while, so do the client's later transactions that start with the same key."""
     tries = 0
 
     def count(txn: BlockingTransaction) -> None:
@@ -131,7 +131,7 @@ def test_after_a_conflict_a_writer_takes_its_turn(steps: Played) -> None:
 
 
 def test_after_a_conflict_a_reader_reads_everything_at_once(steps: Played) -> None:
-    """It does not delay writers before its fourth attempt."""
+    """The reader does not delay writers until its fourth attempt."""
     keys = [b"%d" % number for number in range(READ_KEYS_MAX)]
     tries = 0
 
@@ -168,7 +168,7 @@ def test_an_unused_turn_is_released(steps: Played) -> None:
 def test_an_exception_reaches_the_caller_only_if_its_reads_are_still_valid(
     steps: Played, kind: type[BaseException]
 ) -> None:
-    """The function sees one half of a change to two keys, and fails because of that."""
+    """The function sees only half of a two-key update, and fails as a result."""
     steps.group.pairs.update({b"a": b"1", b"b": b"1"})
     tries = 0
 
@@ -236,7 +236,7 @@ def test_a_single_read_needs_no_validation(steps: Played) -> None:
 
 
 def test_an_old_value_is_not_returned(steps: Played) -> None:
-    """The response came from a deposed leader that has not noticed yet."""
+    """The response came from a leader that does not yet know it has been deposed."""
     steps.group.pairs[b"a"] = b"new"
     values = [b"new", b"old"]
 
@@ -304,7 +304,7 @@ def test_a_function_that_fails_has_written_nothing_anywhere(steps: Played) -> No
 
 
 def test_a_turn_for_keys_of_several_groups(steps: Played) -> None:
-    """After a conflict, the transaction takes a turn for all its keys, always in the same order of groups."""
+    """After a conflict, the transaction takes a turn for all its keys, always visiting the groups in the same order."""
     steps.split = b"m"
     tries = 0
 
@@ -347,7 +347,7 @@ def test_a_group_of_an_older_level(steps: Played) -> None:
 
 
 def test_a_scan_of_a_huge_range_stops_at_the_limit(steps: Played) -> None:
-    """The transaction fails even if its function ignores the error, because it acts on what it could not read."""
+    """The transaction fails even if its function ignores the error, since it would be acting on incomplete data."""
     steps.group.pairs.update({b"many%03d" % n: bytes(1_000_000) for n in range(100)})
 
     def count(txn: BlockingTransaction) -> None:
@@ -403,7 +403,7 @@ def test_two_tasks_of_a_transaction_scan_the_same_range(steps: Played) -> None:
 
 
 def test_concurrent_reads_of_the_same_data_count_once(steps: Played) -> None:
-    """Counted twice, their reads would exceed the limit."""
+    """If they were counted twice, the reads would exceed the limit."""
     read_page = steps.page
 
     async def page(asked: PageRange) -> Any:

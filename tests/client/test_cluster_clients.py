@@ -131,7 +131,7 @@ async def test_sessions_exist_only_in_partitions_with_writes_and_close_ends_them
 
 @pytest_twisted.ensureDeferred
 async def test_an_interrupted_scan_does_not_answer_the_next_call(monkeypatch: pytest.MonkeyPatch) -> None:
-    """All groups were asked, and their answers arrive later. The next call must not get any of them."""
+    """Responses from all groups arrive after the interruption. The next call must not receive any of them."""
     async with Cluster(*THREE) as cluster, ClientOf("blocking", managers=cluster.managers_text) as store:
         for key in (b"a", b"i", b"q"):
             await store.put(key, key)
@@ -156,7 +156,7 @@ async def test_a_closed_blocking_client_can_be_used_again() -> None:
         assert await store.swap(b"a", b"2") == b"1"
 
 
-# --- Changes of the leader --------------------------------------------------------------------------------------------
+# --- Leader changes ---------------------------------------------------------------------------------------------------
 
 
 @FACES
@@ -179,7 +179,7 @@ async def test_the_leader_is_found_wherever_it_is(face: str, hints: bool) -> Non
 @pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.full)])
 @pytest_twisted.ensureDeferred
 async def test_exactly_once_while_boxes_are_lost_and_leaders_change(face: str, impatient: None, seed: int) -> None:
-    """A fifth of all boxes is lost together with its connection, and the leader changes at random."""
+    """One box in five is lost along with its connection, and the leader changes at random."""
     rng = random.Random(seed)
     model = Model()
     async with Cluster(*THREE, replicas=3) as cluster:
@@ -226,7 +226,9 @@ async def test_the_next_leader_repeats_a_lost_answer(face: str, impatient: None)
 @FACES
 @pytest_twisted.ensureDeferred
 async def test_the_client_leaves_a_leader_that_is_stopped(face: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Like a suspended process, it accepts connections but does not respond, while another replica takes over."""
+    """Like a suspended process, the leader accepts connections but does not respond, while another replica takes
+    over.
+    """
     monkeypatch.setattr(retry, "FIRST_ATTEMPT_SECONDS", 0.2)
     async with Cluster(*THREE, replicas=3) as cluster:
         with proxy_before(cluster, 0, 0) as proxy:
@@ -368,7 +370,7 @@ async def test_a_scan_waits_once_for_a_failed_partition_with_several_ranges(impa
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
 async def test_calls_to_a_failed_partition_do_not_delay_others(face: str) -> None:
-    """This holds even if its window is full, because each partition has its own session."""
+    """This holds even if the failed partition's window is full, because each partition has its own session."""
     async with Cluster(*THREE, replicas=3) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         cluster.groups[0].leader = None
         stuck = [store.put(b"a%d" % number, b"1") for number in range(SESSION_CALLS_MAX + 10)]
@@ -404,7 +406,7 @@ async def test_one_manager_is_down_and_the_others_start_late(face: str, impatien
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
 async def test_close_abandons_all_waiting_calls(face: str) -> None:
-    """They wait for the managers, a leader, a failed server or a window slot, or are in the middle of a scan."""
+    """The calls are waiting for the managers, a leader, a failed server or a window slot, or are mid-scan."""
     async with Cluster(*THREE) as cluster:
         await cluster.groups[0].servers[0].down()
         cluster.groups[1].leader = None
@@ -467,7 +469,7 @@ async def test_a_map_announcement_does_not_make_calls_wait_for_managers(
 @FACES
 @pytest_twisted.ensureDeferred
 async def test_get_many_says_that_a_leader_is_too_old(face: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its followers only redirect to it, so no other replica can help."""
+    """The followers only redirect to that leader, so no other replica can help."""
     read = ServerProtocol._get_many
     monkeypatch.setattr(ServerProtocol, "_get_many", lambda self, tag, box: read(self, tag, {b"keys": box[b"keys"]}))
     async with Cluster(*THREE, replicas=3) as cluster, ClientOf(face, managers=cluster.managers_text) as store:

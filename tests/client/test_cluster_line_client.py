@@ -1,4 +1,4 @@
-"""The line client with a cluster: its answers, its messages when it waits, and its exit status."""
+"""The line client against a cluster: responses, waiting notices and exit status."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""Transactions, leases and locks of each client, with real servers."""
+"""Transactions, leases and locks in each client, against real servers."""
 
 import asyncio
 import os
@@ -35,7 +35,7 @@ ONE: Any = [b""], [0]
 
 
 def adding(face: str, key: bytes = b"n") -> Callable[[Any], Any]:
-    """Return a function for `transact` that adds 1 to a counter."""
+    """Return a function for `transact` that increments a counter."""
 
     def add(txn: Any) -> int:
         value = int(txn.get(key) or b"0") + 1
@@ -58,7 +58,7 @@ async def run(store: Any, program: Callable[[Any], Any]) -> Any:
 
 
 def join_threads() -> None:
-    """Wait for the threads of released locks."""
+    """Wait for the renewal threads of released locks to stop."""
     for thread in threading.enumerate():
         if thread.name == "madkv":
             thread.join(20)
@@ -277,7 +277,7 @@ async def test_a_key_that_expires(face: str) -> None:
         assert await store.put(b"b", b"1", 1.5) is False
         assert await store.put(b"b", b"2") is True
         assert await store.add(b"c", 5, 1) == 5
-        while await store.scan(b"", b"z") != [(b"b", b"2")]:  # if they do not expire, the test times out
+        while await store.scan(b"", b"z") != [(b"b", b"2")]:  # the test times out if the keys never expire
             await turn()
         for seconds in (0, 0.9, 31 * 86_400 + 1, "1", float("nan")):
             error = await failure_of(store.put(b"a", b"1", seconds))
@@ -291,7 +291,7 @@ async def test_a_key_that_expires(face: str) -> None:
 @FACES
 @pytest_twisted.ensureDeferred
 async def test_a_server_without_counters_gets_the_other_writes(face: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It would reject a whole batch that contains one unknown kind of write."""
+    """The server would reject a whole batch that contained one unknown kind of write."""
     monkeypatch.setattr(codec, "ADD_VERSION", codec.TURN_VERSION)
     async with Cluster(*ONE, replicas=3) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         await store.get(b"a")  # the handshake reveals what the server supports
@@ -453,14 +453,14 @@ def test_ctrl_c_in_a_block_releases_the_lock(server: Any) -> None:
         assert store.get(name) is None
 
 
-# --- A store that does not answer -------------------------------------------------------------------------------------
+# --- An unresponsive store --------------------------------------------------------------------------------------------
 
 
 @FACES
 @pytest_twisted.ensureDeferred
 async def test_wait_limits_a_lock_while_no_replica_can_be_reached(face: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise the cron jobs queued during an outage would all run once the store is back."""
-    monkeypatch.setattr(store_ops, "LOCK_ATTEMPT_SECONDS", 1000.0)  # as for a slow replica
+    monkeypatch.setattr(store_ops, "LOCK_ATTEMPT_SECONDS", 1000.0)  # a long attempt timeout, as used for a slow replica
     async with Cluster(*ONE, replicas=3) as cluster:
         for server in cluster.groups[0].servers:
             await server.down()

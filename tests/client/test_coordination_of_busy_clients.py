@@ -33,7 +33,7 @@ async def until(is_so: Callable[[], bool]) -> None:
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
 async def test_a_lock_does_not_wait_for_other_writes(face: str) -> None:
-    """The first of many writes gets no answer, so the session is full, and its connection is blocked."""
+    """The first of many writes gets no response, so the session window fills up and its connection is blocked."""
 
     def hold_puts(direction: str, box: Box) -> Fate:
         return Fate.HOLD if b"bulk" in (join_blob(box, b"writes") or b"") else Fate.PASS
@@ -97,7 +97,7 @@ async def test_a_lock_that_is_cancelled_at_any_step_leaves_nothing(face: str, wa
 
 @pytest_twisted.ensureDeferred
 async def test_a_lease_whose_number_does_not_reach_a_cancelled_task_is_revoked() -> None:
-    """The answer has arrived, but the task is cancelled before it continues."""
+    """The response has arrived, but the task is cancelled before it resumes."""
 
     async def use(client: Any) -> None:
         task = asyncio.create_task(client.lock(b"lock").__aenter__())
@@ -210,7 +210,9 @@ async def test_calls_that_were_made_before_close_are_answered(face: str) -> None
 
 @pytest_twisted.ensureDeferred
 async def test_a_blocking_client_renews_a_lock_over_a_slow_line() -> None:
-    """Its thread must first connect and open a session, and each response takes most of an attempt's timeout."""
+    """The renewal thread must first connect and open a session, and each response takes most of an attempt's
+    timeout.
+    """
 
     def delay(direction: str, box: Box) -> Fate:
         if direction == "reply":

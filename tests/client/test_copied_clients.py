@@ -1,4 +1,4 @@
-"""Every copy of a client is a new client. Each copying method runs in its own process (copying.py)."""
+"""Every clone of a client acts as a new client. Each cloning method runs in its own process (copying.py)."""
 
 import os
 import subprocess

@@ -1,4 +1,4 @@
-"""The Twisted client: its connections, retries and timeouts, on a Clock."""
+"""The Twisted client: connections, retries and timeouts, on a fake clock."""
 
 import sys
 from subprocess import run
@@ -110,7 +110,7 @@ class CallerTests(SynchronousTestCase):
         self.assertIn("no answer within", str(self.failureResultOf(second, ConnectionLost).value))
 
     def test_a_large_call_gets_the_time_that_a_slow_link_needs(self) -> None:
-        """Otherwise the client would close the connection and send the call again, forever."""
+        """Otherwise the client would close the connection and resend the request forever."""
         self.caller.call(codec.PUT, blob(b"value", b"v" * MIB)).addErrback(lambda _: None)
         self.clock.advance(MIB / SLOWEST_BYTES_PER_SECOND + ATTEMPT_SECONDS_MAX)
         self.assertFalse(self.transport.disconnecting)
@@ -119,7 +119,7 @@ class CallerTests(SynchronousTestCase):
         self.caller.connectionLost(Failure(ConnectionDone()))
 
     def test_the_time_limit_is_the_same_after_many_calls(self) -> None:
-        """The calls are too large for the slowest link to carry within this time."""
+        """Together, the requests exceed what the slowest supported link could carry in this time."""
         for number in range(1, 5001):
             call = self.caller.call(codec.GET, field(b"key", b"k" * 100))
             self.clock.advance(0.0001)
@@ -162,7 +162,7 @@ class CallerTests(SynchronousTestCase):
         self.assertFalse(self.transport.disconnecting)
 
     def test_the_client_reads_answers_while_it_has_calls_to_send(self) -> None:
-        """Otherwise both sides could wait forever for the other one to read."""
+        """Otherwise each side could wait forever for the other to read."""
         answered = self.caller.call(codec.GET, b"")
         self.caller.pauseProducing()
         self.assertEqual(self.transport.producerState, "producing")
@@ -206,7 +206,7 @@ class OnItsOwnNetwork(SynchronousTestCase):
         return protocol, transport
 
     def asked(self, transport: StringTransport) -> tuple[bytes, bytes]:
-        """Return the tag and the command of the only request since the last call."""
+        """Return the tag and command of the single request sent since this method was last called."""
         [(_, box)], rest = split_boxes(transport.value())
         self.assertEqual(rest, b"")
         transport.clear()
@@ -281,7 +281,7 @@ class TimeTests(OnItsOwnNetwork):
         self.close()
 
     def test_a_read_without_a_coroutine_is_retried(self) -> None:
-        """Retried after a rejection, an invalid response, and a lost connection."""
+        """The read is retried after a rejection, an invalid response and a lost connection."""
         first = self.client.get(b"k")
         protocol, transport = self.greeted(field(b"writes", b"3"))
         protocol.dataReceived(codec.answer(self.asked(transport)[0], field(b"value", b"0")))
@@ -314,7 +314,7 @@ class TimeTests(OnItsOwnNetwork):
 
     def test_concurrent_gets_are_batched(self) -> None:
         def connected(value: bytes) -> tuple[RPCClientProtocol, StringTransport]:
-            """Answer the first get, which makes the client connect."""
+            """Respond to the first get, which makes the client connect."""
             protocol, transport = self.greeted(field(b"writes", b"3"))
             protocol.dataReceived(codec.answer(self.asked(transport)[0], field(b"value", value)))
             return protocol, transport
@@ -353,7 +353,7 @@ class TimeTests(OnItsOwnNetwork):
         self.close()
 
     def test_a_large_value_does_not_wait_for_later_gets(self) -> None:
-        """It would starve if the program always had other gets in flight."""
+        """The large value would starve if the program always had other gets in flight."""
         first = self.client.get(b"k")
         protocol, transport = self.greeted(field(b"writes", b"3"))
         protocol.dataReceived(codec.answer(self.asked(transport)[0], b""))
@@ -446,7 +446,7 @@ class TimeTests(OnItsOwnNetwork):
         self.assertEqual(self.reactor.getDelayedCalls(), [])
 
     def test_a_write_that_is_refused_for_long_does_not_delay_others(self) -> None:
-        """It is the oldest, and would pin the session floor."""
+        """The rejected write is the oldest, and would pin the session floor."""
         client = self.client = TwistedClient(self.reactor, "127.0.0.1:3777", notice=(notices := []).append)
         held = client.put(b"held", b"")
         protocol, transport = self.greeted(field(b"writes", b"3"))
@@ -549,7 +549,7 @@ class ReadsOfAClusterTests(OnItsOwnNetwork):
         self.map = PartitionMap(1, "c", [b""], [0], [replicas])
 
     def at(self, replica: int) -> tuple[RPCClientProtocol, StringTransport]:
-        """Complete the handshake on the last connection, which must be one to this replica."""
+        """Complete the handshake on the latest connection, which must be to this replica."""
         self.assertEqual(self.reactor.tcpClients[-1][1], 3777 + replica)
         protocol, transport = self.connection()
         node = field(b"role", b"server") + field(b"cluster", b"c") + field(b"node", b"s0.%d" % replica)
@@ -559,7 +559,7 @@ class ReadsOfAClusterTests(OnItsOwnNetwork):
         return protocol, transport
 
     def read_once(self) -> tuple[RPCClientProtocol, StringTransport]:
-        """Return the connection to replica 0 after a first read there."""
+        """Complete a first read on replica 0, and return the connection."""
         got = self.client.get(b"k")
         protocol, transport = self.connection()
         transport.abortConnection = lambda: protocol.connectionLost(Failure(ConnectionDone()))  # type: ignore[method-assign]
@@ -596,7 +596,7 @@ class ReadsOfAClusterTests(OnItsOwnNetwork):
 
 
 class AttemptTimeoutTests(SynchronousTestCase):
-    """Connections to one address of a cluster: after a timeout, the next connection waits longer."""
+    """Connections to one cluster address: after a timeout, the next connection gets a longer one."""
 
     def test_only_a_missing_answer_extends_the_time_limit(self) -> None:
         reactor = MemoryReactorClock()

@@ -28,7 +28,7 @@ SHARE = 0.2
 
 
 def late_duplicates(server: ServerProcess, requests: list[bytes]) -> list[bytes]:
-    """Send each write again on a new connection. Return the server's errors, with b"" for none."""
+    """Resend each write on a new connection. Return the server's error codes, with b"" for success."""
     codes = []
     with socket.create_connection((server.host, server.port)) as connection:
         for raw in requests:
@@ -39,7 +39,7 @@ def late_duplicates(server: ServerProcess, requests: list[bytes]) -> list[bytes]
                 assert data, "the server closed the connection"
                 received += data
             answer = boxes[0][1]
-            if b"outcomes" in answer:  # of the first write
+            if b"outcomes" in answer:  # use the first write's outcome
                 count = take_writes(join_blob(split_boxes(raw)[0][0][1], b"writes")).writes
                 outcome = decode_outcomes(answer[b"outcomes"], len(count))[0]
                 codes.append(outcome.code if isinstance(outcome, MadKVError) else b"")
@@ -131,7 +131,7 @@ def test_the_blocking_client(server: ServerProcess, impatient: None, seed: int) 
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
 async def test_many_workers_on_one_client(face: str, server: ServerProcess, impatient: None) -> None:
-    """Each worker has its own keys, so it knows the correct answers."""
+    """Each worker has its own keys, so it knows what responses to expect."""
     prefix = b"workers.%b." % face.encode()
     finals: dict[bytes, bytes] = {}
 
@@ -154,7 +154,7 @@ async def test_many_workers_on_one_client(face: str, server: ServerProcess, impa
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
 async def test_swaps_on_one_key_form_a_chain(face: str, server: ServerProcess, impatient: None) -> None:
-    """They can take effect in any order, but each value is the answer to exactly one other swap."""
+    """The swaps may take effect in any order, but each value is returned by exactly one other swap."""
     values = [b"%d" % number for number in range(400)]
     found: list[bytes | None] = []
     with Proxy(server.host, server.port, at_random(7, 0.1)) as proxy:
@@ -189,7 +189,7 @@ def test_each_box_of_a_first_swap_is_lost_once(
         assert client.stderr().count(b"\n") == 1
 
 
-# --- Disconnected for longer than a session lives ---------------------------------------------------------------------
+# --- Disconnected for longer than the session TTL ---------------------------------------------------------------------
 
 SERVER_WHOSE_TIME_IS_OURS = """
 import signal, time
@@ -258,8 +258,8 @@ def test_an_expired_session_alone_causes_no_error(timed: Process) -> None:
 
 
 def test_a_write_is_not_sent_on_a_closed_connection(timed: Process) -> None:
-    """The server closes it after an idle hour, when the session also expires. A write sent on it would be lost, with an
-    unknown outcome.
+    """The server closes a connection after an idle hour, when the session also expires. A write sent on it would be
+    lost, with an unknown outcome.
     """
     losing = LoseOnce(b"Put", "reply", Fate.PASS_AND_CUT)
     with Proxy("127.0.0.1", port_of(timed), losing) as proxy, BlockingClient(proxy.address) as client:
@@ -290,7 +290,9 @@ STRANGERS = {
 async def test_a_refusal_of_a_wrong_node_does_not_make_an_outcome_known(
     face: str, who: str, server: ServerProcess, impatient: None
 ) -> None:
-    """The server executed the call, and the answer was lost. Now another node has the address, and refuses the call."""
+    """The server executed the request, but the response was lost. Another node now has the address, and rejects the
+    retry.
+    """
 
     def others_come(direction: str, box: Box) -> Fate:
         if direction == "request" or not is_written(box):
@@ -307,7 +309,7 @@ async def test_a_refusal_of_a_wrong_node_does_not_make_an_outcome_known(
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
 async def test_unknown_outcomes_with_many_calls_in_flight(face: str, timed: Process, impatient: None) -> None:
-    """Calls whose answers were lost with the session have an unknown outcome. Later calls work."""
+    """Calls whose responses were lost along with the session have an unknown outcome. Later calls succeed."""
     swallowed = threading.Event()
     sent: set[int] = set()
     last = b""
@@ -364,7 +366,7 @@ def test_a_client_killed_in_the_middle_of_a_call(server: ServerProcess, directio
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
 async def test_an_abandoned_call_is_not_executed_after_the_next(face: str, server: ServerProcess) -> None:
-    """Its request is still in the network. It arrives after the answer to the next call, and is refused."""
+    """The abandoned request is still in the network. It arrives after the next call completes, and is rejected."""
     losing = LoseOnce(b"Put", "request", Fate.CUT)
     with Proxy(server.host, server.port, losing) as proxy:
         async with ClientOf(face, server=proxy.address) as client:

@@ -1,4 +1,4 @@
-"""Locks acquired outside a `with` block, and the notification of their loss, against real servers."""
+"""Locks acquired outside a `with` block, and lock loss notifications, against real servers."""
 
 import asyncio
 import gc
@@ -55,7 +55,7 @@ async def test_a_lock_without_a_block(face: str) -> None:
 @FACES
 @pytest_twisted.ensureDeferred
 async def test_an_unreferenced_lock_is_released(face: str) -> None:
-    """Otherwise the client would renew it for as long as the process lives."""
+    """Otherwise the client would renew the lock for the lifetime of the process."""
 
     async def use(store: Any) -> None:
         gc.disable()
@@ -78,7 +78,7 @@ async def test_an_unreferenced_lock_is_released(face: str) -> None:
 @FACES
 @pytest_twisted.ensureDeferred
 async def test_the_loss_of_a_lock_is_reported(face: str) -> None:
-    """An operator deletes its key. The holder notices at the next renewal."""
+    """An operator deletes the lock's key. The holder notices at the next renewal."""
     told = threading.Event()
 
     async def use(store: Any) -> None:
@@ -100,7 +100,7 @@ async def test_the_loss_of_a_lock_is_reported(face: str) -> None:
 
 
 def test_a_release_wakes_other_threads(server: Any) -> None:
-    """They may be waiting for the lock, or for its loss."""
+    """Other threads may be waiting to acquire the lock, or to be notified of its loss."""
     name = b"held-locks"
     with BlockingClient(server.address) as store, BlockingClient(server.address) as other:
         held, waiting = store.lock(name, on_lost=lambda: 1 / 0), other.lock(name)

@@ -60,7 +60,7 @@ def lease_of(steps: Played) -> AsyncLease:
 
 @pytest.mark.parametrize("split", [b"\xff", b"b"])
 def test_a_transaction_with_an_expired_lease_changes_nothing(steps: Played, split: bytes) -> None:
-    """This transaction is how the client learns of the expiry."""
+    """The client learns of the expiry only through this transaction."""
     steps.split = split
     lease = lease_of(steps)
 

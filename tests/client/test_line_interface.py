@@ -17,7 +17,7 @@ BEYOND_ASCII = bytes(range(0x80, 0x100))
 
 
 def transcript(address: str, data: bytes, *, complaints: int = 0) -> bytes:
-    """Return a client's answers to `data`. It must exit with status 0, with this number of lines on stderr."""
+    """Return a client's output for `data`. The client must exit with status 0 and this many lines on stderr."""
     result = run(address, data)
     assert result.stderr.count(b"\n") == complaints, result.stderr
     assert result.returncode == 0
@@ -103,7 +103,7 @@ def test_comments_and_further_words(server: ServerProcess) -> None:
 
 
 def test_a_byte_order_mark_is_skipped(server: ServerProcess) -> None:
-    """It can be at the start, or in the middle if two files were concatenated."""
+    """A BOM may appear at the start, or mid-stream if two files were concatenated."""
     asked = "\ufeffPUT mark a\r\n\ufeff\n\ufeff  GET mark\n\ufeff# done\n\ufeffDELETE mark".encode()
     assert transcript(server.address, asked) == b"PUT mark not_found\nGET mark a\nDELETE mark found\n"
 

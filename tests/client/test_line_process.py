@@ -66,7 +66,7 @@ def test_both_spellings_of_the_option(server: ServerProcess) -> None:
 
 
 def test_a_terminal_gets_a_line_of_help(server: ServerProcess) -> None:
-    """It is on stderr, and only if stdin is a terminal. All other tests use pipes, and get none."""
+    """The help line goes to stderr, and only if stdin is a terminal. All other tests use pipes and never see it."""
     need("terminals")
     near, far = pty.openpty()
     try:
@@ -110,7 +110,7 @@ def test_ctrl_c_while_idle_and_while_it_waits(server: ServerProcess) -> None:
 
 
 def test_the_server_does_not_get_the_errors_of_a_client_without_stderr(server: ServerProcess) -> None:
-    """The first file opened would take a closed stderr's descriptor, and that would be the socket."""
+    """If stderr is closed, the first file opened reuses its descriptor, and that file would be the socket."""
     shell = f"{sys.executable} -m madkv.client --server {server.address} 2>&-"
     asked = b"PUT closed 1\nFROB\nGET closed\nSTOP\n"
     result = subprocess.run(["sh", "-c", shell], input=asked, capture_output=True, cwd=ROOT, timeout=20)
@@ -119,7 +119,7 @@ def test_the_server_does_not_get_the_errors_of_a_client_without_stderr(server: S
 
 @pytest.mark.parametrize("closing", ["<&-", ">&-"])
 def test_a_closed_stdin_or_stdout_is_refused(server: ServerProcess, closing: str) -> None:
-    """A socket would take its descriptor, and the output would go to the server."""
+    """A socket would reuse the closed descriptor, and the output would go to the server."""
     script = f'exec "$@" {closing}'
     result = subprocess.run(
         ["sh", "-c", script, "sh", *command(server.address)], input=b"PUT lacking 1\n", capture_output=True, cwd=ROOT
@@ -137,7 +137,7 @@ def test_a_stdout_that_cannot_be_written(server: ServerProcess) -> None:
 
 
 def test_it_imports_few_modules() -> None:
-    """This includes the imports of its first call, because they also delay the first answer."""
+    """This includes modules imported by the first call, because they also delay the first response."""
     script = (
         "import sys; from madkv.client import __main__ as m\n"
         "try: m.BlockingClient('127.0.0.1:1', timeout=0.01, notice=len).put(b'k', b'')\n"
@@ -199,7 +199,7 @@ def test_the_reader_is_gone_while_the_server_hangs(own_server: ServerProcess) ->
         assert client.ask(b"GET gone") == b"GET gone null"
         own_server.signal(signal.SIGSTOP)
         client.send(b"PUT gone 1")
-        fresh.send(b"PUT gone 1")  # the client connects, and gets no answer to its handshake
+        fresh.send(b"PUT gone 1")  # the client connects, but its handshake gets no response
         client.close_stdout()
         fresh.close_stdout()
         assert client.wait(AT_ONCE_SECONDS) == 1
@@ -262,7 +262,7 @@ def test_stop_takes_ten_seconds_at_most_if_the_server_hangs_or_is_down(own_serve
 
 
 def test_one_line_for_each_wait(own_server: ServerProcess) -> None:
-    """There is one line for all retries of a call, and another one for the next call that waits."""
+    """All retries of a call share one notice. The next call that waits prints another."""
     address = own_server.address
     with LineClient(address) as client:
         assert client.ask(b"GET said") == b"GET said null"
@@ -294,7 +294,7 @@ def test_a_port_that_speaks_something_else() -> None:
 
 
 def test_help_in_place_of_an_address() -> None:
-    """`just p1::client --help` calls it like this."""
+    """This is how `just p1::client --help` invokes the client."""
     for words in (["--help"], ["--server", "--help"], ["--managers", "-h"]):
         done = subprocess.run([sys.executable, "-m", "madkv.client", *words], cwd=ROOT, capture_output=True, text=True)
         assert (done.returncode, done.stderr) == (0, "") and done.stdout.startswith("usage: ")

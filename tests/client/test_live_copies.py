@@ -1,4 +1,4 @@
-"""Live copies of all clients, with real state machines."""
+"""Live copies in every client, against real state machines."""
 
 import os
 from typing import Any

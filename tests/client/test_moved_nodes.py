@@ -19,8 +19,8 @@ from tests.client.cluster_in_process import FACES, THREE, ClientOf, Cluster
 @pytest.mark.parametrize("is_told_only", [False, True])
 @pytest_twisted.ensureDeferred
 async def test_a_leader_has_moved(face: str, is_told_only: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The other replicas redirect to it, and report a stale map. Older clients refresh their map only then."""
-    monkeypatch.setattr(retry, "FIRST_ATTEMPT_SECONDS", 60.0)  # on a busy machine, the client would ask again
+    """The other replicas redirect to the leader and report a stale map. Older clients refresh their map only then."""
+    monkeypatch.setattr(retry, "FIRST_ATTEMPT_SECONDS", 60.0)  # otherwise the client might retry on a loaded host
     if is_told_only:
         monkeypatch.setattr(RetryState, "should_refresh_map", lambda self: False)
     async with Cluster(*THREE, replicas=3) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
@@ -76,7 +76,7 @@ async def test_calls_with_short_timeouts_find_a_group_that_has_moved(
 @FACES
 @pytest_twisted.ensureDeferred
 async def test_managers_have_moved_one_after_another(face: str) -> None:
-    """Eventually none has its original address. The client learns each new address before the next manager moves."""
+    """Eventually no manager has its original address. The client learns each new one before the next manager moves."""
     async with Cluster(*THREE, managers=2) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         for number, manager in enumerate(cluster.managers):
             await manager.move()
@@ -87,7 +87,7 @@ async def test_managers_have_moved_one_after_another(face: str) -> None:
 
 @pytest_twisted.ensureDeferred
 async def test_two_map_requests_do_not_cancel_each_other() -> None:
-    """A waiting call asks for a new map, and at the same moment another call learns that there is one."""
+    """A waiting call requests a new map just as another call learns that one exists."""
     async with Cluster(*THREE) as cluster:
         store = TwistedClient(reactor, managers=cluster.managers_text)
         await store.get(b"a")
@@ -117,8 +117,8 @@ class OldMapTest(SynchronousTestCase):
     def answers(
         self, *seconds: float, epoch: int = 2, silence: float = 0.0, leaders: tuple[int | None, ...] = ()
     ) -> str:
-        """Reject a call at each of these times. Return `l` for each redirect to the leader, and `m` for each stale
-        map.
+        """Reject a request at each of these times. Return `l` for each leader redirect, and `m` for each stale-map
+        error.
         """
         told, found = StaleMapDetector(), ""
         for at, now in enumerate(seconds):

@@ -1,4 +1,4 @@
-"""`pairs` and `delete_range` of all clients, which read and delete ranges in steps."""
+"""`pairs` and `delete_range` in every client, which read and delete ranges incrementally."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -41,7 +41,7 @@ Pair = tuple[bytes, bytes]
 
 
 def iteration(store: Any, *bounds: Any, **given: Any) -> Callable[[], Awaitable[Pair | None]]:
-    """Return a function that returns the next pair of `store.pairs`, and None after the last one."""
+    """Return a function that fetches the next pair from `store.pairs`, or None once it is exhausted."""
     if isinstance(store, Threaded):
         pairs = store._client.pairs(*bounds, **given)
         return lambda: deferToThread(next, pairs, None)
@@ -232,7 +232,7 @@ def delete_range(store: Any, *bounds: Any, **given: Any) -> Awaitable[int]:
 
 @pytest.fixture
 def short_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each write deletes three pairs at most."""
+    """Limit each write to deleting three pairs."""
     monkeypatch.setattr(transactions, "encode_range_delete", lambda before: encode_range_delete(before, 3))
 
 

@@ -1,4 +1,4 @@
-"""The router: groups and maps, the order of attempts, and the requests of a scan."""
+"""The router: groups, partition maps, retry order and scan requests."""
 
 from itertools import pairwise
 
@@ -251,7 +251,7 @@ class TriesTests(SynchronousTestCase):
         self.assertEqual(RetryState(Router("s:1", None), 0).try_seconds, ATTEMPT_SECONDS_MAX)
 
     def test_a_call_waits_for_a_busy_leader(self) -> None:
-        """The others could only redirect to it, and further requests would add to its load."""
+        """The other replicas could only redirect to the leader, and further requests would add to its load."""
         tries = RetryState(self.router, 0)
         asked, waits = list[int](), list[float]()
         while len(waits) < 5 * BUSY_ATTEMPTS_MAX:
@@ -270,7 +270,7 @@ class TriesTests(SynchronousTestCase):
         self.assertEqual(RetryState(self.router, 0).choose(), 1)
 
     def test_a_call_tries_every_manager_for_the_map(self) -> None:
-        """One may be busy because it is starting. All the others have the map, not only the leader."""
+        """One manager may be busy starting up. Any of the others can serve the map, not just the leader."""
         tries = RetryState(self.router, MANAGERS)
         for manager in range(3):
             self.assertEqual(tries.choose(), manager)
@@ -339,7 +339,9 @@ class HelloTests(SynchronousTestCase):
             self.assertRaises(Rejected, router_of_a_cluster().check_hello, 0, 0, hello)
 
     def test_the_number_of_a_machine_that_has_left(self) -> None:
-        """The map lists another replica there. This is not an operator error, so there is no notice."""
+        """The map lists another replica's address under that number. This is not an operator error, so there is no
+        notice.
+        """
         cluster = router_of_a_cluster()
         cluster.addresses(0).append(cluster.addresses(0)[0])
         number = len(cluster.addresses(0)) - 1
@@ -378,7 +380,7 @@ class HelloTests(SynchronousTestCase):
         self.assertEqual(router.addresses(MANAGERS), [("s", 1), ("m0", 1), ("m1", 1)])
 
     def test_an_only_server_stays_where_it_was_found(self) -> None:
-        """In a container, it may not know the address that clients use."""
+        """A server in a container may not know the address that its clients use."""
         inside, outside = ("0.0.0.0", 3777), ("s", 1)
         for replicas, expected in (([inside], [outside]), ([inside, ("t", 1)], [inside, ("t", 1)])):
             router = Router("s:1", None)

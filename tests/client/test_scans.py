@@ -1,4 +1,4 @@
-"""`scan` and `get_many` of all clients: consistent reads of many keys."""
+"""`scan` and `get_many` in every client: consistent multi-key reads."""
 
 from collections.abc import Awaitable, Callable
 from typing import Any
@@ -52,14 +52,14 @@ def reads_of(group: Group) -> int:
     return sum(times["scan"].counts) + sum(times["get"].counts)
 
 
-# --- One point in time ------------------------------------------------------------------------------------------------
+# --- Point-in-time consistency ----------------------------------------------------------------------------------------
 
 
 @FACES
 @READS
 @pytest_twisted.ensureDeferred
 async def test_no_change_is_seen_without_the_one_before_it(face: str, method: str) -> None:
-    """The first group has answered. Then another client changes its key, and after that, one of the last group."""
+    """After the first group responds, another client updates a key in that group, and then one in the last group."""
     async with (
         Cluster(*THREE) as cluster,
         ClientOf(face, managers=cluster.managers_text) as store,
@@ -232,7 +232,7 @@ def news(*changes: Change, position: bytes = b"2", **fields: bytes) -> Box:
 
 
 def after(part: RangeRead | KeysRead) -> bytes | None:
-    """Return the position from which the next request asks for changes; None if it is a read."""
+    """Return the position from which the next request fetches changes, or None if it is a read."""
     command, fields = part.request()
     if command != codec.WATCH:
         return None
@@ -290,7 +290,7 @@ def test_after_a_gap_everything_is_read_again() -> None:
 
 
 def test_servers_of_earlier_versions() -> None:
-    """Their pages are accepted unvalidated, but they cannot provide the guarantee of `get_many`."""
+    """Pages from older servers are accepted without validation, but cannot provide the guarantee of `get_many`."""
     piece = RangeRead(0, b"a", None, b"z")
     piece.take(page(b"a", position=None, cursor=b"a"))
     piece.take(page(b"b", position=None))

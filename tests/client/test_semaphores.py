@@ -40,7 +40,7 @@ def test_at_most_count_clients_hold_a_permit(group: Group) -> None:
 
 
 def test_a_client_that_waits_comes_before_later_ones(group: Group) -> None:
-    """It keeps renewing its lease, although the first holder stays for longer than the TTL."""
+    """The waiter keeps renewing its lease, even though the first holder keeps its permit for longer than the TTL."""
     holder, steps = semaphore_of(Played(group), 1), Played(group)
     waiting, late = semaphore_of(steps, 1, None), semaphore_of(Played(group), 1)
     enter(holder)
@@ -65,7 +65,7 @@ def test_a_client_that_waits_comes_before_later_ones(group: Group) -> None:
 
 
 def test_a_client_that_has_lost_its_place_in_the_queue_joins_again(group: Group) -> None:
-    """An operator has deleted its key."""
+    """An operator has deleted the waiter's key."""
     holder, steps = semaphore_of(Played(group), 1), Played(group)
     waiting = semaphore_of(steps, 1, 60)
     enter(holder)

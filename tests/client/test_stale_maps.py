@@ -36,7 +36,7 @@ from tests.processes import ServerProcess
 @FACES
 @pytest_twisted.ensureDeferred
 async def test_a_client_finds_a_range_that_has_moved(face: str, impatient: None) -> None:
-    """Two managers have only the old map, which is not enough."""
+    """Two managers still have the old map, so the client must keep looking."""
     async with Cluster(*THREE, managers=3) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         assert await store.put(b"g", b"1") is False
         old = cluster.managers[0].map
@@ -53,7 +53,7 @@ async def test_a_client_finds_a_range_that_has_moved(face: str, impatient: None)
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
 async def test_a_get_that_is_refused_after_the_client_has_the_new_map(face: str) -> None:
-    """The old owner has refused it, so the client does not wait for the new one."""
+    """The rejection came from the old owner, so the client retries at the new one without waiting."""
     async with Cluster(*THREE) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         await gatherResults([store.get(key) for key in (b"g", b"i")])
         group = cluster.groups[0]
@@ -110,7 +110,7 @@ async def test_a_scan_by_an_old_map(face: str, impatient: None) -> None:
         async with ClientOf("deferred", managers=cluster.managers_text) as writer:
             for starts, owners in cuts:
                 cluster.cut(starts, owners)
-                # Each owner has its own pairs with its own keys.
+                # Use fresh keys in each epoch, since each owner keeps its own pairs.
                 keys = [start + b"%d" % cluster.epoch for start in starts]
                 await gatherResults([writer.put(key, b"") for key in keys])
                 expected = [(key, b"") for key in keys]
@@ -140,7 +140,7 @@ async def test_the_client_waits_for_a_group_with_an_older_map(face: str, impatie
 @FACES
 @pytest_twisted.ensureDeferred
 async def test_a_refused_write_goes_to_the_new_owner(face: str) -> None:
-    """The old owner has not executed it, so the client makes a new call at the new owner."""
+    """The old owner did not execute the write, so the client sends it to the new owner as a new call."""
     async with Cluster(*THREE) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         assert await store.put(b"g", b"1") is False
         cluster.groups[0].refusals = [Busy("later")]
@@ -152,7 +152,7 @@ async def test_a_refused_write_goes_to_the_new_owner(face: str) -> None:
 @FACES
 @pytest_twisted.ensureDeferred
 async def test_a_write_whose_answer_was_lost_with_its_range_is_unknown(face: str, impatient: None) -> None:
-    """It could take effect twice at the new owner, and the old owner no longer serves the key."""
+    """A retry at the new owner could apply the write twice, and the old owner no longer serves the key."""
     async with Cluster(*THREE) as cluster:
         losing = LoseOnce(b"Put", "reply", Fate.CUT_FOR_LONG)
         with proxy_before(cluster, 0, 0, losing) as proxy:
@@ -171,7 +171,7 @@ async def test_a_write_whose_answer_was_lost_with_its_range_is_unknown(face: str
 @FACES
 @pytest_twisted.ensureDeferred
 async def test_a_write_whose_answer_was_lost_is_retried_at_the_old_owner(face: str, impatient: None) -> None:
-    """The client has the new map because of another call. The old owner does not have it yet, so it answers."""
+    """The client learnt the new map through another call. The old owner does not have it yet, so it still responds."""
     async with Cluster(*THREE) as cluster:
         losing = LoseOnce(b"Swap", "reply", Fate.CUT)
         with proxy_before(cluster, 0, 0, losing) as proxy:
@@ -193,7 +193,7 @@ async def test_a_write_whose_answer_was_lost_is_retried_at_the_old_owner(face: s
 @pytest_twisted.ensureDeferred
 async def test_the_address_of_a_node_of_another_kind(face: str, server: ServerProcess) -> None:
     async with Cluster(*THREE) as cluster:
-        # As in released versions, whose servers do not name the managers
+        # Mimic released versions, whose servers do not report the managers' addresses.
         member = show_address(cluster.addresses[0][0])
         for given, expected in (
             ({"managers": member}, f"{member} is server s0.0, not a manager: give the client the managers' addresses"),
@@ -210,7 +210,7 @@ async def test_the_address_of_a_node_of_another_kind(face: str, server: ServerPr
 @FACES
 @pytest_twisted.ensureDeferred
 async def test_a_map_with_addresses_of_wrong_nodes(face: str, server: ServerProcess) -> None:
-    """They belong to a server of another cluster, to a manager, and to a server without managers."""
+    """The addresses belong to another cluster's server, a manager, and a standalone server."""
     async with Cluster(*THREE) as cluster:
         cluster.groups[0].servers[0].factory.cluster = b"another"
         cluster.addresses[1][0] = parse_address(server.address)
@@ -226,7 +226,7 @@ async def test_a_map_with_addresses_of_wrong_nodes(face: str, server: ServerProc
 @FACES
 @pytest_twisted.ensureDeferred
 async def test_wrong_nodes_at_some_addresses_do_not_affect_the_others(face: str, impatient: None) -> None:
-    """For example, a node has moved, and a node of another cluster has its port now."""
+    """For example, a node has moved, and another cluster's node has taken over its port."""
     async with Cluster([b""], [0], replicas=3, managers=3) as cluster:
         group = cluster.groups[0]
         group.leader, group.hints = 2, False
@@ -241,7 +241,7 @@ async def test_wrong_nodes_at_some_addresses_do_not_affect_the_others(face: str,
             assert await written is False
             group.servers[2].up()
             assert await store.scan(b"", b"z") == [(b"a", b"2"), (b"b", b"1")]
-            if face != "deferred":  # this client logs them
+            if face != "deferred":  # the Twisted client logs them instead
                 stranger = show_address(group.servers[1].address)
                 assert (
                     store.notices.count(
@@ -262,7 +262,7 @@ async def test_wrong_nodes_at_some_addresses_do_not_affect_the_others(face: str,
 @FACES
 @pytest_twisted.ensureDeferred
 async def test_a_node_with_another_protocol_version_does_not_affect_the_others(face: str, impatient: None) -> None:
-    """For example, it was upgraded first."""
+    """For example, that node was upgraded first."""
     fields = codec.integer(b"version", codec.PROTOCOL_VERSION + 1) + field(b"node", b"s0.0") + field(b"boot", b"")
     async with Cluster([b""], [0], replicas=3) as cluster:
         cluster.groups[0].leader = 1
@@ -289,7 +289,7 @@ async def test_the_commands_of_operators_also_continue_with_the_others() -> None
 
 @pytest_twisted.ensureDeferred
 async def test_leadership_is_not_transferred_in_another_cluster() -> None:
-    """The node that has a replica's address now would accept the command."""
+    """The node that took over the replica's address would accept the command."""
     async with Cluster([b""], [0], replicas=3) as cluster:
         asked: list[int] = []
 

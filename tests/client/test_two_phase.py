@@ -1,4 +1,4 @@
-"""Cross-partition transactions of all clients, against real state machines."""
+"""Cross-partition transactions in every client, against real state machines."""
 
 import asyncio
 from collections.abc import Callable
@@ -34,7 +34,7 @@ ACCOUNTS = [b"a", b"q"]
 
 
 def moving(face: str, one: bytes = b"a", other: bytes = b"q") -> Callable[[Any], Any]:
-    """Return a function for `transact` that moves 1 from an account to another one."""
+    """Return a function for `transact` that transfers 1 from one account to another."""
 
     def move(txn: Any) -> int:
         balances = [int(txn.get(key) or b"0") for key in (one, other)]
@@ -148,7 +148,7 @@ async def test_a_refused_attempt_is_made_again(face: str, kind: int) -> None:
 @FACES
 @pytest_twisted.ensureDeferred
 async def test_a_change_before_the_commit_is_a_conflict(face: str) -> None:
-    """Another client changes what was read, once in each group."""
+    """Another client modifies the read set, once in each group."""
     async with Cluster(*THREE) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         for number, key, kind, expected in ((2, b"q", PREPARE, 6), (0, b"a", COMMIT, 7)):
             happened = on_write(cluster.groups[number], kind, partial(put, cluster.groups[number], key, b"5"))
@@ -163,7 +163,7 @@ async def test_a_change_before_the_commit_is_a_conflict(face: str) -> None:
 async def test_writes_to_a_locked_key_do_not_keep_those_to_other_keys_waiting(
     face: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """They share a batch, and then exceed the session window."""
+    """The other writes share a batch with the blocked one, and then exceed the session window."""
     monkeypatch.setattr(lock_waits, "WAIT_SECONDS", 0.0)
     async with Cluster(*THREE) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         await store.put(b"b", b"0")
@@ -220,7 +220,7 @@ async def test_a_closed_client_aborts_its_transaction(face: str) -> None:
 @FACES
 @pytest_twisted.ensureDeferred
 async def test_a_lock_in_another_partition(face: str) -> None:
-    """The transaction checks it, and writes elsewhere."""
+    """The transaction validates the lock in one partition, and writes to another."""
 
     def save(txn: Any) -> None:
         if txn.get(b"lock") is None:
@@ -317,7 +317,7 @@ def test_a_client_limits_its_transactions_in_flight(monkeypatch: pytest.MonkeyPa
 
 @pytest_twisted.ensureDeferred
 async def test_many_clients_move_money_between_two_accounts() -> None:
-    """They take turns, so each needs few attempts."""
+    """The clients take turns, so each needs only a few attempts."""
     async with Cluster(*THREE) as cluster:
         clients = [ClientOf("deferred", managers=cluster.managers_text) for _ in range(20)]
         stores = [await client.__aenter__() for client in clients]

@@ -64,7 +64,7 @@ def test_input_does_not_mean_that_the_reader_is_gone(poll: Any, pair: tuple[sock
 
 
 def test_a_system_that_does_not_report_lost_readers(monkeypatch: pytest.MonkeyPatch) -> None:
-    """On macOS, `poll` returns POLLNVAL for /dev/null. This does not mean that the reader is gone."""
+    """On macOS, `poll` returns POLLNVAL for /dev/null. This does not mean that the reader has closed it."""
 
     class PollOfMacOS(SelectPoll):
         def poll(self, milliseconds: float | None = None) -> list[tuple[int, int]]:
@@ -76,9 +76,9 @@ def test_a_system_that_does_not_report_lost_readers(monkeypatch: pytest.MonkeyPa
 
 
 def test_a_client_without_poll(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
-    """`eventlet.monkey_patch()` removes it."""
+    """`eventlet.monkey_patch()` removes `select.poll`."""
     monkeypatch.delattr(select, "poll")
-    value = b"v" * 1_000_000  # more than a socket accepts at once
+    value = b"v" * 1_000_000  # more than fits in a single send
     with BlockingClient(server.address) as client:
         client.put(b"no.poll", value)
         assert client.get(b"no.poll") == value

@@ -1,4 +1,4 @@
-"""`watch` of all clients. A copy that follows the changes equals the store, despite all faults."""
+"""`watch` in every client. A copy built from the changes matches the store despite all faults."""
 
 import asyncio
 import os
@@ -43,7 +43,7 @@ KEYS = [b"%c%d" % (first, number) for first in b"adgms" for number in range(4)]
 
 
 class Watcher:
-    """A watch of any client."""
+    """A common interface to any client's watch."""
 
     def __init__(self, store: Any, *arguments: Any, **named: Any) -> None:
         self._store = store
@@ -89,7 +89,7 @@ class Copy:
     def __init__(self, watcher: Watcher) -> None:
         self._watcher = watcher
         self._latest: dict[bytes, int] = {}
-        self._is_new: set[bytes] = set()  # keys without a change since the last start
+        self._is_new: set[bytes] = set()  # keys unchanged since the watch last restarted
         self.pairs: dict[bytes, bytes] = {}
         self.starts = 0
 
@@ -182,7 +182,7 @@ async def test_ranges_that_have_other_owners(face: str) -> None:
 @FACES
 @pytest_twisted.ensureDeferred
 async def test_invalid_and_unsupported_watches_fail(face: str) -> None:
-    """One case is a server that does not know the command."""
+    """This includes a server that does not support the Watch command."""
     async with Cluster([b""], [0]) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         for arguments, words in (((b"b", b"a"), "ends before it starts"), (("b",), "bytes"), ((b"x" * 512,), "511")):
             with pytest.raises(InvalidArgument, match=words):
@@ -196,7 +196,7 @@ async def test_invalid_and_unsupported_watches_fail(face: str) -> None:
 
 
 def old_server(build: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    """The server's side of a connection, without the command Watch."""
+    """The server side of a connection, without support for the Watch command."""
 
     def without_watch(address: Any) -> Any:
         protocol = build(address)
@@ -227,7 +227,7 @@ async def test_a_wait_can_be_cancelled(face: str) -> None:
 @FACES
 @pytest_twisted.ensureDeferred
 async def test_when_the_client_is_closed(face: str) -> None:
-    """A watch of the blocking client uses its own copy of the client, so it continues."""
+    """The blocking client's watch uses its own copy of the client, so it keeps running."""
     async with Cluster(*THREE) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         watcher = Watcher(store)
         assert (await watcher.next()).is_start
@@ -260,7 +260,7 @@ async def test_a_failed_group_does_not_delay_changes_in_others(face: str) -> Non
 
 
 def test_a_timeout_does_not_limit_the_wait_for_a_change(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It limits only the wait for an unresponsive server. The next wait resumes at the same position."""
+    """The timeout applies only to an unresponsive server. The next wait resumes at the same position."""
     monkeypatch.setattr(watches, "WATCH_SECONDS_MAX", 1)
     monkeypatch.setattr(pending_calls, "WATCH_SECONDS_MAX", 1)
     monkeypatch.setattr(retry, "ATTEMPT_SECONDS_MAX", 1.2)

@@ -173,7 +173,7 @@ class Play:
         try:
             self.execute(self.late.pop(self.chance.randrange(len(self.late))))
         except MadKVError:
-            pass  # the client is not told
+            pass  # the client is not notified
 
 
 @pytest.mark.parametrize("is_narrow", [False, True])

@@ -92,7 +92,7 @@ def name_of(command: str) -> str:
 
 
 def package_set_of(command: str) -> str:
-    """Return the package set that a reader has when the documentation tells them to run this command."""
+    """Return the package set that a reader has installed when the documentation tells them to run this command."""
     name = name_of(command)
     if name in recipes():
         return recipes()[name].package_set

@@ -10,7 +10,7 @@ from tests.processes import ROOT
 
 
 def user_environment() -> dict[str, str]:
-    """Return the environment without what the test run has added."""
+    """Return the environment without the variables added by the test run."""
     added = ("MADKV_", "PYTHON", "PYTEST", "COVERAGE", "VIRTUAL_ENV", "JUST")
     environment = {name: value for name, value in os.environ.items() if not name.startswith(added)}
     path = [directory for directory in os.get_exec_path() if not directory.startswith(sys.prefix)]
@@ -23,7 +23,7 @@ def run(*command: str | Path, cwd: Path) -> None:
 
 
 def copy_checkout(clone: Path) -> None:
-    """Copy what a clone would have if the working tree were committed."""
+    """Copy the files that a clone would contain if the working tree were committed."""
     listing = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
     for name in subprocess.check_output(listing, cwd=ROOT, text=True).split("\0"):
         if (ROOT / name).is_file():

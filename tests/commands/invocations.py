@@ -33,7 +33,7 @@ NOT_RUN = {
     r"sim::replay .*(scene|mistake)=.* page=yes": "a step of docs/tour.md; `sim::tour` runs all of them",
     r"^MADKV_PICTURES=": "runs a browser test that CI runs anyway",
 }
-"""Patterns of commands, each with the reason."""
+"""Patterns of commands that are not run, each with the reason."""
 
 SUBSTITUTIONS = {
     # Placeholders.
@@ -51,7 +51,7 @@ SUBSTITUTIONS = {
     # Other hosts and system directories.
     r"192\.0\.2\.9:4777": "$address",
     r"--dir /\S+": "--dir madkv-data",
-    # Sizes that are positional arguments.
+    # Sizes passed as positional arguments.
     r"(sim::run|storage::crash|storage::kill|storage\.flips) \d+": r"\1 2",
 }
 
@@ -70,19 +70,19 @@ class Invocation(NamedTuple):
     options: str = ""
     """Appended to every use of the command, to keep it short. They replace documented options of the same name."""
     arguments: str = ""
-    """For a use that has no arguments."""
+    """Default arguments, used when the command has none."""
     script: str = "{command}"
-    """Shell code around the command. `{last}` is the command's last word."""
+    """Shell code that wraps the command. `{last}` is the command's last word."""
     service: str = ""
 
 
 def until(pattern: str, before: str = "", **fields: str) -> Invocation:
-    """For a server, or a job of many minutes: it succeeds when it prints a line that matches."""
+    """Run a server or a long job, which succeeds once it prints a matching line."""
     return Invocation(script=f"{before}\nserve '{pattern}' {{command}}", **fields)
 
 
 def completes(pattern: str, options: str = "", arguments: str = "") -> Invocation:
-    """For a tool with time bounds, which a short run on a busy machine may miss: it has to print its result."""
+    """Run a tool whose time bounds a short run on a loaded host may miss. It only has to print its result."""
     return Invocation(options, arguments, script=f"completes '{pattern}' {{command}}")
 
 
@@ -187,7 +187,7 @@ INVOCATIONS = {
     "python examples/web_service.py": until("leads", arguments="8001", service="madkv start"),
     "twistd": until(f"serving clients|{NODE}|Usage"),
 }
-"""By the name of the command."""
+"""Invocations, keyed by command name."""
 
 TLS_STORE = "serve 'serving on' madkv start --tls-ca tls/ca.pem --tls-cert tls/s0.pem --tls-key tls/s0.key"
 TWO_STOPPED_MACHINES = """serve 'serving on' madkv start kv0:3777 --new
@@ -207,11 +207,11 @@ VARIANTS = {
         script="./justw sim::exercise 1\necho '    return True' >>exercises/01-one-vote.py\ncompletes . {command}"
     ),
 }
-"""Uses of a command that need another invocation than its other uses, by a pattern."""
+"""Invocations for specific uses of a command, keyed by pattern."""
 
 
 class Case(NamedTuple):
-    """A shell script that runs in a sandbox of its own."""
+    """A shell script that runs in its own sandbox."""
 
     name: str
     package_set: str

@@ -35,7 +35,9 @@ OPTIONAL = {
     "tools.bench.peers": "peers",
     "tools.fuzzing.engine": "fuzz",
 }
-"""Modules that need a larger set than their callers, which load them lazily, after checking that it is installed."""
+"""Modules that need a larger package set than their callers, which check that it is installed and import them
+lazily.
+"""
 PYTEST_PLUGIN = {"madkv.pytest_plugin", "madkv.local.testing"}
 INSTALLED_BY_HAND = {"oxidedb"}
 NOT_INSTALLED_FOR_TESTS = {"google": "protobuf", "grpc": "grpcio"}

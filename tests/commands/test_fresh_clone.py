@@ -23,7 +23,9 @@ UNSHARE = ("unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--
 
 
 class Runner:
-    """Grows one clone through the package sets. The cases of a set run concurrently, before the next is installed."""
+    """Installs successive package sets into one clone. Each set's cases run concurrently before the next is
+    installed.
+    """
 
     def __init__(self, root: Path, selected: list[Case], pool: ThreadPoolExecutor) -> None:
         self._root = root

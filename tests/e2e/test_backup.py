@@ -156,7 +156,7 @@ def test_restore_into_a_different_topology(full: Cluster, file: Path, empty: Clu
 
 @pytest.mark.full
 def test_an_interrupted_restore_can_be_resumed(file: Path, empty: Cluster, tmp_path: Path) -> None:
-    """It is detected and blocks backups. It can be resumed only with the same file."""
+    """An incomplete restore is detected and blocks backups. It can be resumed only with the same file."""
     words = ("restore", file, "--managers", empty.address)
     with BlockingClient(managers=empty.address) as client, Process(madkv_command(*words)) as restoring:
         while client.get(min(PAIRS)) is None and restoring.is_running:
@@ -181,7 +181,7 @@ def test_an_interrupted_restore_can_be_resumed(file: Path, empty: Cluster, tmp_p
 
 @pytest.mark.full
 def test_a_stalled_restore_stops_once_another_has_finished(file: Path, empty: Cluster) -> None:
-    """It does not overwrite later client writes, except with the few pages that were in flight."""
+    """The stalled restore does not overwrite later client writes, except with the few pages that were in flight."""
     words = ("restore", file, "--managers", empty.address)
     last = sorted(PAIRS)[-1000:]
     with BlockingClient(managers=empty.address) as client, Process(madkv_command(*words)) as restoring:
@@ -221,7 +221,9 @@ def test_a_restore_that_stalls_before_writing_its_marker(
     key: bytes,
     why: str,
 ) -> None:
-    """Between its check for other restores and its marker, another one starts, or finishes and clients move in."""
+    """After the restore's initial check but before it writes its marker, another restore starts, or finishes and
+    clients start writing.
+    """
     scan, looks = AsyncClient.scan, []
 
     async def then_others_come(self: AsyncClient, start: bytes, end: bytes) -> list[tuple[bytes, bytes]]:
@@ -306,7 +308,7 @@ def test_concurrent_restores(empty: Cluster, tmp_path: Path) -> None:
 def test_a_restore_survives_losing_its_last_response(
     file: Path, empty: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nothing is left to resume at that point, so it retries the request like any other."""
+    """Nothing is left to resume at that point, so the restore retries the request like any other."""
     delete, asked = AsyncClient.delete, []
 
     async def lost(self: AsyncClient, key: bytes) -> bool:

@@ -140,7 +140,7 @@ def worker(cluster: Cluster) -> Iterator[Worker]:
 
 
 def shut_down(cluster: Cluster, *nodes: NodeId, meanwhile: Callable[[], None] = lambda: None) -> None:
-    """Send SIGTERM and check that every node exits with status 0, even if its peers are gone."""
+    """Send SIGTERM and check that every node exits with status 0, even if its peers are down."""
     daemons = [cluster.process(node) for node in nodes]
     for daemon in daemons:
         daemon.send_signal(signal.SIGTERM)
@@ -211,7 +211,7 @@ def test_servers_serve_without_managers(cluster: Cluster, worker: Worker) -> Non
     for server in servers:
         cluster.start(server)
     worker.wait_for_progress()
-    # They shut down even while waiting for the managers.
+    # Servers shut down even while waiting for the managers.
     shut_down(cluster, *servers)
     cluster.start_all()
     cluster.wait_until_serving()
@@ -279,7 +279,9 @@ def replace_disk(cluster: Cluster, node: NodeId) -> str:
 @replicated
 @pytest.mark.parametrize("name", ["s0.1", pytest.param("m.1", marks=pytest.mark.full)])
 def test_a_lost_disk_is_replaced(cluster: Cluster, name: str) -> None:
-    """An empty disk is refused until the old one is declared lost. No other can be replaced until it has caught up."""
+    """An empty disk is refused until the old one is declared lost. No other disk can be replaced until it catches
+    up.
+    """
     node = cluster.shape.node(name)
     other = next(each for each in cluster.shape.nodes(node.group) if each != node)
     with Worker(cluster.address) as worker:

@@ -14,7 +14,7 @@ SECONDS_MAX = 120
 
 
 def test_two_concurrent_starts_create_one_cluster(tmp_path: Path) -> None:
-    """The second waits and finds the cluster. Both know all its processes, and nothing is left behind."""
+    """The second start waits, then finds the cluster. Both track all its processes, and nothing is leaked."""
     root = tmp_path / "cluster"
     words = ["up", f"root={root}", "partitions=1", "rf=1", "managers=1"]
     ups = [subprocess.Popen([*OPERATE, *words], cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)

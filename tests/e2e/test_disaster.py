@@ -1,4 +1,4 @@
-"""The section "Recover from a disaster" of docs/operations.md, as an operator follows it."""
+"""Follows the "Recover from a disaster" procedure in docs/operations.md, as an operator would."""
 
 import re
 import subprocess

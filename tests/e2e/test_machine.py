@@ -114,7 +114,7 @@ def test_a_bad_disk(
 
 @pytest.mark.parametrize("name", ["full", "readonly", "sync"])
 def test_managers_tolerate_one_bad_disk(done: subprocess.CompletedProcess[str], name: str) -> None:
-    """A server can register a new disk whichever manager is down, as long as two are left, and with all three."""
+    """A server can register a new disk with all three managers up, or with any one of them down."""
     said = case(done, name).partition(", manager (follower): ")[2]
     told = re.findall(r"\] (?:m\.\d (exited)|(recovered) after|s1\.\d has (registered) on a new disk)", said)
     one = ["exited", "registered", "exited", "recovered"]
@@ -140,7 +140,7 @@ def test_clock_jumps(done: subprocess.CompletedProcess[str]) -> None:
 
 
 def test_reads_from_a_paused_server() -> None:
-    """Each is answered or refused if the server resumes, and gets no response otherwise."""
+    """Each read is served or rejected if the server resumes, and otherwise gets no response."""
     with ServerProcess() as server:
         keys = [b"frozen", b"x" * (KEY_BYTES_MAX + 1)]
         with FrozenReads(server.address, keys, 7) as reads, FrozenReads(server.address, keys, 70) as others:

@@ -94,7 +94,7 @@ def move_while_clients_work(cluster: Cluster, name: str) -> None:
         lambda: (cluster.statuses([node])[node] or {}).get("leader") is not None, f"{name} at its new place"
     )
     if node.partition is not None:
-        # Clients do not know its new address yet, so it must step down.
+        # Clients do not know the node's new address yet, so it must step down.
         transfer_to(node, Groups(cluster.address))
         cluster.wait_until(lambda: cluster.leader(node.group) not in (None, node), f"another leader than {name}")
     assert move([f"{name}={cluster.shape.address(node)}"], cluster.address) == 0

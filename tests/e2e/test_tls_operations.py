@@ -148,7 +148,7 @@ def test_operators_without_certificates_are_told_why(cluster: Cluster, file: Pat
 
 
 def test_new_certificates_under_load(cluster: Cluster) -> None:
-    """All nodes reload them without dropping any client or peer connection."""
+    """All nodes reload their certificates without dropping any client or peer connection."""
     with BlockingClient(managers=cluster.address) as client:
         client.put(b"load", b"0")
         connections = dict(client._idle[-1].loop.files)
@@ -207,7 +207,7 @@ def serial_of(cluster: Cluster, node: str) -> int:
 
 
 def test_status_pages_work_with_tls(cluster: Cluster) -> None:
-    """They are served over plain HTTP, and poll the other nodes over TLS."""
+    """Status pages are served over plain HTTP, while their nodes poll each other over TLS."""
     for page in cluster.shape.pages().values():
         assert get(page, "/readyz")[0] == 200
         cluster.wait_until(lambda page=page: is_healthy(page), f"{page} shows all of the cluster")  # type: ignore[misc]

@@ -97,7 +97,7 @@ def test_tools_that_start_their_own_cluster(tmp_path: Path, tool: str, words: li
 
 
 def test_tools_that_call_a_service(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """They use the certificate directory from the environment, and get no response without it."""
+    """The tools use the certificate directory from the environment, and get no response without it."""
     directory = tmp_path / "tls"
     authority.make(directory, {"s0": ["127.0.0.1"]}, ["client"])
     with ServerProcess(*authority.options_of(directory, "s0")) as server:

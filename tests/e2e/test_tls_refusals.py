@@ -177,7 +177,7 @@ def test_a_silent_connection_is_closed(server: ServerProcess) -> None:
 
 
 def test_silent_connections_do_not_block_other_clients(server: ServerProcess, certificates: Certificates) -> None:
-    """The port also limits how many of them it keeps open."""
+    """The port also limits how many silent connections it keeps open."""
     silent = [socket.create_connection((server.host, server.port)) for _ in range(TLS_UNVERIFIED_MAX + 1)]
     try:
         with BlockingClient(server.address, tls=certificates.of("client")) as client:

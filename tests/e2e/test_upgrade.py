@@ -1,7 +1,7 @@
-"""A cluster of the first released version is upgraded node by node under load, with one way back on the way.
+"""Rolling upgrade of a cluster from the first release, under load and with one rollback along the way.
 
-Clients of that version, and of this one, swap values all the time: each gets the value that it has put there last, so
-no call fails, is lost, or counts twice.
+Old and new clients swap values throughout. Each swap must return the client's previous write, which shows that no call
+failed, was lost or was applied twice.
 """
 
 import json
@@ -57,7 +57,7 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @contextmanager
 def clients(installed: Path, managers: str) -> Iterator[None]:
-    """Two clients of the released version and one of this one, which all end well."""
+    """Run two released clients and one current client, and check that all exit cleanly."""
     commands = [released.python(installed, CLIENT)] * 2 + [[sys.executable, "-c", f"import sys\n{CLIENT}"]]
     processes = [
         subprocess.Popen(
@@ -89,7 +89,7 @@ def status(cluster: Cluster) -> list[str]:
 
 @contextmanager
 def tellers(managers: str) -> Iterator[None]:
-    """Three clients of this version that move money between partitions. All transfers count once."""
+    """Run three current clients that transfer money between partitions, and check that each transfer applies once."""
     command = [sys.executable, "-m", "tools.faults.coordinators", "teller", managers]
     processes = [
         subprocess.Popen(
@@ -116,7 +116,7 @@ def test_an_upgrade(installed: Path, tmp_path: Path) -> None:
     nodes = cluster.shape.nodes()
 
     def restart_with(upgraded: frozenset[NodeId]) -> None:
-        """Restart those nodes whose version changes."""
+        """Restart the nodes whose version changes."""
         changing, cluster.upgraded = upgraded ^ cluster.upgraded, upgraded
         restart_all(cluster, print, only=changing)
 
@@ -168,7 +168,7 @@ def test_nodes_of_the_second_released_version_keep_their_arguments(tmp_path: Pat
             store.get_many([b"1", b"z"])
         nodes = cluster.shape.nodes()
         with clients(cluster.installed, cluster.address):
-            for upgraded in (nodes[::2], [], nodes):  # with a way back
+            for upgraded in (nodes[::2], [], nodes):  # upgrade, roll back, upgrade
                 changing, cluster.upgraded = cluster.upgraded ^ frozenset(upgraded), frozenset(upgraded)
                 restart_all(cluster, print, only=changing)
                 store.put(b"after", b"%d" % len(upgraded))
@@ -200,7 +200,7 @@ def test_servers_without_replicas_get_some(installed: Path, tmp_path: Path) -> N
 
 
 def check_that_it_grows(cluster: released.MixedCluster, tmp_path: Path) -> None:
-    """Two machines join. Then all pairs are there without as many of the first ones as may fail."""
+    """Join two machines, then check that all pairs survive losing as many original nodes as the store tolerates."""
     first, lost = cluster.shape.managers[0], (len(cluster.shape.managers) + 2) // 2
     join = "--join", cluster.address
     with StoreProcess(tmp_path / "a", *join) as machine, StoreProcess(tmp_path / "b", *join):
@@ -216,7 +216,7 @@ def check_that_it_grows(cluster: released.MixedCluster, tmp_path: Path) -> None:
 
 
 def check_that_there_is_no_way_back(cluster: released.MixedCluster, node: NodeId) -> None:
-    """The released version says why in one line, and changes nothing."""
+    """Check that the released version refuses the directory with a one-line error, and leaves it unchanged."""
     cluster.terminate(node)
     directory = cluster.directory(node)
     before = released.digests(directory)
@@ -231,7 +231,7 @@ def check_that_there_is_no_way_back(cluster: released.MixedCluster, node: NodeId
 
 
 def check_backup(backup: Path, tmp_path: Path) -> None:
-    """One of the released version is restored into a new cluster of this one."""
+    """Check that a backup taken by the released version can be restored into a new cluster of this version."""
     with Cluster.local(tmp_path / "restored", 1, None) as cluster:
         done = madkv("restore", str(backup), "--managers", cluster.address)
         assert done.returncode == 0, done.stderr
@@ -240,14 +240,16 @@ def check_backup(backup: Path, tmp_path: Path) -> None:
 
 
 def test_tokens_after_a_restore_into_a_cluster_of_the_released_version(installed: Path, tmp_path: Path) -> None:
-    """It has no locks, so the restore cannot raise their tokens. They are higher all the same when it is upgraded."""
+    """The release has no locks, so the restore cannot raise its fencing tokens. They are still higher after an
+    upgrade.
+    """
     backup = tmp_path / "backup"
     with Cluster.local(tmp_path / "old", 1, None) as old, BlockingClient(managers=old.address) as store:
         store.put(b"key", b"value")
         assert madkv("backup", backup, "--managers", old.address).returncode == 0
         with store.lock(b"lock") as lock:
             last = lock.token
-    last += token_at(time.time())  # as if it had run for long, with many locks
+    last += token_at(time.time())  # simulate a long-running cluster that has granted many locks
     cluster = released.MixedCluster.local(tmp_path / "new", 2, None)
     cluster.installed = installed
     future = tmp_path / "future"

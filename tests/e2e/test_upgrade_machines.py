@@ -40,7 +40,7 @@ def addresses(count: int) -> list[str]:
 def checked_load(machines: Machines, old: Path) -> Iterator[Callable[[], None]]:
     """Run an old and a new client. Yield a function that waits until both have made progress.
 
-    They use a program's certificate from the release. At the end, each of their writes has counted exactly once.
+    They use a client certificate issued by the release. On exit, check that each write was applied exactly once.
     """
     environment = os.environ | {"MADKV_CERTIFICATES": str(machines.certify_program(old))}
     with ExitStack() as stack:
@@ -70,7 +70,7 @@ def checked_load(machines: Machines, old: Path) -> Iterator[Callable[[], None]]:
 
 
 def check_progress_is_shown(machines: Machines, old: Path, upgraded: set[int]) -> None:
-    """`madkv status` of either version shows which nodes are upgraded, and so does the JSON of this one."""
+    """Check that both versions of `madkv status`, and this version's JSON output, show which nodes are upgraded."""
     assert __version__ != OLD_VERSION
     expected = {
         f"{group}.{number}": __version__ if number in upgraded else OLD_VERSION
@@ -87,7 +87,7 @@ def check_progress_is_shown(machines: Machines, old: Path, upgraded: set[int]) -
         return {row[0]: row[-1] for row in rows if row and row[0] in expected}
 
     for versions in (in_json, partial(in_table, None), partial(in_table, old)):
-        # A node that answers too late has no version in that report.
+        # A node that responds too late is listed without a version.
         wait_until(lambda versions=versions: versions() == expected, versions)
 
 
@@ -109,7 +109,7 @@ def test_three_machines_are_upgraded_downgraded_and_upgraded_again(old: Path, tm
                     upgraded ^= {number}
                     check_progress_is_shown(machines, old, upgraded)
                     wait_for_progress()
-                    machines.lead(number)  # now the other version follows
+                    machines.lead(number)  # the followers now run the other version
                     wait_for_progress()
                 assert {node["level"] for node in machines.status()["nodes"]} == {OLD_LEVEL}
             done = madkv("finish-upgrade", "--managers", machines.managers)
@@ -122,7 +122,7 @@ def test_three_machines_are_upgraded_downgraded_and_upgraded_again(old: Path, tm
 
 
 def test_machines_of_both_versions_join_a_store_of_the_release(old: Path, tmp_path: Path) -> None:
-    """Each one is invited by the command of the other version."""
+    """Each machine is invited by the other version's `madkv invite`."""
     first, second, third = addresses(3)
     with Machines(tmp_path, [first], tls=True) as machines:
         machines.create(old)

@@ -91,7 +91,7 @@ def running(words: list[str]) -> Iterator[None]:
 
 
 def assert_disagreement(line: str, subject: str, one: str, port: int) -> None:
-    """Check that `line` reports `one` and a peer disagreeing on the p2p port of `subject`, in either direction.
+    """Check that `line` reports `one` and a peer disagreeing on `subject`'s p2p port, in either direction.
 
     If another replica owns that port, it may detect the mismatch first.
     """
@@ -166,7 +166,7 @@ def test_misconfigured_clients(cluster: Cluster, server: ServerProcess) -> None:
 
 
 def test_a_misconfigured_fuzzer_gives_no_verdict(cluster: Cluster, server: ServerProcess, tmp_path: Path) -> None:
-    """It exits as for any usage error, with the error line of the client that it would start."""
+    """The fuzzer exits with a usage error, and prints the error that its clients would have reported."""
     shape = cluster.shape
     for module, address, line in (
         ("p3", server.address, "is a server without managers: give the client its address as --server"),
@@ -195,9 +195,7 @@ def foreign_directories(other: Cluster, tmp_path_factory: pytest.TempPathFactory
 
 
 def test_a_server_with_wrong_peers(cluster: Cluster, blank: Path) -> None:
-    """It exits if most peer addresses are wrong. A single misaddressed peer connects to it, and is discovered that
-    way.
-    """
+    """The server exits if most peer addresses are wrong. A single misaddressed peer is discovered when it connects."""
     p2p, free = cluster.shape.server_p2ps, f"127.0.0.1:{free_ports(1)[0]}"
     own = cluster.directory(cluster.shape.node("s0.1"))
     with out_of_the_way(cluster, "s0.1"):

@@ -203,4 +203,4 @@ WITHOUT_TRACE = {
     "14-first-entry": ("committed < first_own - 1", "committed != first_own", "0 < committed < first_own"),
     "15-still-leading": ("of_read < answered", "of_read == answered"),
 }
-"""The wrong answers that need not be illustrated by a run that violates a named guarantee."""
+"""Wrong answers that are exempt from needing a run that violates a named guarantee."""

@@ -129,7 +129,7 @@ def _bare(address: str) -> str:
             {"a:0": "s0.0", "a:1": "s0.2", "a:2": "s0.1"},
             ["s0.1 answers at the address of s0.2", "s0.2 answers at the address of s0.1"],
         ),
-        # The same with one node down, and a node that also responds at a second address.
+        # As above, but with one node down, and another that also responds at a second address.
         ({"a:0": "s0.0", "a:1": "s0.2"}, ["s0.2 answers at the address of s0.1"]),
         ({"a:0": "s0.0", "a:1": "s0.2", "a:2": "s0.2"}, ["s0.2 answers at the address of s0.1"]),
         ({"a:0": "s0.0", "a:1": "s7.2", "a:2": "s0.2"}, ["s0.1 does not answer"]),

@@ -90,7 +90,7 @@ def test_the_same_path_in_a_container_is_a_different_directory(
 def test_files_stay_while_an_unknown_process_uses_one_of_the_directories(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its command line has a different path if the root was renamed while the nodes were running."""
+    """The node's command line has a stale path if the root was renamed while it was running."""
     monkeypatch.setattr(cluster, "STOP_SECONDS_MAX", 0.0)
     ended = Cluster(Topology.local(range(1, 3), 1, None), tmp_path / "root")
     manager, server = map(ended.directory, ended.shape.nodes())
@@ -104,7 +104,7 @@ def test_files_stay_while_an_unknown_process_uses_one_of_the_directories(
 
 
 def test_a_command_that_waited_for_down_still_excludes_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The lock that it waited for belonged to the directory that `down` removed."""
+    """The command was waiting on a lock in the directory that `down` removed."""
     root = tmp_path / "root"
     root.mkdir()
     lock = fcntl.flock

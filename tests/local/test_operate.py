@@ -364,7 +364,9 @@ def test_a_disk_needed_for_quorum_is_not_replaced(cluster: Cluster, capsys: pyte
 
 
 def test_a_disk_not_needed_for_quorum_is_replaced(cluster: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
-    """Leader or follower, the cluster is healthy on return, so the next disk can be replaced immediately."""
+    """Whether the disk was the leader's or a follower's, the cluster is healthy on return, so the next can be replaced
+    immediately.
+    """
     leader = cluster.leader("s0")
     assert leader is not None
     other = next(node for node in cluster.shape.nodes("s0") if node != leader)

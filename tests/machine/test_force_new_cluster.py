@@ -112,7 +112,7 @@ def test_one_machine_continues_and_the_others_cannot_return(tmp_path: Path) -> N
         wait_until_it_survives(first.address)
         third.signal(signal.SIGKILL)
         third.wait()
-        with BlockingClient(first.address) as client:  # the two others must have these writes
+        with BlockingClient(first.address) as client:  # the other two machines must have these writes
             client.put(b"k", b"v")
             with client.lock(b"lock") as lock:
                 token = lock.token
@@ -132,7 +132,7 @@ def test_one_machine_continues_and_the_others_cannot_return(tmp_path: Path) -> N
                 assert lock.token > token
         line = madkv_refusal(EXIT_REMOVED, "start", "--dir", tmp_path / "0")
         assert f"the machine at {again.address} has gone on alone, as cluster {again.cluster}" in line
-        # It restarts normally, and other machines can join.
+        # The new store restarts normally, and other machines can join it.
         assert again.stop() == 0
         again = start(1)
         assert start(3, "--join", again.address).cluster == again.cluster

@@ -71,12 +71,12 @@ def test_machines_restart_with_and_without_their_disks(tmp_path: Path) -> None:
         for machine in machines:
             machine.signal(signal.SIGKILL)
             machine.wait()
-        # They restart without an address argument, and find each other.
+        # The machines restart without an address argument, and find each other.
         with ThreadPoolExecutor() as pool:
             again = list(pool.map(start, range(3)))
         assert [machine.address for machine in again] == [machine.address for machine in machines]
         wait_until_it_survives(first.address)
-        # One loses its disk.
+        # One machine loses its disk.
         again[0].signal(signal.SIGKILL)
         again[0].wait()
         rmtree(tmp_path / "0")
@@ -132,7 +132,7 @@ def test_one_machine_grows_to_three_and_the_first_is_killed(tmp_path: Path) -> N
 
 @pytest.mark.full
 def test_a_machine_replaces_the_original_daemons(tmp_path: Path) -> None:
-    """It reuses their number, 0, but did not bootstrap the cluster, and must remember that across a restart."""
+    """The machine reuses number 0 but did not bootstrap the cluster, and must remember that across a restart."""
     with Cluster.local(tmp_path / "cluster", 1, 3, 3) as cluster:
         nodes = [cluster.shape.node(name) for name in ("m.0", "s0.0")]
         cluster.kill(*nodes)
@@ -152,7 +152,7 @@ def test_a_machine_replaces_the_original_daemons(tmp_path: Path) -> None:
 def test_daemons_discover_machines_that_joined_while_they_were_down(
     p2p: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Their logs and options list only the original daemons, and the rest of those are gone."""
+    """The remaining daemons' logs and options list only the original daemons, the rest of which are gone."""
     monkeypatch.setattr(Cluster, "p2p", p2p)
     with Cluster.local(tmp_path / "cluster", 1, 3, 3) as cluster:
         off = [node for node in cluster.shape.nodes() if node.replica == 0]

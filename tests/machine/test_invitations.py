@@ -170,7 +170,7 @@ def test_a_program_gets_a_certificate(store: StoreProcess, root: Path, tmp_path:
 
 
 def test_an_uninvited_client_is_rejected(store: StoreProcess, root: Path, tmp_path: Path) -> None:
-    """Both without a certificate and with a self-signed one."""
+    """The client is rejected both without a certificate and with a self-signed one."""
     where = parse_address(store.address)
     write_self_signed(tmp_path)
     (tmp_path / "ca.pem").write_bytes((root / "0" / "tls" / "ca.pem").read_bytes())
@@ -210,7 +210,7 @@ def run_in(home: Path, *words: str) -> str:
 
 
 def service_in(home: Path) -> Process:
-    """Start the command of the unit in contrib/systemd."""
+    """Start the command from the systemd unit in contrib/systemd."""
     command = shlex.join(madkv_command("start"))
     return Process(["/bin/sh", "-c", f"cd {shlex.quote(str(home))} && exec {command}"])
 

@@ -1,4 +1,4 @@
-"""The disk id with which a machine joins."""
+"""The disk id that a joining machine presents."""
 
 import socket
 from pathlib import Path

@@ -51,7 +51,7 @@ def test_removed_machines_cannot_return(tmp_path: Path) -> None:
         (tmp_path / "3" / JOINING).write_text(f"{disk}\n")
         again = start(3, "--join", second.address)
         assert again.cluster == first.cluster
-        # It now has the first machine's number, and keeps it across a restart.
+        # The new machine reuses the first machine's number, and keeps it across a restart.
         assert again.stop() == 0
         assert (tmp_path / "3" / "m.0").exists()
         assert start(3).cluster == first.cluster

@@ -43,7 +43,7 @@ class Manager:
         self.failed: list[str] = []
         self.is_up = False
         self.is_vacant = False
-        """Whether its group has retired the disk of replica 1."""
+        """Whether the group has retired replica 1's disk."""
 
     @property
     def member(self) -> Member:
@@ -201,8 +201,8 @@ class BootstrapTest(SynchronousTestCase):
         self.assertEqual(late.first, group(0, 1, 2))
 
     def test_a_response_from_every_peer_is_not_enough(self) -> None:
-        """Manager 0 has heard from everyone, but 1 loses its disk before 2 hears from it. There must be only one
-        group.
+        """Manager 0 has heard from all peers, but manager 1 loses its disk before manager 2 hears from it. Only one
+        group may form.
         """
         world = self.world()
         world.start(0, 1)
@@ -226,7 +226,7 @@ class BootstrapTest(SynchronousTestCase):
         self.assertIsNone(empty.first)
 
     def test_an_empty_disk_replaces_a_retired_one(self) -> None:
-        """It starts from a first configuration that excludes it, so it cannot vote until it is promoted."""
+        """The new disk starts from a first configuration that excludes it, so it cannot vote until it is promoted."""
         world = self.world()
         world.start(0, 1, 2)
         world.run()

@@ -1,4 +1,4 @@
-"""Commands change nothing if --managers spans several clusters or an undetermined one, whatever the order."""
+"""Commands change nothing if --managers lists several clusters, or the cluster cannot be identified, in any order."""
 
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -38,7 +38,7 @@ def long_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def states(clusters: list[Cluster]) -> list[Any]:
-    """Return each cluster's id and the state of its s0.1."""
+    """Return each cluster's id and the state of its replica s0.1."""
     found = [cluster.status(0) for cluster in clusters]
     return [(status["nodes"]["s0.1"]["state"], status["cluster"]) for status in found]
 
@@ -79,7 +79,7 @@ def test_managers_of_several_clusters_are_rejected(
 def test_a_majority_of_the_listed_managers_must_identify_the_cluster(
     clusters: list[Cluster], server: Any, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Of two managers, the unresponsive one might be the intended one."""
+    """With two managers listed, the unresponsive one might be the one that the operator meant."""
     monkeypatch.setattr(groups, "LEADERLESS_SECONDS_MAX", 0.0)
     before = states(clusters)
     nobody, manager = free_address(), clusters[0].managers
@@ -99,7 +99,7 @@ def test_a_majority_of_the_listed_managers_must_identify_the_cluster(
 def test_a_bootstrapping_manager_is_waited_for(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Until it has bootstrapped, it neither knows its cluster nor serves other requests."""
+    """Until a manager has bootstrapped, it neither knows its cluster nor serves other requests."""
     with ExitStack() as stack:
         cluster = Cluster(tmp_path, stack)
         cluster.start(0)
@@ -120,7 +120,7 @@ def test_a_bootstrapping_manager_is_waited_for(
 def test_a_manager_of_another_cluster_gets_no_request(
     clusters: list[Cluster], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """It may have been unresponsive during the initial survey."""
+    """The manager may have been unresponsive during the initial survey."""
     monkeypatch.setattr(groups, "LEADERLESS_SECONDS_MAX", 0.0)
     before = states(clusters)
     found = Groups(clusters[0].managers)

@@ -149,14 +149,14 @@ class JoiningTest(GrowingTestCase):
         self.assertEqual(self.group.machine.addresses[0, 1], at(2))
 
     def test_a_standby_lost_during_promotion_can_be_replaced(self) -> None:
-        """The other cannot be promoted alone, and must not block the replacement."""
+        """The other standby cannot be promoted alone, and must not block the replacement."""
         self.join(1, 2)
         self.group.apply(Appoint(0, (1, 2)))
         self.assertIsNone(self.group.apply(Vacate(0, 2)))
         self.assertIn("s0.2 has no new disk yet", self.refusal(Vacate(0, 1)))
 
     def test_a_cluster_of_daemons_grows(self) -> None:
-        """Its groups differ in size. For clients, an unused number maps to another replica."""
+        """The cluster's groups differ in size. For clients, an unused replica number maps to another replica."""
         self.begin(rf=3, partitions=1, manager_count=1)
         self.join(3)
         machine = self.group.machine

@@ -235,7 +235,7 @@ class ReplacementTest(SynchronousTestCase):
         self.assertIsInstance(group.register(0, 1), Rejected, "the old one")
         self.assertIsNone(group.register(0, 1, "new", has_vote=True))
         self.assertEqual(machine.slots[0, 1], Slot(disk("new"), group.ports))
-        # It does not revert to catching up: a restarting server does not yet know that it is a voter.
+        # The slot does not revert to catching up: a restarting server does not yet know that it is a voter.
         self.assertIsNone(group.register(0, 1, "new"))
         self.assertEqual(machine.slots[0, 1], Slot(disk("new"), group.ports))
         self.assertEqual(machine.first_configurations[0], first)
@@ -258,7 +258,7 @@ class ReplacementTest(SynchronousTestCase):
         self.assertEqual(group.machine.slots[0, 1].disk, disk("newer"))
 
     def test_a_previously_replaced_disk_is_rejected(self) -> None:
-        """Its log stops before the replacement, so it alone believes that it is a voter."""
+        """The old disk's log ends before the replacement, so it alone still believes that it is a voter."""
         group = self.group
         for name, why in (
             ("new", "the disk of s0.1 was retired by replace-disk"),
@@ -350,7 +350,7 @@ def test_ownership_matches_the_partition_map(partitions: int, data: st.DataObjec
 
 
 def test_a_cluster_keeps_its_initial_ranges() -> None:
-    """Another version of MadKV may have computed them."""
+    """The ranges may have been computed by another version of MadKV."""
     group = Machine(partitions=2)
     cut = ((b"", 1), (b"old", 0))
     founded = ClusterFSM()

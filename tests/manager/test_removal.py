@@ -56,7 +56,7 @@ class RemovalTest(GrowingTestCase):
             self.assertEqual({each.replica for each in machine.wanted(partition).members}, {0, 1})
             self.assertEqual(machine.numbers_left(partition), (2,))
         self.assertEqual(machine.epoch, epoch + 1)
-        # A client may be about to use number 2.
+        # A client may be about to use replica number 2.
         self.assertEqual(machine.partition_map().replicas, [[at(0), at(1), at(1)]] * 2)
         rows = dict(self.group.rows)
         self.remove(2)
@@ -192,7 +192,7 @@ class RemoveRequestTest(GrowingTestCase):
         self.assertEqual(len(machine.slots), 6)
 
     def test_a_machine_that_died_after_promotion_blocks_no_removal(self) -> None:
-        """It could not report its own promotion to the managers."""
+        """The machine died before it could report its promotion to the managers."""
         for partition in (0, MANAGERS):
             self.manager.apply(Appoint(partition, (1, 2)))
         for number in (1, 2):
@@ -220,7 +220,7 @@ class RemoveRequestTest(GrowingTestCase):
         self.assertEqual({each.replica for each in wanted.voters}, {0})
 
     def test_a_leader_with_a_stale_report_is_accepted(self) -> None:
-        """It has not yet learnt that a standby's disk was retired."""
+        """The leader has not yet learnt that a standby's disk was retired."""
         voters = frozenset(Member(number, disk(f"kv{number}")) for number in (1, 2))
         ready = Configuration(voters, frozenset((Member(3, disk("kv3")),)))
         for operation in (Appoint(0, (1, 2)), Join(disk("kv3"), at(3)), Remove(disk("kv2")), Vacate(0, 3)):

@@ -285,7 +285,7 @@ class AddressesTest(SynchronousTestCase):
     def test_options_that_are_wrong_or_old_change_nothing(self) -> None:
         manager = self.restarted(2)
         manager.answering |= {address: place for place, address in manager.machine.addresses.items()}
-        manager.register_all(0, 1)  # they respond at both addresses
+        manager.register_all(0, 1)  # the servers respond at both addresses
         manager.answering = {address: place for place, address in manager.machine.addresses.items()}
         manager.register_all(0, 1)
         self.assertEqual(manager.machine.epoch, 1)
@@ -509,7 +509,8 @@ class OtherReplicasTest(SynchronousTestCase):
         manager = self.manager(FollowerReplica())
         for box in (
             manager.register(0, 1),
-            manager.register(0, 1, disk=b"x" * 16),  # even a request that it would reject, since its state may be stale
+            # Even a request that it would otherwise reject, since its state may be stale
+            manager.register(0, 1, disk=b"x" * 16),
             manager.client.call(codec.REPLACE_DISK, field(b"node", b"s0.1")),
         ):
             self.assertEqual((box[b"_error_code"], box[b"leader"]), (b"NOT_LEADER", b"2"))
@@ -563,7 +564,7 @@ class IntroduceTest(SynchronousTestCase):
         self.assertEqual(answer, IntroduceResponse(ME, Configuration(frozenset()), MANAGERS_OF_THREE))
 
     def test_a_member_of_the_first_configuration_is_accepted(self) -> None:
-        """It was down when the others decided. This also works before Found is applied."""
+        """The member was down when the others decided. This also works before Found is applied."""
         manager = Manager()
         self.assert_accepted(self.introduce(manager, Member(2, b"o" * 16)))
         self.assert_accepted(self.introduce(manager.found(), Member(2, b"o" * 16)))

@@ -60,7 +60,7 @@ def test_options_of_a_replicated_manager() -> None:
 
 
 def test_all_managers_can_have_the_same_peers() -> None:
-    """An odd-sized list must include the manager itself, since its peers are an even number."""
+    """A list of odd length must include the manager itself, since a manager has an even number of peers."""
     for replica in range(3):
         setup = parsed(*NEEDED, "--replica", str(replica), "--peers", "a:3666,b:3666,c:3666").setup
         assert (setup.number, setup.port, setup.p2p_port) == (replica, 3666, 3666)
@@ -206,7 +206,7 @@ def test_a_sole_manager_keeps_its_state_across_a_crash(tmp_path: Path, stack: Ex
     found = PartitionMap.decode(join_blob(cluster.call(0, codec.GET_MAP), b"map") or b"")
     assert found.replicas == [[("127.0.0.1", 3777)], [("127.0.0.1", 3778)]]
     cluster.kill(0)
-    # A different node refuses to use its directory.
+    # A different node refuses to use this manager's directory.
     process = cluster.start(0, "--replica", "0", "--p2p-port", str(free_ports(1)[0]))
     assert process.wait(SECONDS_MAX) == 1
     assert "belongs to node m of cluster" in process.output
@@ -283,7 +283,7 @@ def test_three_managers_bootstrap_a_cluster(tmp_path: Path, stack: ExitStack, se
     assert all(line.startswith(f"trying other nodes: {server.address} is a server") for line in others), others
     # The leader dies, and the others continue.
     cluster.kill(cluster.leader())
-    found = until(lambda: cluster.call(cluster.leader(), codec.GET_MAP))  # it may have to apply its log first
+    found = until(lambda: cluster.call(cluster.leader(), codec.GET_MAP))  # the leader may have to apply its log first
     assert PartitionMap.decode(join_blob(found, b"map") or b"").cluster in names
 
 

@@ -44,7 +44,7 @@ class Browser:
         self._rest = b""
         self._number = 0
         self._session: str | None = None
-        # It reads from descriptor 3 and writes to descriptor 4.
+        # Chromium reads from descriptor 3 and writes to descriptor 4.
         shell = f'exec "$0" "$@" 3<&{to_read} 4>&{to_write}'
         program = find_program(*CHROMIUM)
         command = [program, *FLAGS, "--remote-debugging-pipe", f"--user-data-dir={self._home.name}", "about:blank"]

@@ -123,7 +123,7 @@ def test_metrics_reflect_activity_on_all_daemons(cluster: Cluster) -> None:
 
 
 def test_every_metric_is_documented(cluster: Cluster, solo: tuple[ServerProcess, str]) -> None:
-    """Each appears under its exact name, and every documented metric exists."""
+    """Each metric is documented under its exact name, and every documented metric exists."""
     text = (ROOT / "docs" / "monitoring.md").read_text()
     told = set(re.findall(r"`(madkv_\w+)(?:\{\w+\})?`", text))
     found = set(ONLY_WITH_TLS)
@@ -155,7 +155,8 @@ def test_a_server_without_managers(solo: tuple[ServerProcess, str]) -> None:
     with BlockingClient(server.address) as client:
         client.put(b"k", b"v")
         client.swap(b"k", b"w")
-    wait_until(lambda: value(samples(url), "madkv_call_seconds_count", call="swap") == 1)  # wait out the cached metrics
+    # Wait for the metrics cache to expire
+    wait_until(lambda: value(samples(url), "madkv_call_seconds_count", call="swap") == 1)
     found = samples(url)
     assert {labels[0][1] for labels in found["madkv_call_seconds_count"]} == set(CALLS)
     assert value(found, "madkv_raft_is_leader") == 1
@@ -199,7 +200,7 @@ def test_a_follower_without_a_leader_is_alive_and_not_ready(cluster: Cluster) ->
             cluster.start(node)
         cluster.wait_until_caught_up(*nodes)
     wait_until(lambda: get_json(url, "/readyz")[0] == 200)
-    wait_until(lambda: bool(get_json(url, "/cluster.json")[1]["well"]))  # wait out the poll from when they were down
+    wait_until(lambda: bool(get_json(url, "/cluster.json")[1]["well"]))  # the last poll may predate the restart
 
 
 # --- The whole cluster ------------------------------------------------------------------------------------------------
@@ -389,7 +390,7 @@ def test_garbage_and_idle_connections_do_not_affect_the_daemon(solo: tuple[Serve
                 stranger.shutdown(socket.SHUT_WR)
                 answer = stranger.recv(65536)
             except OSError as error:
-                # The daemon has already closed it, which `shutdown` does not report as a ConnectionError.
+                # The daemon has already closed the socket, which `shutdown` does not report as a ConnectionError.
                 assert isinstance(error, ConnectionError) or error.errno == errno.ENOTCONN
                 answer = b""
             assert b" 200 " not in answer

@@ -140,7 +140,7 @@ class ViewTest(SynchronousTestCase):
         json.dumps(told)
 
     def test_a_group_of_one_has_two_names(self) -> None:
-        """The managers call it `s0`, and it calls itself `s0.0`."""
+        """The managers call the node `s0`, while it calls itself `s0.0`."""
         told = self.view.update(ClusterStatus(0.0, {NodeId(0, None): status("leader")}, MAP, []))
         (node,) = told["groups"][0]["nodes"]
         self.assertEqual((node["node"], node["here"], told["groups"][0]["leader"]), ("s0", True, "s0"))

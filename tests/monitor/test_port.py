@@ -152,8 +152,8 @@ class PortTest(SynchronousTestCase):
         self.assertEqual(transport.value().count(b"HTTP/1.1 "), 1)
 
     def test_pipelined_requests_are_not_served_in_one_burst(self) -> None:
-        """One socket read can hold thousands, and rendering metrics takes milliseconds, so they would starve the
-        reactor.
+        """One socket read can hold thousands of requests. Rendering metrics takes milliseconds, so they would starve
+        the reactor.
         """
         for path in (b"/", b"/nothing"):
             for rest in (b"GET %b HTTP/1.1\r\n\r\n" % path * 1000, b"G"):
@@ -227,7 +227,9 @@ class PortTest(SynchronousTestCase):
         self.assertEqual(lines[1:], [f"closed the connection from 192.168.1.1:54321 {why}{more}"])
 
     def test_idle_connections_are_evicted(self) -> None:
-        """However many there are and however often they reconnect: a failed probe would get a healthy node killed."""
+        """A probe gets through however many idle connections there are, since a failed probe would get a healthy node
+        killed.
+        """
         asked_before, asks = self.connect(), self.connect()
         asks[0].dataReceived(b"GET /later HTTP/1.1\r\n\r\n")
         silent = [self.connect() for _ in range(HTTP_CONNECTIONS_MAX - 2)]

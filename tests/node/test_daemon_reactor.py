@@ -75,7 +75,7 @@ class DaemonReactorTest(SynchronousTestCase):
         self.reactor._poller.close()
 
     def test_soon_runs_after_socket_events(self) -> None:
-        """This lets it batch everything that arrived on them."""
+        """This lets the callback batch everything that arrived on the sockets."""
         self.reactor.soon(lambda: self.done.append("soon"))
         Reader(self, "one")
         Reader(self, "other")
@@ -225,7 +225,7 @@ class DaemonReactorTest(SynchronousTestCase):
 
 
 def test_a_daemon_without_tls_loads_no_openssl() -> None:
-    """Twisted would import it if installed, at a fifth of a daemon's start-up time."""
+    """Twisted would import OpenSSL if it is installed, which costs a fifth of a daemon's start-up time."""
     script = (
         "import sys, madkv.server.tap, madkv.manager.tap; print(*sys.modules);"
         "from madkv.node.reactor import installed_reactor; installed_reactor();"

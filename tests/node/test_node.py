@@ -90,7 +90,9 @@ def test_catch_up_targets_from_an_earlier_term_are_ignored() -> None:
 
 
 def test_a_leader_with_a_retired_disk_transfers_leadership() -> None:
-    """It may have been unreachable when the operator retired its disk. The managers do not name its replacement."""
+    """The leader may have been unreachable when the operator retired its disk. The managers do not name its
+    replacement.
+    """
     server, gave_way = Leading().server, []
     server._is_known = True
     server._host.links = SimpleNamespace(replicas={2, 0})
@@ -105,7 +107,7 @@ def test_a_leader_with_a_retired_disk_transfers_leadership() -> None:
 
 
 def test_a_server_persists_peer_addresses_before_it_can_vote(tmp_path: Path) -> None:
-    """Otherwise it could be a voter that cannot find its peers after a crash while no manager is available."""
+    """Otherwise, after a crash with no manager available, the server could be a voter that cannot find its peers."""
     server: Any = ClusteredServer(Setup(0, 0, 3777, 3777), [("a", 3666)], Clock())
     server.address_cache = AddressCache(tmp_path)
     server._directory = SimpleNamespace(is_new=True, identity=SimpleNamespace(disk=A.disk))

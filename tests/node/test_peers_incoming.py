@@ -193,7 +193,7 @@ class IncomingTest(LogCase):
         self.assertTrue(transport.disconnecting)
 
     def test_a_member_that_connects_again_replaces_its_connection(self) -> None:
-        """The old one may be half-open, and would otherwise linger forever."""
+        """The old connection may be half-open, and would otherwise linger forever."""
         first, first_transport = self.peer()
         second, second_transport = self.peer()
         self.assertTrue(first_transport.disconnecting)

@@ -189,7 +189,7 @@ async def test_a_restarted_peer_reconnects_even_with_another_disk() -> None:
 
 @pytest_twisted.ensureDeferred
 async def test_a_peer_that_has_moved_is_found() -> None:
-    """Its certificate lists a host name, and not the IP address that it connects from."""
+    """The peer's certificate lists a host name, not the IP address that it connects from."""
     async with Replicas(0, 1) as replicas:
         await replicas.stop(1)
         (replicas.ports[1],) = free_ports(1)

@@ -195,7 +195,7 @@ class LinksTest(LogCase):
         self.assertEqual(self.lines[-1], "connected to s0.1 (10.0.0.5:2001)")
         self.lose()
         self.clock.advance(RETRY_SECONDS_MAX)
-        self.connect()  # it is back at its first address, and the other is forgotten
+        self.connect()  # the peer is back at its first address, and the other one is forgotten
         self.assertEqual(self.lines[-1], "connected to s0.1 (127.0.0.1:1001)")
         self.lose()
         self.clock.advance(RETRY_SECONDS_MAX)
@@ -222,7 +222,7 @@ class LinksTest(LogCase):
         self.assertEqual(address_cache, {"s0.1": ("127.0.0.1", 1001)})
 
     def test_an_unconfigured_peer_is_found_through_hints(self) -> None:
-        """The managers supply its address, and a stale address does not shadow a newer one."""
+        """The managers supply the peer's address, and a stale address does not shadow a newer one."""
         self.restart(None, AddressCache())
         self.clock.advance(RETRY_SECONDS_MAX)
         self.assertEqual((self.clock.tcpClients, self.links.connected), ([], {}))
@@ -285,7 +285,7 @@ class LinksTest(LogCase):
         self.assertEqual(self.links.replicas, {1})
 
     def test_a_guest_has_a_link_while_it_is_connected(self) -> None:
-        """This replica lags, and believes that number 1 has left."""
+        """This replica is lagging, and believes that replica 1 has left the group."""
         self.restart(None, AddressCache())
         incoming = self.connect_from("10.0.0.5", "1000,1001")
         self.links.forget(1)
@@ -325,7 +325,9 @@ class LinksTest(LogCase):
         incoming.connectionLost()
 
     def test_a_guest_link_stops_on_disk_id_mismatch(self) -> None:
-        """Its host lost power, so its connection is half-open. Two links would keep displacing each other."""
+        """The non-member's host lost power, so its connection is half-open. Two links would keep displacing each
+        other.
+        """
         pumps = [self.connect()]
         incoming = self.connect_from("127.0.0.1", "1000,1001", disk=b"o" * 16)
         for _ in range(10):
@@ -351,7 +353,7 @@ class LinksTest(LogCase):
             self.misconfigurations.clear()
 
     def test_an_incoming_connection_skips_the_backoff(self) -> None:
-        """It has restarted, and an election may be waiting for it."""
+        """The peer has restarted, and an election may be waiting for it."""
         for _ in range(8):
             self.network.failOnce(Failure(ConnectionRefusedError("nobody listens")))
             self.clock.advance(RETRY_SECONDS_MAX)
@@ -448,7 +450,7 @@ class LinksTest(LogCase):
         self.assertEqual(len(self.received), 1)
 
     def test_a_peer_with_another_protocol_is_logged_once(self) -> None:
-        """Every peer does so if only this node was started without TLS."""
+        """Every peer rejects the connection if this node alone was started without TLS."""
         for _ in range(5):
             pump = self.pump = self.network.succeedOnce(greet=False)
             assert pump is not None

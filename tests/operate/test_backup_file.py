@@ -187,7 +187,7 @@ def test_unsorted_keys_are_rejected(path: Path) -> None:
 
 
 def test_an_existing_file_is_preserved(path: Path, tmp_path: Path) -> None:
-    """It also stays intact if the new backup fails."""
+    """The existing file also stays intact if the new backup fails."""
     path.write_bytes(b"precious")
     with pytest.raises(FileExistsError, match="--force replaces it"):
         write(path)
@@ -258,7 +258,7 @@ def test_file_systems_without_anonymous_files(path: Path, monkeypatch: pytest.Mo
 
 
 def test_a_full_disk_on_close_leaves_no_file(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Without anonymous files too: closing flushes the buffer, and fails."""
+    """Even without anonymous files, nothing is left behind when the final flush on close fails."""
     monkeypatch.setattr(backup_file, "_open_unnamed", lambda directory: None)
     with pytest.raises(OSError, match="No space left"), BackupWriter(path, force=False) as writer:
         full = os.open("/dev/full", os.O_WRONLY)

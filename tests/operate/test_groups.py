@@ -1,6 +1,6 @@
 """How operator commands handle a missing, unresponsive or replaced leader, and when they give up.
 
-The clock advances only while they sleep.
+The clock advances only while a command sleeps.
 """
 
 import time
@@ -44,7 +44,7 @@ def boxed(fields: bytes) -> Box:
 
 
 class Nodes:
-    """A partition of two replicas. `answer` returns or raises the response of replica 0 or 1 to a command."""
+    """A partition with two replicas. `answer` returns or raises either replica's response to a command."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, answer: Answer) -> None:
         self.seconds = 0.0
@@ -183,7 +183,7 @@ def test_a_group_read_that_restarts_repeatedly(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_a_consumer_error_does_not_restart_the_read(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A full disk, for example."""
+    """The consumer may fail because of a full disk, for example."""
     nodes = Nodes(monkeypatch, lambda number, fields: boxed(POINT + blob(b"pairs", b"")))
 
     def full(pairs: Any) -> None:

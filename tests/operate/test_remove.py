@@ -30,7 +30,7 @@ def test_removal_waits_for_an_odd_number_of_voters() -> None:
 
 
 def test_removal_does_not_wait_for_a_dead_machine() -> None:
-    """It died just before its promotion to voter. The operator has to remove it too."""
+    """The machine died just before its promotion to voter. The operator has to remove it too."""
     assert removing._is_reconfigured(look("0/aaaa 4/eeee", "rrcrr", silent=2), GONE, GONE_DISK)
     assert not removing._is_reconfigured(look("0/aaaa 1/2222", "rrcrr", silent=2), GONE, GONE_DISK)
 

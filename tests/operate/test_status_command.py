@@ -75,7 +75,7 @@ def test_help() -> None:
     ],
 )
 def test_a_malformed_status_counts_as_no_response(said: str) -> None:
-    """It may come from another program or a broken node. The other nodes are still shown."""
+    """A malformed status may come from another program or a broken node. The other nodes are still shown."""
     assert read_status(said.encode()) is None
 
 
@@ -101,7 +101,7 @@ def test_remotely_reachable_nodes_without_tls_are_a_warning() -> None:
 
 
 def test_stuck_transactions_are_a_warning() -> None:
-    """Their coordinator has lost its quorum."""
+    """The transactions' coordinator has lost its quorum."""
     status = {"role": "leader", "transactions": 2, "transaction_seconds": 9, "transaction_waits": 3}
     assert warnings({parse_node("s1.0"): status}) == []
     (line,) = warnings({parse_node("s1.0"): status | {"transaction_seconds": 10}, parse_node("s1.1"): None})

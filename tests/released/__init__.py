@@ -1,1 +1,1 @@
-"""What released versions offered: a list of it, and tests that it is still there."""
+"""Backward compatibility: records of each release's interface and data, and tests that they still work."""

@@ -23,7 +23,7 @@ from madkv.cli import main
 WAIT_SECONDS_MAX = 120.0
 POLL_SECONDS = 0.05
 OPAQUE = {"fields", "vote"}
-"""JSON fields whose members depend on the message or on timing."""
+"""JSON fields whose contents depend on the message or on timing."""
 PATHS = ("", "page.css", "page.js", "icon.svg", "cluster.json", "metrics", "healthz", "readyz", "nothing")
 AS_JSON = {
     "madkv status": "status --managers {managers} --json",
@@ -63,7 +63,7 @@ COMMANDS = (
     "cluster status --root {root}/nothing",
     "certificates --dir {root}/certificates",
 )
-"""Commands in their order; tabs stand for spaces in a word."""
+"""Commands in execution order. A tab stands for a space within an argument."""
 VARIABLES = ("MADKV_TLS_CA", "MADKV_TLS_CERT", "MADKV_TLS_KEY")
 TLS_COMMANDS = (
     "invite web --dir {root}/machine",
@@ -73,7 +73,7 @@ TLS_COMMANDS = (
     "status --managers {machine}",
     "status --managers {machine} --tls-ca {tls}/ca.pem --tls-cert {tls}/client.pem --tls-key {tls}/client.key",
 )
-"""Commands for a machine of `madkv start --secure`."""
+"""Commands to run against a `madkv start --secure` machine."""
 PROGRAMS = (
     "madkv.client --managers {managers}",
     "madkv.client --managers {managers} --exit-on-error",
@@ -85,7 +85,7 @@ PROGRAMS = (
     "tests.storage.flips 1",
     "tests.raft.test_random_schedules 1",
 )
-"""The arguments of `python -m` for the programs that released pages name. Their input is one invalid line."""
+"""The `python -m` arguments of the programs named in released documentation. Each is fed one invalid line."""
 FIXTURES_TEST = """
 from madkv.client.blocking import BlockingClient
 
@@ -101,7 +101,7 @@ def test_each_test_gets_an_empty_store(madkv_store):
 
 
 def fields(value: Any, path: str = "") -> Iterator[str]:
-    """Return the path of each field of a JSON value."""
+    """Return the path of every field in a JSON value."""
     if isinstance(value, list):
         for each in value:
             yield from fields(each, f"{path}[]")
@@ -113,14 +113,16 @@ def fields(value: Any, path: str = "") -> Iterator[str]:
 
 
 def run(command: str, places: dict[str, str]) -> tuple[int, str]:
-    """Run a command of `madkv` in this process; variables may precede it. Return its exit status and output."""
+    """Run a `madkv` command in-process, with optional leading variable assignments. Return its exit status and
+    output.
+    """
     words = [word.replace("\t", " ") for word in command.format(**places).split(" ")]
     out = io.StringIO()
     with mock.patch.dict(os.environ), redirect_stdout(out), redirect_stderr(io.StringIO()):
         while words[0].startswith("MADKV_"):
             name, _, value = words.pop(0).partition("=")
             os.environ[name] = value
-        if words[0] == "start":  # it runs a reactor, which cannot run twice in one process
+        if words[0] == "start":  # `start` runs a reactor, which cannot run twice in one process
             return run_module(["madkv.cli", *words]), ""
         try:
             status = main(words)
@@ -136,7 +138,7 @@ def run_module(words: list[str], cwd: Path | None = None) -> int:
 
 
 def get(url: str) -> tuple[int, str]:
-    """Return the status and the body of a page."""
+    """Fetch a page and return its HTTP status and body."""
     try:
         with urllib.request.urlopen(url) as answer:
             return answer.status, answer.read().decode()
@@ -160,7 +162,7 @@ def free_ports(count: int) -> list[int]:
 
 
 def wait_until(condition: Callable[[], object], what: str) -> None:
-    """Poll until the condition holds. A port that is still closed does not count as an error."""
+    """Poll until the condition holds, ignoring errors from ports that are not open yet."""
     deadline = time.monotonic() + WAIT_SECONDS_MAX
     while True:
         with suppress(OSError):
@@ -199,7 +201,7 @@ def daemons(root: Path, ports: list[int], http: list[int]) -> dict[str, list[str
 
 
 def record(checkout: Path) -> dict[str, dict[str, Any]]:
-    """Start a cluster of separate daemons and a machine of `madkv start` with TLS, and record their behaviour."""
+    """Start a cluster of separate daemons and a `madkv start` machine with TLS, and record their behaviour."""
     with tempfile.TemporaryDirectory(prefix="madkv-answers-") as scratch, ExitStack() as stack:
         root = Path(scratch)
         (root / "damaged").write_bytes(b"MadKV backup 1\n" + bytes(100))
@@ -239,7 +241,7 @@ def record(checkout: Path) -> dict[str, dict[str, Any]]:
         told["/cluster.json"].append(get(view)[1])
         told |= {name: [run(command, places)[1]] for name, command in AS_JSON.items()}
         told["log"] = (root / "s0.2.log").read_text().splitlines()
-        first_object = json.JSONDecoder().raw_decode  # the check of a machine prints one for each node
+        first_object = json.JSONDecoder().raw_decode  # checking a machine prints one JSON object per node
         found["json"] = {
             name: sorted({field for text in texts for field in fields(first_object(text)[0])})
             for name, texts in told.items()

@@ -1,6 +1,6 @@
-"""The content of the archived stores of 846bc90. That release runs this file, so it uses only the released API.
+"""The contents of the archived 846bc90 stores. That release runs this file, so it uses only the released API.
 
-    content.py ADDRESSES PREFIX     writes everything under the prefix, and prints a receipt as JSON
+content.py ADDRESSES PREFIX     writes everything under the prefix, and prints a receipt as JSON
     content.py ADDRESSES            writes keys that expire a few seconds later
 
 The program exits without releasing its locks, leases and sessions.
@@ -50,13 +50,13 @@ def call(addresses: str, command: str, **fields: bytes) -> amp.AmpBox:
 
 
 def add_once(addresses: str, prefix: bytes, session: str) -> bytes:
-    """Add 7 to a key as the first call of a session. A retry must return the recorded answer and add nothing."""
+    """Add 7 to a key as a session's first request. A retry must return the recorded outcome without adding again."""
     fields = {"key": prefix + b"once", "number": b"7", "session": session.encode(), "sequence": b"1", "floor": b"1"}
     return bytes(call(addresses, "Add", **fields)[b"value"])
 
 
 def write(store: BlockingClient, addresses: str, prefix: bytes, held: ExitStack) -> dict[str, object]:
-    """Write every kind of content, and return what only the store could choose."""
+    """Write every kind of data, and return the values that the store assigned."""
     for key, value in PAIRS.items():
         store.put(prefix + key, value)
     for key in (b"deleted", b"range/1", b"range/2", b"swapped"):

@@ -1,10 +1,10 @@
-"""Makes the directories that test_directories.py opens, with a real cluster of one manager and one server:
+"""Generate the data directories for test_directories.py, using a real cluster of one manager and one server:
 
-    python -m tests.released.directories
+python -m tests.released.directories
 
-`level1.tar.xz` comes from the first released version, each other archive from the first version of its level. The nodes
-of commit 0e996ea went on with each of them and left `0e996ea-level1.tar.xz` and so on. Do not make archives anew that
-are there: later versions must open what earlier ones have written.
+`level1.tar.xz` was written by the first release, and each other archive by the first version to support its level.
+Commit 0e996ea then ran on each of them, producing `0e996ea-level1.tar.xz` and so on. Never regenerate an existing
+archive: later versions must be able to open what earlier ones wrote.
 """
 
 import asyncio
@@ -41,31 +41,31 @@ from tools.harness.cluster import Cluster
 
 HERE = Path(__file__).parent
 JOINED = HERE / "level4-joined.tar.xz"
-"""Has the directories of a machine that another one has joined."""
+"""The directories of a machine after a second machine joined it."""
 LEFT = HERE / "level4-left.tar.xz"
-"""Has the directories of a machine that another one has joined and left. It has all that is new in level 4."""
+"""The directories of a machine after a second machine joined and left. Covers every feature added in level 4."""
 NODES = ("m", "s0")
 PAIRS = {b"%d" % number: b"value %d" % number for number in range(0, 90, 3)} | {b"long": b"v" * 5000, b"\xff\0": b""}
 
 LOCKED = b"lock"
-"""A key that is bound to a lease, from level 3 on."""
+"""A key attached to a lease (level 3 and later)."""
 SECOND = "0e996ea"
-"""The second released version."""
+"""The second release."""
 GONE_ON = {key: value for key, value in PAIRS.items() if key != b"long"} | {b"swapped": b"2", b"after": b"v" * 3000}
-"""The pairs after its writes."""
+"""The expected pairs after the second release's writes."""
 OPEN = {b"counter": b"5", b"decided": b"1", b"expiring": b"1", b"leased": b"2", b"stays": b"1"}
-"""The pairs of the machine that was left."""
+"""The expected pairs in the `LEFT` archive."""
 TOGETHER = {b"debit": b"-1", b"credit": b"1"}
-"""The pairs of a transaction, from level 3 on."""
+"""Pairs written in one transaction (level 3 and later)."""
 
 
 def archive_of(level: int, version: str = "") -> Path:
-    """Return the archive with directories of this level, from its first version or a released one."""
+    """Return the archive for this level, as written by the version that introduced it or by the given release."""
     return HERE / f"{version and version + '-'}level{level}.tar.xz"
 
 
 def make(level: int, scratch: Path) -> None:
-    """Have the nodes write their directories, kill them, and pack the directories."""
+    """Write data to a new cluster, kill its nodes, and archive their directories."""
     cluster = released.MixedCluster.local(scratch / "cluster", 1, None)
     if level == 1:
         cluster.installed = released.install(scratch / "released")
@@ -96,7 +96,7 @@ async def _lock(managers: str) -> None:
 
 
 def go_on(level: int, scratch: Path) -> None:
-    """Let this version use the directories of a level, kill its nodes, and pack the directories again."""
+    """Run this version on a level's archived directories, kill its nodes, and archive the result."""
     cluster = Cluster.local(scratch / "cluster", 1, None)
     cluster.root.mkdir()
     subprocess.run(["tar", "-xf", archive_of(level), "-C", cluster.root], check=True)
@@ -121,7 +121,7 @@ def go_on(level: int, scratch: Path) -> None:
 
 
 def join(level: int, scratch: Path) -> None:
-    """Let a second machine join a store, kill both, and pack the directories of the first one."""
+    """Join a second machine to a store, kill both, and archive the first machine's directories."""
     with StoreProcess(scratch / "0") as first, StoreProcess(scratch / "1", "--join", first.address) as second:
         with BlockingClient(first.address) as client:
             for key, value in PAIRS.items():
@@ -136,8 +136,7 @@ def join(level: int, scratch: Path) -> None:
 
 
 def leave(level: int, scratch: Path) -> None:
-    """Let a second machine join a store and leave it. Kill the first one in the middle of two transactions, and pack
-    its directories."""
+    """Add a second machine and remove it, then kill the first during two transactions and archive its directories."""
     with StoreProcess(scratch / "0") as first:
         with StoreProcess(scratch / "1", "--join", first.address) as second:
             assert madkv("remove", second.address, "--managers", first.address).returncode == 0
@@ -150,7 +149,7 @@ def leave(level: int, scratch: Path) -> None:
 
 
 async def _use_all(store: StoreProcess) -> None:
-    """Keep keys that expire, that are bound to a lease by a transaction, and that an open part will bind."""
+    """Write keys with a TTL, keys attached to a lease, and a prepared transaction that will attach more."""
 
     def bind(txn: AsyncTransaction) -> None:
         txn.put(b"leased", b"1", lease)
@@ -177,7 +176,7 @@ async def _use_all(store: StoreProcess) -> None:
 
 
 def add_file(archive: tarfile.TarFile, path: Path, root: Path) -> None:
-    """Add a file under its path below `root`. A data file loses the unused space that is preallocated at its end."""
+    """Add a file by its path relative to `root`, trimming a data file's unused preallocated space."""
     info = tarfile.TarInfo(str(path.relative_to(root)))
     info.size, info.mode = path.stat().st_size, path.stat().st_mode & 0o777
     if path.name == DATA_FILE:
@@ -188,7 +187,7 @@ def add_file(archive: tarfile.TarFile, path: Path, root: Path) -> None:
 
 
 def main() -> None:
-    """Make what is missing."""
+    """Generate the missing archives."""
     missing = [(make, level, archive_of(level)) for level in range(1, LATEST + 1)]
     missing += [(go_on, level, archive_of(level, SECOND)) for level in (1, 2, 3)]
     missing += [(join, 4, JOINED), (leave, 4, LEFT)]

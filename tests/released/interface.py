@@ -1,9 +1,9 @@
 """Record the public interface of the checkout that `madkv` is imported from.
 
-    PYTHON_OF_A_RELEASE tests/released/interface.py >tests/released/COMMIT.json
+PYTHON_OF_A_RELEASE tests/released/interface.py >tests/released/COMMIT.json
 
-The recorder runs against old and new versions alike, so it imports only released module paths, and it reads no message
-or help text. Never regenerate the record of a release. That of 0e996ea includes the interface of e9d9a0f.
+The recorder runs against old and new versions alike, so it imports only released module paths, and it ignores messages
+and help text. Never regenerate a release's record. The record for 0e996ea also covers e9d9a0f.
 """
 
 import argparse
@@ -34,7 +34,7 @@ PYTHON = {
     "madkv.client.aio": ["AsyncClient"],
     "madkv.tls": ["TLSFiles"],
 }
-# The tools with options, as `python -m` takes them.
+# The tools that take options, as arguments to `python -m`.
 TOOLS = (
     *(f"madkv.bench.{name}" for name in "compare cpu everything growth load profile report run".split()),
     *(f"madkv.testing.operate {name}" for name in "up down status kill-node start-node replace-disk".split()),
@@ -51,7 +51,7 @@ DAEMONS = ("madkv.server.tap", "madkv.manager.tap")
 
 
 def recipes() -> dict[str, list[str]]:
-    """Each recipe with its parameters."""
+    """Return each recipe with its parameters."""
     command = [JUST, "--justfile", ROOT / "Justfile", "--dump", "--dump-format", "json"]
     dumped = json.loads(subprocess.run(command, capture_output=True, text=True, check=True).stdout)
     modules = {"": dumped, **{f"{name}::": module for name, module in dumped["modules"].items()}}
@@ -67,7 +67,7 @@ def recipes() -> dict[str, list[str]]:
 
 
 class Parsing(BaseException):
-    """Stops a program when it begins to parse its arguments. The argument is its parser."""
+    """Raised to stop a program as it starts parsing its arguments. Carries the parser."""
 
 
 def parser_of(program: Callable[[], object]) -> argparse.ArgumentParser:
@@ -105,7 +105,7 @@ def options_of_tool(command: str) -> list[str]:
 
 
 def commands(parser: argparse.ArgumentParser, *words: str) -> dict[str, list[str]]:
-    """Return the options of a command and their defaults, and the same for its subcommands."""
+    """Return a command's options and their defaults, recursing into its subcommands."""
     defaults = [
         f"{action.option_strings[-1].lstrip('-')}={action.default}"
         for action in parser._actions
@@ -118,20 +118,20 @@ def commands(parser: argparse.ArgumentParser, *words: str) -> dict[str, list[str
 
 
 def variables() -> dict[str, list[str]]:
-    """Return the environment variables that the product and the recipes use. `answers` tests those of the product."""
+    """Return the environment variables used by the product and the recipes. `answers` exercises the product's."""
     sources = [ROOT / "justw", ROOT / "Justfile", *(ROOT / "justmod").iterdir(), *(ROOT / "madkv").rglob("*.py")]
     text = "".join(path.read_text() for path in sources if path.is_file())
     return {variable: [] for variable in sorted(re.findall(r"\bMADKV_[A-Z_]+", text))}
 
 
 def options_of_daemon(module: str) -> list[str]:
-    """What `twistd madkv-server --help` lists."""
+    """Return the options that `twistd madkv-server --help` lists."""
     options = importlib.import_module(module).Options()
     return sorted(option.rstrip("=") for option in options.longOpt)
 
 
 def amp_commands() -> dict[str, dict[str, list[str]]]:
-    """The arguments, response and error codes of each AMP command. Optional fields end with `?`."""
+    """Return the arguments, response and error codes of each AMP command. Optional fields end with `?`."""
     from twisted.protocols import amp
 
     from madkv.wire import commands
@@ -151,7 +151,7 @@ def amp_commands() -> dict[str, dict[str, list[str]]]:
 
 
 def signatures() -> dict[str, list[str]]:
-    """The public classes of the Python clients, and their methods with their parameters."""
+    """Return the public classes of the Python clients, with their method signatures."""
     return {
         f"{module}.{path}": objects.parameters(member)
         for module, names in PYTHON.items()
@@ -161,7 +161,7 @@ def signatures() -> dict[str, list[str]]:
 
 
 def errors() -> dict[str, list[str]]:
-    """The errors: what else catches them, and their attributes."""
+    """Return each error's base classes and attributes."""
     from madkv import errors
 
     return {
@@ -172,7 +172,7 @@ def errors() -> dict[str, list[str]]:
 
 
 def limits() -> dict[str, list[str]]:
-    """The limits that decide outcomes. Replicas of different versions must agree on them."""
+    """Return the limits that affect outcomes. Replicas of different versions must agree on them."""
     from madkv import levels
 
     groups = {f"sessions at level {level}": each for level, each in levels.SESSION_LIMITS.items()}
@@ -181,7 +181,7 @@ def limits() -> dict[str, list[str]]:
 
 
 def public(name: str, cls: type) -> Iterator[tuple[str, Callable[..., object]]]:
-    """A class, and its public methods."""
+    """Describe a class and its public methods."""
     yield name, cls
     for attribute, member in inspect.getmembers(cls, inspect.isfunction):
         if not attribute.startswith("_"):
@@ -189,7 +189,7 @@ def public(name: str, cls: type) -> Iterator[tuple[str, Callable[..., object]]]:
 
 
 def interface() -> dict[str, dict[str, object]]:
-    """All of it."""
+    """Return the complete interface record."""
     return {
         "recipes": recipes(),
         "tools": {command: options_of_tool(command) for command in TOOLS},

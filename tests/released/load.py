@@ -1,8 +1,8 @@
-"""A client that checks every answer. Releases since 846bc90 can run this file: it uses only the released API.
+"""A load generator that validates every response. It uses only the released API, so 846bc90 and later can run it.
 
-    load.py ADDRESSES NAME
+load.py ADDRESSES NAME
 
-It runs rounds of calls until its input ends, and then prints their number. Any failed call or wrong answer ends it.
+It runs rounds of calls until EOF on stdin, then prints the round count. It exits on any failed call or bad response.
 """
 
 import select
@@ -14,7 +14,7 @@ from madkv.client.blocking import BlockingClient
 LEASE_SECONDS = 120
 """Far longer than a leader election on a busy machine."""
 TOTALS = (b"total/added", b"total/transacted", b"total/locked")
-"""Each round of each client increments each of these keys, by a different mechanism."""
+"""Counters that every client increments once per round, each by a different mechanism."""
 
 
 def increment(store, key: bytes) -> None:
@@ -33,7 +33,7 @@ def main(addresses: str, name: bytes) -> int:
             value = b"%d" % rounds
             assert store.swap(key, value) == last_value, "a write was lost or applied twice"
             while (seen := next(changes)) != value:
-                assert seen == last_value, "the watch skipped a change"  # it repeats the pair after a new start
+                assert seen == last_value, "the watch skipped a change"  # a restarted watch repeats the pair
             total = store.add(added)
             assert total > last_sum
             last_value, last_sum = value, total

@@ -1,4 +1,4 @@
-"""A store of `madkv start` in which each machine runs either a released version or this one."""
+"""A mixed-version `madkv start` store: each machine runs either a release or this version."""
 
 import json
 import os
@@ -27,7 +27,7 @@ def wait_until(condition: Callable[[], object], describe: Callable[[], object]) 
 
 
 def command(installed: Path | None, *words: str | Path) -> list[str]:
-    """Return a `madkv` command of an installed release, or of this version for None."""
+    """Return a `madkv` command line for an installed release, or for this version if None."""
     return madkv_command(*words) if installed is None else released.madkv(installed, *map(str, words))
 
 
@@ -37,12 +37,12 @@ def run(installed: Path | None, *words: str | Path) -> str:
 
 
 def program(installed: Path | None, path: str, *words: str) -> list[str]:
-    """Return the command that runs a Python file with the clients of an installed release, or of this version."""
+    """Return the command that runs a Python file against an installed release's client library, or this version's."""
     return [*released.python(installed or ROOT, f"import runpy; runpy.run_path({path!r}, run_name='__main__')"), *words]
 
 
 class Machines:
-    """Inside a `with` statement, this process and its children use the certificate of machine 0, if there is TLS."""
+    """A context manager for the machines. With TLS, this process and its children use machine 0's certificate."""
 
     def __init__(self, root: Path, addresses: Sequence[str], tls: bool) -> None:
         self.root, self.addresses, self.tls = root, list(addresses), tls
@@ -66,7 +66,7 @@ class Machines:
         return self.root / f"kv{number}"
 
     def create(self, installed: Path | None) -> None:
-        """Start the first machine, and let the others join in order."""
+        """Start the first machine, and join the others in order."""
         addresses, self.addresses = self.addresses, self.addresses[:1]
         self.start([0], installed, addresses[0], *(["--secure"] if self.tls else []))
         self.wait_until_healthy()
@@ -74,14 +74,14 @@ class Machines:
             self.join(address, installed, inviter=installed)
 
     def join(self, address: str, installed: Path | None, inviter: Path | None) -> None:
-        """Add a machine. With TLS, `madkv invite` of the version `inviter` invites it."""
+        """Add a machine. With TLS, its invitation is created by the `inviter` version."""
         secret = self.invite(inviter) if self.tls else []
         self.start([len(self.addresses)], installed, address, "--join", self.addresses[0], *secret)
         self.addresses.append(address)
         self.wait_until_healthy()
 
     def invite(self, installed: Path | None, *name: str) -> list[str]:
-        """Return the `--secret` option of a new invitation for a machine, or for the program with this name."""
+        """Create an invitation for a machine, or for the named program, and return its `--secret` option."""
         found = re.search(r"--secret \S+", run(installed, "invite", *name, "--dir", self.directory(0)))
         assert found is not None
         return found[0].split()
@@ -98,13 +98,13 @@ class Machines:
             self.processes[number] = Process(command(installed, "start", *words, "--dir", self.directory(number)))
 
     def stop(self, *numbers: int) -> None:
-        """Shut machines down with SIGTERM, one after another."""
+        """Shut machines down sequentially with SIGTERM."""
         for number in numbers:
             assert self.processes[number].stop() == 0, self._output()
             del self.processes[number]
 
     def kill(self, *numbers: int) -> None:
-        """Kill machines at the same time."""
+        """Kill machines simultaneously."""
         for number in numbers:
             self.processes[number].signal(signal.SIGKILL)
         for number in numbers:
@@ -115,7 +115,7 @@ class Machines:
         return dict(json.loads(madkv("status", "--json", "--managers", self.managers).stdout or "{}"))
 
     def wait_until_healthy(self) -> None:
-        """Wait until all nodes of all machines serve, and the store tolerates as many failures as it can."""
+        """Wait until every node is serving and the store has regained its full fault tolerance."""
 
         def is_healthy() -> bool:
             assert all(process.is_running for process in self.processes.values()), self._output()

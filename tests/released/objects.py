@@ -16,7 +16,7 @@ from madkv.client.blocking import BlockingClient
 
 UNDOCUMENTED = {"count", "end", "index", "lost", "shown", "failures", "is_executed", "reads"}
 UNDOCUMENTED |= {"confirm", "number_for", "writes", "keys_read", "contended", "news", "heard_from_all", "ready"}
-"""Members without an underscore that only the client's own modules use."""
+"""Members that lack a leading underscore but are internal to the client."""
 PROTOCOLS = {"__enter__", "__exit__", "__aenter__", "__aexit__", "__iter__", "__next__", "__aiter__", "__anext__"}
 RELEASED_PATHS = {
     path
@@ -24,7 +24,7 @@ RELEASED_PATHS = {
     for paths in json.loads(record.read_text() or "{}").get("types", {}).values()
     for path in paths
 }
-"""The import paths of classes in all records. The record that is being written is still empty."""
+"""The class import paths from all records. A record that is being generated is still empty."""
 
 
 def parameters(call: Callable[..., object]) -> list[str]:
@@ -42,7 +42,7 @@ def members(name: str, thing: object) -> dict[str, list[str]]:
 
 
 def import_paths(thing: object) -> list[str]:
-    """Return the paths of the object's classes, and each released path that leads to one of them."""
+    """Return the import paths of the object's classes, and every released path that resolves to one of them."""
     paths = {f"{each.__module__}.{each.__name__}" for each in type(thing).__mro__}
     for path in RELEASED_PATHS:
         try:

@@ -1,11 +1,11 @@
-"""Archives of stores that `madkv start` of release 846bc90 wrote, and the check that this version serves them.
+"""Archived stores written by `madkv start` in release 846bc90, and a check that this version can serve them.
 
-    python -m tests.released.stores                 makes the missing archives; never regenerate an existing one
+python -m tests.released.stores                 creates missing archives; never regenerate an existing one
     python -m tests.released.stores DIRECTORY       starts an unpacked store with this version, and verifies it
 
 Both run in a new network namespace, because machines find each other by their stored addresses.
 
-The private keys in the archives with TLS are throw-away test keys. They protect nothing and must not be used elsewhere.
+The private keys in the TLS archives are throwaway test keys. They protect nothing and must not be used elsewhere.
 """
 
 import json
@@ -29,12 +29,12 @@ from tools.harness import released
 
 HERE = Path(__file__).parent
 STORES = {"one": (1, False), "one-tls": (1, True), "three": (3, False), "three-tls": (3, True)}
-"""The number of machines of each store, and whether it has TLS."""
+"""Each store's machine count, and whether it uses TLS."""
 ADDRESSES = ("127.0.0.1:3777", "127.0.0.1:3778", "127.0.0.1:3779")
 FLUSHED, LOGGED = "flushed/", "logged/"
 """The same content is written twice: one copy is flushed to the tables, the other is only in the log."""
 FLUSH_MIB = 16
-"""The release flushes after this amount of new pairs."""
+"""The release flushes after this many MiB of new pairs."""
 MANIFEST, BACKUP = "manifest.json", "backup"
 TIMELESS = """
 from madkv.local import certificates, newcomers
@@ -42,17 +42,18 @@ certificates._builder.__defaults__ = (7300,)
 certificates.Authority.certify.__kwdefaults__["age_days"] = 7300
 newcomers.PROGRAM_DAYS = 36_500
 """
-"""The only change to the release: certificates are valid from 20 years ago, and that of a program for 100 years like
-the CA. So the archives work with any plausible clock. A machine signs a new certificate for itself at every start."""
+"""The only patch applied to the release. Certificates are backdated 20 years, and a program's is valid for 100 years
+like the CA's, so the archives work with any plausible clock. A machine reissues its own certificate on every start.
+"""
 
 
 def archive_of(name: str) -> Path:
-    """Return the archive of a store, or that of the backup."""
+    """Return the path of a store's archive, or of the backup archive."""
     return HERE / f"{released.THIRD}-{name}.tar.xz"
 
 
 def make(name: str, scratch: Path) -> None:
-    """Let the release write a store, kill its machines, and pack their directories."""
+    """Populate a store using the release, kill its machines, and archive their directories."""
     installed = released.install(scratch / "released", released.THIRD)
     cli = installed / "madkv" / "cli.py"
     cli.write_text(cli.read_text() + TIMELESS)
@@ -94,12 +95,14 @@ def make(name: str, scratch: Path) -> None:
 
 
 def with_prefixes(pairs: dict[bytes, bytes]) -> dict[bytes, bytes]:
-    """Return both copies of some content."""
+    """Return the data under both key prefixes."""
     return {prefix.encode() + key: value for prefix in (FLUSHED, LOGGED) for key, value in pairs.items()}
 
 
 def verify_content(store: BlockingClient, managers: str, receipts: dict[str, Any]) -> None:
-    """The store has exactly the archived pairs, and its sessions, locks and leases are still in force."""
+    """Check that the store holds exactly the archived pairs, and that its sessions, locks and leases are still
+    valid.
+    """
     expected = with_prefixes(content.PAIRS | content.DERIVED | content.TEMPORARY)
     for name, receipt in receipts.items():
         prefix = name.encode()
@@ -119,7 +122,7 @@ def verify_content(store: BlockingClient, managers: str, receipts: dict[str, Any
 
 
 def verify(root: Path) -> None:
-    """Every machine of an unpacked store serves all of its content, and the store can go on."""
+    """Check that every machine of an unpacked store serves all its data, and that the store remains usable."""
     manifest = json.loads((root / MANIFEST).read_text())
     count, tls = STORES[manifest["name"]]
     with Machines(root, ADDRESSES[:count], tls) as machines:

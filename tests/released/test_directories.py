@@ -1,4 +1,4 @@
-"""This version opens what each earlier one has written."""
+"""This version opens the data directories written by every earlier version."""
 
 import json
 import shutil
@@ -36,7 +36,7 @@ def level(request: pytest.FixtureRequest) -> Any:
 
 def unpack(archive: Path, directory: Path) -> Path:
     need("xz")
-    with tarfile.open(archive) as packed:  # `tar` would need the program `xz`
+    with tarfile.open(archive) as packed:  # `tar` would need `xz` installed
         packed.extraction_filter = getattr(tarfile, "data_filter", None)  # new in Python 3.11.4
         packed.extractall(directory)
     return directory
@@ -48,7 +48,7 @@ def directories(level: int, tmp_path: Path) -> Path:
 
 
 def opened(directory: Path) -> tuple[DurableStorage, FSM, OverlaidPairs]:
-    """As a node starts: the tables, and then all entries, which were committed in a group of one."""
+    """Recover as a node does: load the tables, then replay the log, all of which is committed in a group of one."""
     store = DurableStorage(Directory(directory, None, directory.name, bytes(16)), Configuration(frozenset()))
     pairs = OverlaidPairs(store)
     machine: FSM = ClusterFSM() if directory.name.startswith("m") else StateMachine(pairs, first_ownership=NOTHING)
@@ -63,7 +63,7 @@ def opened(directory: Path) -> tuple[DurableStorage, FSM, OverlaidPairs]:
 
 
 def flushed(store: DurableStorage, machine: FSM, pairs: OverlaidPairs) -> None:
-    """Bring the tables up to date, and close the store."""
+    """Flush the applied state to the tables, and close the store."""
     batch = Batch(pairs=pairs.freeze(), sessions=machine.take_changes(), applied_index=machine.last_applied)
     store.write(batch)
     store.written(batch)
@@ -103,7 +103,7 @@ def test_a_machine_that_another_one_has_joined(tmp_path: Path) -> None:
 
 
 def test_a_machine_that_another_one_has_left(tmp_path: Path) -> None:
-    """It was killed in the middle of two transactions across partitions."""
+    """The remaining machine was killed in the middle of two cross-partition transactions."""
     unpack(LEFT, tmp_path)
     for name in NODES:
         done = madkv("check", str(tmp_path / f"{name}.0"))
@@ -140,7 +140,7 @@ def test_a_manager(directories: Path, level: int) -> None:
 
 @pytest.mark.parametrize("level_before", [1, 2, 3])
 def test_what_the_second_released_version_has_written(level_before: int, tmp_path: Path) -> None:
-    """Its sessions, locks, leases and transactions, and the state of its manager."""
+    """Covers sessions, locks, leases, transactions and the manager's state."""
     directories = unpack(archive_of(level_before, SECOND), tmp_path)
     test_a_manager(directories, level_before)
     store, machine, pairs = opened(directories / "s0")

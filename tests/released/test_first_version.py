@@ -1,4 +1,4 @@
-"""What the first released version does with what a newer one may send or leave to it. Its own code runs here."""
+"""Forward compatibility: how the first release's actual code handles messages and data from a newer version."""
 
 import json
 import subprocess
@@ -60,7 +60,7 @@ def append(kind: EntryKind, payload: bytes) -> bytes:
 
 
 def test_it_refuses_what_is_newer_on_its_way(installed: Path) -> None:
-    """Nothing of it gets to the replica. A message of level 1 does."""
+    """Messages above level 1 never reach the replica, while level 1 messages do."""
     piece = snapshot_piece(1, 0, b"")
     newer_piece = attrs.evolve(piece, level=2)
     cases = (
@@ -96,7 +96,7 @@ except MadKVError as error:
 
 
 def test_it_opens_a_directory_of_level_1_and_leaves_a_newer_one_alone(installed: Path, tmp_path: Path) -> None:
-    """Also after this version has used it, so that each node can go back."""
+    """A level 1 directory still opens after this version has used it, so any node can be downgraded."""
 
     def said_by_the_first_version() -> str:
         command = [*released.python(installed, OPENING), str(path)]
@@ -116,7 +116,7 @@ def test_it_opens_a_directory_of_level_1_and_leaves_a_newer_one_alone(installed:
 
 
 def test_it_reads_a_backup_of_this_version(installed: Path, tmp_path: Path) -> None:
-    """The way back after the level was raised."""
+    """Restoring a backup is the only way to downgrade once the format level has been raised."""
     backup = tmp_path / "backup"
     write_backup(backup)
     done = subprocess.run(released.madkv(installed, "check", str(backup)), capture_output=True, text=True, check=False)

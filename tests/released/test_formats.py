@@ -1,4 +1,4 @@
-"""In a cluster of level 1 this version writes and sends what the first one does, byte for byte."""
+"""At format level 1, this version's stored and wire formats are byte-identical to the first release's."""
 
 import json
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Everything that the released versions offered is still there."""
+"""Every released interface is still supported."""
 
 import json
 import subprocess
@@ -12,14 +12,14 @@ RECORDS = {commit: json.loads((HERE / f"{commit}.json").read_text()) for commit 
 
 
 def recorded(*kinds):
-    """Run a test for each of these sections in each record that has it."""
+    """Parametrise a test over these sections of every record that contains them."""
     cases = [(commit, kind) for commit, record in RECORDS.items() for kind in kinds if kind in record]
     return pytest.mark.parametrize(("commit", "kind"), cases)
 
 
 @pytest.fixture(scope="module")
 def today():
-    """In a process of its own: the tools change settings of the whole process."""
+    """Record the current interface in a subprocess, because the tools change process-wide settings."""
     command = [sys.executable, HERE / "interface.py"]
     return json.loads(subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout)
 
@@ -30,7 +30,7 @@ def is_by_name(parameter):
 
 @recorded("recipes", "python", "objects")
 def test_calls_of_a_released_version_still_fit(today, commit, kind):
-    """Each parameter is where it was, with its default; new ones come after them and may be left out."""
+    """Existing parameters keep their positions and defaults. New ones come last and are optional."""
     for name, parameters in RECORDS[commit][kind].items():
         now = today[kind][name]
         in_order = [each for each in parameters if not is_by_name(each)]
@@ -41,7 +41,7 @@ def test_calls_of_a_released_version_still_fit(today, commit, kind):
 
 @recorded("tools", "commands", "variables", "daemons", "errors", "limits", "metrics", "json")
 def test_what_a_released_version_named_is_still_there(today, commit, kind):
-    """Options and their defaults, variables, attributes, limits, labels and fields."""
+    """Covers options and their defaults, variables, attributes, limits, labels and fields."""
     for name, named in RECORDS[commit][kind].items():
         assert set(named) <= set(today[kind][name]), name
 
@@ -53,14 +53,14 @@ def test_commands_and_pages_end_as_in_a_released_version(today, commit, kind):
 
 @recorded("types")
 def test_objects_are_instances_of_the_classes_at_the_released_import_paths(today, commit, kind):
-    """A module may move behind a forwarder, and a class may be renamed behind an alias."""
+    """A module may be moved if it leaves a forwarder, and a class may be renamed if it leaves an alias."""
     lost = {name: set(paths) - set(today[kind][name]) for name, paths in RECORDS[commit][kind].items()}
     assert {name: paths for name, paths in lost.items() if paths} == {}
 
 
 @recorded("amp")
 def test_amp_commands_of_a_released_version_still_fit(today, commit, kind):
-    """New arguments may be left out, since old clients do not send them."""
+    """New arguments must be optional, since old clients do not send them."""
     for name, command in RECORDS[commit][kind].items():
         now = today[kind][name]
         assert set(command.get("errors", ())) <= set(now["errors"]), name

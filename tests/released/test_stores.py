@@ -1,4 +1,4 @@
-"""This version checks, serves and restores what `madkv start` and `madkv backup` of release 846bc90 wrote."""
+"""This version can check, serve and restore the stores and backups written by release 846bc90."""
 
 import json
 import re

@@ -1,4 +1,4 @@
-"""The released name of `python -m tools.storage.flips`."""
+"""Backward-compatible alias for `python -m tools.storage.flips`."""
 
 import runpy
 
