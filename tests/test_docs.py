@@ -47,7 +47,7 @@ for release in (released.SECOND, released.THIRD):
 
 @pytest.mark.parametrize("name", EXAMPLES)
 def test_the_examples_do_what_their_comments_say(name: str, durable_store: StoreProcess) -> None:
-    """A comment after a store call gives its return value, and one after `print` gives the printed line."""
+    """A comment after a store call states its return value, and a comment after `print` states the printed line."""
     code = EXAMPLES[name]
     printed = [text or said for said, text in re.findall(r'^ *print\((?:"(.*)"\)|.*\)  +# (.+))$', code, re.M)]
     code, returned = re.subn(
@@ -71,7 +71,9 @@ def test_the_examples_do_what_their_comments_say(name: str, durable_store: Store
 
 @pytest.mark.usefixtures("git_history")
 def test_the_released_examples_are_included() -> None:
-    """They are not collected without the Git history. This test makes that visible: it skips, or fails on CI."""
+    """Released examples cannot be collected without the Git history. This test makes that visible by skipping, or
+    failing on CI.
+    """
     assert released_programs(released.SECOND) and released_programs(released.THIRD)
 
 
@@ -136,7 +138,7 @@ def test_links_between_pages_resolve(document: Path) -> None:
 
 
 def test_each_rule_of_raft_names_tests_that_exist() -> None:
-    """`elections.a_majority_wins` is `test_a_majority_wins` in a file `test_elections.py`."""
+    """`elections.a_majority_wins` refers to `test_a_majority_wins` in `test_elections.py`."""
     named = re.findall(r"`([a-z_]+)\.(\w{4,})`", (ROOT / "docs/raft-rules.md").read_text())
     assert len(named) > 40
     for file, name in named:

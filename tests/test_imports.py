@@ -1,4 +1,4 @@
-"""The layering of the packages, checked against every import in the sources, also inside functions."""
+"""Package layering, checked against every import in the source, including those inside functions."""
 
 import ast
 import subprocess
@@ -13,7 +13,7 @@ import pytest
 ROOT = Path(__file__).resolve().parent.parent
 
 PURE = "pure"
-"""Marks a package without clocks, sockets, files, threads and randomness, which the simulator can therefore run."""
+"""Marks a package that uses no clocks, sockets, files, threads or randomness, so the simulator can run it."""
 IMPURE = (
     "asyncio multiprocessing os pathlib queue random secrets select selectors signal socket subprocess "
     "threading time uuid"
@@ -66,9 +66,11 @@ LAYERS = {
     "google grpc hpack lmdb oxidedb pysyncobj redis",
     "tools.testing": "",
 }
-"""The packages from the bottom up. Each may import earlier rows, and the third-party packages in its own row."""
+"""The packages, lowest layer first. Each may import from earlier rows, and the third-party packages listed in its
+own.
+"""
 BASE = {"madkv": "attrs", "tools": ""}
-"""The modules directly in `madkv/` are below all packages."""
+"""Top-level modules in `madkv/` form the lowest layer."""
 ROWS = {**BASE, **LAYERS}
 
 HEAVY = ("asyncio", "attr", "attrs", "inspect", "logging", "madkv.tls", "ssl", "twisted", "zope")
@@ -86,7 +88,7 @@ def modules() -> dict[str, Path]:
 
 
 def imports(source: str) -> Iterator[str]:
-    """Yield every module that a source imports."""
+    """Yield every module that a source file imports."""
     for node in ast.walk(ast.parse(source)):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
@@ -124,7 +126,7 @@ def test_no_import_cycles_between_files() -> None:
 
 
 def test_modules_that_promise_no_io_are_pure() -> None:
-    """A module of an impure package can make that promise in its docstring."""
+    """A module in an impure package can declare itself pure in its docstring."""
     docstrings = {module: ast.get_docstring(ast.parse(modules()[module].read_text())) or "" for module in graph()}
     pure = [module for module, text in docstrings.items() if "No I/O" in " ".join(text.split())]
     assert {"madkv.limits", "madkv.manager.placement", "madkv.client.coordination.locks"} <= set(pure)
@@ -167,7 +169,9 @@ def test_a_violation_is_caught(module: str, source: str) -> None:
 
 
 def loaded_by(module: str) -> set[str]:
-    """Return the modules that a new interpreter loads to import this one. Without `site`, it finds no other package."""
+    """Return the modules that a fresh interpreter loads to import this one. `site` is disabled, which hides third-party
+    packages.
+    """
     command = [sys.executable, "-E", "-S", "-c", f"import sys; import {module}; print(*sys.modules)"]
     return set(subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout.split())
 

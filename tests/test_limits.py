@@ -99,7 +99,7 @@ TIED = {
 
 
 def blocks(text):
-    """Return the rows, items and paragraphs that have numbers, without code."""
+    """Return the table rows, list items and paragraphs that contain numbers, excluding code."""
     text = re.sub(r"`[^`]*`|\]\([^)]*\)", "", text)
     return [block.lstrip("|* ") for block in re.split(r"\n\n|\n(?=[|*])", text) if NUMBER.search(block)]
 

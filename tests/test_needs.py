@@ -28,7 +28,7 @@ def bare_machine(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[No
 @pytest.mark.parametrize(("ci", "outcome"), [("", pytest.skip.Exception), ("true", pytest.fail.Exception)])
 def test_an_unmet_requirement_fails_only_on_ci(ci: str, outcome: type, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CI", ci)
-    # Catch both, or a wrong skip would only skip this test.
+    # Catch both, or an unexpected skip would merely skip this test.
     with pytest.raises((pytest.skip.Exception, pytest.fail.Exception), match="this machine has no chromium") as raised:
         need("chromium")
     assert raised.type is outcome

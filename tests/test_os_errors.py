@@ -21,7 +21,7 @@ from tests.needs import need
 from tools.fixtures.stores import opened
 
 USER = 54_321
-"""A uid without a user name."""
+"""A UID with no passwd entry."""
 THEIRS = "Permission denied: {} belongs to root, and this process runs as user 54321"
 
 
@@ -61,7 +61,7 @@ def refusal(act: Callable[[], object]) -> str:
 
 
 def test_errors_name_the_owner_of_a_nodes_files(node: Path) -> None:
-    """The error names whichever files remain after the operator has fixed some."""
+    """The error names whichever files still have the wrong owner after the operator has fixed some."""
     (node / IDENTITY_FILE).chmod(0o600)
     assert refusal(lambda: opened(str(node))) == f"{node / IDENTITY_FILE} cannot be read: {THEIRS.format('it')}"
     os.chown(node / IDENTITY_FILE, USER, USER)

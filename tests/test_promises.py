@@ -97,7 +97,7 @@ def test_a_lock_is_not_held_too_long_if_the_clock_of_its_client_is_slow():
 
 
 def test_a_watch_leaves_a_dead_machine_after_about_twelve_seconds():
-    """It cannot leave sooner, because a server may hold a long poll for ten seconds."""
+    """The watch cannot fail over sooner, because a server may hold a long poll for ten seconds."""
     clock = Clock()
     connection = RPCClientProtocol(clock, FIRST_ATTEMPT_SECONDS)
     connection.makeConnection(StringTransport())
@@ -134,8 +134,8 @@ def test_a_server_allows_16_384_pending_watches():
 
 @pytest.mark.parametrize(("took", "others", "pause"), [(0.05, 1, 0.05), (0.05, 3, 0.15), (0.05, 9, 0.2), (1, 9, 0.5)])
 def test_the_pause_after_a_large_call(took, others, pause):
-    """The pause is the call's duration for each of up to four small calls from other clients, capped at half a
-    second.
+    """The pause lasts the large call's duration once per small call from other clients, up to four times and at most
+    half a second.
     """
     clock = Clock()
     calls = LargeRequestThrottle(clock)

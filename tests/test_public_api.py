@@ -1,4 +1,4 @@
-"""`import madkv` offers the clients, their errors and their types, and loads each only on first use."""
+"""`import madkv` exports the clients, their errors and their types, and loads each lazily."""
 
 import pydoc
 import subprocess

@@ -149,7 +149,8 @@ def test_names() -> None:
     with pytest.raises(TLSError):
         check_hello(names, {})
     check_hello(frozenset(["madkv://manager/m.0"]), {b"node": b"m.0", b"role": b"manager"})
-    # It is accepted under its own name, but not as a manager, from which clients would take a partition map.
+    # The certificate is accepted under its own name, but not as a manager's, since clients trust a manager's partition
+    # map.
     with pytest.raises(TLSError, match=r"^s0\.1 presents .* server s0\.1, but claims to be a manager$"):
         check_hello(names, {b"node": b"s0.1", b"role": b"manager"})
     check_hello(None, {b"node": b"s0.1", b"role": b"manager"})
@@ -275,7 +276,7 @@ def test_files_are_taken_from_the_environment(
 def test_a_connection_that_is_reset_before_the_handshake(
     certificates: Certificates, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A proxy without a backend does this. The client retries."""
+    """A proxy without a backend behaves this way. The client retries."""
     is_connected, is_reset = threading.Event(), threading.Event()
 
     def reset(connection: socket.socket) -> None:

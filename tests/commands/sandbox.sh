@@ -1,7 +1,7 @@
 # Usage: unshare --net --mount --pid --fork --mount-proc bash sandbox.sh CLONE SANDBOX SCRIPT
 # Runs SCRIPT in a private copy of CLONE, at CLONE's own path, to which its .venv is tied. The network has only loopback,
 # so commands keep their default ports and can neither install packages nor reach other hosts. This shell is PID 1:
-# when it exits, the kernel kills all that is left.
+# when it exits, the kernel kills all remaining processes.
 set -euo pipefail
 clone=$1 sandbox=$2
 
@@ -29,7 +29,7 @@ spawn() {
     "$@" >"$output" 2>&1 &
 }
 
-# serve PATTERN COMMAND...: start it in the background and wait for a line that matches. Fails if it exits before.
+# serve PATTERN COMMAND...: start it in the background and wait for a line that matches. Fails if it exits first.
 serve() {
     local - && set +x
     spawn "${@:2}"

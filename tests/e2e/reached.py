@@ -2,7 +2,7 @@
 
 Runs in private namespaces (see test_reached.py), where it sets up the addresses and names:
 
-python -m tests.e2e.reached KIND DIRECTORY [tls]
+    python -m tests.e2e.reached KIND DIRECTORY [tls]
 
 KIND is `ipv6` (no IPv4 address exists) or `names` (all nodes use host names such as `madkv_s0--1`).
 """

@@ -27,7 +27,7 @@ from tests.raft.transcript import begin
 from tools.sim.invariants import CoreState, GroupHistory, check_state, check_step
 
 CHUNK_BYTES = 16
-"""A snapshot's data is a 32-byte digest of all applied entries, so it has two chunks."""
+"""A snapshot's data is a 32-byte digest of all applied entries, so it takes two chunks."""
 BOUNDS = DEFAULT_BOUNDS
 STREAM_TIMEOUT_TICKS = 4 * HEARTBEAT_TICKS
 """The leader aborts a snapshot transfer after this many ticks without progress."""
@@ -70,14 +70,14 @@ class Disk:
         return self.snapshot_index + len(self.log)
 
     def term_of(self, index: int) -> int | None:
-        """Return the term of an entry; None if it is not in the log."""
+        """Return the term of an entry, or None if it is not in the log."""
         if index == self.snapshot_index:
             return self.snapshot_term
         at = index - self.snapshot_index - 1
         return self.log[at].term if 0 <= at < len(self.log) else None
 
     def entries(self, first: int, last: int, bytes_max: int) -> list[Entry]:
-        """Return entries up to the one that reaches `bytes_max`."""
+        """Return entries up to and including the one that reaches `bytes_max`."""
         assert self.snapshot_index < first <= last <= self.last_index
         chosen: list[Entry] = []
         size = 0
@@ -89,7 +89,7 @@ class Disk:
         return chosen
 
     def write(self, persist: Persist) -> None:
-        """Write a Persist."""
+        """Apply a Persist to the disk."""
         if persist.hard_state is not None:
             self.hard_state = persist.hard_state
         if persist.entries:
@@ -178,7 +178,7 @@ class Node:
         self.group.commit_index_max = max(self.group.commit_index_max, core.commit_index)
 
     def matched_on_disk(self, peer: "Node") -> int:
-        """Return how far a peer's disk matches this leader's log. A snapshot always matches."""
+        """Return the index up to which a peer's disk matches this leader's log. A snapshot always matches."""
         disk, log = peer.disk, self.core.log
         index = min(disk.last_index, log.last_index)
         while index > disk.snapshot_index:
@@ -323,7 +323,7 @@ class Node:
 
     @property
     def is_busy(self) -> bool:
-        """Return whether the disk has work."""
+        """Return whether the disk has pending work."""
         return self.writing is not None or self.installing is not None
 
     def compact(self, index: int | None = None) -> None:
@@ -335,12 +335,12 @@ class Node:
 
     @property
     def payloads(self) -> list[bytes]:
-        """Return the operations that were applied."""
+        """Return the applied operations."""
         return [entry.payload for entry in self.applied if entry.kind is EntryKind.OPERATION]
 
 
 class Group:
-    """A group with the members 1 to n. Messages stay in `network` until a test delivers or drops them."""
+    """A group of replicas numbered 1 to n. Messages stay in `network` until a test delivers or drops them."""
 
     def __init__(
         self,
@@ -457,7 +457,7 @@ class Group:
             self.settle(reaches)
 
     def sent(self, kind: type[Message], to: int | None = None) -> list[Any]:
-        """Return the messages of one kind in the network, to one member or to all."""
+        """Return the in-flight messages of one kind, optionally filtered by recipient."""
         return [
             message
             for message in self.network
@@ -471,4 +471,4 @@ def without(*isolated: int) -> Callable[[Message], bool]:
 
 
 ELECTION = 2 * ELECTION_TICKS
-"""Ticks after which every election timeout has expired."""
+"""Enough ticks for every election timeout to expire."""

@@ -27,7 +27,7 @@ class CommitTest(SynchronousTestCase):
     """The last rule for leaders in Figure 2."""
 
     def leader(self, size: int, *log: int) -> tuple[Group, Node]:
-        """Return a new leader whose log had these terms before its no-op, and whose peers' match indexes are 0."""
+        """Return a new leader whose log has these terms before its no-op, with every peer's match index at 0."""
         group = Group(size)
         for number in range(1, size + 1):
             group.load(number, log if number == 1 else [])
@@ -35,7 +35,7 @@ class CommitTest(SynchronousTestCase):
         return group, group[1]
 
     def test_a_majority_commits(self) -> None:
-        """5.3: an entry is committed when a majority has it. The leader need not be part of this majority."""
+        """Section 5.3: an entry is committed when a majority has it. The leader need not be part of this majority."""
         for size in range(1, 10):
             group, leader = self.leader(size)
             for number in range(2, size + 1):
@@ -45,13 +45,13 @@ class CommitTest(SynchronousTestCase):
             self.assertEqual(leader.core.commit_index, 1)
 
     def test_committing_an_entry_commits_all_before_it(self) -> None:
-        """5.3: this includes entries of earlier leaders. Each entry is applied once, in order."""
+        """Section 5.3: this includes entries from earlier leaders. Each entry is applied once, in order."""
         group, leader = self.leader(3, 1, 1, 2)
         acknowledge(group, 2, 1, 4)
         self.assertEqual([each.index for each in leader.applied], [1, 2, 3, 4])
 
     def test_an_old_terms_entry_is_not_committed_by_counting(self) -> None:
-        """5.4.2: being replicated on a majority does not commit an entry of an older term."""
+        """Section 5.4.2: being replicated on a majority does not commit an entry of an older term."""
         group, leader = self.leader(3, 1, 1, 2)
         for number in (2, 3):
             acknowledge(group, number, 1, 3)
@@ -60,7 +60,7 @@ class CommitTest(SynchronousTestCase):
         self.assertEqual(leader.core.commit_index, 4)
 
     def test_figure_8(self) -> None:
-        """Figure 8: an entry of term 2 is on a majority, but term 3 overwrites it. So it was never committed."""
+        """Figure 8: an entry from term 2 is on a majority, but is overwritten in term 3, so it was never committed."""
         group = Group(5)
         for number, log in ((1, [1, 2]), (2, [1, 2]), (3, [1]), (4, [1]), (5, [1, 3])):
             group.load(number, log, term=3)
@@ -68,7 +68,7 @@ class CommitTest(SynchronousTestCase):
         def is_old(message: Message) -> bool:
             return not isinstance(message, Append) or all(each.term < 4 for each in message.entries)
 
-        # (c) S1 leads term 4. Its entry of term 2 is on S2 and now also reaches S3, but no entry of term 4 does.
+        # (c) S1 is the leader in term 4. Its term 2 entry is on S2 and now also reaches S3, but no term 4 entry does.
         group.elect(1, lambda message: without(4, 5)(message) and is_old(message))
         for number in (2, 3):
             acknowledge(group, number, 1, 2)
@@ -82,7 +82,7 @@ class CommitTest(SynchronousTestCase):
             self.assertEqual(group[number].core.log.term_of(2), 3)
 
     def test_a_no_op_opens_the_term(self) -> None:
-        """8: a leader commits a no-op at the start of its term, to learn the commit index."""
+        """Section 8: a leader commits a no-op at the start of its term, to learn the commit index."""
         group = Group(3)
         for number in (1, 2, 3):
             group.load(number, [1, 1])
@@ -135,7 +135,7 @@ class CommitTest(SynchronousTestCase):
         self.assertEqual(leader.core.commit_index, 0)
 
     def test_a_slow_follower_does_not_delay_commits(self) -> None:
-        """5.3: a slow minority does not affect the group's latency."""
+        """Section 5.3: a slow minority does not affect the group's latency."""
         group = Group(5)
         leader = group.elect(1)
         for number in range(20):
@@ -173,7 +173,7 @@ class FollowersCommitTest(SynchronousTestCase):
         return make_message(Append, 2, 1, term=term, **fields)
 
     def test_a_follower_adopts_the_leaders_commit_index(self) -> None:
-        """5.3: when a follower learns that an entry is committed, it applies all entries up to it, in order."""
+        """Section 5.3: when a follower learns that an entry is committed, it applies all entries up to it, in order."""
         for commit in range(4):
             group, node = self.follower()
             group.deliver(self.append((0, 0), 3, commit))
@@ -227,7 +227,7 @@ class FollowersCommitTest(SynchronousTestCase):
         self.assertEqual(group[3].applied, leader.applied)
 
     def test_a_minority_commits_nothing(self) -> None:
-        """5.4: a leader that reaches only a minority commits nothing, and its new entries are overwritten."""
+        """Section 5.4: a leader that reaches only a minority commits nothing, and its new entries are overwritten."""
         group = Group(5)
         old = group.elect(1)
         old.core.propose(b"lost")

@@ -44,7 +44,7 @@ class TermsTest(SynchronousTestCase):
     """Terms as a logical clock (5.1)."""
 
     def test_replicas_start_as_followers_in_term_0(self) -> None:
-        """5.2: a server starts as a follower."""
+        """Section 5.2: a server starts as a follower."""
         for size in SIZES:
             for node in Group(size).nodes.values():
                 self.assertEqual((node.core.role, node.core.term, node.core.leader), (Role.FOLLOWER, 0, None))
@@ -63,7 +63,7 @@ class TermsTest(SynchronousTestCase):
         return group, node
 
     def test_a_newer_term_turns_any_role_into_a_follower(self) -> None:
-        """5.1: a server that sees a higher term adopts it. A candidate or leader then becomes a follower."""
+        """Section 5.1: a server that sees a higher term adopts it. A candidate or leader then becomes a follower."""
         for role in Role:
             for message in (
                 make_message(AppendReply, 2, 1, term=7, match_index=0),
@@ -98,7 +98,7 @@ class TermsTest(SynchronousTestCase):
             self.assertEqual((node.core.role, node.core.term, node.core.leader), (Role.FOLLOWER, 7, member(3)))
 
     def test_a_request_from_an_old_term_is_rejected(self) -> None:
-        """5.1: a request with a stale term is rejected, and the reply tells its sender the current term."""
+        """Section 5.1: a request with a stale term is rejected, and the reply tells its sender the current term."""
         group = Group(3)
         group.load(1, [], term=5)
         old: list[Message] = [
@@ -119,7 +119,7 @@ class TermsTest(SynchronousTestCase):
         self.assertEqual((group[1].core.leader, group[1].core.log.last_index), (None, 0))
 
     def test_a_vote_from_an_old_term_does_not_count(self) -> None:
-        """A vote of term 1 must not count in term 2, because the voter may vote for another candidate in term 2."""
+        """A vote cast in term 1 must not count in term 2, in which the voter may vote for another candidate."""
         group = Group(3)
         for _ in range(2):
             group[1].core.campaign()
@@ -135,7 +135,7 @@ class ElectionsTest(SynchronousTestCase):
     """Elections and timeouts (5.2)."""
 
     def test_a_follower_campaigns_after_its_election_timeout(self) -> None:
-        """5.2: a follower that receives nothing during its election timeout starts an election."""
+        """Section 5.2: a follower that receives nothing during its election timeout starts an election."""
         group = Group(3)
         group.deliver(heartbeat(2, 1, 1))
         group.tick(ELECTION_TICKS - 1, only=[1])
@@ -144,7 +144,7 @@ class ElectionsTest(SynchronousTestCase):
         self.assertIs(group[1].core.role, Role.PRE_CANDIDATE)
 
     def test_election_timeouts_are_randomised(self) -> None:
-        """5.2: timeouts are drawn at random from a fixed interval."""
+        """Section 5.2: timeouts are drawn at random from a fixed interval."""
         waits = self._waits_after(heartbeat(2, 1, 1), has_campaigned=False)
         self.assertEqual(waits, set(range(ELECTION_TICKS, 2 * ELECTION_TICKS)))
 
@@ -184,7 +184,7 @@ class ElectionsTest(SynchronousTestCase):
         self.assertEqual(waits, set(range(ELECTION_TICKS, 2 * ELECTION_TICKS)))
 
     def test_a_split_vote_is_retried_soon(self) -> None:
-        """In a group of three, 1 and 2 are candidates and 3 is down. Neither can win, and both know it."""
+        """Replicas 1 and 2 are candidates and replica 3 is down. Neither can win, and both know it."""
         waits = self._waits_after(
             MAY_CAMPAIGN, make_message(VoteReply, 2, 1, term=1, granted=False), role=Role.CANDIDATE
         )
@@ -213,7 +213,7 @@ class ElectionsTest(SynchronousTestCase):
         raise AssertionError("no PreVote was sent")
 
     def test_a_heartbeat_resets_the_election_timer(self) -> None:
-        """5.2: a follower remains a follower as long as it hears from a valid leader."""
+        """Section 5.2: a follower remains a follower as long as it hears from a valid leader."""
         group = Group(3)
         for _ in range(5):
             group.deliver(heartbeat(2, 1, 1))
@@ -241,7 +241,7 @@ class ElectionsTest(SynchronousTestCase):
         self.assertIs(group[1].core.role, Role.PRE_CANDIDATE)
 
     def test_a_candidate_increments_its_term_and_requests_votes(self) -> None:
-        """5.2: a candidate increments its term, votes for itself, and requests all other votes in parallel."""
+        """Section 5.2: a candidate increments its term, votes for itself, and requests all other votes in parallel."""
         group = Group(5)
         group[1].core.campaign()
         group.settle(lambda message: isinstance(message, (PreVote, PreVoteReply)))
@@ -253,7 +253,7 @@ class ElectionsTest(SynchronousTestCase):
         self.assertEqual(asked, [2, 3, 4, 5])
 
     def test_a_majority_wins(self) -> None:
-        """5.2: a candidate needs votes from a majority of the whole group. Exactly half is not enough."""
+        """Section 5.2: a candidate needs votes from a majority of the whole group. Exactly half is not enough."""
         for size in SIZES:
             for others in range(size):
                 group = Group(size)
@@ -274,7 +274,9 @@ class ElectionsTest(SynchronousTestCase):
         self.assertIs(group[1].core.role, Role.CANDIDATE)
 
     def test_one_vote_per_term_first_come_first_served(self) -> None:
-        """5.2: a server votes for at most one candidate per term, and repeats its vote if that candidate retries."""
+        """Section 5.2: a server votes for at most one candidate per term, and repeats its vote if that candidate
+        retries.
+        """
         group = Group(3)
         for sender, granted in ((2, True), (3, False), (2, True)):
             group.deliver(vote(sender, 1, 1))
@@ -294,7 +296,7 @@ class ElectionsTest(SynchronousTestCase):
         self.assertIsNone(group[1].core.hard_state.voted_for)
 
     def test_a_candidate_follows_the_leader_of_its_term(self) -> None:
-        """5.2: a candidate follows a leader whose term is at least its own, and ignores an older one."""
+        """Section 5.2: a candidate follows a leader whose term is at least its own, and ignores an older one."""
         for term, follows in ((0, False), (1, True), (2, True)):
             group = Group(3)
             group[1].core.campaign()
@@ -303,7 +305,7 @@ class ElectionsTest(SynchronousTestCase):
             self.assertEqual(group[1].core.role, Role.FOLLOWER if follows else Role.CANDIDATE)
 
     def test_a_split_vote_leads_to_another_election(self) -> None:
-        """5.2: if no candidate wins a majority, each times out and starts an election in a new term."""
+        """Section 5.2: if no candidate wins a majority, each times out and starts an election in a new term."""
         group = Group(4)
         for number in (1, 2):
             group[number].core.campaign()
@@ -320,14 +322,14 @@ class ElectionsTest(SynchronousTestCase):
         self.assertEqual((group.leader.core.member, group.leader.core.term), (member(2), 2))
 
     def test_a_new_leader_announces_itself(self) -> None:
-        """5.2: a new leader immediately sends heartbeats, which prevent further elections."""
+        """Section 5.2: a new leader immediately sends heartbeats, which prevent further elections."""
         group = Group(5)
         group.elect(1)
         for number in range(2, 6):
             self.assertEqual((group[number].core.leader, group[number].core.term), (member(1), 1))
 
     def test_an_idle_leader_sends_heartbeats(self) -> None:
-        """5.2: an idle leader sends heartbeats often enough to prevent election timeouts."""
+        """Section 5.2: an idle leader sends heartbeats often enough to prevent election timeouts."""
         group = Group(3)
         group.elect(1)
         group.tick(HEARTBEAT_TICKS)
@@ -336,7 +338,7 @@ class ElectionsTest(SynchronousTestCase):
         self.assertEqual((group.leader.core.member, group.leader.core.term), (member(1), 1))
 
     def test_groups_of_every_size_elect_and_commit(self) -> None:
-        """5.2 and 5.3: even while the largest tolerable minority is down."""
+        """Sections 5.2 and 5.3: this holds even while the largest tolerable minority is down."""
         for size in SIZES:
             away = range(size, size - (size - 1) // 2, -1)
             group = Group(size)
@@ -360,7 +362,7 @@ class UpToDateTest(SynchronousTestCase):
     """Only a replica with all committed entries can win an election (5.4.1)."""
 
     def test_a_voter_compares_logs(self) -> None:
-        """5.4.1: the log with the later last term is more up-to-date. If these are equal, the longer log is."""
+        """Section 5.4.1: the log with the later last term is more up-to-date. If these are equal, the longer log is."""
         for last_index, last_term, granted in (
             (3, 2, True),
             (4, 2, True),
@@ -378,7 +380,9 @@ class UpToDateTest(SynchronousTestCase):
                 self.assertEqual(reply.granted, granted, (last_index, last_term))
 
     def test_a_candidate_without_a_committed_entry_cannot_win(self) -> None:
-        """5.4.1 and 5.4.3: every committed entry is on a majority, so every election quorum includes a copy."""
+        """Sections 5.4.1 and 5.4.3: every committed entry is on a majority, so every election quorum includes a
+        copy.
+        """
         group = Group(3)
         leader = group.elect(1)
         leader.core.propose(b"kept")
@@ -399,7 +403,7 @@ class PreVoteTest(SynchronousTestCase):
     """A replica increments its term only if a majority would vote for it (dissertation 9.6)."""
 
     def test_a_pre_vote_changes_no_hard_state(self) -> None:
-        """9.6: a PreVote changes neither the term nor the vote of any replica."""
+        """Section 9.6: a PreVote changes neither the term nor the vote of any replica."""
         group = Group(3)
         group[1].core.campaign()
         group.collect()
@@ -437,7 +441,9 @@ class PreVoteTest(SynchronousTestCase):
         self.assertIs(group[1].core.role, Role.PRE_CANDIDATE)
 
     def test_a_pre_vote_is_rejected_while_the_leader_is_live(self) -> None:
-        """9.6 and 4.2.3: the leader rejects it, as do followers that heard from it within the minimum timeout."""
+        """Sections 9.6 and 4.2.3: the leader rejects it, as do followers that heard from it within the minimum
+        timeout.
+        """
         group = Group(3)
         group.elect(1)
         group.tick(ELECTION_TICKS - 1, only=[2])
@@ -450,7 +456,7 @@ class PreVoteTest(SynchronousTestCase):
         self.assertTrue(group.sent(PreVoteReply)[0].granted)
 
     def test_a_rejoining_replica_does_not_depose_the_leader(self) -> None:
-        """9.6: a server that rejoins after a network partition does not depose the leader."""
+        """Section 9.6: a server that rejoins after a network partition does not depose the leader."""
         group = Group(5)
         group.elect(1)
         group.run(5 * ELECTION, without(5))
@@ -473,7 +479,9 @@ class PreVoteTest(SynchronousTestCase):
         self.assertEqual(group[3].core.leader, group.leader.core.member)
 
     def test_a_stale_pre_candidate_learns_the_current_term(self) -> None:
-        """Otherwise no election could succeed: 1 has the longer log but term 1, 2 has term 5, and 3 is down."""
+        """Otherwise no election could succeed: replica 1 has the longer log but is in term 1, replica 2 is in term 5,
+        and replica 3 is down.
+        """
         group = Group(3)
         group.load(1, [1, 1])
         group.load(2, [1], term=5)
@@ -485,7 +493,7 @@ class CheckQuorumTest(SynchronousTestCase):
     """A leader without a quorum steps down (dissertation 6.2); one with a quorum is not deposed (4.2.3)."""
 
     def test_an_isolated_leader_steps_down(self) -> None:
-        """6.2: a leader steps down if no majority responds within an election timeout."""
+        """Section 6.2: a leader steps down if no majority responds within an election timeout."""
         for size in SIZES[1:]:
             group = Group(size)
             group.elect(1)
@@ -494,7 +502,7 @@ class CheckQuorumTest(SynchronousTestCase):
             self.assertIsNone(group[1].core.leader)
 
     def test_a_leader_that_receives_no_replies_steps_down(self) -> None:
-        """Its heartbeats arrive and suppress elections, but the replies are lost."""
+        """The leader's heartbeats arrive and suppress elections, but the replies are lost."""
         group = Group(3, draw=Random(1).randrange)
         group.elect(1)
         group.run(5 * ELECTION, lambda message: message.to != member(1))
@@ -514,7 +522,7 @@ class CheckQuorumTest(SynchronousTestCase):
         self.assertEqual(group.leaders, [])
 
     def test_a_vote_is_ignored_while_the_leader_is_live(self) -> None:
-        """4.2.3: a replica ignores a Vote if it has heard from a leader within the minimum timeout."""
+        """Section 4.2.3: a replica ignores a Vote if it has heard from a leader within the minimum timeout."""
         group = Group(3)
         group.elect(1)
         for number in (1, 2):

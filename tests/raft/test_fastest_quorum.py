@@ -26,7 +26,7 @@ class FastestQuorumTest(SynchronousTestCase):
         self.group.settle()
 
     def test_a_batch_goes_only_to_the_fastest_quorum(self) -> None:
-        """It consists of the peers that were first to acknowledge the last broadcast."""
+        """The fastest quorum consists of the peers that acknowledged the last broadcast first."""
         for fast in ([4, 2], [5, 3], [2, 5]):
             self.answer_first(*fast)
             before = self.leader.core.commit_index
@@ -64,9 +64,9 @@ class FastestQuorumTest(SynchronousTestCase):
         self.assertEqual(self.leader.core.commit_index, before + 2, "without waiting")
 
     def test_an_acknowledgement_before_the_broadcast_counts_as_fast(self) -> None:
-        """2 acknowledges the batch, but the leader's disk is slow, so the next tick also sends it to 3.
+        """Replica 2 acknowledges the batch, but the leader's disk is slow, so the next tick also sends it to replica 3.
 
-        2 will not acknowledge it again, so a reply from 3 does not show that 3 is faster.
+        Replica 2 will not acknowledge it again, so a reply from replica 3 does not show that it is the faster peer.
         """
         group = Group(3)
         leader = group.elect(1)
@@ -130,7 +130,7 @@ class FastestQuorumTest(SynchronousTestCase):
         self.assertEqual(group[4].payloads, leader.payloads)
 
     def test_reads_use_the_peers_with_the_fastest_heartbeats(self) -> None:
-        """These may differ from the fastest writers, since heartbeats do not wait for disks."""
+        """These peers may differ from the fastest writers, since heartbeats do not wait for disks."""
         self.answer_first(4, 2)
         self.group.tick(2, only=[1])
         heartbeats = {message.to.replica: message for message in self.group.sent(Heartbeat)}

@@ -21,7 +21,7 @@ class HangingDiskTest(SynchronousTestCase):
         self.assertIsNotNone(self.leader.writing)
 
     def advance(self, ticks: int, hanging: Iterable[int] = (1,), silent: Iterable[int] = ()) -> None:
-        """Run for some ticks. Writes complete except on `hanging` disks, and `silent` members are isolated."""
+        """Advance by this many ticks. Writes complete except on `hanging` disks, and `silent` members are isolated."""
         for _ in range(ticks):
             self.group.tick()
             for _ in range(10):
@@ -37,7 +37,7 @@ class HangingDiskTest(SynchronousTestCase):
         return self.group.leader
 
     def test_another_replica_takes_over(self) -> None:
-        """It remains the leader for a while, since the disk may only be slow. The others commit what it has sent."""
+        """The leader stays for a while, since its disk may only be slow. The others commit what it has sent."""
         self.advance(STALLED_TICKS - 2)
         self.assertIs(self.current_leader(), self.leader)
         self.advance(4)
@@ -48,7 +48,7 @@ class HangingDiskTest(SynchronousTestCase):
     def test_the_leader_steps_down_if_the_transfer_fails(self) -> None:
         self.advance(1)
         self.assertEqual(self.leader.payloads, [b"value"], "the others have it on their disks")
-        for _ in range(STALLED_TICKS + ELECTION_TICKS + 2 - 1):  # The followers' commit took one tick.
+        for _ in range(STALLED_TICKS + ELECTION_TICKS + 2 - 1):  # one tick was spent on the followers' commit
             self.assertIs(self.leader.core.role, Role.LEADER)
             for number in (2, 3):
                 self.group.deliver(make_message(HeartbeatReply, number, 1, term=1, round=0))
@@ -56,7 +56,9 @@ class HangingDiskTest(SynchronousTestCase):
         self.assertIs(self.leader.core.role, Role.FOLLOWER)
 
     def test_a_stalled_replica_does_not_campaign(self) -> None:
-        """It could win a PreVote, which needs no disk, but not the election, for which it must persist its vote."""
+        """A stalled replica could win a PreVote, which needs no disk, but not an election, for which it must persist
+        its vote.
+        """
         self.test_the_leader_steps_down_if_the_transfer_fails()
         self.group.network.clear()
         self.group.tick(3 * ELECTION, only=[1])
@@ -70,7 +72,9 @@ class HangingDiskTest(SynchronousTestCase):
         self.assertIs(self.leader.core.role, Role.PRE_CANDIDATE)
 
     def test_the_leader_stays_if_the_others_lack_a_quorum(self) -> None:
-        """3 is down, and 2 would need the vote of 1, which 1 cannot persist. Stepping down would only stop reads."""
+        """Replica 3 is down, and replica 2 would need the leader's vote, which the leader cannot persist. Stepping down
+        would only block reads.
+        """
         self.advance(4 * STALLED_TICKS, silent=[3])
         self.assertIs(self.leader.core.role, Role.LEADER)
         self.leader.write()
@@ -78,7 +82,7 @@ class HangingDiskTest(SynchronousTestCase):
         self.assertEqual(self.leader.payloads, [b"value"])
 
     def test_the_leader_stays_if_the_others_lose_their_quorum(self) -> None:
-        """2 and 3 commit the entry, and 3 fails. Now 2 would need the vote of 1."""
+        """Both followers commit the entry, and then replica 3 fails. Replica 2 would now need the leader's vote."""
         self.advance(1)
         self.assertEqual(self.leader.payloads, [b"value"])
         self.advance(4 * STALLED_TICKS, silent=[3])

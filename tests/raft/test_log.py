@@ -41,7 +41,7 @@ class RaftLogTest(SynchronousTestCase):
         self.assertEqual(log.entries(2, 3, BIG), [entry(2, 1), entry(3, 2)])
 
     def test_up_to_date(self) -> None:
-        """5.4.1: the later last term wins, or if the terms are equal, the longer log."""
+        """Section 5.4.1: the later last term wins, or if the terms are equal, the longer log."""
         log = RaftLog(disk(1, 1, 2))
         for last_index, last_term, is_up_to_date in ((3, 2, True), (2, 2, False), (9, 1, False), (1, 3, True)):
             self.assertEqual(log.is_up_to_date(last_index, last_term), is_up_to_date)

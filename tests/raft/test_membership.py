@@ -30,7 +30,7 @@ class BatchTest(SynchronousTestCase):
     """Entries that are in flight during a membership change."""
 
     def test_a_batch_commits_when_the_quorum_shrinks(self) -> None:
-        """1 has written a batch; 2 is down and is demoted to a learner, which makes 1 a quorum on its own.
+        """Replica 1 has written a batch. Replica 2 is down and is demoted to a learner, so replica 1 alone is a quorum.
 
         The change follows the batch in the log, so if the batch waited for the change, neither could commit.
         """
@@ -69,7 +69,7 @@ class ConfigurationTest(SynchronousTestCase):
         self.assertFalse(Configuration(frozenset()).is_quorum(members(1)))
 
     def test_one_voter_at_a_time(self) -> None:
-        """4.1: old and new majorities are certain to overlap only if at most one voter is added or removed."""
+        """Section 4.1: old and new majorities are certain to overlap only if at most one voter is added or removed."""
         old = voters(1, 2, 3)
         for new, differs_by_one in (
             (voters(1, 2, 3), True),
@@ -109,7 +109,7 @@ class ChangesTest(SynchronousTestCase):
         group.settle()
 
     def test_a_learner_is_added_catches_up_and_becomes_a_voter(self) -> None:
-        """4.2.1: a new server catches up before it becomes a voter, so that it does not delay commits."""
+        """Section 4.2.1: a new server catches up before it becomes a voter, so that it does not delay commits."""
         group = Group(3, absent=[3])
         leader = group.elect(1)
         leader.core.propose(b"before")
@@ -122,7 +122,7 @@ class ChangesTest(SynchronousTestCase):
         self.assertTrue(group[3].core.is_voter)
         leader.core.propose(b"without 2")
         group.settle(without(2))
-        group.run(1, without(2))  # The leader may have waited for 2.
+        group.run(1, without(2))  # the leader may have been waiting for replica 2
         self.assertEqual(leader.payloads, [b"before", b"without 2"])
 
     def test_a_group_of_one_grows_to_nine_and_shrinks_to_one(self) -> None:
@@ -136,19 +136,19 @@ class ChangesTest(SynchronousTestCase):
             self.assertEqual(group[size].payloads[-1], b"%d" % size)
 
     def test_a_configuration_takes_effect_when_appended(self) -> None:
-        """4.1: a server uses the latest configuration in its log, even if it is not committed."""
+        """Section 4.1: a server uses the latest configuration in its log, even if it is not committed."""
         group = Group(4, absent=[4])
         leader = group.elect(1)
         leader.core.propose_configuration(voters(1, 2, 3, 4))
         self.assertEqual(leader.core.configuration, voters(1, 2, 3, 4))
         group.settle(without(3, 4))
-        self.assertEqual(leader.core.commit_index, 1)  # two of four
+        self.assertEqual(leader.core.commit_index, 1)  # two of four voters are not a quorum
         self.assertEqual(group[2].core.configuration, voters(1, 2, 3, 4))
         group.run(2 * HEARTBEAT_TICKS, without(3))
         self.assertEqual(leader.core.commit_index, 2)
 
     def test_a_truncated_configuration_is_rolled_back(self) -> None:
-        """4.1: if the entry is truncated, the server falls back to the previous configuration."""
+        """Section 4.1: if the entry is truncated, the server falls back to the previous configuration."""
         group = Group(4, absent=[4])
         old = group.elect(1)
         old.core.propose_configuration(voters(1, 2, 3, 4))
@@ -161,7 +161,7 @@ class ChangesTest(SynchronousTestCase):
         self.assertEqual(group.restart(1).core.configuration, voters(1, 2, 3))
 
     def test_one_change_at_a_time(self) -> None:
-        """4.1: a change must commit before the next one starts, or two majorities could be disjoint."""
+        """Section 4.1: a change must commit before the next one starts, or two majorities could be disjoint."""
         group = Group(5, absent=[4, 5])
         leader = group.elect(1)
         self.assertIsNotNone(leader.core.propose_configuration(voters(1, 2, 3, 4)))
@@ -177,11 +177,11 @@ class ChangesTest(SynchronousTestCase):
         self.assertIsNone(Group(3)[1].core.propose_configuration(voters(1, 2)))
 
     def test_no_change_before_an_entry_of_the_term_commits(self) -> None:
-        """The erratum to 4.1: a new leader does not know which of its predecessors' changes are committed.
+        """The erratum to section 4.1: a new leader does not know which of its predecessors' changes are committed.
 
-        Suppose that in a group of four, 1 adds 5, but its entry reaches no other replica. 2 becomes the leader, removes
-        4, and commits that with 3. Then 4 and 5 re-elect 1, which counts three of its five voters and commits entries
-        without 2 and 3.
+        Suppose that in a group of four, S1 adds S5, but the entry reaches no other replica. S2 becomes the leader,
+        removes S4, and commits that change with S3. S4 and S5 then re-elect S1, which counts three of its five voters
+        and commits entries without S2 and S3.
         """
         group = Group(3)
         leader = group.elect(1, lambda message: not isinstance(message, Append))
@@ -190,7 +190,9 @@ class ChangesTest(SynchronousTestCase):
         self.assertIsNotNone(leader.core.propose_configuration(voters(1, 2)))
 
     def test_a_removed_leader_stays_until_its_removal_commits(self) -> None:
-        """4.2.2: it keeps replicating without counting itself, and steps down once its removal is committed."""
+        """Section 4.2.2: the leader keeps replicating without counting itself, and steps down once its removal
+        commits.
+        """
         group = Group(3, draw=Random(1).randrange)
         leader = group.elect(1)
         leader.core.propose_configuration(voters(2, 3))
@@ -203,10 +205,10 @@ class ChangesTest(SynchronousTestCase):
         self.assertEqual(group.leader.core.commit_index, 3)
 
     def test_a_removed_leader_may_campaign_until_its_removal_commits(self) -> None:
-        """4.2.2: it may campaign until it knows that its removal is committed.
+        """Section 4.2.2: a removed leader may campaign until it knows that its removal is committed.
 
-        Otherwise a group of two could be leaderless forever. 1 removes itself and crashes before 2 has the entry. 2
-        needs the vote of 1, whose log is longer, so only 1 can win.
+        Otherwise a group of two could be leaderless forever. S1 removes itself and crashes before S2 has the entry. S2
+        needs S1's vote, but S1's log is longer, so only S1 can win.
         """
         group = Group(2)
         leader = group.elect(1)
@@ -219,7 +221,9 @@ class ChangesTest(SynchronousTestCase):
         self.assertEqual(group[2].core.configuration, voters(2))
 
     def test_a_removed_member_does_not_disrupt_the_group(self) -> None:
-        """4.2.3: unaware of its removal, it requests votes. The others ignore it while they have a leader."""
+        """Section 4.2.3: unaware of its removal, the member requests votes. The others ignore it while they have a
+        leader.
+        """
         group = Group(4)
         leader = group.elect(1)
         self.change(group, leader, voters(1, 2, 3))
@@ -228,10 +232,10 @@ class ChangesTest(SynchronousTestCase):
         self.assertNotIn(member(4), leader.core.progress)
 
     def test_a_vote_does_not_depend_on_the_voters_configuration(self) -> None:
-        """4.1: the candidate and the voter may have different configurations.
+        """Section 4.1: the candidate and the voter may have different configurations.
 
-        Suppose 1 promotes the learner 2 and crashes before 2 has the entry. 1 now needs the vote of 2, which does not
-        know that it is a voter.
+        Suppose S1 promotes the learner S2 and crashes before S2 has the entry. S1 now needs the vote of S2, which does
+        not know that it is a voter.
         """
         group = Group(2, learners=[2])
         leader = group.elect(1)
@@ -243,7 +247,7 @@ class ChangesTest(SynchronousTestCase):
         self.assertEqual((group.leader.core.member, group.leader.core.commit_index), (member(1), 3))
 
     def test_an_append_is_accepted_from_an_unknown_leader(self) -> None:
-        """4.1: a server follows a leader that is not in its configuration."""
+        """Section 4.1: a server follows a leader that is not in its configuration."""
         group = Group(2, absent=[1])
         group.deliver(make_message(Append, 1, 2, term=1, previous_index=0, previous_term=0, entries=(), commit_index=0))
         self.assertEqual(group[2].core.leader, member(1))
@@ -279,7 +283,9 @@ class DisksTest(SynchronousTestCase):
         return who, group.add(who)
 
     def test_an_empty_disk_does_not_vote(self) -> None:
-        """Otherwise a committed entry could be lost: 2 acknowledges it, loses it, and elects 3, which never had it."""
+        """Otherwise a committed entry could be lost: replica 2 acknowledges it, loses its disk, and elects replica 3,
+        which never had the entry.
+        """
         group = Group(3)
         group.elect(1)
         _, node = self.replace_disk(group, 2)
@@ -297,7 +303,7 @@ class DisksTest(SynchronousTestCase):
         self.assertEqual((node.core.role, node.core.term), (Role.FOLLOWER, 0))
 
     def test_an_empty_disk_does_not_count_towards_a_quorum(self) -> None:
-        """Any votes, acknowledgements and heartbeat replies that it sent would be ignored."""
+        """Any votes, acknowledgements and heartbeat replies from the empty disk are ignored."""
         who = member(2, disk=1)
         group = Group(3)
         group[1].core.campaign()
@@ -340,7 +346,9 @@ class DisksTest(SynchronousTestCase):
         self.assertEqual(group.leader.core.member, who)
 
     def test_an_empty_disk_cannot_lose_a_committed_entry(self) -> None:
-        """1 and 2 have committed an entry. If 2 loses its disk while 1 is down, 3 must not become the leader."""
+        """Replicas 1 and 2 have committed an entry. If replica 2 loses its disk while replica 1 is down, replica 3 must
+        not become the leader.
+        """
         group = Group(3)
         leader = group.elect(1)
         leader.core.propose(b"committed")

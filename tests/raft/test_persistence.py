@@ -51,7 +51,9 @@ class RolledBackDiskTest(SynchronousTestCase):
             self.assertEqual((follower.lost_index, follower.commit_index), (lost, 2))
 
     def test_stale_entries_on_an_old_copy_are_not_committed(self) -> None:
-        """The leader of term 2 replaced entry 3, and 1 acknowledged that. Then 1 restarts from an earlier copy."""
+        """The term 2 leader replaced entry 3, and replica 1 acknowledged that. Replica 1 then restarts from an earlier
+        copy.
+        """
         group = Group(3)
         follower = group.load(1, [1, 1, 1], term=2).core
         group.deliver(self.heartbeat(3, term=2))
@@ -80,7 +82,9 @@ class RolledBackDiskTest(SynchronousTestCase):
             group.settle()
 
     def test_a_leader_on_an_old_copy_stops(self) -> None:
-        """1 and 2 committed entries up to 4. 1 restarts from a copy that ends at 2, and wins term 2 with 3's vote."""
+        """Replicas 1 and 2 committed up to index 4. Replica 1 restarts from a copy that ends at index 2, and wins term
+        2 with replica 3's vote.
+        """
         group = Group(3)
         group.load(1, [1, 1])
         leader = group.elect(1).core
@@ -89,7 +93,9 @@ class RolledBackDiskTest(SynchronousTestCase):
             group.deliver(make_message(AppendReply, 2, 1, term=2, match_index=4))
 
     def test_a_conflict_with_a_committed_entry_is_fatal(self) -> None:
-        """As above, but the leader's log has outgrown that of 2, which has committed entries 3 and 4 of term 1."""
+        """As above, but the leader's log has outgrown that of replica 2, which has committed entries 3 and 4 from term
+        1.
+        """
         group = Group(3)
         follower = group.load(1, [1, 1, 1, 1]).core
         group.deliver(append(1, (4, 1), commit=4))
@@ -98,7 +104,9 @@ class RolledBackDiskTest(SynchronousTestCase):
             group.deliver(append(2, (2, 1), [2, 2, 2]))
 
     def test_a_rolled_back_replica_neither_votes_nor_campaigns(self) -> None:
-        """1 and 2 committed entry 3. 1 restarts from a copy without it while 2 is down. 3 must not be elected."""
+        """Replicas 1 and 2 committed entry 3. Replica 1 restarts from a copy without it while replica 2 is down.
+        Replica 3 must not be elected.
+        """
         group = Group(3)
         follower = group.load(1, [1, 1]).core
         group.deliver(self.heartbeat(3))
@@ -132,7 +140,7 @@ class VotesTest(SynchronousTestCase):
         self.assertTrue(group.sent(VoteReply)[0].granted)
 
     def test_a_vote_is_remembered(self) -> None:
-        """5.2: a replica has one vote per term, even across restarts."""
+        """Section 5.2: a replica has one vote per term, even across restarts."""
         group = Group(3)
         group.deliver(vote(2, 1))
         group.write()
@@ -155,7 +163,7 @@ class VotesTest(SynchronousTestCase):
         self.assertEqual(group[1].disk.hard_state, HardState(4, member(2)))
 
     def test_a_term_is_remembered(self) -> None:
-        """5.1: terms never decrease, even across restarts, so a stale leader is never followed again."""
+        """Section 5.1: terms never decrease, even across restarts, so a stale leader is never followed again."""
         group = Group(3)
         group.deliver(make_message(Heartbeat, 2, 1, term=5, commit_index=0, round=0))
         group.write()
@@ -183,7 +191,9 @@ class VotesTest(SynchronousTestCase):
             self.assertTrue(group.network)
 
     def test_a_candidates_own_vote_counts_when_it_is_on_disk(self) -> None:
-        """Even in a group of one, which could otherwise lead the same term twice with different logs."""
+        """This holds even in a group of one, whose member could otherwise lead the same term twice with different
+        logs.
+        """
         for size in (1, 2, 3):
             group = Group(size)
             group[1].core.campaign()
@@ -211,7 +221,7 @@ class EntriesTest(SynchronousTestCase):
     """Persistence of log entries."""
 
     def test_a_follower_acknowledges_only_durable_entries(self) -> None:
-        """Figure 2 and 5.3: an acknowledged entry survives a follower's crash."""
+        """Figure 2 and section 5.3: an acknowledged entry survives a follower's crash."""
         group = Group(3)
         group.deliver(append(1, (0, 0), [1, 1]))
         self.assertEqual(group.network, [])
@@ -268,7 +278,9 @@ class EntriesTest(SynchronousTestCase):
         self.assertEqual(sizes, [1, 1, 1, 2])
 
     def test_a_completed_write_is_matched_by_index_and_term(self) -> None:
-        """Entries 2 and 3 of term 1 are replaced while being written. That write must not count for the new ones."""
+        """Entries 2 and 3 from term 1 are replaced while being written. That write must not count for the new
+        entries.
+        """
         group = Group(3)
         group.deliver(append(1, (0, 0), [1]))
         group.write()
@@ -287,9 +299,10 @@ class EntriesTest(SynchronousTestCase):
         self.assertEqual([reply.match_index for reply in group.sent(AppendReply) if reply.term == 2], [3])
 
     def test_a_completed_write_does_not_cover_restored_entries(self) -> None:
-        """Entries of term 1 are being written; term 2 replaces them, and term 3 restores them. They are rewritten.
+        """Entries from term 1 are replaced in term 2 while being written, and restored in term 3. They must be
+        rewritten.
 
-        Writes complete in order. The first write must not count for the restored entries, since the second one removes
+        Writes complete in order. The first write must not count for the restored entries, since the second removes
         them.
         """
         group = Group(3)
@@ -303,7 +316,7 @@ class EntriesTest(SynchronousTestCase):
         self.assertEqual((node.core.log.stable_index, [each.term for each in node.disk.log]), (3, [1, 1, 1]))
 
     def test_a_crash_loses_unpersisted_entries(self) -> None:
-        """5.5: a crash loses unpersisted entries, on which no other replica depends."""
+        """Section 5.5: a crash loses unpersisted entries, on which no other replica depends."""
         group = Group(3)
         leader = group.elect(1)
         leader.core.propose(b"lost")
@@ -316,7 +329,7 @@ class EntriesTest(SynchronousTestCase):
             self.assertEqual(node.payloads, [])
 
     def test_hard_state_and_entries_share_one_write(self) -> None:
-        """Hard state and entries of one step share a write, so the disk never holds an entry without its term."""
+        """A step's hard state and entries share one write, so the disk never holds an entry without its term."""
         group = Group(3)
         group.deliver(append(4, (0, 0), [4]))
         persist = group[1].writing
@@ -324,7 +337,7 @@ class EntriesTest(SynchronousTestCase):
         self.assertEqual((persist.hard_state, len(persist.entries)), (HardState(4), 1))
 
     def test_committed_entries_survive_a_power_loss(self) -> None:
-        """5.5: all replicas crash simultaneously, in the middle of a write."""
+        """Section 5.5: all replicas crash simultaneously, in the middle of a write."""
         for size in (1, 3, 5):
             group = Group(size)
             leader = group.elect(1)

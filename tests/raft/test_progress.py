@@ -6,7 +6,7 @@ from madkv.raft.progress import Flow, Progress
 
 
 class ProgressTest(SynchronousTestCase):
-    """A leader's view of a peer, starting at the election."""
+    """A leader's view of a peer, starting from its election."""
 
     def replicating(self, match_index: int = 5) -> Progress:
         progress = Progress(next_index=match_index + 1)
@@ -58,7 +58,7 @@ class ProgressTest(SynchronousTestCase):
         self.assertEqual((progress.match_index, progress.next_index), (9, 10))
 
     def test_a_rejection_lowers_the_next_index(self) -> None:
-        """5.3: after a rejection, the leader tries an earlier index."""
+        """Section 5.3: after a rejection, the leader tries an earlier index."""
         progress = Progress(next_index=10)
         progress.sent(12, 100)
         self.assertTrue(progress.refused(9, 4))

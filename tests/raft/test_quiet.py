@@ -18,7 +18,7 @@ class IdleTest(SynchronousTestCase):
         self.leader = self.group.elect(1)
 
     def heartbeats(self, ticks: int, isolated: int = 0) -> int:
-        """Run for some ticks. Return the number of heartbeats sent to replica 2."""
+        """Advance by this many ticks, and return the number of heartbeats sent to replica 2."""
         count = 0
         for _ in range(ticks):
             self.group.tick()

@@ -23,7 +23,7 @@ from tests.raft.group import ELECTION, Group, Node
 SEEDS = 50
 STEPS = 1200
 REORDER_WINDOW = 20
-"""The reordering window: the next message delivered is one of this many oldest ones."""
+"""The reordering window: each delivery picks from this many of the oldest messages."""
 
 
 class Schedule:
@@ -65,7 +65,7 @@ class Schedule:
         self.check_recovery()
 
     def node(self) -> Node:
-        """Return a random node. Half of the time it is a leader."""
+        """Return a random node, choosing a leader half of the time."""
         if self.random.random() < 0.5 and self.group.leaders:
             return self.random.choice(self.group.leaders)
         return self.random.choice(list(self.group.nodes.values()))
@@ -108,7 +108,7 @@ class Schedule:
         self.after(node)
 
     def restart(self) -> None:
-        """Crash and restart a node, or in one of ten cases all nodes."""
+        """Crash and restart one node or, one time in ten, all of them."""
         everyone = [who.replica for who in self.group.nodes]
         for number in everyone if self.random.random() < 0.1 else [self.random.choice(everyone)]:
             self.group.restart(number)

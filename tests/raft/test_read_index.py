@@ -23,7 +23,7 @@ class ReadIndexTest(SynchronousTestCase):
         self.group.deliver(make_message(HeartbeatReply, number, 1, term=term, round=round))
 
     def test_a_read_is_released_at_the_commit_index(self) -> None:
-        """6.4: the read index is the commit index on arrival. The read is served once that index is applied."""
+        """Section 6.4: the read index is the commit index on arrival. The read is served once that index is applied."""
         self.leader.core.propose(b"value")
         self.group.settle()
         self.group.read(1, "read")
@@ -31,7 +31,7 @@ class ReadIndexTest(SynchronousTestCase):
         self.assertEqual(self.leader.reads, [ReleasedRead("read", 2)])
 
     def test_a_read_needs_a_quorum(self) -> None:
-        """6.4: replies from a majority prove that there was no newer leader when the read arrived."""
+        """Section 6.4: replies from a majority prove that there was no newer leader when the read arrived."""
         for size in range(1, 10):
             group = Group(size)
             leader = group.elect(1)
@@ -44,7 +44,7 @@ class ReadIndexTest(SynchronousTestCase):
             self.assertEqual(self.released(leader), ["read"])
 
     def test_a_deposed_leader_releases_no_read(self) -> None:
-        """6.4: an isolated leader is unaware of newer writes, so its reads would be stale."""
+        """Section 6.4: an isolated leader is unaware of newer writes, so its reads would be stale."""
         self.group.settle()
         self.group.tick(ELECTION_TICKS, only=[2, 3])
         self.group.network.clear()
@@ -57,7 +57,9 @@ class ReadIndexTest(SynchronousTestCase):
         self.assertEqual((self.leader.reads, self.leader.refused), ([], ["read"]))
 
     def test_no_read_before_an_entry_of_the_term_commits(self) -> None:
-        """6.4: a new leader has all committed entries, but does not know the commit index until its no-op commits."""
+        """Section 6.4: a new leader has all committed entries, but does not know the commit index until its no-op
+        commits.
+        """
         group = Group(3)
         for number in (1, 2, 3):
             group.load(number, [1, 1])
@@ -104,7 +106,7 @@ class ReadIndexTest(SynchronousTestCase):
         self.assertEqual(self.released(self.leader), ["first"])
 
     def test_concurrent_reads_share_a_round(self) -> None:
-        """6.4: one round can serve any number of reads."""
+        """Section 6.4: one round can serve any number of reads."""
         for request in range(100):
             self.group.read(1, request)
         self.group.collect()
@@ -113,7 +115,7 @@ class ReadIndexTest(SynchronousTestCase):
         self.assertEqual(self.released(self.leader), list(range(100)))
 
     def test_a_round_contacts_only_the_fastest_quorum(self) -> None:
-        """In a group of five, these are the first two peers to have answered the last heartbeat."""
+        """In a group of five, the round goes to the first two peers that replied to the last heartbeat."""
         group = Group(5)
         leader = group.elect(1)
         for fast in ([4, 2], [5, 3], [2, 5]):
@@ -177,7 +179,7 @@ class ReadIndexTest(SynchronousTestCase):
         self.assertEqual(self.leader.reads, [])
 
     def test_a_round_that_was_lost_is_sent_again(self) -> None:
-        """The next heartbeats cover it."""
+        """The next heartbeats retransmit the lost round."""
         self.group.read(1, "read")
         self.group.settle(lambda message: not isinstance(message, (Heartbeat, HeartbeatReply)))
         self.assertEqual(self.leader.reads, [])

@@ -46,10 +46,11 @@ def test_every_step_is_safe() -> None:
             case = configuration, wanted, caught_up
             assert step != configuration, case
             assert step.differs_by_one_voter(configuration) and step.voters, case
-            # A new voter is wanted, was a learner, and has caught up.
+            # A new voter must be in the desired configuration, and must have caught up as a learner.
             assert step.voters - configuration.voters <= caught_up & wanted.voters & configuration.learners, case
             assert step.learners - configuration.members <= wanted.voters, case
-            # A removed member is unwanted, and another disk of the same replica is wanted.
+            # A removed member must be absent from the desired configuration, which has another disk for the same
+            # replica.
             gone = configuration.members - step.members
             assert not gone & wanted.voters, case
             assert {each.replica for each in gone} <= {each.replica for each in wanted.voters}, case
@@ -71,7 +72,7 @@ def test_steps_converge_on_the_desired_configuration() -> None:
         if reached != wanted.voters:
             numbers = [voter.replica for voter in now.voters]
             missing = [each for each in wanted.voters if each.replica not in numbers]
-            # A sole voter cannot be replaced, and adding one voter would make their number even.
+            # A sole voter cannot be replaced, and adding one voter would make the voter count even.
             assert len(numbers) == 1 and len(missing) <= 1, (configuration, wanted)
         kept = frozenset(each for each in configuration.voters if each.replica not in named)
         assert kept <= now.voters, "unmentioned replicas stay"

@@ -34,7 +34,7 @@ class FollowerTest(SynchronousTestCase):
         return group, group.load(1, log)
 
     def test_a_failed_consistency_check_is_rejected(self) -> None:
-        """5.3: a follower rejects an Append unless its log has the previous index with the previous term."""
+        """Section 5.3: a follower rejects an Append unless its log has the previous index with the previous term."""
         for previous, fits in (((0, 0), True), ((2, 1), True), ((2, 2), False), ((3, 2), False), ((1, 1), True)):
             group, node = self.follower(1, 1)
             group.deliver(append(3, previous, [3]))
@@ -43,7 +43,9 @@ class FollowerTest(SynchronousTestCase):
             self.assertEqual(len(node.disk.log), previous[0] + 1 if fits else 2)
 
     def test_a_conflict_removes_the_entry_and_all_after_it(self) -> None:
-        """5.3: an entry with the same index as a new one but a different term is removed with all that follow."""
+        """Section 5.3: an entry with the same index as a new one but a different term is removed with all that
+        follow.
+        """
         group, node = self.follower(1, 1, 2, 2, 2)
         group.deliver(append(3, (2, 1), [3]))
         self.assertEqual(terms(node), [1, 1, 3])
@@ -51,7 +53,9 @@ class FollowerTest(SynchronousTestCase):
         self.assertEqual([each.term for each in node.disk.log], [1, 1, 3])
 
     def test_nothing_is_truncated_without_a_conflict(self) -> None:
-        """5.3: an Append may be delayed. Entries from later Appends, possibly acknowledged already, must stay."""
+        """Section 5.3: an Append may be delayed. Entries from later Appends, possibly acknowledged already, must
+        stay.
+        """
         group, node = self.follower()
         group.deliver(append(1, (0, 0), [1, 1, 1]))
         for late in (append(1, (0, 0), [1]), append(1, (0, 0), [1, 1]), append(1, (1, 1)), append(1, (1, 1), [1])):
@@ -64,7 +68,7 @@ class FollowerTest(SynchronousTestCase):
         self.assertEqual(terms(node), [1, 1, 2, 3])
 
     def test_a_malformed_append_is_dropped(self) -> None:
-        """These have a gap, a decreasing term, or a term above the message's. The whole message is ignored."""
+        """The entries have a gap, a decreasing term, or a term above the message's. The whole message is ignored."""
         gap = (entry(1, 1), entry(3, 1))
         back = (entry(1, 3), entry(2, 2))
         ahead = (entry(1, 3), entry(2, 9))
@@ -77,7 +81,7 @@ class FollowerTest(SynchronousTestCase):
             self.assertEqual(group.sent(AppendReply), [])
 
     def test_appends_are_idempotent(self) -> None:
-        """5.3: Appends are idempotent, so a leader can retry unanswered ones."""
+        """Section 5.3: Appends are idempotent, so a leader can retry unanswered ones."""
         group, node = self.follower()
         for _ in range(2):
             group.deliver(append(1, (0, 0), [1, 1], commit=2))
@@ -86,7 +90,7 @@ class FollowerTest(SynchronousTestCase):
         self.assertEqual([reply.match_index for reply in group.sent(AppendReply)], [2, 2])
 
     def test_only_verified_entries_are_acknowledged(self) -> None:
-        """It does not acknowledge its whole log, because later entries may be from another leader."""
+        """The follower does not acknowledge its whole log, because later entries may be from another leader."""
         group, _ = self.follower(1, 1, 1, 1)
         group.deliver(append(2, (1, 1), [1]))
         group.write()
@@ -104,7 +108,7 @@ class FollowerTest(SynchronousTestCase):
         self.assertEqual(terms(node), [1, 1, 1, 2])
 
     def test_a_refusal_skips_whole_terms(self) -> None:
-        """End of 5.3: the follower's hint saves the leader from backing off one entry at a time."""
+        """End of section 5.3: the follower's hint saves the leader from backing off one entry at a time."""
         group, _ = self.follower(1, 1, 2, 2, 2, 2, 2)
         group.deliver(append(4, (7, 1)))
         group.write()
@@ -152,7 +156,7 @@ class FigureSevenTest(SynchronousTestCase):
     )
 
     def test_a_leader_makes_the_logs_equal(self) -> None:
-        """5.3: it finds the last index at which the logs match, and overwrites everything after it."""
+        """Section 5.3: the leader finds the last index at which the logs match, and overwrites everything after it."""
         for log in self.FOLLOWERS:
             group = Group(3)
             group.load(1, self.LEADER)
@@ -167,7 +171,7 @@ class FigureSevenTest(SynchronousTestCase):
             self.assertEqual(group[3].core.commit_index, leader.core.commit_index)
 
     def test_back_off_takes_one_message_per_term(self) -> None:
-        """End of 5.3: there is one rejection per conflicting term."""
+        """End of section 5.3: there is one rejection per conflicting term."""
         group = Group(3)
         group.load(3, [1, *[2] * 200, *[3] * 200])
         for number in (1, 2):
@@ -189,7 +193,7 @@ class LeaderTest(SynchronousTestCase):
     """The leader's side, on a network that drops, duplicates and reorders messages."""
 
     def test_a_leader_appends_and_never_overwrites(self) -> None:
-        """5.3, Leader Append-Only: a new leader keeps all its entries, even if they were not committed."""
+        """Section 5.3, Leader Append-Only: a new leader keeps all its entries, even if they were not committed."""
         group = Group(3)
         group.load(1, [1, 2, 2])
         leader = group.elect(1)
@@ -224,7 +228,7 @@ class LeaderTest(SynchronousTestCase):
         self.assertEqual(leader.core.commit_index, 6)
 
     def test_a_lagging_peer_catches_up_during_a_batch(self) -> None:
-        """2 is silent, so the batch is stuck. 3 returns, receives all missing entries, and completes the quorum."""
+        """Replica 2 is unresponsive, so the batch is stuck. Replica 3 returns, catches up, and completes the quorum."""
         group = Group(3)
         leader = group.elect(1)
         leader.core.propose(b"committed without 3")
@@ -253,7 +257,7 @@ class LeaderTest(SynchronousTestCase):
         self.assertEqual((progress.match_index, progress.in_flight_bytes), (101, 0))
 
     def test_a_lost_append_is_sent_again(self) -> None:
-        """5.3: a leader retries indefinitely, even without new proposals."""
+        """Section 5.3: a leader retries indefinitely, even without new proposals."""
         for lost in (Append, AppendReply):
             group = Group(3)
             leader = group.elect(1)
@@ -284,7 +288,7 @@ class LeaderTest(SynchronousTestCase):
         self.assertEqual(terms(group[3]), terms(leader))
 
     def test_a_restarted_follower_catches_up(self) -> None:
-        """5.5: after a follower's restart, the leader continues from the last entry on its disk."""
+        """Section 5.5: after a follower's restart, the leader continues from the last entry on its disk."""
         group = Group(3)
         leader = group.elect(1)
         for number in range(10):
@@ -342,7 +346,7 @@ class LeaderTest(SynchronousTestCase):
         self.assertEqual(len(group.sent(HeartbeatReply)), 1)
 
     def test_log_matching_holds(self) -> None:
-        """5.3, Log Matching: two logs with the same term at an index are identical up to that index."""
+        """Section 5.3, Log Matching: two logs with the same term at an index are identical up to that index."""
         group = Group(3)
         for number, log in ((1, [1, 1, 2, 2]), (2, [1, 1, 2]), (3, [1, 1, 1, 1])):
             group.load(number, log)

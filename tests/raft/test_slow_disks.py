@@ -17,7 +17,7 @@ SLOW = 70
 
 
 class SlowGroup(Group):
-    """A group whose disks take some ticks per job. Messages arrive instantly."""
+    """A group whose disks take several ticks per job. Messages arrive instantly."""
 
     def __init__(self, size: int, ticks: Mapping[int, int], draw: Callable[[int], int] = lambda n: 0) -> None:
         super().__init__(size, draw=draw)
@@ -98,7 +98,9 @@ class SlowDisksTest(SynchronousTestCase):
                 self.assertEqual((group.leader, group.leader.core.term), (leader, term), "no election follows")
 
     def test_candidates_wait_for_voters_that_persist_term_and_vote_separately(self) -> None:
-        """1 needs the votes of 4 and 5. If 2 or 3 campaigned again meanwhile, their term would depose it."""
+        """Replica 1 needs the votes of replicas 4 and 5. If replica 2 or 3 campaigned again meanwhile, the higher term
+        would depose it.
+        """
         for seed in range(6):
             slower = SLOW * 6 // 5
             group = SlowGroup(5, {1: SLOW, 2: SLOW, 3: SLOW, 4: slower, 5: slower}, Random(seed).randrange)
@@ -114,7 +116,9 @@ class SlowDisksTest(SynchronousTestCase):
             self.assertEqual([node.core.term for node in group.nodes.values()], [1] * 5)
 
     def test_a_leader_stays_if_a_slow_batch_commits_incrementally(self) -> None:
-        """The followers persist the first of its two messages slightly before the leader persists all of it."""
+        """The batch spans two messages. The followers persist the first slightly before the leader persists the whole
+        batch.
+        """
         group = SlowGroup(3, {})
         leader = group.elect(1)
         group.commit_ticks = {1: SLOW + 5, 2: SLOW, 3: SLOW}
@@ -205,7 +209,7 @@ class SlowDisksTest(SynchronousTestCase):
         self.assertEqual(leader.payloads, [b"value"])
 
     def test_an_isolated_leader_with_a_hung_disk_eventually_steps_down(self) -> None:
-        """Its own disk hangs, so it cannot tell whether the peers are writing."""
+        """The leader's own disk hangs, so it cannot tell whether its peers are busy writing."""
         group = SlowGroup(3, {})
         leader = group.elect(1)
         group.commit_ticks = {1: 10**9}

@@ -56,7 +56,7 @@ class StreamTest(SynchronousTestCase):
         self.progress = self.leader.core.progress[member(3)]
 
     def test_a_follower_that_is_far_behind_gets_the_snapshot(self) -> None:
-        """7: if the leader has compacted the next entry that a follower needs, it sends a snapshot."""
+        """Section 7: if the leader has compacted the next entry that a follower needs, it sends a snapshot."""
         self.leader.core.propose(b"after")
         self.group.run(4 * HEARTBEAT_TICKS)
         node = self.group[3]
@@ -65,7 +65,7 @@ class StreamTest(SynchronousTestCase):
         self.assertIs(self.progress.flow, Flow.REPLICATE)
 
     def test_a_new_server_receives_a_snapshot(self) -> None:
-        """7: a new server also needs a snapshot."""
+        """Section 7: a new server also needs a snapshot."""
         group = Group(4, absent=[4])
         leader = group.elect(1)
         leader.core.propose(b"value")
@@ -170,7 +170,7 @@ class InstallTest(SynchronousTestCase):
             group.write()
 
     def test_a_snapshot_replaces_the_log(self) -> None:
-        """7: a follower discards its whole log unless it contains the snapshot's last entry."""
+        """Section 7: a follower discards its whole log unless it contains the snapshot's last entry."""
         for log in ((), (1,), (1,) * 9, (1, 1, 2, 2, 2, 2, 2)):
             for forget in (False, True):
                 group, node = self.follower()
@@ -190,7 +190,7 @@ class InstallTest(SynchronousTestCase):
                 self.assertEqual(group.sent(AppendReply)[-1].match_index, 6)
 
     def test_a_matching_suffix_is_retained(self) -> None:
-        """7: a follower with the snapshot's last entry keeps all later ones, which it may have acknowledged."""
+        """Section 7: a follower with the snapshot's last entry keeps all later ones, which it may have acknowledged."""
         for forget in (False, True):
             group, node = self.follower()
             if forget:
@@ -211,7 +211,7 @@ class InstallTest(SynchronousTestCase):
         crash.
         """
         group, node = self.follower(4, 4)
-        group.deliver(append((2, 4), [4]))  # being written
+        group.deliver(append((2, 4), [4]))  # this write is still in progress
         group.deliver(append((3, 4), [4, 4, 4, 5]))
         self.install(group, node, chunk(5, 4))
         group.settle(lambda message: False)
@@ -288,7 +288,9 @@ class InstallTest(SynchronousTestCase):
         self.assertEqual(group.network, [])
 
     def test_a_snapshot_carries_the_configuration(self) -> None:
-        """7: a snapshot carries the configuration as of its last entry, which replaces those in the discarded log."""
+        """Section 7: a snapshot carries the configuration as of its last entry, which replaces those in the discarded
+        log.
+        """
         group, node = self.follower()
         group.deliver(append((0, 0), [4]))
         self.install(group, node, chunk(5, 4, voters=(1, 2, 3, 4)))
@@ -296,7 +298,9 @@ class InstallTest(SynchronousTestCase):
         self.assertEqual(group.restart(1).core.configuration, Configuration(members(1, 2, 3, 4)))
 
     def test_a_candidate_removed_by_a_snapshot_stops_campaigning(self) -> None:
-        """It started a campaign during the installation, but is not a voter in the snapshot's configuration."""
+        """The replica started campaigning during the installation, but is not a voter in the snapshot's
+        configuration.
+        """
         group, node = self.follower()
         group.deliver(chunk(5, 4, voters=(2, 3, 4)))
         while not node.is_installing:
@@ -340,7 +344,9 @@ class CompactionTest(SynchronousTestCase):
             self.assertEqual(node.state, leader.state)
 
     def test_a_delayed_append_of_compacted_entries_is_harmless(self) -> None:
-        """Its entries are compacted here, so it is answered with the commit index, without a consistency check."""
+        """The Append's entries are already compacted, so it is answered with the commit index, without a consistency
+        check.
+        """
         group = Group(3)
         node = group.load(1, [1, 1, 1], term=5)
         group.deliver(append((3, 1), [], commit=3))

@@ -17,7 +17,7 @@ class TransferTest(SynchronousTestCase):
         self.leader = self.group.elect(1)
 
     def test_the_target_takes_over(self) -> None:
-        """3.10: the leader tells the target to campaign immediately, without waiting for its timeout."""
+        """Section 3.10: the leader tells the target to campaign immediately, without waiting for its timeout."""
         self.assertTrue(self.leader.core.transfer_leadership(member(2)))
         self.group.settle()
         self.assertEqual((self.group.leader.core.member, self.group.leader.core.term), (member(2), 2))
@@ -25,7 +25,7 @@ class TransferTest(SynchronousTestCase):
             self.assertEqual(node.core.leader, member(2))
 
     def test_the_target_gets_the_whole_log_first(self) -> None:
-        """3.10: the leader first sends the target all missing entries."""
+        """Section 3.10: the leader first sends the target all missing entries."""
         self.leader.core.propose(b"value")
         self.group.settle(without(2))
         self.leader.core.transfer_leadership(member(2))
@@ -36,8 +36,8 @@ class TransferTest(SynchronousTestCase):
         self.assertEqual(self.group[2].payloads, [b"value"])
 
     def test_a_transfer_releases_entries_beyond_the_batch(self) -> None:
-        """Replica 1's disk hangs and replica 3 is down, so the batch cannot commit. 2 must still receive the later
-        entries.
+        """Replica 1's disk hangs and replica 3 is down, so the batch cannot commit. Replica 2 must still receive the
+        later entries.
         """
         hung = self.leader
         hung.core.propose(b"the batch")
@@ -54,19 +54,19 @@ class TransferTest(SynchronousTestCase):
         self.assertEqual((self.group[2].core.role, self.group[2].core.term), (Role.CANDIDATE, 2))
 
     def test_proposals_are_rejected_during_a_transfer(self) -> None:
-        """3.10: the leader rejects new proposals, or the target might never catch up."""
+        """Section 3.10: the leader rejects new proposals, or the target might never catch up."""
         self.leader.core.transfer_leadership(member(2))
         self.assertIsNone(self.leader.core.propose(b""))
         self.assertIsNone(self.leader.core.propose_configuration(self.leader.core.configuration))
 
     def test_a_transfer_to_a_failed_target_times_out(self) -> None:
-        """3.10: if the transfer outlasts an election timeout, the leader resumes serving requests."""
+        """Section 3.10: if the transfer outlasts an election timeout, the leader resumes serving requests."""
         self.leader.core.transfer_leadership(member(2))
         self.group.run(ELECTION_TICKS, without(2))
         self.assertEqual((self.leader.core.role, self.leader.core.term), (Role.LEADER, 1))
         self.assertEqual(self.leader.core.propose(b"value"), 2)
         self.group.settle(without(2))
-        self.group.run(1, without(2))  # The leader may have waited for 2.
+        self.group.run(1, without(2))  # the leader may have been waiting for replica 2
         self.assertEqual(self.leader.payloads, [b"value"])
 
     def test_an_unresponsive_peer_is_not_a_valid_target(self) -> None:
@@ -102,7 +102,7 @@ class TransferTest(SynchronousTestCase):
         self.assertEqual(leader.core.propose(b""), 2)
 
     def test_a_transfer_election_is_not_treated_as_a_disruption(self) -> None:
-        """4.2.3 and 3.10: replicas with a live leader ignore all candidates but the one that it has chosen."""
+        """Sections 4.2.3 and 3.10: replicas with a live leader ignore all candidates except its transfer target."""
         for transfer, granted in ((False, False), (True, True)):
             group = Group(3)
             group.elect(1)
@@ -110,7 +110,7 @@ class TransferTest(SynchronousTestCase):
             self.assertEqual(group[3].core.hard_state.voted_for == member(2), granted)
 
     def test_timeout_now_from_an_old_term_is_ignored(self) -> None:
-        """It was delayed, and its sender is no longer the leader."""
+        """The TimeoutNow was delayed, and its sender is no longer the leader."""
         for _ in range(2):
             self.group.deliver(make_message(TimeoutNow, 1, 2, term=0))
             self.assertIs(self.group[2].core.role, Role.FOLLOWER)
@@ -144,7 +144,7 @@ class TransferTest(SynchronousTestCase):
         self.assertIs(group[2].core.role, Role.FOLLOWER)
 
     def test_commands_in_flight_are_not_lost(self) -> None:
-        """3.10: the target has all earlier proposals in its log when it becomes the leader."""
+        """Section 3.10: the target has all earlier proposals in its log when it becomes the leader."""
         for number in range(10):
             self.leader.core.propose(b"%d" % number)
         self.leader.core.transfer_leadership(member(3))
@@ -154,7 +154,9 @@ class TransferTest(SynchronousTestCase):
         self.assertEqual(len(self.group[3].payloads), 10)
 
     def test_a_removed_leader_completes_its_transfer(self) -> None:
-        """4.2.2 and 3.10: a single reply may both commit the removal and show that the target is up to date."""
+        """Sections 4.2.2 and 3.10: a single reply may both commit the removal and show that the target is up to
+        date.
+        """
         self.assertIsNotNone(self.leader.core.propose_configuration(Configuration(members(2, 3))))
         self.assertTrue(self.leader.core.transfer_leadership(member(3)))
         self.group.settle()

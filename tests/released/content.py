@@ -1,6 +1,6 @@
 """The contents of the archived 846bc90 stores. That release runs this file, so it uses only the released API.
 
-content.py ADDRESSES PREFIX     writes everything under the prefix, and prints a receipt as JSON
+    content.py ADDRESSES PREFIX     writes everything under the prefix, and prints a receipt as JSON
     content.py ADDRESSES            writes keys that expire a few seconds later
 
 The program exits without releasing its locks, leases and sessions.

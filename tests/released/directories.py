@@ -1,6 +1,6 @@
 """Generate the data directories for test_directories.py, using a real cluster of one manager and one server:
 
-python -m tests.released.directories
+    python -m tests.released.directories
 
 `level1.tar.xz` was written by the first release, and each other archive by the first version to support its level.
 Commit 0e996ea then ran on each of them, producing `0e996ea-level1.tar.xz` and so on. Never regenerate an existing

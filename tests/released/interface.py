@@ -1,6 +1,6 @@
 """Record the public interface of the checkout that `madkv` is imported from.
 
-PYTHON_OF_A_RELEASE tests/released/interface.py >tests/released/COMMIT.json
+    PYTHON_OF_A_RELEASE tests/released/interface.py >tests/released/COMMIT.json
 
 The recorder runs against old and new versions alike, so it imports only released module paths, and it ignores messages
 and help text. Never regenerate a release's record. The record for 0e996ea also covers e9d9a0f.

@@ -1,6 +1,6 @@
 """A load generator that validates every response. It uses only the released API, so 846bc90 and later can run it.
 
-load.py ADDRESSES NAME
+    load.py ADDRESSES NAME
 
 It runs rounds of calls until EOF on stdin, then prints the round count. It exits on any failed call or bad response.
 """

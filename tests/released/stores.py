@@ -1,6 +1,6 @@
 """Archived stores written by `madkv start` in release 846bc90, and a check that this version can serve them.
 
-python -m tests.released.stores                 creates missing archives; never regenerate an existing one
+    python -m tests.released.stores                 creates missing archives; never regenerate an existing one
     python -m tests.released.stores DIRECTORY       starts an unpacked store with this version, and verifies it
 
 Both run in a new network namespace, because machines find each other by their stored addresses.

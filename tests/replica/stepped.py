@@ -35,7 +35,7 @@ class SteppedDisk:
         self.is_fast = True
         self.runs_short_jobs_inline = False
         self.short: list[bool] = []
-        """The `is_short` flag of each job."""
+        """The `is_short` flag of each submitted job."""
         self.waiting: deque[tuple[Work, Done]] = deque()
 
     def run(self, work: Work, done: Done, *, is_short: bool = False) -> None:
@@ -128,7 +128,7 @@ class Group:
             machine.start()
 
     def settle(self) -> None:
-        """Run everything that needs no time to pass, including the jobs of fast disks."""
+        """Run all work that is due now, including the jobs of fast disks."""
         for _ in range(SETTLE_STEPS_MAX):
             self.clock.advance(0)
             busy = [machine for machine in self.machines if machine.disk.is_fast and machine.disk.waiting]

@@ -41,7 +41,7 @@ class BatchesTest(ReplicaTestCase):
         leader.replica.propose(writes, self.answers.append)
 
     def batches(self, machine: Machine) -> list[list[list[Write]]]:
-        """Return the writes of each message in each entry."""
+        """Return each entry's writes, grouped by message."""
         entries = [entry for entry in machine.disk_image.log if entry.kind is EntryKind.OPERATION]
         operations = [decode(entry.payload)[1] for entry in entries]
         return [[each.writes for each in one] for one in operations if isinstance(one, WriteBatch)]
@@ -72,7 +72,7 @@ class BatchesTest(ReplicaTestCase):
         self.assertEqual([len(messages[0]) for messages in self.batches(leader)], [1] * 4)
 
     def test_each_write_takes_effect_once(self) -> None:
-        """Whether the retry is in the same entry, in a later one, or mixed with new writes."""
+        """This holds whether the retry is in the same entry, in a later one, or mixed with new writes."""
         group, leader, session = self.begin()
         swaps = Writes(session, 1, [(SWAP, 1, b"k", b"1"), (SWAP, 2, b"k", b"2")])
         for writes in (
@@ -93,7 +93,7 @@ class BatchesTest(ReplicaTestCase):
         self.assertEqual(leader.pairs.get(b"k"), b"3")
 
     def test_transactions_are_validated_when_applied(self) -> None:
-        """The key was absent when both were proposed."""
+        """The key was absent when both transactions were proposed."""
         group, leader, _ = self.begin()
         checks = Checks()
         checks.value_check(b"k", None)
@@ -173,7 +173,9 @@ class BatchesTest(ReplicaTestCase):
             self.assertEqual((len(self.answers), len(self.batches(leader)[0])), (300, expected))
 
     def test_a_split_message_gets_one_response(self) -> None:
-        """Even if leadership is lost between its entries. A retry returns the outcomes of the first attempt."""
+        """This holds even if leadership is lost between the message's entries. A retry returns the original
+        outcomes.
+        """
         group, leader, session = self.begin()
         swaps = Writes(session, 1, [(SWAP, 1 + number, b"k", b"%d" % number) for number in range(200)])
         group.isolated = {0}
@@ -189,7 +191,7 @@ class BatchesTest(ReplicaTestCase):
         self.assertEqual(self.answers[1:], [[None, *[b"%d" % number for number in range(199)]]] * 2)
 
     def test_queued_writes_fail_with_not_leader(self) -> None:
-        """Their callers may safely retry elsewhere, whereas the outcome of appended writes is unknown."""
+        """Queued writes can safely be retried elsewhere, whereas the outcome of appended writes is unknown."""
         group, leader, session = self.begin()
         group.isolated = {0}
         self.submit(leader, puts(session, 1, b"sent"))
@@ -207,7 +209,9 @@ class BatchesTest(ReplicaTestCase):
         self.assertEqual(len(self.answers), 2, "its caller is not notified again")
 
     def test_a_write_takes_two_cycles_on_the_leader(self) -> None:
-        """One to send it, and one to commit and respond. The leader's own disk commit in between needs none."""
+        """One cycle sends the write, and another commits it and responds. The leader's own disk commit needs no extra
+        cycle.
+        """
         group, leader, session = self.begin()
         cycles: list[bool] = []
         handle_ready = leader.replica._handle_ready

@@ -126,7 +126,7 @@ def test_a_consistently_slow_disk_does_not_block_the_reactor(
 def test_close_waits_for_the_running_job(reactor: Reactor) -> None:
     made = DiskThread(reactor.call_from_thread)
     finished: list[bool] = []
-    # Keeps the job running when `close` is called. If it finished earlier, the test would merely be weaker.
+    # Keep the job running until `close` is called. If it finished earlier, the test would merely be weaker.
     made.run(lambda: time.sleep(0.05) or finished.append(True), lambda result: None)  # type: ignore[func-returns-value]
     made.close()
     assert finished == [True]

@@ -1,4 +1,4 @@
-"""Group time with leases: it advances without requests and across elections, but not while the leader is paused."""
+"""Group time and leases: time advances while idle and across elections, but not while the leader is paused."""
 
 from typing import Any
 
@@ -53,7 +53,7 @@ class GroupTimeTest(ReplicaTestCase):
         self.assertEqual(leader.replica.core.log.last_index, entries, "without leases there is nothing to log")
 
     def test_15_000_keys_expire_within_a_second(self) -> None:
-        """`k` was attached first, and is deleted last."""
+        """Key `k` was attached to the lease first, and is deleted last."""
         group, leader = self.begin(1)
         value = encode_transaction(Checks(), [Change(b"%d" % number, b"", self.lease) for number in range(15_000)])
         self.execute(group, leader, single(TRANSACT, b"k", value))
@@ -72,7 +72,9 @@ class GroupTimeTest(ReplicaTestCase):
         self.assertTrue(TTL_SECONDS < lived < TTL_SECONDS + 1.5 + leaderless, (lived, leaderless))
 
     def test_a_paused_leader_handles_renewals_first(self) -> None:
-        """Renewals are queued in its sockets. No lease expires first, whether timers or sockets are served first."""
+        """Renewals are queued in the leader's sockets. No lease expires before they are handled, whether timers or
+        sockets are served first.
+        """
         for ticks_first in (False, True):
             group, leader = self.begin(1)
             group.tick(35)
@@ -85,7 +87,7 @@ class GroupTimeTest(ReplicaTestCase):
             self.assertGreater(self.seconds_lived(group, leader), TTL_SECONDS)
 
     def test_a_repeatedly_paused_leader_still_expires_leases(self) -> None:
-        """As on an overloaded machine. Only the excess of each pause is discounted."""
+        """This happens on an overloaded machine. Only the excess of each pause is discounted."""
         group, leader = self.begin(1)
         while leader.pairs.get(b"k") is not None and group.clock.seconds() < self.granted + 100:
             group.clock.advance(0.6)
@@ -93,7 +95,7 @@ class GroupTimeTest(ReplicaTestCase):
         self.assertLess(group.clock.seconds() - self.granted, 2 * TTL_SECONDS + 3)
 
     def test_an_isolated_leader_expires_nothing(self) -> None:
-        """Its clock keeps running, but the others may have renewed the lease. It appends only one Tick."""
+        """The leader's clock keeps running, but the others may have renewed the lease. It appends only one Tick."""
         group, deposed = self.begin(3)
         entries = deposed.replica.core.log.last_index
         group.isolated.add(0)

@@ -28,7 +28,7 @@ class Members:
 
     def __init__(self, *known: int | str) -> None:
         self.known = dict(enumerate(known, 1))
-        """By replica number: the supported level, or the reason why there is no response."""
+        """Each replica's supported level, or the reason why it does not respond, keyed by replica number."""
         self.asked: Callable[[], object] = lambda: None
         self.group = Group(4, Tuning(tick_seconds=TICK_SECONDS))
         self.leader = self.group.elect(0).replica
@@ -158,7 +158,7 @@ def test_a_new_group_starts_at_the_latest_level() -> None:
 
 
 def test_a_new_group_with_an_old_member_starts_after_a_timeout() -> None:
-    """It starts at level 1, so it is usable; the operator raises the level once all members are upgraded."""
+    """The group starts at level 1, so it is usable. The operator raises the level once all members are upgraded."""
     members, then = Members(2, 1), []
     assert not members.is_initialised(lambda: then.append(members.group_level.level))
     assert not members.is_initialised(then.clear), "the first query is still running"
@@ -177,7 +177,7 @@ def test_a_new_group_whose_leader_changes() -> None:
 
 
 def test_a_new_group_whose_leader_is_transferring_its_leadership() -> None:
-    """It rejects proposals despite being the leader. `then` calls again each time, as it does in a server."""
+    """The leader rejects proposals during the transfer. `then` retries on every call, as it does in a server."""
     members, begun = Members(LATEST, LATEST), []
     assert members.leader.transfer_leadership()
     members.group.clock.advance(0)
@@ -229,7 +229,7 @@ def test_status_lines_show_the_levels() -> None:
 
 
 def test_a_node_downgraded_too_late_is_reported() -> None:
-    """The other members reject it, so it has no leader."""
+    """The other members reject the downgraded node, so it has no leader."""
     new: Any = {"role": "leader", "term": 1, "level": 2, "known_level": 2}
     statuses: Any = {parse_node("s0.0"): new, parse_node("s0.1"): {"role": "follower", "term": 1, "leader": 0}}
     why = "runs a version of MadKV that does not know format level 2: upgrade it"
@@ -239,7 +239,7 @@ def test_a_node_downgraded_too_late_is_reported() -> None:
 
 
 class TestFinishUpgrade:
-    """The command, against nodes that only report their status."""
+    """`madkv finish-upgrade`, against fake nodes that only report their status."""
 
     MAP = PartitionMap(1, "c", [b"", b"k"], [0, 1], [[("h", 1)], [("h", 2)]])
 
@@ -260,7 +260,7 @@ class TestFinishUpgrade:
         self.raised.append(group)
 
     def test_managers_come_last(self, capsys: pytest.CaptureFixture[str]) -> None:
-        """So all servers support whatever the managers may then send them."""
+        """This ensures that all servers support whatever the upgraded managers may send them."""
         assert admin.finish_upgrade("h:3") == 0
         assert self.raised == [0, 1, MANAGERS]
         assert capsys.readouterr().out.startswith(f"all groups have format level {LATEST};")

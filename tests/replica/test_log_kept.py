@@ -7,7 +7,7 @@ class LogKeptTest(ReplicaTestCase):
     """The log is compacted in steps of about 64 entries, the granularity of its size index."""
 
     def filled(self, data_bytes: int = 100_000, **tuning: int) -> tuple[Group, Machine]:
-        """Return a group with this much data, and its leader, which retains hardly any log for its own sake."""
+        """Return a group holding this much data, and its leader, which by itself retains almost no log."""
         group = self.make(3, flush_writes=8, log_bytes_kept=1000, chunk_bytes=3000, **tuning)
         leader = group.elect(0)
         for number in range(100):
@@ -52,7 +52,7 @@ class LogKeptTest(ReplicaTestCase):
         self.assertEqual(self.snapshots_after(group, leader), 0)
 
     def test_a_restarted_leader_needs_no_snapshot(self) -> None:
-        """The next leader has had no response from it, so its match index is unknown."""
+        """The new leader has not heard from the old one, so its match index is unknown."""
         group, _ = self.filled()
         group.isolated = {0}
         leader = group.elect(1)

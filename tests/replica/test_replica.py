@@ -19,7 +19,7 @@ from tests.replica.stepped import ELECTION_TICKS_MAX, Group, ReplicaTestCase, pu
 
 
 class ProposeTest(ReplicaTestCase):
-    """Each proposal gets exactly one response, and that response is truthful."""
+    """Each proposal gets exactly one response, which accurately reports its outcome."""
 
     def test_a_result_is_returned_once_durable_and_applied(self) -> None:
         group = self.make(1)
@@ -135,7 +135,7 @@ class ProposeTest(ReplicaTestCase):
             self.assertEqual(answers, [False], "without waiting")
 
     def test_a_batch_does_not_wait_for_the_leaders_flush(self) -> None:
-        """A flush takes long, so the batch that is written with it is broadcast immediately."""
+        """A flush is slow, so the batch that is written with it is broadcast immediately."""
         group = self.make(3, flush_writes=1)
         leader = group.elect(0)
         group.tick(2)
@@ -157,13 +157,13 @@ class ProposeTest(ReplicaTestCase):
         old = group.elect(0)
         group.isolated = {1}
         old.disk.is_fast = False
-        old.replica.core.leading.broadcast_batch()  # so that 2 receives it, whichever peer is fastest
+        old.replica.core.leading.broadcast_batch()  # so that replica 2 receives it, whichever peer is fastest
         answers = old.propose(put(b"k", b"v"))
         group.settle()
         self.assertEqual(answers, [])
         group.isolated = {0}
-        new = group.elect(2)  # 2 has the entry, and 1 does not
-        group.tick(SLOW_TICKS_MAX + ELECTION_TICKS_MAX)  # It first allows for the peers being busy writing.
+        new = group.elect(2)  # replica 2 has the entry, and replica 1 does not
+        group.tick(SLOW_TICKS_MAX + ELECTION_TICKS_MAX)  # the leader first allows for peers that are busy writing
         self.assertIsNot(old.replica.core.role, Role.LEADER)
         (answer,) = answers
         self.assertIsInstance(answer, Interrupted)
@@ -322,7 +322,9 @@ class ReadTest(ReplicaTestCase):
         self.assertEqual(values, [b"4"])
 
     def test_chained_reads_do_not_starve_other_work(self) -> None:
-        """Each response admits another of a connection's thousands of requests. One cycle must not serve them all."""
+        """Each response admits another of a connection's thousands of requests. A single cycle must not serve them
+        all.
+        """
         group = self.make(3, reads_slice_seconds=0.0)
         leader = group.elect(0)
         order: list[str] = []
@@ -408,7 +410,9 @@ class StopTest(ReplicaTestCase):
         self.assertEqual([len(answers) for answers in asked], [1] * 5)
 
     def test_a_stopped_replica_sends_nothing(self) -> None:
-        """Its owner may stop it on learning of the leader whose heartbeat it is about to answer."""
+        """The replica's owner may stop it on learning of a new leader, just before it would reply to that leader's
+        heartbeat.
+        """
         group = self.make(3)
         leader, follower, _ = group.machines
         follower.replica._leadership_changed = follower.replica.halt

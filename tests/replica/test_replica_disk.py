@@ -68,7 +68,7 @@ class DiskTest(ReplicaTestCase):
         self.assertGreaterEqual(machine.disk_image.meta.applied_index, 10)  # type: ignore[union-attr]
 
     def test_a_restart_recovers_every_acknowledged_write(self) -> None:
-        """Whether it is in the tables, the log or both, and including sessions."""
+        """This holds whether the write is in the tables, the log or both, and also covers sessions."""
         group = self.make(1, flush_writes=5, log_entries_kept=3)
         machine = group.machines[0]
         opened = machine.propose(OpenSession(b"c" * 16))
@@ -88,7 +88,7 @@ class DiskTest(ReplicaTestCase):
                 self.assertEqual(len(list(machine.pairs.pairs(b"", b"z"))), number)
 
     def test_group_time_continues_after_a_restart(self) -> None:
-        """It resumes from the log rather than the tables. Otherwise no session would expire for days."""
+        """Group time resumes from the log rather than the tables. Otherwise no session would expire for days."""
         group = self.make(1)
         machine = group.machines[0]
         passed = []
@@ -274,7 +274,7 @@ class ShortWorkTest(ReplicaTestCase):
 
         follower.replica._send = noted_send
         follower.replica.state_machine.apply = noted_apply  # type: ignore[method-assign]
-        leader.propose(put(b"k", b"2"))  # its Append commits the previous entry
+        leader.propose(put(b"k", b"2"))  # this write's Append commits the previous entry
         group.settle()
         self.assertEqual(happened[:2], ["answered", "applied"])
 
@@ -329,7 +329,7 @@ class SnapshotTest(ReplicaTestCase):
         self.assertGreaterEqual(behind.storage.snapshot_index, 30)
         self.assertIsNone(behind.pairs.get(b"old"), "the old overlay is discarded")
         self.assertEqual(list(behind.pairs.pairs(b"", b"z")), list(leader.pairs.pairs(b"", b"z")))
-        # It has the sessions too: as the leader it deduplicates a retry.
+        # The snapshot includes the sessions: once it is the leader, the follower deduplicates a retry.
         group.isolated = {0}
         group.tick(ELECTION_TICKS_MAX)
         group.isolated = {0}
@@ -342,7 +342,7 @@ class SnapshotTest(ReplicaTestCase):
         self.assertEqual(answers, [False])
 
     def test_a_crash_during_installation_is_atomic(self) -> None:
-        """It restarts with either the old state or the new one, and catches up from both."""
+        """The follower restarts with either the old state or the new one, and catches up in both cases."""
         for is_done in (False, True):
             group, leader, behind, _ = self.left_behind()
             behind.disk.is_fast = False
@@ -382,7 +382,7 @@ class SnapshotTest(ReplicaTestCase):
         self.assertEqual(list(behind.pairs.pairs(b"", b"z")), list(leader.pairs.pairs(b"", b"z")))
 
     def test_stale_chunks_are_ignored(self) -> None:
-        """Chunks of an aborted stream, of an installed snapshot, or at an earlier offset."""
+        """Covers chunks from an aborted stream, from an installed snapshot, and at an earlier offset."""
         group, _, behind, _ = self.left_behind(chunk_bytes=200)
         behind.disk.is_fast = False
         group.isolated = set()

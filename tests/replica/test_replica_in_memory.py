@@ -56,7 +56,7 @@ class ReplicaInMemoryTest(SynchronousTestCase):
         self.assertEqual(self.read(b"k"), b"2")
 
     def test_requests_issued_by_callbacks_do_not_recurse(self) -> None:
-        """As with a throttled connection that resumes on each response. Recursion would overflow the stack."""
+        """A throttled connection does this, since it resumes on each response. Recursion would overflow the stack."""
         count = 5000
         swapped: list[Any] = []
         found: list[Any] = []

@@ -45,7 +45,7 @@ class TicksTest(SynchronousTestCase):
         self.assertEqual(self.clock.getDelayedCalls(), [])
 
     def test_a_pause_delivers_no_extra_ticks(self) -> None:
-        """Whether timers or sockets are served first."""
+        """This holds whether timers or sockets are served first."""
         self.clock.rightNow += 60
         self.ticks.catch_up()
         self.clock.advance(0)

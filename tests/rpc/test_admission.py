@@ -110,7 +110,7 @@ class AdmissionTest(LogCase):
         self.assertEqual(self.logged("evicted at the connection limit: longest idle on the host with the most"), 1)
 
     def test_the_top_host_can_evict_its_own_idle_connection(self) -> None:
-        """A client that shares the top host with a connection hog can reconnect after being evicted."""
+        """A client on the same host as a connection hog can reconnect after being evicted."""
         for _ in range(CONNECTIONS_MAX):
             self.connect()
         self.assertFalse(self.admission.admits(HERE))
@@ -332,7 +332,7 @@ class UnreadTest(SocketCase, LogCase):
         self.assertFalse(self.protocol._is_abandoned)
 
     def test_unread_responses_are_bounded(self) -> None:
-        """Dropping them is safe: a session records its outcomes, and a retry returns them."""
+        """Dropping responses is safe: the session records their outcomes, and a retry returns them."""
         for _ in range(2 * UNSENT_BYTES_MAX // BYTES_MAX):
             self.protocol.send(bytes(BYTES_MAX))
         self.assertTrue(self.protocol._is_abandoned)

@@ -77,7 +77,7 @@ def test_occasional_packet_loss_is_not_a_dead_host() -> None:
 
 @linux
 def test_traffic_needs_no_timer() -> None:
-    """Each message triggers a check of the earlier ones. A timer only fires after the last."""
+    """Each message triggers a check on the earlier ones. A timer fires only after the last message."""
     monitored = Monitored()
     for _ in range(20):
         monitored.send_and_wait(0.4, waiting=1)

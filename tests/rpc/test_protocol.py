@@ -367,7 +367,7 @@ class SocketTest(SocketCase):
         self.finish_with_a_slow_peer(Collector(self.clock))
 
     def test_finish_also_closes_a_client_connection(self) -> None:
-        """Unlike other protocols, it never pauses for a slow peer."""
+        """Unlike other protocols, a client never pauses for a slow peer."""
         self.finish_with_a_slow_peer(RPCClientProtocol(self.clock))
 
     def test_twisted_has_the_internals_that_direct_writes_need(self) -> None:
@@ -407,7 +407,7 @@ class SocketTest(SocketCase):
         self.assertEqual(self.read(), box(99), "once all is read, boxes are written through again")
 
     def test_a_peer_that_does_not_read_gets_backpressure(self) -> None:
-        """Its buffered responses stay bounded however much it requests, and all arrive once it reads."""
+        """The peer's buffered responses stay bounded however much it requests, and all arrive once it reads."""
         store = MemoryStore()
         store.put(b"k", b"v" * MIB)
         replica = replica_in_memory(store, self.clock, self.fail)

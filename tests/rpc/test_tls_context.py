@@ -179,7 +179,7 @@ def test_expiry_is_the_earliest_in_the_chain(root: Authority, tmp_path: Path) ->
 @pytest.mark.parametrize("key", [ec.generate_private_key(ec.SECP256R1()), rsa.generate_private_key(65537, 2048),
                                  ed25519.Ed25519PrivateKey.generate()])  # fmt: skip
 def test_a_third_party_ca_can_issue_certificates(tmp_path: Path, key: Any) -> None:
-    """Its key may be of another type, and its key identifier need not be the usual hash."""
+    """The CA's key may be of another type, and its key identifier need not be the usual hash."""
     theirs = Authority(tmp_path / "theirs", key=key, key_id=b"not a hash")
     (theirs.directory / "ca.key").write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
     making.make(tmp_path / "tls", {"s0": [LOOPBACK]}, [], ca=theirs.directory)

@@ -155,7 +155,7 @@ class BackupsTest(SynchronousTestCase):
         self.assertEqual((self.rest(box), box[b"token"]), ({b"c2": b"v"}, b"2"))
 
     def test_a_backup_includes_a_transaction_committed_by_its_coordinator(self) -> None:
-        """It has been acknowledged, although this participant does not know that yet."""
+        """The transaction has been acknowledged, although this participant does not know that yet."""
         self.put(b"c1", b"old")
         self.factory.lock_waits.attach(self.machine)
         answers: list[Any] = []
@@ -240,7 +240,9 @@ class BackupsTest(SynchronousTestCase):
         self.assertEqual((self.storage.open_now, len(self.backups)), ([], 0))
 
     def test_a_backup_still_being_read_counts_after_a_disconnect(self) -> None:
-        """Each takes a slot in LMDB's reader table. If that fills up, the store is unreadable and the leader fails."""
+        """Each backup takes a slot in LMDB's reader table. If that fills up, the store is unreadable and the leader
+        fails.
+        """
         self.fill()
         clients = [Client(self.factory) for _ in range(BACKUPS_MAX)]
         self.holds_reads = True

@@ -57,7 +57,9 @@ class ClusteredServiceTest(SynchronousTestCase):
         return [key for key, _ in codec.take_page(box)[0]], box
 
     def test_writes_above_the_format_level_are_rejected(self) -> None:
-        """They are rejected individually, because the other writes in the message come from unrelated callers."""
+        """Such writes are rejected individually, because the other writes in the message come from unrelated
+        callers.
+        """
         self.own()
         clock: Any = self.clock
         self.factory.level = GroupLevel(self.replica, "s0", lambda number: fail(MadKVError("no others")), clock)
@@ -104,7 +106,7 @@ class ClusteredServiceTest(SynchronousTestCase):
         self.assertEqual(self.client.call(codec.ADD, add)[b"value"], b"5")
 
     def test_writes_do_not_wait_for_the_rejection_of_others(self) -> None:
-        """A hung member does not respond to the query for its level."""
+        """A hung member does not respond when queried for its format level."""
         self.own()
         clock: Any = self.clock
         self.factory.level = level = GroupLevel(self.replica, "s0", lambda number: Deferred(), clock)
@@ -145,7 +147,7 @@ class ClusteredServiceTest(SynchronousTestCase):
         self.assertEqual(refused[b"_error_code"], b"WRONG_PARTITION")
 
     def test_a_starting_server_redirects_clients(self) -> None:
-        """Clients would wait for a busy server even though another is the leader."""
+        """Otherwise clients would wait on a busy server even though another replica is the leader."""
         client = Client(ServerFactory(self.clock, _Starting(), b"s0", b"", ownership=lambda: NOTHING))
         for answer in (
             client.call(codec.PUT, field(b"key", b"c") + blob(b"value", b"")),
@@ -196,7 +198,7 @@ class ClusteredServiceTest(SynchronousTestCase):
         self.patch(memory, "SCAN_PAGE_KEYS_WALKED", 4)
         for number in range(10):
             self.put(b"c%d" % number)
-        self.pairs.freeze()  # A flush is writing them now, so their deletion needs tombstones.
+        self.pairs.freeze()  # a flush is now writing these keys, so deleting them needs tombstones
         for number in range(9):
             self.client.call(codec.DELETE, field(b"key", b"c%d" % number))
         found, cursor = [], None

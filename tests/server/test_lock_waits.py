@@ -36,7 +36,7 @@ PREPARED = TransactionId(7, 1, 1)
 
 
 class LockWaitsTest(SynchronousTestCase):
-    """The keys a, b and c have the value 1. A prepared transaction has read `a` and will set `b` to 2."""
+    """Keys `a`, `b` and `c` all hold 1. A prepared transaction has read `a` and will set `b` to 2."""
 
     def setUp(self) -> None:
         self.clock = Clock()
@@ -248,7 +248,7 @@ class LockWaitsTest(SynchronousTestCase):
         self.assertEqual(self.settle((FORGET, ids[0]), (FORGET, ids[0]))[b"answers"], b"\0\0")
 
     def test_steps_for_another_coordinator_are_rejected(self) -> None:
-        """Their sequence numbers would refer to other clients' requests here."""
+        """Here, their sequence numbers would refer to other clients' requests."""
         for action in (QUERY_STATUS, FORGET):
             answer = self.settle((action, TransactionId(1, self.session, 9)))
             self.assertIn(b"partition 1 coordinates this transaction, not 0", answer[b"_error_description"])

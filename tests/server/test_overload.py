@@ -48,13 +48,13 @@ def test_only_connections_beyond_the_limit_are_closed() -> None:
         seconds = {line[: len("2000-01-01T00:00:00")] for line in lines}
         assert 0 < len(lines) <= len(seconds) + 1, lines
         connections[0].close()
-        with BlockingClient(server.address) as client:  # It may be refused at first, and then retries.
+        with BlockingClient(server.address) as client:  # the connection may be refused at first, and is then retried
             assert client.get(b"k") is None
     assert "Traceback" not in server.output
 
 
 def test_tls_lowers_the_connection_limit(tmp_path: Path) -> None:
-    """Each takes ten times the memory."""
+    """A TLS connection takes ten times as much memory."""
     words = Certificates(tmp_path, ["s0"]).words("s0")
     with ServerProcess(*words, files=FILES_RESERVED + CONNECTIONS) as server:
         assert server.wait_for(r"676 open files allow 100 client connections, not 6,000: see ulimit -Hn")
@@ -88,7 +88,7 @@ def test_memory_stays_bounded_with_many_partial_boxes() -> None:
 
 
 def test_memory_stays_bounded_with_many_unread_large_values() -> None:
-    """Each client requests one in a few bytes, and all requests arrive within a reactor iteration or two."""
+    """Each client sends a tiny request for a large value, and all requests arrive within a reactor iteration or two."""
     count = 5 * BUFFERED_BYTES_MAX // MIB
     with ServerProcess() as server, ExitStack() as stack:
         load(server, [(b"large", LARGE)])
@@ -97,7 +97,7 @@ def test_memory_stays_bounded_with_many_unread_large_values() -> None:
         for connection in connections:
             connection.send(codec.request(1, codec.GET, field(b"key", b"large")))
         for connection in connections:
-            connection.closed_by_server()  # or it has started responding
+            connection.closed_by_server()  # also returns once the server starts responding
         assert "connection buffers exceeded the memory limit" in server.output
         assert server.memory_bytes() - before < BUFFERED_BYTES_MAX + 64 * MIB
 

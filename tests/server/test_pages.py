@@ -187,7 +187,9 @@ def test_a_page_reads_no_more_than_it_returns(reverse: bool) -> None:
 
 @pytest.mark.parametrize("reverse", [False, True])
 def test_many_deleted_keys_do_not_stall_a_page(reverse: bool) -> None:
-    """Their values are not read, and the page ends after a bounded number of them. The next page resumes there."""
+    """Deleted keys' values are not read, and a page ends after a bounded number of them. The next page resumes
+    there.
+    """
     removed = SCAN_PAGE_KEYS_WALKED + 100
     store = CountingStore(removed + 1)
     pairs = OverlaidPairs(store)

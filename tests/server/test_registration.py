@@ -154,7 +154,7 @@ async def test_a_hung_manager_is_logged_as_unresponsive(monkeypatch: pytest.Monk
 
 
 async def lines_until(kinds: list[type[Manager]], rejections: int = 0, cluster: str = "c") -> list[str]:
-    """Register with managers of these kinds until one accepts, or until `rejections` rejections. Return the latter."""
+    """Register with managers of these kinds until one accepts, or up to `rejections` times. Return the rejections."""
     over: Deferred[object] = Deferred()
     lines: list[str] = []
 
@@ -182,7 +182,7 @@ async def test_wrong_nodes_at_some_addresses_do_not_block_registration(monkeypat
 
 @pytest_twisted.ensureDeferred
 async def test_no_registration_is_sent_to_a_wrong_node(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nor does a retry reuse a connection that turned out to lead to the wrong node."""
+    """A retry does not reuse a connection that turned out to lead to the wrong node, either."""
     monkeypatch.setattr(module, "AGAIN_SECONDS", 0.01)
     for kind, why in (
         (WrongNode, "is server s0.0, not a manager"),
@@ -230,7 +230,7 @@ async def test_stopping_during_the_handshake_closes_the_connection() -> None:
 
 @pytest_twisted.ensureDeferred
 async def test_registration_sticks_to_the_leader(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It also reuses the connection, since a server registers every few seconds for as long as it runs."""
+    """The connection is reused too, since a server registers every few seconds for as long as it runs."""
     monkeypatch.setattr(module, "AGAIN_SECONDS", 0.01)
     made: list[int] = []
 

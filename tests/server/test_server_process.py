@@ -356,7 +356,7 @@ def test_a_port_in_use_is_reported_when_daemonising(server: ServerProcess, tmp_p
 
 
 def test_an_invalid_option_is_a_one_line_error() -> None:
-    """The options themselves are tested below, without a process."""
+    """Option parsing itself is tested below, without a process."""
     ended = run("--backer", "d")
     assert (ended.returncode, ended.stderr) == (1, "madkv-server: --backer goes with --managers (see --help)\n")
     assert "Usage" not in ended.stdout

@@ -186,7 +186,7 @@ class ServerProtocolTest(SynchronousTestCase):
         self.refused(b"INVALID_ARGUMENT", "do not add up", codec.READ, blob(b"keys", encode_keys([b"a"]) + b"b"))
 
     def test_read_is_time_sliced_on_a_slow_disk(self) -> None:
-        """They must not block the server for so long that its group elects another leader."""
+        """Slow reads must not block the server for so long that its group elects another leader."""
         get = self.store.get
 
         def slow_get(key: bytes) -> bytes | None:
@@ -280,7 +280,7 @@ class ServerProtocolTest(SynchronousTestCase):
         self.refused(b"BUSY", "at most 64 clients", codec.OPEN_SESSION, field(b"client_id", b"x" * 16))
 
     def test_a_client_may_retry_open_session_indefinitely(self) -> None:
-        """A follower rejects it several times a second, on a connection that may stay open for months."""
+        """A follower rejects OpenSession several times a second, on a connection that may stay open for months."""
         client_id = field(b"client_id", b"x" * 16)
         replica, self.factory.replica = self.factory.replica, RefusingReplica()
         for _ in range(2 * SESSIONS_PER_CONNECTION_MAX):
@@ -390,7 +390,7 @@ class ServerProtocolTest(SynchronousTestCase):
         self.assertEqual((len(self.factory.cursors), len(self.store._views)), (0, 0))
 
     def test_no_page_is_encoded_for_a_scan_without_a_free_cursor(self) -> None:
-        """It would take time from the scans in progress, until they evicted each other."""
+        """Encoding it would take time from the scans in progress, until they started evicting each other."""
         for number in range(SCAN_PAGE_PAIRS + 1):
             self.store.put(b"%04d" % number, b"")
         bounds = field(b"start", b"") + field(b"end", b"z")
@@ -463,7 +463,7 @@ class InFlightTest(SynchronousTestCase):
         self.assertEqual(sorted(map(int, tags)), list(range(1, count + 1)))
 
     def test_no_responses_are_encoded_for_a_client_that_does_not_read(self) -> None:
-        """Its reads are all released together, and their responses could total a gigabyte."""
+        """The client's reads are all released together, and their responses could total a gigabyte."""
         tags = [self.client.send(codec.GET, KEY) for _ in range(10)]
         self.client.protocol.pauseProducing()
         self.replica.go_on(10)
@@ -493,7 +493,7 @@ class InFlightTest(SynchronousTestCase):
         return client
 
     def test_flooding_clients_leave_capacity_for_others(self) -> None:
-        """Each may use only a share of the remaining capacity, so some is always left for the next."""
+        """Each client may use only a fraction of the remaining capacity, so some is always left for the next."""
         count = CALLS_PER_CONNECTION_MAX + 1
         flooding = [self.flood(codec.GET, KEY, count) for _ in range(50)]
         self.assertLess(self.factory.in_flight.count, CALLS_MAX)
@@ -533,7 +533,7 @@ class InFlightTest(SynchronousTestCase):
         self.assertIn(b"_answer", answer)
 
     def test_large_requests_yield_to_small_ones_of_other_clients(self) -> None:
-        """They run one at a time, each followed by a pause of its own duration for every small request."""
+        """Large requests run one at a time. After each, the server pauses for its duration once per small request."""
         small = [Client(self.factory) for _ in range(2)]
         large = [Client(self.factory) for _ in range(2)]
         for client in small:

@@ -117,7 +117,7 @@ class TurnQueueTest(SynchronousTestCase):
         self.assertEqual((self.one.conflict(), self.three.outcomes()), (None, [True]))
 
     def test_a_turn_starts_once_a_pending_increment_is_applied(self) -> None:
-        """Only the replica knows its next value."""
+        """Only the replica knows the counter's next value."""
         self.one.request_turn()
         self.two.request_turn()
         self.three.write((ADD, b"n", b"5"))
@@ -139,7 +139,7 @@ class TurnQueueTest(SynchronousTestCase):
         self.assertEqual(self.three.outcomes(2), [ASK_AGAIN, False])
 
     def test_one_way_writes_wait_together(self) -> None:
-        """Their client could not resend them."""
+        """The client cannot resend one-way writes."""
         self.one.request_turn()
         writes = encode_writes(self.three.session, 1, [(PUT, 1, b"other", b""), (PUT, 2, b"n", b"7")])
         self.three.protocol.dataReceived(field(b"_command", codec.WRITE) + blob(b"writes", writes) + b"\0\0")
@@ -267,7 +267,7 @@ class TurnQueueTest(SynchronousTestCase):
         self.assertEqual(self.turn_queue.turns, {})
 
     def test_a_deferred_write_is_proposed_once_when_the_leadership_is_lost(self) -> None:
-        """Its turn has been released by then, but its keys are still left open."""
+        """The turn has been released by then, but its keys are still left open for other writes."""
         self.one.request_turn()
         self.three.put(b"n")
         self.clock.advance(TURN_SECONDS_MAX)
@@ -276,7 +276,7 @@ class TurnQueueTest(SynchronousTestCase):
         self.assertEqual(len(self.replica.waiting), 1)
 
     def test_a_group_without_transactions_has_no_turns(self) -> None:
-        """A deposed leader accepts them, and may be the leader again by the time the turn is released."""
+        """A deposed leader accepts turn requests, and may be the leader again by the time the turn is released."""
         level: Any = SimpleNamespace(level=level_of(TRANSACT) - 1, is_missing=lambda level: False)
         self.factory.level = level
         self.two.request_turn()

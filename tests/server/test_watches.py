@@ -154,7 +154,9 @@ class WatchTest(SynchronousTestCase):
         self.assertEqual([changes for _, changes in self.answer()[0]], [[(b"a", b"v")]])
 
     def test_a_watch_with_an_invalid_position_starts_over(self) -> None:
-        """A watch with a position from another run of this server, or from its future, would otherwise wait forever."""
+        """A position from another incarnation of this server, or one ahead of its log, would otherwise make the watch
+        wait forever.
+        """
         for _ in range(3):
             self.put(b"a")
         old = self.begin()

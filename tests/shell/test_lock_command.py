@@ -1,4 +1,4 @@
-"""`madkv lock`, called by scripts and service managers."""
+"""`madkv lock`, as invoked by scripts and service managers."""
 
 import os
 import shlex
@@ -20,7 +20,7 @@ from tests.shell.test_shell import Terminal
 
 NAME = "lock-command"
 IN_OWN_SESSION = sys.executable, "-c", "import os, sys; os.setsid(); os.execv(sys.argv[1], sys.argv[1:])"
-"""Starts a command like a service, without a terminal."""
+"""Starts a command in its own session with no terminal, as a service manager does."""
 
 
 FAMILY = """
@@ -38,12 +38,11 @@ elif not os.fork():
 os.write(1, f"{name} {os.getpid()}\\n".encode())
 time.sleep(600)
 """
-"""A command that starts a child, and a daemon with a session of its own. All print their process ids, and ignore
-SIGTERM."""
+"""A command that spawns a child, and a daemon in its own session. All print their PIDs and ignore SIGTERM."""
 
 
 def killed_of(pids: list[int]) -> list[int]:
-    """Kill those of these processes that are still running, and return them."""
+    """Kill any of these processes that are still running, and return the ones killed."""
     killed = []
     for pid in pids:
         try:
@@ -162,7 +161,7 @@ def test_the_command_does_not_outlive_its_lock(server: ServerProcess, store: Blo
 
 
 def test_ctrl_c_at_a_terminal_reaches_the_command_once(server: ServerProcess, tmp_path: Path) -> None:
-    """The terminal sends it. A duplicate from `madkv lock` would arrive before the next signal."""
+    """The terminal delivers SIGINT itself. A duplicate from `madkv lock` would arrive before the next signal."""
     script = """
 import signal
 signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT, signal.SIGTERM})
@@ -187,7 +186,7 @@ print(f"{1 + len(signal.sigpending())} in all")
 def test_no_process_of_the_command_runs_beside_the_next_holder(
     server: ServerProcess, store: BlockingClient, killed: str
 ) -> None:
-    """A process of `madkv lock` is killed, or the whole process group that the user has started."""
+    """Either one of the `madkv lock` processes is killed, or the whole process group that the user started."""
     words = command(server, "--seconds", "5", "--", sys.executable, "-c", FAMILY)
     with Process([*IN_OWN_SESSION, *words]) as process:
         family = [int(process.wait_for(rf"{name} (\d+)")[1]) for name in ("command", "child", "daemon")]
@@ -256,7 +255,7 @@ class Shell(Terminal):
 
 
 def test_job_control(server: ServerProcess, store: BlockingClient, tmp_path: Path) -> None:
-    """A suspended command keeps its lock. It reads from the terminal when it is continued."""
+    """A suspended command keeps its lock, and can read from the terminal once it is resumed."""
     with Shell(tmp_path) as shell:
         script = "echo process''=$$; read word; echo got=$word; exit 7"
         shell.run(*command(server, "--seconds", "3", "--", "sh", "-c", script))
@@ -264,7 +263,7 @@ def test_job_control(server: ServerProcess, store: BlockingClient, tmp_path: Pat
         shell.type("\x1a")
         shell.wait_for("Stopped")
         while reader.status() != psutil.STATUS_STOPPED:
-            pass  # the shell waits only for the other process, and this one could still consume a character
+            pass  # the shell waits only for the parent process, and the reader could still consume a character
         assert shell.status() == 128 + signal.SIGTSTP
         with pytest.raises(LockTaken), store.lock(NAME.encode(), wait=6):
             pass
@@ -286,7 +285,7 @@ def test_ctrl_z_without_a_shell_changes_nothing(server: ServerProcess, tmp_path:
 
 
 def test_ctrl_c_ends_a_loop_of_the_shell(server: ServerProcess, tmp_path: Path) -> None:
-    """The shell sees that the command was interrupted, as if it had started it itself."""
+    """The shell sees that the command was interrupted, just as if it had run the command directly."""
     words = shlex.join(command(server, "--", "sh", "-c", "echo be''gun; exec sleep 60"))
     with Shell(tmp_path) as shell:
         shell.wait_for(PROMPT)
@@ -316,7 +315,7 @@ print("got", signal.sigwait({{{number:d}}}))
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
 def test_the_wait_for_a_lock_ends(server: ServerProcess, store: BlockingClient, tmp_path: Path, number: int) -> None:
-    """The command does not run later. The processes of `madkv lock` keep the output open until they exit."""
+    """The command never runs afterwards. The `madkv lock` processes keep the output open until they exit."""
     ran = tmp_path / "ran"
     with store.lock(NAME.encode()), Process([*IN_OWN_SESSION, *command(server, "--", "touch", str(ran))]) as process:
         while not (children := psutil.Process(process.pid).children()):

@@ -1,4 +1,4 @@
-"""`madkv shell` at a terminal and with pipes."""
+"""`madkv shell`, on a terminal and through pipes."""
 
 import contextlib
 import fcntl
@@ -28,7 +28,7 @@ SECONDS_MAX = 60.0
 
 
 class Terminal:
-    """A program with its own terminal."""
+    """A program running on its own pseudo-terminal."""
 
     def __init__(self, command: Sequence[str], home: Path | None) -> None:
         need("terminals")
@@ -63,7 +63,7 @@ class Terminal:
         os.write(self._master, text.encode())
 
     def wait_for(self, pattern: str) -> str:
-        """Wait until the pattern appears in the output since the last call. Return this output."""
+        """Wait for the pattern to appear in the output produced since the last call, and return that output."""
         deadline = time.monotonic() + SECONDS_MAX
         while not (match := re.search(pattern, self.shown)):
             ready, _, _ = select.select([self._master], [], [], max(0.0, deadline - time.monotonic()))
@@ -74,7 +74,7 @@ class Terminal:
 
     def read_rest(self) -> str:
         """Return the remaining output of a program that has exited."""
-        with contextlib.suppress(OSError):  # Linux reports the end as EIO
+        with contextlib.suppress(OSError):  # Linux reports EOF as EIO
             while data := os.read(self._master, 65536):
                 self.shown += data.decode()
         return self.shown
@@ -82,7 +82,7 @@ class Terminal:
 
 @pytest.fixture(scope="module")
 def own_server() -> Iterator[ServerProcess]:
-    """A server for the tests of this module."""
+    """A server dedicated to this module's tests."""
     with ServerProcess() as server:
         yield server
 
@@ -93,14 +93,14 @@ def shell_command(address: str) -> list[str]:
 
 
 def piped(address: str, text: str) -> "subprocess.CompletedProcess[str]":
-    """Return the shell's output if stdin is a pipe."""
+    """Pipe input to the shell, and return its output."""
     return subprocess.run(
         shell_command(address), input=text, capture_output=True, text=True, cwd=ROOT, timeout=SECONDS_MAX, check=False
     )
 
 
 def test_every_command_answers(own_server: ServerProcess) -> None:
-    """Each operation with each kind of answer, also with quotes. With pipes, there is no prompt."""
+    """Covers every command and every kind of response, including quoted arguments. No prompt is printed on a pipe."""
     script = [
         ("put shell-a 1", "new"),
         ("put shell-a 'two words'", "replaced"),
@@ -156,7 +156,7 @@ def test_every_command_answers(own_server: ServerProcess) -> None:
 
 
 def test_bytes_that_are_not_text_are_escaped(own_server: ServerProcess) -> None:
-    """Values of other clients must not confuse the terminal."""
+    """Values written by other clients must not garble the terminal."""
     done = piped(own_server.address, 'put shell-x "\x1b[31m\x07 red"\nget shell-x\n')
     assert done.stdout.splitlines()[1] == r'"\x1b[31m\x07 red"'
 
@@ -186,7 +186,7 @@ def test_characters_that_the_terminal_cannot_encode(own_server: ServerProcess) -
 
 
 def test_a_long_scan_shows_how_many_pairs_are_hidden(own_server: ServerProcess) -> None:
-    """It shows a hundred pairs and a count."""
+    """The shell prints the first hundred pairs and a count of the rest."""
     puts = "".join(f"put many-{n:03} v\n" for n in range(150))
     lines = piped(own_server.address, puts + "scan many-000 many-999\n").stdout.splitlines()
     assert lines[150] == "many-000  v" and lines[249] == "many-099  v"
@@ -196,7 +196,7 @@ def test_a_long_scan_shows_how_many_pairs_are_hidden(own_server: ServerProcess) 
 
 
 def test_completion_and_history_at_a_terminal(own_server: ServerProcess, tmp_path: Path) -> None:
-    """Tab completes commands and earlier keys. The next shell has the history. `exit` ends the shell."""
+    """Tab completes commands and previously used keys, history persists across runs, and `exit` quits the shell."""
     command = shell_command(own_server.address)
     with Terminal(command, tmp_path) as terminal:
         assert "Type help" in terminal.wait_for("madkv> ")
@@ -208,7 +208,7 @@ def test_completion_and_history_at_a_terminal(own_server: ServerProcess, tmp_pat
         assert terminal.process.wait(SECONDS_MAX) == 0
     with Terminal(command, tmp_path) as terminal:
         terminal.wait_for("madkv> ")
-        terminal.type("\x10\x10\r")  # the up arrow, twice
+        terminal.type("\x10\x10\r")  # recall the second most recent line
         terminal.wait_for("get terminal-key *\r\n7\r\nmadkv> ")
         terminal.type("\x04")
         assert terminal.process.wait(SECONDS_MAX) == 0
@@ -233,7 +233,7 @@ def test_a_terminal_without_readline_or_a_home(own_server: ServerProcess, tmp_pa
 
 
 def test_ctrl_c_cancels_a_waiting_call_and_keeps_the_prompt(tmp_path: Path) -> None:
-    """The server does not answer. After Ctrl-C, there is a prompt, and the next call works."""
+    """The server is unresponsive. Ctrl-C returns to the prompt, and the next call succeeds."""
     held: list[bytes] = []
 
     def hold_an_answer(direction: str, box: Box) -> Fate:
@@ -284,14 +284,14 @@ def test_ctrl_c_at_the_prompt_brings_a_new_one(
 
 
 def test_an_invalid_address_is_refused() -> None:
-    """The shell prints one line, and exits with status 2."""
+    """The shell prints a one-line error and exits with status 2."""
     done = piped("nowhere", "")
     assert (done.returncode, done.stdout) == (2, "")
     assert done.stderr == "madkv: 'nowhere' is not an address; write HOST:PORT, such as 127.0.0.1:3777\n"
 
 
 def test_the_address_does_not_need_an_option(own_server: ServerProcess) -> None:
-    """This holds for `madkv shell` and for the line interface."""
+    """This holds for both `madkv shell` and the line client."""
     for subcommand, line, answer in (
         ("shell", "get cli", "(the key does not exist)\n\n"),
         ("client", "GET cli", "GET cli null\n"),
@@ -308,7 +308,7 @@ def test_the_address_does_not_need_an_option(own_server: ServerProcess) -> None:
 
 
 def test_ctrl_c_without_a_prompt_ends_the_shell_without_a_traceback(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It can arrive while the shell starts, or while it closes the session at a server that hangs."""
+    """SIGINT may arrive during start-up, or while the shell is closing its session on a hung server."""
 
     def interrupted(client: BlockingClient) -> None:
         raise KeyboardInterrupt
@@ -331,7 +331,7 @@ def test_ctrl_c_cancels_a_get_that_finds_no_server(tmp_path: Path) -> None:
 
 
 def test_the_version_and_the_list_of_subcommands(capsys: pytest.CaptureFixture[str]) -> None:
-    """`madkv --version` and `madkv --help`."""
+    """Covers `madkv --version` and `madkv --help`."""
     for option, expected in (("--version", r"MadKV \d+\.\d+"), ("--help", r"(?s)shell.*client")):
         with pytest.raises(SystemExit) as ended:
             main([option])
@@ -340,7 +340,7 @@ def test_the_version_and_the_list_of_subcommands(capsys: pytest.CaptureFixture[s
 
 
 def test_the_client_subcommand_is_the_line_interface(own_server: ServerProcess) -> None:
-    """`madkv client` executes lines."""
+    """`madkv client` runs the line client."""
     command = [sys.executable, "-m", "madkv.cli", "client", "--server", own_server.address]
     done = subprocess.run(
         command, input=b"GET cli\nSTOP\n", capture_output=True, cwd=ROOT, timeout=SECONDS_MAX, check=False
@@ -349,7 +349,7 @@ def test_the_client_subcommand_is_the_line_interface(own_server: ServerProcess) 
 
 
 def test_either_a_server_or_the_managers(capsys: pytest.CaptureFixture[str]) -> None:
-    """`madkv client` with both, and `madkv shell` with invalid addresses."""
+    """`madkv client` rejects being given both, and `madkv shell` rejects invalid addresses."""
     for arguments in (
         ["client", "127.0.0.1:1", "--managers", "127.0.0.1:2"],
         ["shell", "--server=a:1", "--managers=b:2"],
@@ -374,7 +374,7 @@ def test_either_a_server_or_the_managers(capsys: pytest.CaptureFixture[str]) -> 
 def test_a_wrong_option_shows_the_usage_of_its_command(
     capsys: pytest.CaptureFixture[str], words: list[str], command: str, problem: str
 ) -> None:
-    """The usage of `madkv` alone would not show the options of the command."""
+    """The top-level usage message would not show the subcommand's options."""
     with pytest.raises(SystemExit, match="2"):
         main(words)
     shown = capsys.readouterr().err

@@ -1,4 +1,4 @@
-"""The output and the exit status of `madkv watch`."""
+"""The output and exit status of `madkv watch`."""
 
 import os
 import subprocess
@@ -12,7 +12,7 @@ from tests.processes import ServerProcess, free_address
 
 
 def test_it_prints_pairs_and_changes(server: ServerProcess) -> None:
-    """It flushes each line, works on an ASCII-only terminal, and exits if its reader closes the pipe."""
+    """The command flushes each line, works on an ASCII-only terminal, and exits if its reader closes the pipe."""
     environment = {**os.environ, "PYTHONIOENCODING": "ascii:strict"}
     command = [sys.executable, "-m", "madkv.cli", "watch", "--server", server.address, "seen."]
     with BlockingClient(server.address) as client:

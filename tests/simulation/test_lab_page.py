@@ -25,7 +25,7 @@ IS_VISIBLE = """(target) => {
     const { left, top, bottom } = target.getBoundingClientRect();
     return [top + 2, bottom - 2].every((y) => target.contains(document.elementFromPoint(left + 8, y)));
 }"""
-"""Whether an element is in the viewport from top to bottom, and neither clipped nor covered."""
+"""Whether an element's full height is in the viewport, neither clipped nor covered."""
 
 
 def css(selector):
@@ -39,7 +39,7 @@ def named(name):
 
 
 class Page(Browser):
-    """A browser on the laboratory's page. Every input waits until the page has processed it."""
+    """A browser showing the laboratory's page. Each input method waits until the page has processed the event."""
 
     def wait(self, expression):
         self.wait_for(expression, START_SECONDS_MAX)
@@ -111,7 +111,7 @@ def browser_and_url(tmp_path_factory):
 
 @pytest.fixture
 def page(browser_and_url):
-    """A freshly loaded page at the time 0.5 s, when S1 leads."""
+    """A freshly loaded page at t = 0.5 s, when S1 is the leader."""
     page, url = browser_and_url
     page.errors.clear()
     page.look(*LAPTOP, "light")
@@ -141,7 +141,7 @@ def test_space_runs_after_a_click_on_an_action(page):
 def test_arrow_keys_step_after_a_click_on_a_control(page, control):
     page.click(css(control))
     if control == "#speed":
-        page.press("Enter")  # closes its list
+        page.press("Enter")  # close the drop-down list
     page.go_to(500)
     last_event_ms = page.value("Math.ceil(page.state.events.at(-1)[0])")
     page.press("ArrowLeft")

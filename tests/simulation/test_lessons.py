@@ -106,7 +106,7 @@ def test_replay_rejects_a_missing_or_unknown_target(words, why, capsys):
     "options", [("scene=figure-8",), pytest.param(("mistake=vote reply before persist",), marks=pytest.mark.full)]
 )
 def test_a_page_is_the_same_in_two_processes(tmp_path, options):
-    """Hashes of strings differ between the processes, and with them the order of sets."""
+    """String hashes, and therefore set order, differ between the two processes."""
     pages = []
     for hash_seed in "12":
         env = os.environ | {"PYTHONPATH": str(ROOT), "PYTHONHASHSEED": hash_seed}

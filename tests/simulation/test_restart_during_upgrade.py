@@ -12,7 +12,7 @@ OLD_LEVEL = 2
 
 class RestartDuringUpgradeTest(SynchronousTestCase):
     def test_a_leader_that_registers_before_it_has_applied_its_log_keeps_its_level(self) -> None:
-        """Until its first entry is committed it owns no ranges, just like the leader of a new group."""
+        """Until its first entry commits, a restarted leader owns no ranges, just like the leader of a new group."""
         simulation = next(each for each in map(ClusterSimulation, count()) if len(each.partitions[0].nodes) == 3)
         world, group = simulation.world, simulation.partitions[0]
 

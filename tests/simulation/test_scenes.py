@@ -151,7 +151,7 @@ class SnapshotTest(SynchronousTestCase):
             nonlocal free
             if size_bytes < 2000:
                 send(sender, to, arrive, size_bytes, **about)
-            elif free <= scene.world.now:  # like a connection: no second copy while one is in flight
+            elif free <= scene.world.now:  # as on a real connection, do not send a second copy while one is in flight
                 free = scene.world.now + 8
                 scene.world.later(8, arrive)
 
@@ -245,7 +245,7 @@ class HangingDiskTest(SynchronousTestCase):
         scene.until(lambda: scene.leader is not scene.first and scene.leader is not None, 5)
 
     def test_a_slow_table_flush_is_not_treated_as_a_stall(self) -> None:
-        """For example when the tables exceed memory. Any other leader would be just as slow."""
+        """This happens when the tables exceed memory, for example. Any other leader would be just as slow."""
         scene = LoadedScene(flush_writes=1000)
         for machine in scene.group.machines:
             self.write_tables_slowly(scene.replica(machine), machine)

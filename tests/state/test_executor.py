@@ -220,7 +220,7 @@ def put_for(seconds: int, key: bytes, value: bytes = b"1") -> Operation:
 
 
 def test_a_key_expires_after_its_ttl(group: Machine) -> None:
-    """It expires once, at most half a second late, even across a restart."""
+    """The key expires exactly once, at most half a second late, even across a restart."""
     group.now_ms = 1_300
     assert [group.apply(put_for(10, key)) for key in (b"a", b"k")] == [True, False]
     group.restart()
@@ -250,7 +250,7 @@ def test_every_write_but_add_replaces_the_ttl(group: Machine) -> None:
 
 
 def test_a_counter_can_expire(group: Machine) -> None:
-    """Its TTL starts when it is created."""
+    """The counter's TTL starts when it is created."""
     for count in (b"1", b"2"):
         assert group.apply(entry(ADD, b"n", encode_addition(1, 5_000))) == count
         group.pass_ms(3_000)
@@ -417,7 +417,7 @@ def test_an_attached_key_can_be_modified_at_the_limit(group: Machine) -> None:
 
 
 def test_level_3_rejects_modifying_an_attached_key_at_the_limit(group: Machine) -> None:
-    """Replicas of an older version would reject it too."""
+    """Replicas running an older version would reject the write too."""
     group.machine = StateMachine(group.store, lease_limits=LIMITS)
     group.apply(RaiseLevel(3))
     lease = group.grant()
@@ -517,7 +517,9 @@ OPERATIONS = (
 @settings(deadline=None, max_examples=60)
 @given(st.lists(st.tuples(st.sampled_from((0, 1, 700)), OPERATIONS), max_size=60), st.integers(1, 9))
 def test_replicas_converge(steps: list[tuple[int, Operation]], restarted_every: int) -> None:
-    """This holds even if one is repeatedly rebuilt from its rows. The watch history also matches the actual changes."""
+    """This holds even if one replica is repeatedly rebuilt from its rows. The watch history also matches the actual
+    changes.
+    """
     steady, restarted = filled(), filled()
     for count, (passed_ms, operation) in enumerate(steps):
         if count % restarted_every == 0:

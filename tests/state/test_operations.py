@@ -107,8 +107,8 @@ class OperationsTest(SynchronousTestCase):
 
     @given(OPERATIONS, st.data())
     def test_a_truncated_operation_is_rejected(self, operation: Operation, data: st.DataObject) -> None:
-        """Except that a write with a truncated value is still valid, as is a Found or Settle without its trailing
-        items.
+        """The exceptions are a write with a truncated value, and a Found or Settle without its trailing items, which
+        stay valid.
         """
         payload = encode(7, operation)
         cut = data.draw(st.integers(0, len(payload) - 1))

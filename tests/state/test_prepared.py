@@ -37,7 +37,7 @@ LIMITS = PrepareLimits(transactions_max=3, ranges_max=2, bytes_max=500)
 
 
 class Group(Machine):
-    """A group with a session, and the keys a to d."""
+    """A group with one session and the keys `a` to `d`."""
 
     def __init__(self) -> None:
         super().__init__(prepare_limits=LIMITS, lease_limits=LeaseLimits(bound_keys_max=3))
@@ -147,7 +147,7 @@ def test_a_range_delete_stops_at_a_lock(group: Group) -> None:
 
 
 def test_failed_validation_causes_a_conflict(group: Group) -> None:
-    """So does a transaction that is already prepared, which only a faulty client would send again."""
+    """Preparing an already prepared transaction also conflicts. Only a faulty client would do that."""
     assert group.prepare(1, read(b"a", b"2"), Change(b"a", b"3")) == Verdict(conflict=b"a")
     assert group.prepare(1, read(b"a")) == Verdict()
     assert group.prepare(1, read(b"a")) == Verdict(conflict=b"a")
@@ -208,7 +208,7 @@ def test_an_expired_key_stays_until_its_reader_is_resolved(
 
 
 def test_a_lease_cannot_be_revoked_while_its_keys_are_locked(group: Group) -> None:
-    """All its keys must be gone by the time the owner receives the response."""
+    """All of the lease's keys must be deleted by the time its owner receives the response."""
     lease = group.grant(10)
     group.bind(b"lock", lease)
     group.bind(b"lock2", lease)

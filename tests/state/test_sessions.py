@@ -77,8 +77,8 @@ class SessionsTest(SynchronousTestCase):
         self.assertEqual(sessions.open(CAROL, 5, late_ms), 5)
 
     def test_unused_sessions_are_evicted_first(self) -> None:
-        """They hold no records. Each is given time for a first write, or waiting clients would just evict each
-        other.
+        """Unused sessions hold no records. Each gets a grace period for its first write, or waiting clients would just
+        evict each other.
         """
         first_write_ms = DEFAULTS.first_write_ms
         sessions = self.sessions = Sessions(SessionLimits(sessions_max=3))
@@ -115,7 +115,7 @@ class SessionsTest(SynchronousTestCase):
         self.assertIsInstance(admit(sessions, put(1, 1), 21 + idle_ms), Record, "ALICE was active recently")
 
     def test_a_retry_does_not_pin_records(self) -> None:
-        """Nor does reopening the session: both are nearly free, and could continue forever."""
+        """Neither does reopening the session: both are nearly free, and could be repeated forever."""
         sessions = self.sessions
         sessions.open(ALICE, 1, 0)
         self.execute(put(1, 1), b"v" * 1000)
@@ -129,7 +129,7 @@ class SessionsTest(SynchronousTestCase):
         self.assertIsInstance(admit(sessions, put(1, 1), TTL_MS + 1), UnknownSession, "and not executed again")
 
     def test_a_retry_may_raise_the_floor(self) -> None:
-        """It then counts as activity, and changes the state."""
+        """Such a retry counts as activity, and changes the state."""
         self.sessions.open(ALICE, 1, 0)
         for sequence in (1, 2):
             self.execute(put(1, sequence))
@@ -246,7 +246,7 @@ class SessionsTest(SynchronousTestCase):
         self.assertIsInstance(admit(sessions, put(1, 3, floor=2), 0), Session, "a higher floor frees space")
 
     def test_a_small_session_is_not_blocked_by_the_records_of_others(self) -> None:
-        """Nor is it delayed, even with several requests in flight."""
+        """The small session is not delayed either, even with several requests in flight."""
         self.sessions.open(ALICE, 1, 0)
         self.sessions.open(BOB, 2, 0)
         self.execute(put(1, 1), b"v" * 1000)
@@ -255,7 +255,9 @@ class SessionsTest(SynchronousTestCase):
         self.assertIsInstance(admit(self.sessions, put(1, 1), 0), Record)
 
     def test_the_largest_sessions_are_evicted_as_a_last_resort(self) -> None:
-        """Recent writes do not protect them. Among sessions of similar size, the least recently active goes first."""
+        """Recent writes do not protect them. Among sessions of similar size, the least recently active is evicted
+        first.
+        """
         sessions = self.sessions = Sessions(SessionLimits(record_bytes_max=10_000))
         for now_ms, (index, answer_bytes) in enumerate([(1, 100), (2, 9000), (3, 9100), (4, 1500)], 1):
             sessions.open(b"%016d" % index, index, now_ms)
@@ -267,8 +269,8 @@ class SessionsTest(SynchronousTestCase):
             self.assertIsInstance(admit(sessions, put(index, 1), 10), Record)
 
     def test_the_oldest_request_is_not_blocked_by_the_records_of_later_ones(self) -> None:
-        """Only it can raise the floor, so rejecting it would leave the table full forever. The exemption is bounded
-        too.
+        """Only the oldest request can raise the floor, so rejecting it would leave the table full forever. The
+        exemption is bounded too.
         """
         sessions = self.sessions = Sessions(SessionLimits(record_bytes_max=70_000))
         sessions.open(ALICE, 1, 0)
@@ -347,7 +349,9 @@ class SessionsTest(SynchronousTestCase):
         self.assertEqual(len(self.sessions), 1)
 
     def test_each_entry_expires_a_bounded_number_of_sessions(self) -> None:
-        """All may have expired when a machine resumes. The rest are closed later, identically on every replica."""
+        """All sessions may have expired when a machine resumes. The rest are closed later, identically on every
+        replica.
+        """
         sessions = Sessions(SessionLimits(unused_ms=TTL_MS, life_ms=TTL_MS, rows_expired_max=10))
         for number in range(1, 101):
             sessions.open(b"%016d" % number, number, number)
@@ -389,6 +393,6 @@ class SessionsTest(SynchronousTestCase):
 
 class RowsTest(SynchronousTestCase):
     def test_a_client_has_one_session(self) -> None:
-        """With two, closing the first would also unregister the second, whose own close would then fail."""
+        """With two sessions, closing the first would also unregister the second, whose own close would then fail."""
         rows = [(session_key(index), encode_session(b"c" * 16, 1, 0, True)) for index in (1, 2)]
         self.assertRaises(ValueError, Sessions.of, rows, SessionLimits())

@@ -43,9 +43,7 @@ class StateMachineTest(SynchronousTestCase):
         self.assertIsNone(self.store.get(b"two"))
 
     def test_session_limits_belong_to_the_level(self) -> None:
-        """They must not depend on the version, because replicas of different versions must produce the same
-        outcomes.
-        """
+        """Limits must not depend on the software version, because all replicas must produce the same outcomes."""
         clients = [b"%016d" % number for number in range(4)]
         self.assertEqual([self.open(client) for client in clients[:2]], [1, 2])
         self.assertIsInstance(self.apply(OpenSession(clients[2])), Busy)

@@ -81,7 +81,7 @@ def test_responses_are_bounded_and_never_split_an_entry(size: int) -> None:
 
 
 def test_a_response_scans_a_bounded_number_of_changes() -> None:
-    """This holds even if none matches: a thousand watchers reconnect after a leader change."""
+    """This holds even if no change matches, since a thousand watchers may reconnect after a leader change."""
     changes = WatchHistory()
     for index in range(1, 2 * CHANGES_SCANNED_MAX):
         changes.add(index, [(b"a", b"")])

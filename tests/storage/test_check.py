@@ -147,7 +147,7 @@ def test_a_new_store_is_sound(tmp_path: Path) -> None:
 
 
 def test_a_store_with_every_feature_passes(tmp_path: Path) -> None:
-    """Compacted but undeleted entries, a half-staged snapshot, and values on overflow pages."""
+    """Covers compacted but undeleted entries, a half-staged snapshot, and values on overflow pages."""
     make(tmp_path / "store")
     report = report_of(tmp_path / "store")
     assert not report.damage
@@ -156,7 +156,7 @@ def test_a_store_with_every_feature_passes(tmp_path: Path) -> None:
 
 
 def test_a_store_passes_after_every_step(tmp_path: Path) -> None:
-    """After compaction, membership changes, and snapshots that do and do not retain the log."""
+    """The store is checked after compaction, membership changes, and snapshots that do and do not retain the log."""
     store = opened(str(tmp_path / "a"))
     other = opened(str(tmp_path / "b"))
     steps = (
@@ -184,7 +184,7 @@ def test_a_store_passes_after_every_step(tmp_path: Path) -> None:
 
 
 def test_a_flipped_bit_in_any_live_record_is_found(tmp_path: Path) -> None:
-    """Including pairs and compacted entries, neither of which start-up reads."""
+    """This includes pairs and compacted entries, neither of which is read at start-up."""
     path = tmp_path / "store"
     make(path)
     store = open_store(path, sync=False)
@@ -357,7 +357,7 @@ def test_a_corrupt_transaction_id_is_reported(path: Path, page: int) -> None:
 
 
 def test_every_page_in_use_is_checked(tmp_path: Path) -> None:
-    """Including pages that only a commit would read. A flipped bit in a free page is not damage."""
+    """This includes pages that only a commit would read. A flipped bit in a free page is not damage."""
     path = tmp_path / "store"
     make(path)
     with lmdb.open(str(path), map_size=1 << 30, max_dbs=8, readonly=True, lock=False, lib_version=0) as env:

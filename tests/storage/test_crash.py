@@ -1,4 +1,4 @@
-"""Power loss and SIGKILL: acknowledged commits survive, and no commit is applied partly."""
+"""Power loss and SIGKILL: acknowledged commits survive, and no commit is partially applied."""
 
 import os
 import tempfile

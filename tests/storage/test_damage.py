@@ -81,7 +81,7 @@ def test_flipped_bits_are_never_returned_as_data() -> None:
 
 
 def lose_last_record(data_file: Path, record: bytes) -> None:
-    """Make each leaf page that contains this record lose its last one."""
+    """Drop the last record from every leaf page that contains this record."""
     with open(data_file, "rb") as file:
         data = bytearray(file.read(SEARCHED_BYTES))
     for page in range(0, len(data), PAGE_BYTES):
@@ -126,7 +126,7 @@ def test_a_page_that_has_lost_records_is_noticed(tmp_path: Path) -> None:
     ],
 )
 def test_an_inconsistent_log_is_rejected(tmp_path: Path, key: int, record: bytes | None, line: str) -> None:
-    """Each record is intact, as after a bug rather than a disk fault."""
+    """Each record is individually intact, as it would be after a bug rather than a disk fault."""
     store = opened(str(tmp_path / "store"))
     commit(store, Batch(entries=entries(1, 9), applied_index=9))
     with store._env.begin(write=True) as txn:

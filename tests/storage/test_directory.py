@@ -210,7 +210,7 @@ class CreationTest(DirectoryCase):
         self.assertGreater(finished, 6)
 
     def test_a_freshly_formatted_file_system_is_accepted(self) -> None:
-        """Its lost+found directory belongs to the file system, and must not be removed."""
+        """The lost+found directory belongs to the file system, and must not be removed."""
         (self.path / "lost+found").mkdir(parents=True)
         self.make()
         self.assertGood()

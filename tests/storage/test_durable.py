@@ -229,7 +229,9 @@ class FailureTest(StoreCase):
             self.assertEqual(self.seen(), kept)
 
     def test_a_commit_that_does_not_fit_into_a_short_map_is_refused(self) -> None:
-        """As happens with little address space. Existing data stays, and a larger map accepts the commit."""
+        """This happens when address space is scarce. Existing data is kept, and the commit succeeds with a larger
+        map.
+        """
         self.close()
         self.patch(data_file, "MAP_BYTES_MIN", 0)
         self.patch(data_file, "largest_map", lambda: 1 << 20)
@@ -244,7 +246,9 @@ class FailureTest(StoreCase):
         self.commit(entries=(entry(4, payload=bytes(2 << 20)),))
 
     def removing_everything(self) -> int:
-        """Commit so that LMDB allocates, frees and never writes its last pages. Return the file's shortfall."""
+        """Make LMDB allocate and free its last pages without writing them. Return how many bytes the file falls
+        short.
+        """
         keys = [(b"%04d" % number).ljust(400, b"k") for number in range(1000)]
         self.commit(entries=entries(1, 2), pairs=dict.fromkeys(keys, bytes(100)), applied_index=1)
         self.commit(hard_state=HardState(2), pairs=dict.fromkeys(keys), applied_index=2)
@@ -255,7 +259,7 @@ class FailureTest(StoreCase):
         self.assertEqual(self.reopen().applied_index, 2)
 
     def test_lmdb_alone_leaves_the_file_too_short(self) -> None:
-        """Shows that the previous test can fail, by not extending the file."""
+        """A control for the previous test: without extending the file, its assertion would fail."""
         self.close()
         self.path = fresh_path(self)
         with mock.patch.object(data_file.DataFile, "_extend"):

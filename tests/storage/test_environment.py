@@ -83,7 +83,7 @@ def test_too_little_address_space_is_reported(path: Path) -> None:
 
 
 def test_data_that_does_not_fit_into_the_address_space_is_not_damaged(path: Path) -> None:
-    """The same page count in a file that is too short for it is damage."""
+    """The same page count does indicate damage if the file is too short to hold it."""
     claim_pages(path, 8 * GIB // PAGE_BYTES)
     check_command = madkv_command("check", path)
     assert "damaged: " in with_addresses(4 * GIB, check_command).stdout
@@ -110,7 +110,9 @@ def test_a_32_bit_system_is_refused(path: Path, monkeypatch: pytest.MonkeyPatch)
 
 
 def test_an_incompatible_lmdb_is_not_damage(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Such as a build against the system's LMDB 1.0. Simulated by requesting a version that no build has."""
+    """For example, a build against the system's LMDB 1.0. This is simulated by requesting a version that no build
+    has.
+    """
     opened(str(path)).close()
     monkeypatch.setattr(environment, "LIBRARY", 77)
     with pytest.raises(Unavailable, match="the installed py-lmdb has only LMDB"):
@@ -145,7 +147,7 @@ def test_too_little_memory_is_not_damage(monkeypatch: pytest.MonkeyPatch) -> Non
 
 @pytest.mark.parametrize(("by", "status"), [("SIGKILL", 2), ("SIGTERM", 2), ("SIGBUS", 1)])
 def test_a_check_that_is_killed_from_outside_does_not_blame_the_data(path: Path, by: str, status: int) -> None:
-    """For example by the OOM killer."""
+    """The OOM killer may do this, for example."""
     script = "import os, signal, sys; from madkv import cli; from madkv.operate import check\n"
     script += f"check.check_data = lambda *_: os.kill(os.getpid(), signal.{by})\n"
     script += "sys.exit(cli.main(['check', sys.argv[1]]))"

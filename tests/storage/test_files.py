@@ -36,7 +36,7 @@ def refuse(number: int) -> Any:
 def test_space_is_reserved_without_posix_fallocate(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int | None
 ) -> None:
-    """macOS lacks it, and some file systems reject it."""
+    """macOS lacks this call, and some file systems reject it."""
     if number is None:
         monkeypatch.delattr(os, "posix_fallocate", raising=False)
     else:
@@ -77,7 +77,7 @@ def test_the_file_system_type_is_detected(tmp_path: Path, monkeypatch: pytest.Mo
 
 @pytest.fixture
 def open_elsewhere(tmp_path: Path) -> Iterator[Path]:
-    """A store that is open in a process without the directory lock, as one on another machine would be."""
+    """A store held open by a process without the directory lock, as if from another machine."""
     path = tmp_path / "store"
     opened(str(path)).close()
     command = [sys.executable, "-c", HOLD, str(path)]
@@ -97,7 +97,7 @@ def test_a_store_that_is_open_on_another_machine_is_refused(
 
 
 def test_a_local_store_opens_next_to_tools_that_read_it(open_elsewhere: Path) -> None:
-    """Such as LMDB's own copy and statistics tools."""
+    """LMDB's own copy and statistics tools are examples."""
     opened(str(open_elsewhere)).close()
 
 

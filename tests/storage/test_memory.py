@@ -210,7 +210,7 @@ def test_a_hot_key_costs_one_undo_record_per_view() -> None:
 
 
 def test_a_closed_views_undo_records_are_dropped_incrementally() -> None:
-    """There may be hundreds of thousands, so each later write drops only a few."""
+    """There may be hundreds of thousands of undo records, so each later write drops only a few."""
     store = filled(1000)
     old = store.read_view(b"", b"v")
     for number in range(1000):

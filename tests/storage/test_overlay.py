@@ -40,7 +40,7 @@ class DictStore:
 
 
 def test_a_scan_sees_all_three_layers() -> None:
-    """Even if nothing has been applied since the flush started."""
+    """This holds even if nothing has been applied since the flush started."""
     store = DictStore()
     store.held = {b"a": b"1", b"c": b"1", b"d": b"1"}
     applied = OverlaidPairs(store)

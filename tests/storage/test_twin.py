@@ -115,7 +115,7 @@ class Twins(RuleBasedStateMachine):
     @precondition(lambda self: self.opened is None)
     @rule()
     def open_pairs(self) -> None:
-        """Whenever they are read, the pairs match the in-memory metadata as of now."""
+        """Whenever the pairs are read, they match the in-memory metadata from when the view was opened."""
         self.opened = self.real.open_pairs(), self.twin.open_pairs()
         self.seen = list(self.twin.walk())
 

@@ -68,7 +68,7 @@ def test_clients_have_independent_calls(fleet: Fleet) -> None:
 
 
 def test_the_fleet_works_without_epoll(monkeypatch: pytest.MonkeyPatch) -> None:
-    """For example, macOS."""
+    """macOS, for example, has no epoll."""
     monkeypatch.delattr(select, "epoll", raising=False)
     monkeypatch.setattr(selectors, "DefaultSelector", selectors.PollSelector)
     with Fleet([sys.executable, "-S", "-c", ECHO], 2) as fleet:
@@ -113,7 +113,9 @@ def test_an_exception_kills_all_clients() -> None:
 
 
 def test_the_first_waiting_notice_is_forwarded(capsys: pytest.CaptureFixture[str]) -> None:
-    """It is forwarded once for all clients, with a hint at the recipe to run. Other stderr lines are not forwarded."""
+    """The notice is forwarded once for all clients, with a hint about which recipe to run. Other stderr lines are
+    dropped.
+    """
     script = "import os; [os.write(2, line) for line in (b'hello\\n', b'madkv: waiting for h:1: no\\n') * 2]"
     with Fleet([sys.executable, "-S", "-c", script, "p1::client"], 2) as fleet:
         while not all(len(client.stderr_lines) == 4 for client in fleet.clients):

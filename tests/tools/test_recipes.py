@@ -1,4 +1,4 @@
-"""The recipes as a user sees them in a terminal: the listings, and Ctrl-C."""
+"""The recipes as a user sees them in a terminal: listings and Ctrl-C handling."""
 
 import json
 import re

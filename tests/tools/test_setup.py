@@ -147,7 +147,7 @@ def test_a_stale_environment_is_rebuilt(checkout: Path, change: str) -> None:
             checkout = checkout.rename(checkout.parent / "moved")
         case "interrupted":
             (checkout / ".venv" / "ready").unlink()
-        case "first version":  # no list of installed sets
+        case "first version":  # that version kept no list of installed sets
             ready = checkout / ".venv" / "ready"
             ready.write_text("".join(ready.read_text().splitlines(keepends=True)[:3]))
             os.utime(ready, ns=(setup.stat().st_mtime_ns,) * 2)

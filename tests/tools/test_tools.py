@@ -150,7 +150,9 @@ except KeyboardInterrupt:
 
 
 def test_interrupted_checks_stop_their_steps_and_leave_no_measurements(tmp_path: Path) -> None:
-    """Fakes for the first step and its concurrent step, which import from the checkout first."""
+    """The first step and its concurrent step are replaced by fakes, which works because the checkout is first on the
+    import path.
+    """
     (tmp_path / "twisted").mkdir()
     (tmp_path / "twisted" / "__init__.py").write_text("")
     os.mkfifo(tmp_path / "fifo")  # the step prints `up` once both are running

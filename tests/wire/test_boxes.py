@@ -56,7 +56,7 @@ def parsed_whole(data: bytes) -> Box:
 
 
 def content(size: int) -> bytes:
-    """Return bytes in which no two chunks are equal."""
+    """Return test data in which all chunks differ."""
     return (b"%08d" * (size // 8 + 1) % tuple(range(size // 8 + 1)))[:size]
 
 
@@ -233,7 +233,7 @@ def test_truncated_pairs_are_rejected(pairs: list[tuple[bytes, bytes]], data: st
         codec.decode_pairs(encoded[:short])
 
 
-# --- Commands: the declarations against the fast encoding -------------------------------------------------------------
+# --- Commands: fast encoders match the declarations -------------------------------------------------------------------
 
 
 def declared_request(command: type[amp.Command], **arguments: object) -> bytes:
