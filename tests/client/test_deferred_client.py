@@ -476,7 +476,7 @@ class TimeTests(OnItsOwnNetwork):
         self.failureResultOf(held, CancelledError)
 
     def test_many_writes_that_end_one_after_another(self) -> None:
-        """Their responses and their session are lost, so each write in turn becomes the oldest, and fails."""
+        """The responses and the session are lost, so each write in turn becomes the oldest, and fails."""
         puts = [self.client.put(b"k", b"v") for _ in range(SESSION_CALLS_MAX - 1)]
         protocol, transport = self.greeted()
         protocol.dataReceived(codec.answer(self.asked(transport)[0], codec.integer(b"session", 1)))

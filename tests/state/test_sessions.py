@@ -151,7 +151,7 @@ class SessionsTest(SynchronousTestCase):
         self.assertIsInstance(admit(sessions, put(2, 1), 3 + idle_ms), Record)
 
     def test_sessions_with_equal_timestamps_are_evicted_together(self) -> None:
-        """Their relative order is not replicated state."""
+        """The relative order of such sessions is not part of the replicated state."""
         for first, second in ((1, 2), (2, 1)):
             sessions = self.sessions = Sessions(SessionLimits(sessions_max=2))
             for session in (first, second):
@@ -376,7 +376,7 @@ class SessionsTest(SynchronousTestCase):
         )
 
     def test_sessions_with_equal_timestamps_expire_together(self) -> None:
-        """Their order may differ between a replica that kept running and one that restored its state."""
+        """The order of such sessions may differ between a replica that kept running and one that restored its state."""
         indexes = [*range(1, 21)]
         expired = []
         for touched_first in (1, 20):

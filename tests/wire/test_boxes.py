@@ -275,7 +275,7 @@ def test_codec_names_every_command() -> None:
 
 
 def test_infrequent_messages_match_their_declarations() -> None:
-    """Their encoders write exactly the declared fields."""
+    """The encoders write exactly the declared fields."""
     member = Member(1, b"d" * 16)
     first = Configuration(frozenset({member}))
     claim = Claim(0, 1, member.disk, 3777, 3778, "host:3779", 2)

@@ -230,7 +230,7 @@ def sync_latency(record: Record) -> tuple[str, str]:
 
 
 def floor_lines(record: Record) -> list[str]:
-    """Report the floor's Put latency as measured inside its leader."""
+    """Report the `floor` baseline's Put latency, as measured inside its leader."""
     inside = median_of(runs_of(record, "floor", "put-1"), lambda run: run.get("inside_p50_us"))
     if inside is None:
         return []

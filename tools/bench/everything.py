@@ -95,7 +95,8 @@ def launched(
     if tls:
         directory = root / making.DIRECTORY
         making.make(directory, {making.SOLO: ["127.0.0.1"]}, [making.DEFAULT_CLIENT])
-        os.environ.update(making.environment(directory))  # tools that start their own service issue their own
+        # Tools that start their own service also issue their own certificates.
+        os.environ.update(making.environment(directory))
     return nullcontext() if configuration.launches_its_own else Service.solo(just)
 
 

@@ -89,7 +89,7 @@ async def load_records(target: Target, count: int, values: Sequence[bytes]) -> N
 
 
 async def measure(reactor: Any, options: argparse.Namespace) -> Figures:
-    """Connect, load, measure."""
+    """Connect, load the records and run the measurement."""
     random = Random(options.seed)
     table = bytes(VALUE_CHARACTERS[octet % len(VALUE_CHARACTERS)] for octet in range(256))
     values = [random.randbytes(options.size).translate(table) for _ in range(16)]

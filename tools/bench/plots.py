@@ -20,7 +20,7 @@ from tools.bench.results import KINDS, Phase
 DOTS_PER_INCH = 160
 WIDTH_INCHES = 9.0
 COLOURS = ("#0b3c5d", "#b5651d", "#4c8c4a", "#7a3b69", "#888888", "#c2a300", "#c0392b", "#2a9d8f")
-"""Also distinguishable in greyscale."""
+"""These colours are also distinguishable in greyscale."""
 MARKERS = ("o", "s", "^", "D", "v", "P")
 DASHES = ("-", (0, (6, 2)), (0, (1, 1.5)), (0, (6, 2, 1, 2)), (0, (3, 1)), (0, (9, 3)))
 HATCHES = ("", "////", "....", "xxxx", "\\\\\\\\", "++", "oo", "--")
@@ -261,7 +261,7 @@ def bars(
     if len(groups) > 1 and has_legend:
         handles, labels = axes.get_legend_handles_labels()
         in_order = sorted(zip(labels, handles, strict=True), key=lambda each: list(groups).index(each[0]))
-        # Between the axes and the title: inside the axes it would cover bars.
+        # Place the legend between the axes and the title, since inside the axes it would cover bars.
         axes.legend(
             [handle for _, handle in in_order],
             [label for label, _ in in_order],

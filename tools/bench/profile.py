@@ -101,7 +101,7 @@ class Sampled:
         return Sampled(facts["seconds"], facts["user"], facts["system"], [tuple(row) for row in facts["ticks"]])
 
     def cpu_us(self, calls: int) -> dict[str, float]:
-        """Return CPU microseconds per call, by layer."""
+        """Return CPU microseconds per call, broken down by layer."""
         by_layer: Counter[str] = Counter()
         for _, file, _, count in self.ticks:
             by_layer[layer_of(file)] += count

@@ -80,7 +80,7 @@ class Sampler:
             frames[main] = frame
         if self._is_cpu:
             running = [ident for ident, each in frames.items() if each.f_code.co_name not in WAITING]
-            # Mostly only one thread runs at a time: assume the main thread unless it is waiting.
+            # Usually only one thread runs at a time, so assume the main thread unless it is waiting.
             chosen = [main] if main in running or not running else running[:1]
         else:
             chosen = list(frames)

@@ -77,7 +77,7 @@ def measure(cluster: Cluster, options: argparse.Namespace) -> bool:
         for each in IN_FLIGHT:
             speeds[each].append(asyncio.run(write(cluster.address, each, options.seconds)))
 
-    asyncio.run(write(cluster.address, max(IN_FLIGHT), options.seconds))  # to warm up
+    asyncio.run(write(cluster.address, max(IN_FLIGHT), options.seconds))  # warm-up
     add_to(without)
     for _ in range(options.runs):
         words = "tools.bench.watchers", f"count={options.count}", f"hold={cluster.address}"

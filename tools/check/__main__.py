@@ -58,7 +58,9 @@ class Steps:
         """The processes, each with the signal that stops it."""
 
     def run(self, step: str, *command: str, coverage: bool = False) -> None:
-        """Run a step as `python -m COMMAND`, with inherited stdout and stderr. `coverage` sets it up for coverage."""
+        """Run a step as `python -m COMMAND`, with inherited stdout and stderr. `coverage` enables coverage
+        measurement.
+        """
         print(f"\n== {step}", flush=True)
         self._run(step, command, signal.SIGINT, coverage=coverage)
 

@@ -15,7 +15,7 @@ from madkv.topology import Topology
 from tools.common.logs import log_path
 
 CLIENTS_MAX = 100
-"""The most clients in one run. Each is a child process with three pipes."""
+"""The maximum number of clients in one run. Each is a child process with three pipes."""
 
 _ASSIGNMENT = re.compile(r"([a-z][a-z0-9-]*)=(.*)", re.DOTALL)
 _SHOWN = re.compile(r"--([a-z][a-z0-9-]*) ([A-Z_]+|{[^}]*}|\[[^]]*\])(   *|$)?", re.MULTILINE)

@@ -12,7 +12,7 @@ class NoCompiler(Exception):
 
 @cache
 def compiler() -> str | None:
-    """Return the path of a C compiler; None if there is none."""
+    """Return the path of a C compiler, or None if there is none."""
     return next((found for name in ("cc", "gcc", "clang") if (found := shutil.which(name))), None)
 
 

@@ -236,7 +236,7 @@ def explain(finding: Finding, origin_ns: int, out: Transcript, page: Path | None
 
 
 def calls_of(options: argparse.Namespace) -> int:
-    """Return how many calls each client makes."""
+    """Return the number of calls per client."""
     return options.ops or min(CALLS_PER_CLIENT, CALLS_MAX // options.nclis)
 
 
@@ -270,7 +270,7 @@ def fuzz(
         run = Run(fleet, plan(), None if beside else options.nclis * calls, options.call_seconds, out)
         try:
             run.ready()
-            partition_map = ask_map(options.address)  # not earlier, since the service may have been starting
+            partition_map = ask_map(options.address)  # fetched only now, since the service may still have been starting
             run.follow(plan())
             out.say(f"Keys: {len(run.keys)}, {sample(run.keys)}; each holds this run's id {run_id}")
             answered = len(run.history)

@@ -27,7 +27,7 @@ TESTCASES: Mapping[str, Mapping[int, Testcase | ClusterTestcase]] = {"p1": PROJE
 
 
 def run(options: argparse.Namespace, out: Transcript) -> bool:
-    """Run the testcase. Return whether it passed."""
+    """Run the testcase and return whether it passed."""
     testcase = TESTCASES[options.module][options.num]
     out.say(f"{testcase.title}.")
     if isinstance(testcase, Testcase):

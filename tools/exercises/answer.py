@@ -27,7 +27,7 @@ RUN_CPU_SECONDS_MAX = 60.0
 
 
 class AnswerFailed(BaseException):
-    """The student's function cannot be used. It is not an Exception, so that no replica handles it."""
+    """The student's function is unusable. Not an Exception subclass, so that no replica catches it."""
 
 
 class EndlessRun(BaseException):
@@ -40,7 +40,7 @@ def compile_answer(source: bytes, path: str, function: str) -> CodeType:
         source = source.decode("utf-16", errors="replace").encode()
     if b"\0" in source:
         raise AnswerFailed("line 1: the file contains NUL bytes, as in UTF-16; save it as UTF-8")
-    text = source.decode("utf-8-sig", errors="replace")  # Another encoding matters only in comments and strings.
+    text = source.decode("utf-8-sig", errors="replace")  # a different encoding affects only comments and strings
     try:
         code = compile(text, path, "exec")
     except SyntaxError as error:
@@ -63,7 +63,7 @@ class Answer:
     def __init__(self, exercise: Exercise, path: Path) -> None:
         self.exercise = exercise
         self.wrong_results: dict[Feedback, str] = {}
-        """For each kind of wrong result, the first call that returned one since this was last cleared."""
+        """For each kind of wrong result, the first call that returned it since the last reset."""
         self._path = str(path)
         self._code = compile_answer(path.read_bytes(), self._path, exercise.function)
         self._function: Callable[..., Any] | None = None
@@ -113,7 +113,7 @@ class Answer:
         function = self._function
         if not callable(function):
             raise AnswerFailed(f"line 1: the function {self.exercise.function} is missing")
-        # The function may sort or empty a list that it is given.
+        # The function may sort or clear a list argument.
         copies = [copy(each) if isinstance(each, list) else each for each in arguments]
         return self._run(lambda: function(*copies), lambda: self._format_call(arguments))
 
@@ -121,7 +121,7 @@ class Answer:
         """Run the student's code, and turn its exceptions into AnswerFailed."""
         try:
             return code()
-        except (Exception, SystemExit, _CallTimeout) as error:  # `exit(0)` must not pass for a successful check
+        except (Exception, SystemExit, _CallTimeout) as error:  # `exit(0)` must not count as a successful check
             lines = [line for frame, line in walk_tb(error.__traceback__) if frame.f_code.co_filename == self._path]
             what = "does not return" if isinstance(error, _CallTimeout) else f"raises {type(error).__name__}: {error}"
             raise AnswerFailed(f"line {lines[-1] if lines else 1}: {describe()} {what}") from None

@@ -53,7 +53,7 @@ class Rule:
 
 @attrs.frozen
 class Exercise:
-    """One exercise, as its TOML file defines it. docs/exercises.md describes the fields."""
+    """One exercise, as defined by its TOML file. docs/exercises.md describes the fields."""
 
     number: int
     name: str

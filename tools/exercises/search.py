@@ -52,7 +52,8 @@ def search(answer: Answer, options: Any) -> int:
     progress = Progress()
     deadline = time.monotonic() + SEARCH_SECONDS
     for done, (what, seed, prepare) in enumerate(attempts(exercise)):
-        # An answer that is known to be wrong only needs an illustration, and the exercise's own scenes give the best.
+        # An answer that is known to be wrong only needs an illustration, and the exercise's own scenes provide the best
+        # ones.
         has_enough = done >= SEEDS_TRIED * len(exercise.scenes) if wrong_results else time.monotonic() >= deadline
         if has_enough if options.runs is None else done == options.runs:
             break
@@ -81,13 +82,13 @@ def search(answer: Answer, options: Any) -> int:
 
 
 def _is_off_script(error: Exception) -> bool:
-    """Return whether a scene could not set up its situation. Unlike its checks, such failures name no property."""
+    """Return whether a scene failed during setup. Unlike its checks, such failures name no safety property."""
     is_check = isinstance(error, AssertionError) and bool(str(error))
     return not is_check and Path(extract_tb(error.__traceback__)[-1].filename).parent == Path(getfile(Scene)).parent
 
 
 def _print_failing_run(answer: Answer, attempt: Attempt, options: Any) -> None:
-    """Repeat a run that has failed, this time with a recorder, and print its trace."""
+    """Rerun a failed run with a recorder, and print its trace."""
     exercise, (what, seed, prepare) = answer.exercise, attempt
     with answer.watchdog():
         trace, failure = record(prepare(), seed)

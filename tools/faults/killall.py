@@ -11,7 +11,7 @@ LOAD_SECONDS = (0.1, 1.5)
 """Range of the time from recovery to the next kill."""
 SECOND_KILL_PROBABILITY = 0.25
 SECOND_KILL_SECONDS = (0.0, 2.5)
-"""With this probability, the nodes are killed a second time, after this delay from their restart."""
+"""The probability of killing the nodes a second time, and the delay range after their restart."""
 
 
 class KillAll(Case):

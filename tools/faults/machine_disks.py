@@ -49,7 +49,7 @@ class DiskFault:
     error_pattern: str
     """A regular expression for the node's final error line."""
     startup_error_pattern: str
-    """The same, for a node that is started while the fault persists."""
+    """Like `error_pattern`, for a node that is started while the fault persists."""
 
 
 def full(context: Context) -> None:

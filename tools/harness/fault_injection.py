@@ -56,7 +56,7 @@ class FaultInjectingCluster(Cluster):
         for name in names:
             file = os.open(self._clock(name), os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o644)
             try:
-                # A single write without truncation, because the file is mapped
+                # Use a single write without truncation, because the file is memory-mapped.
                 os.pwrite(file, _SECONDS.pack(seconds), 0)
             finally:
                 os.close(file)

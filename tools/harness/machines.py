@@ -46,7 +46,7 @@ class Machines(Cluster):
         return self.root / f"kv{node.replica}.log"
 
     def prepare(self) -> None:
-        """Also issue the machines' certificate."""
+        """Prepare the cluster, and issue the machines' certificate."""
         super().prepare()
         if self.tls:
             # Joining requires operator permissions.
@@ -70,7 +70,7 @@ class Machines(Cluster):
         self.start(self.machines[0])
 
     def wait_until_serving(self) -> None:
-        """Wait until the first machine has the map."""
+        """Wait until the first machine has the partition map."""
         self.wait_until(lambda: ask_map(self.address, self.operator) is not None, "the first machine")
 
     def grow(self, size: int) -> None:

@@ -48,7 +48,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         return 1
     silence_logs()
     url = f"http://127.0.0.1:{port.getHost().port}/"
-    # Announce it only once the reactor handles SIGINT. While it starts, it would log a KeyboardInterrupt and continue.
+    # Print the URL only once the reactor handles SIGINT. During start-up it would log a KeyboardInterrupt and continue.
     reactor.callWhenRunning(print, f"the laboratory is at {url} until Ctrl-C", flush=True)
     if options.open == "yes" and has_display():
         reactor.callInThread(webbrowser.open, url)

@@ -1,4 +1,4 @@
-"""Explains why nothing happens: why there is no leader, an entry is uncommitted, or a request has no response."""
+"""Explains a lack of progress: why there is no leader, an entry is uncommitted, or a request has no response."""
 
 from madkv.raft.core import RaftCore, Role
 from madkv.raft.messages import PreVote

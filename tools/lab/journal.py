@@ -1,4 +1,4 @@
-"""The events that the page lists, and which of them are milestones: those worth stopping at."""
+"""The event list shown on the page, and its milestones (the events worth pausing at)."""
 
 import attrs
 
@@ -29,7 +29,7 @@ class Journal:
         self._states: dict[Lane, State] = {}
 
     def add(self, text: str, *, is_milestone: bool = False) -> None:
-        """Add an event that happens now."""
+        """Add an event at the current time."""
         at_ms = round(self._world.now * 1000)
         if at_ms / 1000 < self._world.now:  # The same comparison as in a replay; `ceil` may differ by a rounding error.
             at_ms += 1
@@ -61,7 +61,8 @@ def _is_milestone(event: Event, before: State | None, after: State) -> bool:
         case Kind.ROLE:
             return after.role in (CANDIDATE, LEADER) or (before is not None and before.role == LEADER)
         case Kind.WAIT:
-            # A refused vote, a blocked entry or a blocked read. Not a refused PreVote, which has no term and repeats.
+            # A rejected vote, a blocked entry or a blocked read counts. A rejected PreVote, which has no term and
+            # recurs, does not.
             return bool(event.term or event.entries) or " read" in event.text
         case Kind.ENTRY:
             return before is not None and after.commit_index != before.commit_index

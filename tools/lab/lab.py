@@ -30,7 +30,7 @@ COMPACTING = attrs.evolve(TUNING, flush_writes=2, log_entries_kept=2, restart_ti
 """Keeps only the last few entries, even if a follower that has been down for a second needs older ones."""
 FOREVER_SECONDS = 1e6
 SEEK_MS_MAX = 5000
-"""How far `Lab.seek` runs if nothing happens."""
+"""How far `Lab.seek` advances if no event occurs."""
 
 
 class Server(Machine):
@@ -61,11 +61,11 @@ class ClientRequest:
 
 
 class Lab:
-    """The run of a session. `advance` and `seek` extend it."""
+    """A simulated run of a session. `advance` and `seek` extend it."""
 
     def __init__(self, session: Session) -> None:
         self.session = attrs.evolve(session, steps=(), ends_ms=0)
-        """The part that has been replayed."""
+        """The part of the session that has been replayed so far."""
         self.world = World(session.seed, clock_error=0.0)
         self.network = SlowNetwork(self.world)
         self.group = Servers(self.world, self.network, session.replicas, COMPACTING if session.compaction else TUNING)

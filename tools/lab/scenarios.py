@@ -35,7 +35,7 @@ class Scenario:
 
     @property
     def guide(self) -> dict[str, object]:
-        """The texts for the page."""
+        """The guide text shown on the page."""
         return {name: getattr(self, name) for name in ("title", "situation", "instructions", "lesson")}
 
     def prepare(self) -> Session:
@@ -46,7 +46,7 @@ class Scenario:
 
 
 def _has_happened(lab: Lab, replica: str, kind: Kind, index: int) -> bool:
-    """Return whether the replica has had an event of this kind about a log index."""
+    """Return whether the replica has logged an event of this kind for a log index."""
     events = lab.trace.events
     return any(
         each.kind is kind and index in each.entries and each.lane and each.lane.name == replica for each in events
@@ -138,7 +138,7 @@ def _stale_leader(script: Script) -> None:
 
 
 def _is_stale_read_prevented(lab: Lab) -> bool:
-    """Return whether S1 refused a read that was sent while it still led, and another read returned the new value."""
+    """Return whether S1 rejected a read sent while it was still a leader, and another read returned the new value."""
     states = [state for state in lab.trace.states if state.lane.name == "S1"]
     deposed_ns = next((new.at_ns for old, new in pairwise(states) if old.role == LEADER != new.role), 0)
     reads = [request for request in lab.requests if request.operation.value is None]

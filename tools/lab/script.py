@@ -24,7 +24,7 @@ class Script:
         self.lab.advance(attrs.evolve(session, steps=(*session.steps, Step(session.ends_ms, action, arguments))))
 
     def run_until(self, condition: Callable[[], object]) -> None:
-        """Run to the first millisecond at which the condition is true. Raises BadSession if there is none."""
+        """Run until the first millisecond at which the condition holds. Raises BadSession if it never does."""
         for _ in range(WAIT_MS_MAX):
             if condition():
                 return

@@ -26,7 +26,7 @@ FIELDS = {
     "remove voter": ("replica",),
     "add voter": ("replica",),
 }
-"""Each action with the names of its arguments. Saved sessions contain these strings, so they never change."""
+"""Each action with its argument names. Saved sessions contain these strings, so they must never change."""
 
 
 class BadSession(Exception):

@@ -1,4 +1,6 @@
-"""Run seeds sequentially, and exit with 1 at the first failure: `python -m tools.mutations.search FIRST LAST`.
+"""Run seeds sequentially, and exit with status 1 at the first failure.
+
+    python -m tools.mutations.search FIRST LAST
 
 `./justw sim::run` is for code that should be correct; this is for mutated code.
 """

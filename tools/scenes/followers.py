@@ -87,7 +87,7 @@ def follower_needs_a_snapshot(scene: Scene) -> None:
     scene.network.holds = lambda message: False
     if not scene.run_for(2.0, lambda: scene.world.counts["snapshots installed"] > 0):
         assert core_of(follower).commit_index == core_of(leader).commit_index, "the follower does not catch up"
-        # A follower receives its missing entries, and newer ones, before a delayed snapshot. Then it loses power.
+        # The leader has not compacted its log, so the scene cannot continue.
         raise AssertionError
     scene.run_for(SOON_SECONDS, scene.write(b"new", leader, sessions[0], 1))
     scene.run_for(SOON_SECONDS)
@@ -95,7 +95,7 @@ def follower_needs_a_snapshot(scene: Scene) -> None:
 
 @with_settings(flush_writes=5, log_entries_kept=0, restart_ticks=0)
 def snapshot_comes_after_the_entries(scene: Scene) -> None:
-    """Return the message's type if it carries entries or a snapshot to the follower."""
+    """A follower receives its missing entries, and newer ones, before a delayed snapshot. Then it loses power."""
     leader = scene.elect()
     scene.run_for(SOON_SECONDS, scene.write(b"old", leader))
     follower = next(machine for machine in scene.machines if machine is not leader)
@@ -103,7 +103,7 @@ def snapshot_comes_after_the_entries(scene: Scene) -> None:
     network = scene.network
 
     def brings(message: Message) -> type[Message] | None:
-        """A replica rejoins on an empty disk as a learner; its former disk is still a voter. The third loses power."""
+        """Return the message's type if it carries entries or a snapshot to the follower."""
         is_it = isinstance(message, SnapshotChunk) or (isinstance(message, Append) and message.entries)
         return type(message) if message.to == follower.member and is_it else None
 
@@ -121,7 +121,7 @@ def snapshot_comes_after_the_entries(scene: Scene) -> None:
 
 
 def voter_comes_back_without_its_disk(scene: Scene) -> None:
-    """An entry is stored on the leader and one follower. The operator removes that follower from the group."""
+    """A replica rejoins on an empty disk as a learner; its former disk is still a voter. The third loses power."""
     leader = scene.elect()
     scene.run_for(SOON_SECONDS, scene.write(b"old", leader))
     blank, third = (machine for machine in scene.machines if machine is not leader)
@@ -138,7 +138,7 @@ def voter_comes_back_without_its_disk(scene: Scene) -> None:
 
 
 def voter_leaves(scene: Scene) -> None:
-    """An entry is on the disks of the leader and of one follower. The operator removes that follower from the group."""
+    """An entry is stored on the leader and one follower. The operator removes that follower from the group."""
     leader = scene.elect()
     scene.run_for(SOON_SECONDS)
     leaving, third = (machine for machine in scene.machines if machine is not leader)

@@ -140,7 +140,7 @@ class Worker(HostedCallLoop):
             self._world.counts["coordination: outcomes unknown"] += 1
             self._begin_counter()
         elif why.check(LockTaken, LockLost, LeaseLost, Rejected) or "finish-upgrade" in str(why.value):
-            # Rejected, or this text, means that a group is on an older format level.
+            # A Rejected error, or one with this text, means that a group is at an older format level.
             self._world.counts[f"coordination: {type(why.value).__name__}"] += 1
         else:
             assert isinstance(why.value, Exception)

@@ -95,9 +95,9 @@ class Watcher:
         self.changes = 0
 
     def begin(self, client: TwistedClient) -> None:
-        """Start watching with this client, unless already doing so. The previous client was killed."""
+        """Start watching with this client, which replaces a killed one, unless the watch is already running."""
         if client is self._client:
-            return  # it replaced a client that was killed before the first start was due
+            return  # this client replaced one that was killed before its watch was due to start
         self._client = client
         self._latest = {}
         Deferred.fromCoroutine(self._follow(client)).addErrback(self._failed, client)
@@ -167,7 +167,7 @@ class Reader:
         self.looks = 0
 
     def begin(self, client: TwistedClient) -> None:
-        """Start a live copy with this client, unless it already has one. The previous client was killed."""
+        """Start a live copy with this client, which replaces a killed one, unless the copy is already running."""
         if client is self._client:
             return
         self._client, self._since = client, {}

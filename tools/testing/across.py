@@ -1,4 +1,4 @@
-"""The released name of `python -m tools.model`."""
+"""Backward-compatible alias for `python -m tools.model`."""
 
 import runpy
 

@@ -116,14 +116,14 @@ def shown(data: bytes) -> str:
 
 
 def count(number: int, what: str) -> str:
-    """Return "1 entry", "2 entries"."""
+    """Format a count, such as "1 entry" or "2 entries"."""
     if number == 1:
         return f"1 {what}"
     return f"{number:,} {what[:-1]}ies" if what.endswith("ry") else f"{number:,} {what}s"
 
 
 def span(first: int, last: int) -> str:
-    """Return "entry 5" or "entries 5 to 7"."""
+    """Format an index range, such as "entry 5" or "entries 5 to 7"."""
     return f"entry {last}" if first >= last else f"entries {first} to {last}"
 
 

@@ -22,7 +22,7 @@ class Executed:
         """The index that executed each write, by session and sequence number."""
 
     def refusals(self, index: int, operation: Operation, result: Result) -> Iterator[str]:
-        """Yield why any writes of an entry were skipped, the first time that a replica applies it."""
+        """Yield the reason for each skipped write in an entry, the first time that a replica applies it."""
         if index <= self._last or not isinstance(operation, WriteBatch) or not isinstance(result, list):
             return
         self._last = index

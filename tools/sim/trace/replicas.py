@@ -46,7 +46,7 @@ class ReplicaRecorder:
         self._heard_ns = 0
         """When the replica last heard from a leader, was the leader, or started."""
         self._since = ""
-        """Which of those it was; empty if it heard from a leader."""
+        """Which of those events it was; empty if the replica heard from a leader."""
         self._votes: set[Member] = set()
         self._log: list[LogEntry] = []
         self._removed = range(0)

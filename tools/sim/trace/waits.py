@@ -74,7 +74,9 @@ def _to_commit(core: RaftCore, name: NameOf) -> Iterator[Wait]:
 
 
 def _to_tell_followers(core: RaftCore, leading: Leadership, name: NameOf) -> Iterator[Wait]:
-    """Yield what responsive followers may not commit yet, because their entries may be a former leader's."""
+    """Yield a wait for each responsive follower that may not commit yet, because its entries may be a former
+    leader's.
+    """
     for peer, progress in sorted(core.progress.items()):
         if progress.match_index < core.commit_index and leading._is_active(progress):
             after = f"that entries after {progress.match_index} are" if progress.match_index else "what is"
@@ -101,6 +103,6 @@ def _for_votes(core: RaftCore, name: NameOf) -> Wait:
 
 
 def _of(members: Collection[Member], voters: Collection[Member], name: NameOf) -> str:
-    """Return "2 of 3 voters (r1, r2)"."""
+    """Format a vote count, such as "2 of 3 voters (r1, r2)"."""
     names = f" ({', '.join(map(name, sorted(members)))})" if members else ""
     return f"{len(members)} of {count(len(voters), 'voter')}{names}"
