@@ -103,7 +103,7 @@ class RecordFile:
         self._lock = Lock()
 
     def update(self, **changes: Any) -> None:
-        """Change these fields durably, as in `update(peers=…)`. Writing is skipped if nothing is new. Raises OSError."""
+        """Change these fields durably, as in `update(peers=…)`. Skip the write if nothing changed. Raises OSError."""
         with self._lock:
             self.record = attrs.evolve(self.record, **changes)
             if self._root is not None and self.record != self._written:

@@ -115,7 +115,7 @@ def test_an_abandoned_write_has_no_effect_after_a_later_one(server: ServerProces
 def test_an_abandoned_write_has_no_effect_after_another_threads_write(server: ServerProcess, proxy: Proxy) -> None:
     with BlockingClient(proxy.address) as client:
         client.put(b"use.late", b"0")
-        # The client now has two sessions, as it would with two threads
+        # The client now has two sessions, as it would with two threads.
         client.transact(lambda txn: client.put(b"use.other", b"0"))
         client._timeout = SECONDS
         proxy.decide = hold_writes

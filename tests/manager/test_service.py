@@ -509,7 +509,7 @@ class OtherReplicasTest(SynchronousTestCase):
         manager = self.manager(FollowerReplica())
         for box in (
             manager.register(0, 1),
-            # Even a request that it would otherwise reject, since its state may be stale
+            # This includes a request that it would otherwise reject, since its state may be stale.
             manager.register(0, 1, disk=b"x" * 16),
             manager.client.call(codec.REPLACE_DISK, field(b"node", b"s0.1")),
         ):

@@ -155,7 +155,7 @@ def test_a_server_without_managers(solo: tuple[ServerProcess, str]) -> None:
     with BlockingClient(server.address) as client:
         client.put(b"k", b"v")
         client.swap(b"k", b"w")
-    # Wait for the metrics cache to expire
+    # Wait for the metrics cache to expire.
     wait_until(lambda: value(samples(url), "madkv_call_seconds_count", call="swap") == 1)
     found = samples(url)
     assert {labels[0][1] for labels in found["madkv_call_seconds_count"]} == set(CALLS)

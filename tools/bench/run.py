@@ -309,7 +309,7 @@ def run(arguments: argparse.Namespace) -> str:
     with Fleet(command, clients) as fleet:
         bench = Bench(fleet, source, arguments.stall)
         bench.ready()
-        # Fetched only once the service is known to be up
+        # Fetch the map only once the service is known to be up.
         partition_map = bench.partition_map = ask_map(arguments.address)
         load = source.load()
         load_phase = bench.phase("Load", [load] * clients, core.record_count)
