@@ -88,7 +88,7 @@ def status(cluster: Cluster) -> list[str]:
 
 
 @contextmanager
-def tellers(managers: str) -> Iterator[None]:
+def transfers(managers: str) -> Iterator[None]:
     """Run three current clients that transfer money between partitions, and check that each transfer applies once."""
     command = [sys.executable, "-m", "tools.faults.coordinators", "teller", managers]
     processes = [
@@ -110,7 +110,7 @@ def tellers(managers: str) -> Iterator[None]:
             process.communicate()
 
 
-def test_an_upgrade(installed: Path, tmp_path: Path) -> None:
+def test_a_rolling_upgrade_under_load(installed: Path, tmp_path: Path) -> None:
     cluster = released.MixedCluster.local(tmp_path / "cluster", 2, 3, 3)
     cluster.installed = installed
     nodes = cluster.shape.nodes()
@@ -148,11 +148,11 @@ def test_an_upgrade(installed: Path, tmp_path: Path) -> None:
                 done = madkv("finish-upgrade", "--managers", cluster.address)
                 assert done.returncode == 0, done.stderr
             assert status(cluster) == [f"format level {LATEST}"]
-            with tellers(cluster.address):
+            with transfers(cluster.address):
                 restart_all(cluster, print)
-            check_that_there_is_no_way_back(cluster, cluster.shape.node("s0.2"))
-            check_that_there_is_no_way_back(cluster, cluster.shape.node("m.1"))
-        check_that_it_grows(cluster, tmp_path)
+            check_that_rollback_is_refused(cluster, cluster.shape.node("s0.2"))
+            check_that_rollback_is_refused(cluster, cluster.shape.node("m.1"))
+        check_that_machines_can_join(cluster, tmp_path)
         assert {key: store.get(key) for key in PAIRS} == PAIRS
     check_backup(backup, tmp_path)
 
@@ -177,12 +177,12 @@ def test_nodes_of_the_second_released_version_keep_their_arguments(tmp_path: Pat
                     store.transact(lambda txn, keys=(first, second): [txn.put(key, b"") for key in keys])
             assert madkv("finish-upgrade", "--managers", cluster.address).returncode == 0
             assert status(cluster) == [f"format level {LATEST}"]
-            with tellers(cluster.address):
+            with transfers(cluster.address):
                 restart_all(cluster, print)
-        check_that_it_grows(cluster, tmp_path)
+        check_that_machines_can_join(cluster, tmp_path)
 
 
-def test_servers_without_replicas_get_some(installed: Path, tmp_path: Path) -> None:
+def test_upgraded_unreplicated_servers_accept_replicas(installed: Path, tmp_path: Path) -> None:
     cluster = released.MixedCluster.local(tmp_path / "cluster", 2, None)
     cluster.installed = installed
     nodes = cluster.shape.nodes()
@@ -196,10 +196,10 @@ def test_servers_without_replicas_get_some(installed: Path, tmp_path: Path) -> N
         cluster.wait_until_serving()
         assert "madkv finish-upgrade" in madkv_refusal(1, "start", "--dir", tmp_path / "1", "--join", cluster.address)
         assert madkv("finish-upgrade", "--managers", cluster.address).returncode == 0
-        check_that_it_grows(cluster, tmp_path)
+        check_that_machines_can_join(cluster, tmp_path)
 
 
-def check_that_it_grows(cluster: released.MixedCluster, tmp_path: Path) -> None:
+def check_that_machines_can_join(cluster: released.MixedCluster, tmp_path: Path) -> None:
     """Join two machines, then check that all pairs survive losing as many original nodes as the store tolerates."""
     first, lost = cluster.shape.managers[0], (len(cluster.shape.managers) + 2) // 2
     join = "--join", cluster.address
@@ -215,7 +215,7 @@ def check_that_it_grows(cluster: released.MixedCluster, tmp_path: Path) -> None:
         wait_until_it_survives(first, lost)
 
 
-def check_that_there_is_no_way_back(cluster: released.MixedCluster, node: NodeId) -> None:
+def check_that_rollback_is_refused(cluster: released.MixedCluster, node: NodeId) -> None:
     """Check that the released version refuses the directory with a one-line error, and leaves it unchanged."""
     cluster.terminate(node)
     directory = cluster.directory(node)

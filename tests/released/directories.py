@@ -51,7 +51,7 @@ LOCKED = b"lock"
 """A key attached to a lease (level 3 and later)."""
 SECOND = "0e996ea"
 """The second release."""
-GONE_ON = {key: value for key, value in PAIRS.items() if key != b"long"} | {b"swapped": b"2", b"after": b"v" * 3000}
+CONTINUED = {key: value for key, value in PAIRS.items() if key != b"long"} | {b"swapped": b"2", b"after": b"v" * 3000}
 """The expected pairs after the second release's writes."""
 OPEN = {b"counter": b"5", b"decided": b"1", b"expiring": b"1", b"leased": b"2", b"stays": b"1"}
 """The expected pairs in the `LEFT` archive."""
@@ -95,7 +95,7 @@ async def _lock(managers: str) -> None:
     await client.close()
 
 
-def go_on(level: int, scratch: Path) -> None:
+def continue_with_second_release(level: int, scratch: Path) -> None:
     """Run this version on a level's archived directories, kill its nodes, and archive the result."""
     cluster = Cluster.local(scratch / "cluster", 1, None)
     cluster.root.mkdir()
@@ -104,7 +104,7 @@ def go_on(level: int, scratch: Path) -> None:
         client.put(b"swapped", b"1")
         client.swap(b"swapped", b"2")
         client.delete(b"long")
-        client.put(b"after", GONE_ON[b"after"])
+        client.put(b"after", CONTINUED[b"after"])
         with ExitStack() as held:
             if level > 2:
                 held.enter_context(client.lock(b"held", LEASE_SECONDS_MAX, b"holder"))
@@ -189,7 +189,7 @@ def add_file(archive: tarfile.TarFile, path: Path, root: Path) -> None:
 def main() -> None:
     """Generate the missing archives."""
     missing = [(make, level, archive_of(level)) for level in range(1, LATEST + 1)]
-    missing += [(go_on, level, archive_of(level, SECOND)) for level in (1, 2, 3)]
+    missing += [(continue_with_second_release, level, archive_of(level, SECOND)) for level in (1, 2, 3)]
     missing += [(join, 4, JOINED), (leave, 4, LEFT)]
     for how, level, archive in missing:
         if not archive.exists():

@@ -26,7 +26,7 @@ from madkv.wire.transactions import encode_number
 from madkv.wire.two_phase import RESOLVE_COMMIT, TransactionId
 from tests.needs import need
 from tests.processes import madkv
-from tests.released.directories import GONE_ON, JOINED, LEFT, LOCKED, NODES, OPEN, PAIRS, SECOND, TOGETHER, archive_of
+from tests.released.directories import CONTINUED, JOINED, LEFT, LOCKED, NODES, OPEN, PAIRS, SECOND, TOGETHER, archive_of
 
 
 @pytest.fixture(params=range(1, LATEST + 1))
@@ -85,7 +85,7 @@ def test_a_server(directories: Path, level: int) -> None:
     assert json.loads((directory / IDENTITY_FILE).read_text())["layout"] == level, "no more than it needs"
 
 
-def test_a_machine_that_another_one_has_joined(tmp_path: Path) -> None:
+def test_a_directory_opens_after_a_machine_joined(tmp_path: Path) -> None:
     unpack(JOINED, tmp_path)
     for _ in range(2):
         store, machine, nothing = opened(tmp_path / "m.0")
@@ -102,7 +102,7 @@ def test_a_machine_that_another_one_has_joined(tmp_path: Path) -> None:
         flushed(store, machine, pairs)
 
 
-def test_a_machine_that_another_one_has_left(tmp_path: Path) -> None:
+def test_a_directory_opens_after_a_machine_left(tmp_path: Path) -> None:
     """The remaining machine was killed in the middle of two cross-partition transactions."""
     unpack(LEFT, tmp_path)
     for name in NODES:
@@ -139,7 +139,7 @@ def test_a_manager(directories: Path, level: int) -> None:
 
 
 @pytest.mark.parametrize("level_before", [1, 2, 3])
-def test_what_the_second_released_version_has_written(level_before: int, tmp_path: Path) -> None:
+def test_directories_of_the_second_release_open(level_before: int, tmp_path: Path) -> None:
     """Covers sessions, locks, leases, transactions and the manager's state."""
     directories = unpack(archive_of(level_before, SECOND), tmp_path)
     test_a_manager(directories, level_before)
@@ -147,17 +147,17 @@ def test_what_the_second_released_version_has_written(level_before: int, tmp_pat
     assert isinstance(machine, StateMachine)
     bound = {LOCKED: encode_number(2), b"held": encode_number(4) + b"holder", b"leased": b"value"}
     since_level_3 = TOGETHER | bound if level_before > 2 else {}
-    assert dict(pairs.pairs(b"", b"\xff" * 9)) == GONE_ON | since_level_3
+    assert dict(pairs.pairs(b"", b"\xff" * 9)) == CONTINUED | since_level_3
     assert machine.leases.attached == ({LOCKED: 1, b"held": 3, b"leased": 5} if since_level_3 else {})
     assert machine.level == level_before and machine._sessions
     flushed(store, machine, pairs)
 
 
 def test_a_backup_of_the_second_released_version(tmp_path: Path) -> None:
-    assert verify(unpack(archive_of(3, SECOND), tmp_path) / "backup").pairs == len(GONE_ON | TOGETHER)
+    assert verify(unpack(archive_of(3, SECOND), tmp_path) / "backup").pairs == len(CONTINUED | TOGETHER)
 
 
-def test_they_are_sound(directories: Path) -> None:
+def test_madkv_check_finds_no_damage_in_any_level(directories: Path) -> None:
     for name in NODES:
         done = madkv("check", str(directories / name))
         assert done.returncode == 0, done.stdout

@@ -59,7 +59,7 @@ def append(kind: EntryKind, payload: bytes) -> bytes:
     return raft_box(Append(sender, to, 1, previous_index=0, previous_term=0, entries=(entry,), commit_index=0))
 
 
-def test_it_refuses_what_is_newer_on_its_way(installed: Path) -> None:
+def test_the_first_release_rejects_newer_messages(installed: Path) -> None:
     """Messages above level 1 never reach the replica, while level 1 messages do."""
     piece = snapshot_piece(1, 0, b"")
     newer_piece = attrs.evolve(piece, level=2)
@@ -95,10 +95,12 @@ except MadKVError as error:
 """
 
 
-def test_it_opens_a_directory_of_level_1_and_leaves_a_newer_one_alone(installed: Path, tmp_path: Path) -> None:
+def test_the_first_release_opens_level_1_and_leaves_newer_directories_unchanged(
+    installed: Path, tmp_path: Path
+) -> None:
     """A level 1 directory still opens after this version has used it, so any node can be downgraded."""
 
-    def said_by_the_first_version() -> str:
+    def output_of_the_first_release() -> str:
         command = [*released.python(installed, OPENING), str(path)]
         return subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip()
 
@@ -106,16 +108,16 @@ def test_it_opens_a_directory_of_level_1_and_leaves_a_newer_one_alone(installed:
     store = opened(str(path))
     commit(store, Batch(entries=entries(1, 7), applied_index=5))
     store.close()
-    assert said_by_the_first_version() == "7"
+    assert output_of_the_first_release() == "7"
     store = opened(str(path))
     commit(store, Batch(entries=(Entry(8, 1, EntryKind.LEVEL, encode(0, RaiseLevel(2))),)))
     store.close()
     before = released.digests(path)
-    assert said_by_the_first_version() == f"{path} has layout 2; this version of MadKV knows layout 1"
+    assert output_of_the_first_release() == f"{path} has layout 2; this version of MadKV knows layout 1"
     assert released.digests(path) == before
 
 
-def test_it_reads_a_backup_of_this_version(installed: Path, tmp_path: Path) -> None:
+def test_the_first_release_reads_a_backup_of_this_version(installed: Path, tmp_path: Path) -> None:
     """Restoring a backup is the only way to downgrade once the format level has been raised."""
     backup = tmp_path / "backup"
     write_backup(backup)

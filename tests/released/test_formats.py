@@ -8,5 +8,5 @@ from tests.released.formats import formats
 LEVEL_1 = json.loads((Path(__file__).parent / "level1.json").read_text())
 
 
-def test_level_1_stays_what_it_is() -> None:
+def test_level_1_encodings_are_unchanged() -> None:
     assert formats() == LEVEL_1

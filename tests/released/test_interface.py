@@ -29,7 +29,7 @@ def is_by_name(parameter):
 
 
 @recorded("recipes", "python", "objects")
-def test_calls_of_a_released_version_still_fit(today, commit, kind):
+def test_released_signatures_remain_compatible(today, commit, kind):
     """Existing parameters keep their positions and defaults. New ones come last and are optional."""
     for name, parameters in RECORDS[commit][kind].items():
         now = today[kind][name]
@@ -40,14 +40,14 @@ def test_calls_of_a_released_version_still_fit(today, commit, kind):
 
 
 @recorded("tools", "commands", "variables", "daemons", "errors", "limits", "metrics", "json")
-def test_what_a_released_version_named_is_still_there(today, commit, kind):
+def test_released_names_still_exist(today, commit, kind):
     """Covers options and their defaults, variables, attributes, limits, labels and fields."""
     for name, named in RECORDS[commit][kind].items():
         assert set(named) <= set(today[kind][name]), name
 
 
 @recorded("exit statuses", "paths")
-def test_commands_and_pages_end_as_in_a_released_version(today, commit, kind):
+def test_exit_statuses_and_http_statuses_are_unchanged(today, commit, kind):
     assert {name: today[kind].get(name) for name in RECORDS[commit][kind]} == RECORDS[commit][kind]
 
 
@@ -59,7 +59,7 @@ def test_objects_are_instances_of_the_classes_at_the_released_import_paths(today
 
 
 @recorded("amp")
-def test_amp_commands_of_a_released_version_still_fit(today, commit, kind):
+def test_released_amp_commands_remain_compatible(today, commit, kind):
     """New arguments must be optional, since old clients do not send them."""
     for name, command in RECORDS[commit][kind].items():
         now = today[kind][name]
