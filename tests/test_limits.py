@@ -93,6 +93,7 @@ TIED = {
         math.log2(512 * GIB),
         *(number for gib in (512, 32, 8) for number in (held(gib), gib * GIB)),
         environment.MAP_BYTES_MIN + environment.KEPT_BYTES,
+        environment.MANAGER_MAP_BYTES,
         math.log2(sys.maxsize + 1) + 1,
     ),
 }

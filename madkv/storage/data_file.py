@@ -12,7 +12,14 @@ from madkv.errors import MadKVError
 from madkv.histogram import Histogram
 from madkv.os_errors import reason
 from madkv.storage.directory import DATA_FILE, READERS_FILE
-from madkv.storage.environment import MAP_BYTES, MAP_BYTES_MIN, Unavailable, largest_map, open_environment
+from madkv.storage.environment import (
+    MAP_BYTES,
+    MAP_BYTES_MIN,
+    NO_ADDRESS_SPACE,
+    Unavailable,
+    largest_map,
+    open_environment,
+)
 from madkv.storage.files import reserve
 from madkv.storage.records import Damaged
 
@@ -43,8 +50,10 @@ class StoreFailed(MadKVError):
 class DataFile:
     """A directory's data file, opened as an LMDB environment."""
 
-    def __init__(self, directory: Path, *, sync: bool) -> None:
+    def __init__(self, directory: Path, *, sync: bool, map_bytes: int | None = None, shares: int = 1) -> None:
         """Open or create the file. Call `check` next.
+
+        Without `map_bytes`, it takes one of `shares` equal parts of the free address space.
 
         Raises Damaged if the file is corrupt, StoreFailed if the disk is full, and Unavailable if the system denies a
         resource.
@@ -59,19 +68,17 @@ class DataFile:
         self._started = 0.0
         _reserve(directory / READERS_FILE, READERS_BYTES)
         self.environment = open_environment(
-            directory, self._map_bytes(), max_readers=READERS_MAX, sync=sync, metasync=sync
+            directory, map_bytes or self._map_bytes(shares), max_readers=READERS_MAX, sync=sync, metasync=sync
         )
         self.map_bytes: int = self.environment.info()["map_size"]
         """Maximum size of the file."""
         self.page_bytes: int = self.environment.stat()["psize"]
 
-    def _map_bytes(self) -> int:
+    def _map_bytes(self, shares: int) -> int:
         """Return the size of the largest map that fits in this process. Raises Unavailable if it is too small."""
-        map_bytes = largest_map()
+        map_bytes = largest_map(shares)
         if map_bytes < MAP_BYTES_MIN:
-            raise Unavailable(
-                f"{self._path} cannot be opened: this process has too little address space, see ulimit -v"
-            )
+            raise Unavailable(f"{self._path} cannot be opened: {NO_ADDRESS_SPACE}")
         if map_bytes < MAP_BYTES:
             _log.warning(
                 "%s can hold %s GiB at most, since this process has little address space: see ulimit -v",

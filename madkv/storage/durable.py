@@ -30,7 +30,7 @@ from madkv.raft.messages import Entry, HardState
 from madkv.storage.batch import Batch, Table
 from madkv.storage.data_file import SIZE_CHECK_BYTES, DataFile, StoreFailed, room
 from madkv.storage.directory import DATA_FILE, IDENTITY_FILE, Directory, Identity, write_durably
-from madkv.storage.environment import Unavailable, is_system_error
+from madkv.storage.environment import MANAGER_MAP_BYTES, Unavailable, is_system_error
 from madkv.storage.files import length
 from madkv.storage.overlay import Changed, Walk
 from madkv.storage.records import (
@@ -70,8 +70,12 @@ T = TypeVar("T")
 class DurableStorage(StoredState):
     """One replica's store, in a locked directory. It also serves as the Raft log's LogReader."""
 
-    def __init__(self, directory: Directory, configuration: Configuration, *, sync: bool = True) -> None:
+    def __init__(
+        self, directory: Directory, configuration: Configuration, *, sync: bool = True, shares: int = 1
+    ) -> None:
         """Open the store, or create it with `configuration` as the group's initial configuration.
+
+        `shares` is the number of servers' stores that this process has yet to open, which share its address space.
 
         Raises Damaged if files are missing, truncated or corrupt, StoreFailed if the disk is full, and Unavailable if
         the system denies a resource. `sync=False` is for tests that measure the cost of syncing.
@@ -88,7 +92,8 @@ class DurableStorage(StoredState):
         """
         self._meta = Meta()
         self._reader: Any = None
-        self.file = DataFile(directory.path, sync=sync)
+        map_bytes = MANAGER_MAP_BYTES if directory.identity.node.partition(".")[0] == "m" else None
+        self.file = DataFile(directory.path, sync=sync, map_bytes=map_bytes, shares=shares)
         self._env = self.file.environment
         try:
             if not directory.is_new:

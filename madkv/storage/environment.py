@@ -23,12 +23,15 @@ MAP_BYTES = 1 << 40
 """Address space, not disk space: the file grows with its content."""
 MAP_BYTES_MIN = 1 << 30
 """The smallest map with which a store starts."""
+MANAGER_MAP_BYTES = 1 << 28
+"""A manager stores no pairs, so it leaves the address space to the servers in its process."""
 MAP_STEP_BYTES = 1 << 26
 KEPT_BYTES = 1 << 30
 """Address space that is left free for the rest of the process."""
 TABLES_MAX = 8
 LIBRARY = 0
 """The LMDB major version of all data files. LMDB 1 has a different format, and would report them as corrupt."""
+NO_ADDRESS_SPACE = "this process has too little address space, see ulimit -v"
 _ERRORS_OF_DAMAGE = frozenset((errno.EIO, errno.EINVAL, getattr(errno, "EUCLEAN", errno.EIO), errno.EBADMSG))
 
 
@@ -36,13 +39,13 @@ class Unavailable(MadKVError):
     """The system denies a resource, such as memory, that is needed to read the store. The data may be intact."""
 
 
-def largest_map() -> int:
-    """Return the size of the largest map that fits in this process, up to MAP_BYTES."""
-    if _fits(MAP_BYTES + KEPT_BYTES):
+def largest_map(shares: int = 1) -> int:
+    """Return the largest size, up to MAP_BYTES, at which `shares` more maps fit in this process."""
+    if _fits(shares * MAP_BYTES + KEPT_BYTES):
         return MAP_BYTES
     size, step = 0, MAP_BYTES // 2
     while step >= MAP_STEP_BYTES:
-        if _fits(size + step + KEPT_BYTES):
+        if _fits(shares * (size + step) + KEPT_BYTES):
             size += step
         step //= 2
     return size
@@ -83,6 +86,8 @@ def open_environment(directory: Path, map_bytes: int, **options: Any) -> Any:
             raise Unavailable(
                 f"{path} holds {used:,} bytes, more than the address space of this process: see ulimit -v"
             ) from None
+        if isinstance(error, lmdb.MemoryError) and not _fits(map_bytes):
+            raise Unavailable(f"{path} cannot be opened: {NO_ADDRESS_SPACE}") from None
         raise Unavailable(f"{path} cannot be opened: {reason(OSError(error.code, error.reason), path)}") from None
 
 

@@ -234,13 +234,13 @@ class FailureTest(StoreCase):
         """
         self.close()
         self.patch(data_file, "MAP_BYTES_MIN", 0)
-        self.patch(data_file, "largest_map", lambda: 1 << 20)
+        self.patch(data_file, "largest_map", lambda shares: 1 << 20)
         self.store = opened(self.path)
         self.commit(entries=entries(1, 3))
         kept = self.seen()
         with self.assertRaisesRegex(StoreFull, "near the limit of 1,048,576; this process needs more address space"):
             self.store.write(Batch(entries=(entry(4, payload=bytes(2 << 20)),)))
-        self.patch(data_file, "largest_map", lambda: 1 << 30)
+        self.patch(data_file, "largest_map", lambda shares: 1 << 30)
         self.assertEqual(self.reopen().file.map_bytes, 1 << 30)
         self.assertEqual(self.seen(), kept)
         self.commit(entries=(entry(4, payload=bytes(2 << 20)),))

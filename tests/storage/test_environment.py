@@ -18,7 +18,7 @@ from madkv.storage.batch import Batch
 from madkv.storage.check import Report, check_data
 from madkv.storage.directory import DATA_FILE
 from madkv.storage.environment import KEPT_BYTES, MAP_BYTES, MAP_STEP_BYTES, Unavailable, largest_map
-from tests.processes import COMMAND_SECONDS_MAX, ROOT, madkv_command
+from tests.processes import COMMAND_SECONDS_MAX, ROOT, free_address, madkv_command
 from tools.fixtures.stores import commit, entries, opened
 
 GIB = 1 << 30
@@ -155,3 +155,21 @@ def test_a_check_that_is_killed_from_outside_does_not_blame_the_data(path: Path,
     assert done.returncode == status
     assert by in done.stdout + done.stderr
     assert ("damaged" in done.stdout) == (status == 1)
+
+
+@pytest.mark.ci
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux enforces ulimit -v")
+def test_a_machine_starts_and_restarts_with_little_address_space(tmp_path: Path) -> None:
+    """The manager opens its store first in a new directory, and last on a restart."""
+    command = madkv_command("start", free_address(), "--dir", tmp_path, "--prepare")
+    for _ in range(2):
+        done = with_addresses(4 * GIB, command)
+        assert done.returncode == 0, done.stderr
+    done = with_addresses(3 * GIB // 2, command)
+    assert done.returncode == 1
+    assert done.stderr.endswith("cannot be opened: this process has too little address space, see ulimit -v\n")
+
+
+def test_the_stores_of_one_process_share_its_address_space(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(environment, "_fits", lambda size: size <= 12 * GIB + KEPT_BYTES)
+    assert largest_map(shares=3) == 4 * GIB
