@@ -7,6 +7,7 @@ is harmless, since servers check ownership on every request.
 
 import os
 from collections.abc import Awaitable, Callable, Collection
+from contextlib import suppress
 from pathlib import Path
 
 import attrs
@@ -263,14 +264,19 @@ class Registrar:
             await self._propose(move)
 
     async def _follow_machine(self, place: Place, address: Address) -> None:
-        """Publish a machine's configured address for all of its nodes, if it responds only there."""
+        """Publish a machine's configured address for all of its nodes, if it responds only there.
+
+        Two machines cannot share an address. If another one is still published there, it gets the vacated address until
+        it registers: it may have swapped with this one, but it may also be down for good.
+        """
         state = self._fsm
         before = state.addresses[place]
-        if await self._probe(address) == place and not await self._is_at(place, before):
-            nodes = [other for other, at in sorted(state.addresses.items()) if at == before and other[1] == place[1]]
-            if nodes:  # otherwise it was removed or moved in the meantime
-                move = Move(tuple((*node, address) for node in nodes))
-                state.check_move(move)
+        if await self._probe(address) != place or await self._is_at(place, before):
+            return
+        if state.addresses.get(place) == before:  # otherwise it was removed or moved in the meantime
+            swap = {before: address, address: before}
+            move = Move(tuple((*node, swap[at]) for node, at in sorted(state.addresses.items()) if at in swap))
+            with suppress(Rejected):  # A concurrent change conflicts. The machine will register again.
                 await self._propose(move)
 
     def _found_now(self) -> dict[Place, Address]:

@@ -6,6 +6,9 @@
 
 Replicas of the same group are listed with their peer address, and all other nodes with their client address.
 
+An IP address never erases a host name, which is still valid after that IP address has changed. The node then has two
+lines, with the name first.
+
 The cache lets a restarted node find others that have moved since it was configured, even while no manager is available.
 Any entry may be stale, so nodes always verify who responds. Malformed lines are ignored, and a missing file only costs
 time.
@@ -18,6 +21,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from threading import Lock
 
+from twisted.internet.abstract import isIPAddress, isIPv6Address
 from twisted.logger import Logger
 
 from madkv.addresses import Address, parse_address, show_address
@@ -40,6 +44,7 @@ class AddressCache(dict[str, Address]):
         """The executor for writes: synchronous at first, and a thread once the node is serving."""
         self._header = f"arguments {arguments}"
         self._path = None if directory is None else directory / ADDRESSES_FILE
+        self._names: dict[str, Address] = {}  # by node: the host name that an IP address has superseded
         self._text = ""
         self._lock = Lock()
         try:
@@ -50,7 +55,7 @@ class AddressCache(dict[str, Address]):
         for line in lines if header == self._header else ():
             name, _, address = line.partition(" ")
             try:
-                self[name] = parse_address(address)
+                self._set(name, parse_address(address))
             except InvalidArgument:
                 pass
 
@@ -58,19 +63,32 @@ class AddressCache(dict[str, Address]):
         """Return the addresses of a group's nodes."""
         return [address for name, address in self.items() if name.partition(".")[0] == group]
 
+    def candidates(self, name: str) -> list[Address]:
+        """Return a node's last known address and, if that is an IP address, its last known host name."""
+        return [known[name] for known in (self, self._names) if name in known]
+
+    def _set(self, name: str, address: Address) -> None:
+        if _is_named(address):
+            self._names.pop(name, None)
+        elif name in self and _is_named(self[name]):
+            self._names[name] = self[name]
+        self[name] = address
+
     def forget(self, *names: str) -> None:
         """Evict these nodes. They stay in the file until its next write."""
         for name in names:
             self.pop(name, None)
+            self._names.pop(name, None)
 
     def record(self, found: Mapping[str, Address]) -> None:
         """Store these nodes' addresses. They are durable once `run` has executed the write, unless the disk fails."""
         if found.items() <= self.items():
             return
-        self.update(found)
+        for name, address in found.items():
+            self._set(name, address)
         if self._path is not None:
-            lines = [self._header, *(f"{name} {show_address(self[name])}" for name in sorted(self))]
-            self._text = "\n".join(lines) + "\n"
+            lines = [f"{name} {show_address(each)}" for name in sorted(self) for each in self.candidates(name)[::-1]]
+            self._text = "\n".join((self._header, *lines)) + "\n"
             self.run(self._write)
 
     def _write(self) -> None:
@@ -81,3 +99,7 @@ class AddressCache(dict[str, Address]):
                 write_durably(self._path, self._text)
             except OSError as error:
                 self.log.warn("cannot write {path}: {why}", path=str(self._path), why=error.strerror)
+
+
+def _is_named(address: Address) -> bool:
+    return not (isIPAddress(address[0]) or isIPv6Address(address[0]))

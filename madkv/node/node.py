@@ -19,19 +19,23 @@ from twisted.internet.interfaces import IListeningPort, IReactorSocket
 from twisted.internet.threads import deferToThread
 from twisted.logger import Logger
 
-from madkv.addresses import Address, is_loopback, show_address
+from madkv.addresses import WILDCARDS, Address, is_loopback, parse_address, show_address
 from madkv.errors import MadKVError, Rejected
 from madkv.limits import TRANSFER_LAG_ENTRIES_MAX
 from madkv.monitor.daemon import NodeInternals
 from madkv.node.address_cache import AddressCache
+from madkv.node.clones import CloneGuard, Incarnation
+from madkv.node.discovery import Discovery
 from madkv.node.options import Setup
 from madkv.node.peer_port import Introduce, PeerFactory
 from madkv.node.peers import PeerLinks
 from madkv.node.process import STOP_SECONDS_MAX, Process, is_in_background
 from madkv.os_errors import holder_of_port
+from madkv.partitions import MANAGERS
 from madkv.raft.bounds import IDLE_HEARTBEAT_TICKS, STALLED_TICKS
 from madkv.raft.configuration import Configuration, Member
 from madkv.raft.core import RaftCore
+from madkv.raft.messages import Message
 from madkv.raft.progress import Flow
 from madkv.raft.replacement import next_step
 from madkv.replica.disk import Disk, DiskThread
@@ -115,6 +119,8 @@ class ReplicaHost:
         self.pairs = dependencies.pairs
         self.fsm = node.create_fsm(dependencies.pairs)
         self._close_disk = dependencies.close_disk
+        self._guard = node.clone_guard
+        self._discovery: Discovery | None = None
         self.links = dependencies.links(
             reactor,
             identity.cluster,
@@ -122,7 +128,7 @@ class ReplicaHost:
             self.member,
             setup.p2p_port or 0,
             setup.peers,
-            lambda message: self.replica.receive(message),
+            self._receive,
             lambda why: failed(Rejected(why)),
             node.tls,
             lambda: self.fsm.level,
@@ -144,12 +150,30 @@ class ReplicaHost:
         )
         self.level = GroupLevel(self.replica, group, self.links.known_level, reactor)
         self.links.on_event = lambda what, replica: self.replica.events.add(what, peer=replica)
+        if setup.address is not None:
+            address, self._discovery = parse_address(setup.address), Discovery(reactor, setup, self.links, node.tls)
+            self.links.advertised = None if address[0] in WILDCARDS else address
+            self.links.incarnation = Incarnation(b"%016x" % dependencies.draw(1 << 64), reactor.seconds())
+            self.links.on_unreachable, self.links.on_rival = self._discovery.search, self._guard.rival_found
 
-    def start(self) -> None:
-        """Connect to the peers, and start the replica."""
+    def _receive(self, message: Message) -> None:
+        self.replica.receive(message)
+        if self._guard.is_suspect and self.replica.core.lost_index:
+            self._guard.exit("it lacks writes that the original has acknowledged")
+
+    def start(self, peer_service: PeerFactory) -> None:
+        """Connect to the peers, accept their connections, and start the replica."""
+
+        def connect() -> None:
+            peer_service.attach(self.links)
+            self.links.start()
+
         for member in self.replica.core.configuration.members:
             self.links.expect(member.replica)
-        self.links.start()
+        if self._discovery is None:
+            connect()
+        else:
+            self._discovery.check_previous_address(self._guard, connect)
         self._leaderless_warning.start()
         self.replica.start()
 
@@ -159,6 +183,8 @@ class ReplicaHost:
             await self._until(lambda: not self.leads)
         self.replica.stop()
         self._leaderless_warning.stop()
+        if self._discovery is not None:
+            self._discovery.stop()
         await self.links.stop()
         await self._close_disk()
         self.storage.close()
@@ -217,6 +243,7 @@ class ReplicaHost:
             "group": self.group,
             "replica": self.member.replica,
             "disk": self.member.disk.hex(),
+            **({} if self._discovery is None else {"incarnation": self.links.incarnation.id.decode()}),
             "role": core.role.value,
             "term": core.term,
             "level": self.fsm.level,
@@ -265,6 +292,7 @@ class Node(Service):
     log = Logger()
     process: Process
     """The enclosing process, which the node terminates if it cannot continue."""
+    clone_guard: CloneGuard
 
     def __init__(
         self, setup: Setup, service: RPCServerFactory, reactor: Any, introduce: Introduce | None = None
@@ -330,7 +358,8 @@ class Node(Service):
         """Open the store, or create it with the group's `first` configuration. Raises MadKVError."""
         disk = DiskThread(self.reactor.callFromThread)
         draw = random.SystemRandom().randrange
-        storage = DurableStorage(self._directory, first)
+        unopened = [node for node in self.process.nodes if node.setup.partition != MANAGERS and not node.has_store]
+        storage = DurableStorage(self._directory, first, shares=max(1, len(unopened)))
         close_disk = partial(deferToThread, disk.close)
         return Dependencies(storage, OverlaidPairs(storage), disk, draw, _jittered_tuning(draw), close_disk=close_disk)
 
@@ -343,7 +372,11 @@ class Node(Service):
             self._directory = self.open_directory()
         except MadKVError as error:
             self.process.refuse(str(error))
-        self.address_cache = AddressCache(self._directory.path, self.arguments)
+        path, has_moved = self._directory.path, self.setup.moved_from is not None
+        self.clone_guard = CloneGuard(path, self._directory.identity, self.process.fail, is_suspect=has_moved)
+        if why := self.clone_guard.refusal():
+            self.process.refuse(why)
+        self.address_cache = AddressCache(path, self.arguments)
         self.tls_files = self.process.tls_files
         self.tls = self._service.credentials = self.process.tls
         self._service.admission.connections_max = self.process.connections_max
@@ -361,6 +394,11 @@ class Node(Service):
 
     def _give_up_closing(self, result: object, seconds: float) -> None:
         self.log.warn("the shutdown was not complete after {seconds:g} seconds", seconds=seconds)
+
+    @property
+    def has_store(self) -> bool:
+        """Return whether this node has opened its store."""
+        return self._host is not None
 
     def internals(self) -> NodeInternals:
         """Return the components of this node that exist so far."""
@@ -403,8 +441,7 @@ class Node(Service):
             self._service.cluster = self._directory.identity.cluster.encode()
             host.links.source = self.setup.bind
             self.attach(host)
-            self.peer_service.attach(host.links)
-            host.start()
+            host.start(self.peer_service)
             self.address_cache.run = lambda write: self.reactor.callInThread(
                 write
             )  # a slow disk must not block the replica

@@ -55,6 +55,10 @@ class Setup:
     """The client address shared by all nodes on this machine; None if each has its own."""
     new_disk: bytes = b""
     """The disk id for an empty directory; empty for a random one."""
+    seeds: tuple[Address, ...] = ()
+    """Addresses at which other machines may be found, in addition to the cached ones."""
+    moved_from: Address | None = None
+    """The machine's previous address, if it differs from `address`."""
 
     @property
     def group(self) -> str:

@@ -1,6 +1,6 @@
 """A replica's outgoing connection to one peer, with reconnection. peers.py describes which addresses are tried."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -13,8 +13,8 @@ from twisted.internet.protocol import connectionDone
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from madkv.addresses import Address, show_address
-from madkv.errors import MadKVError, Rejected, UnknownCommand, VersionMismatch
+from madkv.addresses import Address, is_loopback, parse_address, show_address
+from madkv.errors import Busy, InvalidArgument, MadKVError, Rejected, UnknownCommand, VersionMismatch, shown
 from madkv.limits import (
     CLOSE_SECONDS_MAX,
     PEER_CONNECT_SECONDS_MAX,
@@ -24,6 +24,7 @@ from madkv.limits import (
     RETRY_SECONDS_MIN,
 )
 from madkv.node.address_cache import AddressCache
+from madkv.node.clones import Incarnation
 from madkv.raft.configuration import Member
 from madkv.rpc.client import RPCClientProtocol
 from madkv.rpc.endpoint import connect, endpoint_to
@@ -39,16 +40,31 @@ if TYPE_CHECKING:  # at run time, OpenSSL is imported only with TLS
 
 HINTS_MAX = 4
 """How many second-hand addresses are tried per peer."""
-_EXPECTED = (MadKVError, ConnectError, ConnectingCancelledError, ConnectionLost, DNSLookupError)
+CHALLENGE_SECONDS_MAX = 30.0
+"""How long a stalled peer whose host is up keeps its place against another process with its disk id."""
+CONNECTION_ERRORS = (MadKVError, ConnectError, ConnectingCancelledError, ConnectionLost, DNSLookupError)
+
+
+def advertised_in(hello: Box, peer_host: str) -> Address | None:
+    """Return the address that a machine on `peer_host` advertises in PeerHello or its response, if it is usable."""
+    try:
+        address = parse_address(hello.get(b"address", b"").decode(errors="replace"))
+    except InvalidArgument:
+        return None
+    return None if is_loopback(address[0]) and not is_loopback(peer_host) else address
 
 
 class OutgoingProtocol(RPCClientProtocol):
     """A connection to a peer: the PeerHello handshake, then one-way messages."""
 
     def __init__(self, reactor: Any) -> None:
-        super().__init__(reactor)
+        super().__init__(reactor, CHALLENGE_SECONDS_MAX)
         self.disk = b""
         """The peer's disk id."""
+        self.incarnation = Incarnation()
+        self.outlived: Incarnation | None = None
+        """Another process with that disk id. The peer has responded on this connection since that process started."""
+        self._is_challenged = False
         self.disconnected: Deferred[str] = Deferred()
         """Fires with the reason when the connection closes."""
         self.detector: DeadPeerDetector | None = None
@@ -61,6 +77,18 @@ class OutgoingProtocol(RPCClientProtocol):
             seconds = PEER_UNACKNOWLEDGED_SECONDS_MAX
             why = f"its host has acknowledged nothing for {seconds:g} seconds"
             self.detector = DeadPeerDetector(self._clock, handle, seconds, partial(self.drop, why))
+
+    def challenge(self, newcomer: Incarnation) -> None:
+        """Find out whether the peer is still running: either `outlived` is set, or the connection closes."""
+
+        def responded(_: Box) -> None:
+            self.outlived, self._is_challenged = newcomer, False
+
+        if not self._is_challenged:
+            self._is_challenged = True
+            self.call(codec.KNOWN_LEVEL, b"").addCallbacks(responded, lambda _: self.abort())
+            if self.detector is not None:
+                self.detector.sent()
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         """Fire `disconnected`."""
@@ -81,6 +109,8 @@ class LinkOwner(Protocol):
     was_accepted: bool
     is_stopped: bool
     on_event: Callable[[str, int], None]
+    on_unreachable: Callable[[], None]
+    on_rival: Callable[[str, bool], None]
 
     def name_of(self, replica: int) -> str: ...
     def hello_request(self, to: int) -> bytes: ...
@@ -99,15 +129,17 @@ class Link:
     _address: Address | None
     """The configured address."""
     _found: Address | None
-    """The peer's last confirmed address, which survives restarts."""
+    """The peer's last confirmed address; initially the cached one."""
     _tls: "Credentials | None"
     _guest_disk: bytes | None = None
     """A guest's disk id. The link stops if another disk responds, since it would displace the regular link there."""
 
     def __attrs_post_init__(self) -> None:
         self._name = self._links.name_of(self._replica)
-        self._seen_at: Address | None = None
-        """The address that the peer last connected from, unless an address has been confirmed since."""
+        self._seen_at: Sequence[Address] = ()
+        """The peer's addresses according to its last incoming connection, unless one has been confirmed since."""
+        self._tried: list[Address] = []
+        """The addresses tried since the last backoff."""
         self._hints: list[Address] = []
         """Addresses that other nodes have reported for it, oldest first."""
         self._was_found = self._found is not None
@@ -128,8 +160,28 @@ class Link:
     @property
     def addresses(self) -> list[Address]:
         """Return the peer's current address or, if disconnected, its candidate addresses, likeliest first."""
-        known = [self._found] if self.protocol else [self._found, self._address, *self._hints[-1:]]
+        known = [*self._cached, self._found]
+        if self.protocol is None:
+            known = [*self._seen_at[:-1], *known, self._address, *self._hints[-1:]]
         return [*dict.fromkeys(filter(None, known))]
+
+    @property
+    def _cached(self) -> list[Address]:
+        """Return the addresses that survive restarts. They belong to the member with this number, not to a guest."""
+        return [] if self._guest_disk else self._links.address_cache.candidates(self._name)
+
+    def rival_of(self, disk: bytes, newcomer: Incarnation) -> Incarnation | None:
+        """Return the process that this link is connected to, if it runs alongside `newcomer` with the same disk id.
+
+        Raises Busy until that is known: after a power loss and a restart, the connection only appears to be open.
+        """
+        protocol = self.protocol
+        if protocol is None or protocol.disk != disk or protocol.incarnation == newcomer:
+            return None
+        if protocol.outlived == newcomer:
+            return protocol.incarnation
+        protocol.challenge(newcomer)
+        raise Busy(f"it is still connected to another process of {self._peer}")
 
     def start(self) -> None:
         """Start connecting."""
@@ -146,40 +198,46 @@ class Link:
         clock = self._reactor
         while True:
             started_at = clock.seconds()
-            tried: list[Address] = []
-            while (address := self._next_address(tried)) is not None:
-                tried.append(address)
+            self._tried = []
+            while (address := self._next_address()) is not None:
+                self._tried.append(address)
                 why = await self._connect_once(address)
                 if self.is_stopped:  # a cancelled attempt looks like a failed one
                     return
                 self._failures.emit(self._peer, why)
-            if not tried:
+                self._links.on_unreachable()
+            if not self._tried:
+                self._links.on_unreachable()
                 self._failures.emit(self._peer, f"looking for {self._name}: its address is not known yet")
             # The delay runs from the start of one attempt to the start of the next, however long an attempt takes.
             seconds = max(0.0, started_at + self._delay - clock.seconds())
             self._delay = min(2 * self._delay, RETRY_SECONDS_MAX)
             await self._sleep(seconds)
 
-    def _next_address(self, tried: list[Address]) -> Address | None:
+    def _next_address(self) -> Address | None:
         """Return the next address to try, or None if all have been tried."""
-        hints = [] if self._is_refused and not self._links.was_accepted else [self._found, *self._hints]
-        return next((each for each in (self._address, self._seen_at, *hints) if each and each not in tried), None)
+        hints = [] if self._is_refused and not self._links.was_accepted else [*self._cached, self._found, *self._hints]
+        known = self._address, *self._seen_at, *hints
+        return next((each for each in known if each and each not in self._tried), None)
 
     async def _sleep(self, seconds: float) -> None:
         elapsed: Deferred[None] = Deferred(lambda _: call.cancel())
         call = self._next_attempt = self._reactor.callLater(seconds, elapsed.callback, None)
         await elapsed
 
-    def reconnect_now(self, address: Address | None) -> None:
-        """Skip the remaining backoff: the peer is up, and listens at this address."""
-        self._seen_at = address
+    def reconnect_now(self, addresses: Sequence[Address]) -> None:
+        """Skip the remaining backoff: the peer is up.
+
+        `addresses` has its advertised address, if any, and then the one that it has connected from.
+        """
+        self._seen_at = addresses
         if self._next_attempt is not None and self._next_attempt.active():
             self._next_attempt.reset(0)
 
     def add_hint(self, address: Address) -> None:
-        """Add a fallback address for the peer."""
-        if self.protocol is None and address not in (self._address, self._found, *self._hints):
-            self._hints = [*self._hints, address][-HINTS_MAX:]
+        """Add a fallback address for the peer. It is kept even if there is a connection, which may be half-open."""
+        if address not in (self._address, self._found):
+            self._hints = [*(each for each in self._hints if each != address), address][-HINTS_MAX:]
 
     async def known_level(self) -> int:
         """Return the highest format level that the peer supports. Raises MadKVError.
@@ -221,11 +279,12 @@ class Link:
             # The endpoint's timeout applies to each address of a name, but not to name resolution.
             protocol: Any = await attempt.addTimeout(2 * PEER_CONNECT_SECONDS_MAX, self._reactor)
             try:
-                return f"no connection to {self._peer}: {await self._use(protocol, address)}"
-            finally:
-                self.protocol = None
-                if protocol.open:
-                    await self._close(protocol)
+                why = await self._use(protocol, address)
+            except Exception:  # not `finally`: a coroutine cannot await while it is being garbage-collected
+                await self._close(protocol)
+                raise
+            await self._close(protocol)
+            return f"no connection to {self._peer}: {why}"
         except (Rejected, VersionMismatch) as error:
             self._delay = RETRY_SECONDS_MAX
             why = f"{self._peer} refuses this replica: {error}"
@@ -237,7 +296,7 @@ class Link:
             return f"no connection to {self._peer}: it is not a p2p port; see --peers"
         except DeferredTimeout:
             return f"no connection to {self._peer}: no answer"
-        except _EXPECTED as error:
+        except CONNECTION_ERRORS as error:
             return f"no connection to {self._peer}: {error}"
         except CancelledError:
             raise
@@ -249,13 +308,20 @@ class Link:
         links = self._links
         hello = links.hello_request(self._replica)
         response = await protocol.call(codec.PEER_HELLO, hello).addTimeout(PEER_HELLO_SECONDS_MAX, self._reactor)
+        if b"rival" in response:
+            where = shown(response[b"rival"], 300)
+            links.on_rival(where, response.get(b"is_older") == b"True")
+            self._delay = RETRY_SECONDS_MAX
+            return f"it is connected to a copy of this replica at {where}; stop that one"
+        protocol.incarnation = Incarnation.read(response, self._reactor.seconds())
         self.disk = protocol.disk = take_answer_field(response, b"disk")
         if self._guest_disk not in (None, self.disk):
             self.is_stopped = True
             return "a different disk responded"
         self.protocol, self._found = protocol, address
-        self._seen_at, self._hints = None, []
-        links.address_cache.record({self._name: address})
+        self._seen_at, self._hints = (), []
+        if not self._guest_disk or self._name not in links.address_cache:
+            links.address_cache.record({self._name: advertised_in(response, address[0]) or address})
         links.peer_accepted(self, Member(self._replica, protocol.disk))
         links.hello_response_received(response, address[0])
         if self._was_lost:
@@ -273,7 +339,8 @@ class Link:
 
     async def _close(self, protocol: OutgoingProtocol) -> None:
         """Close a connection. During shutdown, first allow time to flush pending output."""
-        if not self._links.is_stopped:
+        self.protocol = None
+        if not self._links.is_stopped or not protocol.open:
             await protocol.abort()
             return
         protocol.finish()

@@ -33,6 +33,7 @@ from madkv.limits import (
     UNIDENTIFIED_MAX,
     UNIDENTIFIED_SECONDS_MAX,
 )
+from madkv.node.peer_link import advertised_in
 from madkv.node.peers import PeerLinks
 from madkv.raft.configuration import DISK_ID_BYTES, Member
 from madkv.rpc.log_throttle import DeduplicatedLog, ThrottledLog
@@ -133,10 +134,16 @@ class PeerProtocol(BoxProtocol):
             disk = take_bytes(box, b"disk")
             if len(disk) != DISK_ID_BYTES:
                 raise InvalidArgument(f"a disk id has {DISK_ID_BYTES} bytes; this one has {len(disk)}")
+            rival = links.rival_fields(Member(replica, disk), box)
         except MadKVError as error:
             if not isinstance(error, Busy):
                 factory.log_refused(self.peer, str(error))
             self.send(codec.answer_error(tag, error))
+            self.finish()
+            return
+        if rival:
+            factory.log_refused(self.peer, f"two processes run as {links.name_of(replica)}, on copies of one directory")
+            self.send(codec.answer(tag, rival))
             self.finish()
             return
         self._cancel_hello_timeout()
@@ -155,7 +162,7 @@ class PeerProtocol(BoxProtocol):
             links.peer_disconnected(theirs[0]).drop("superseded by connections from other disks of its replica")
         self.send(codec.answer(tag, links.hello_response()))
         host = getattr(self.transport.getPeer(), "host", "")
-        links.peer_connected(self._sender, (host, port) if host else None)
+        links.peer_connected(self._sender, [*filter(None, (advertised_in(box, host), (host, port)))] if host else [])
 
     def _hello_timed_out(self) -> None:
         self._hello_timeout = None

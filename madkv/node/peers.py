@@ -14,8 +14,9 @@ reconnects.
 A replica tries these addresses for a peer, and PeerHello confirms its identity:
 
 1. the configured address, if any;
-2. the host that the peer last connected from, with the port named in its PeerHello;
-3. its last confirmed address, which survives restarts (`address_cache`), and those reported by managers or other peers.
+2. the address that a machine advertises in its PeerHello, and the host that the peer last connected from;
+3. its advertised or else last confirmed address, which survives restarts (`address_cache`);
+4. addresses reported by managers or other peers, or found by `discovery`.
 
 A replica that was down while machines joined has them neither in its options nor in its log, and one of them may be the
 leader. So the PeerHello response lists the other replicas' addresses, which lets the new machines connect to it. It
@@ -35,7 +36,7 @@ from twisted.internet.defer import Deferred, DeferredList
 from twisted.logger import Logger
 
 from madkv.addresses import Address, is_loopback, parse_address, show_address
-from madkv.errors import InvalidArgument
+from madkv.errors import Busy, InvalidArgument
 from madkv.limits import (
     BOX_BYTES_MAX,
     ENTRY_BYTES_MAX,
@@ -46,6 +47,7 @@ from madkv.limits import (
     VALUE_BYTES_MAX,
 )
 from madkv.node.address_cache import AddressCache
+from madkv.node.clones import Incarnation
 from madkv.node.peer_link import HINTS_MAX, Link, OutgoingProtocol
 from madkv.raft.bounds import DEFAULT_BOUNDS
 from madkv.raft.configuration import Member
@@ -103,6 +105,15 @@ class PeerLinks:
         """Incoming connections that have completed PeerHello."""
         self.on_event: Callable[[str, int], None] = lambda what, replica: None
         """Called with `lost` when the connection to a peer closes, and with `back` when it is re-established."""
+        self.on_unreachable: Callable[[], None] = lambda: None
+        """Called whenever a link is left without a connection."""
+        self.on_rival: Callable[[str, bool], None] = lambda where, is_older: None
+        """Called if a peer is connected to another process with this disk id, with its address and whether it is
+        older.
+        """
+        self.advertised: Address | None = None
+        """The machine's address as the operator gave it; None for a separate daemon."""
+        self.incarnation = Incarnation()
         self.hello_fields: Callable[[], bytes] = lambda: b""
         """A hook that returns additional fields for the PeerHello response."""
         self.on_hello: Callable[[Box], object] = lambda response: None
@@ -117,7 +128,7 @@ class PeerLinks:
         self._encoder = Encoder()
         self._links: dict[int, Link] = {}
         self._guests: dict[Member, Link] = {}
-        self._seen_at: dict[Member, Address] = {}  # the listening addresses of connected peers
+        self._seen_at: dict[Member, Sequence[Address]] = {}  # the listening addresses of connected peers
         self._left: set[int] = set()  # removed replicas, which lagging peers may still advertise
         for replica in self._addresses:
             self.expect(replica)
@@ -140,6 +151,13 @@ class PeerLinks:
         if link is not None and address is not None:
             link.add_hint(address)
 
+    def add_hint(self, replica: int, address: Address) -> None:
+        """Add a candidate address for a replica, unless it is this one or has left the group."""
+        if replica != self.member.replica and replica not in self._left:
+            self.expect(replica, address)
+            if self.name_of(replica) not in self.address_cache:
+                self.address_cache.record({self.name_of(replica): address})
+
     def forget(self, replica: int) -> None:
         """Stop connecting to a replica that has left the group."""
         self._left.add(replica)
@@ -149,7 +167,7 @@ class PeerLinks:
 
     def hello_request(self, to: int) -> bytes:
         """Encode the PeerHello request for the replica `to`."""
-        return codec.fields(
+        fields = codec.fields(
             version=self.level(),
             cluster=self.cluster,
             group=self.group,
@@ -157,10 +175,32 @@ class PeerLinks:
             to=to,
             ports=self.ports,
         )
+        return fields + self._machine_fields()
+
+    def _machine_fields(self) -> bytes:
+        """Encode a machine's address and incarnation. Older versions ignore them.
+
+        They cannot depend on the format level, which a restarted replica may only learn once it has found its peers.
+        """
+        address = codec.fields(address=self.advertised and show_address(self.advertised))
+        return address + self.incarnation.fields(self._reactor.seconds())
+
+    def rival_fields(self, member: Member, hello: Box) -> bytes:
+        """Return the response that turns a peer away because another process is running as that member, if any.
+
+        Raises Busy if that is not known yet, or if the peer's version would not understand the response.
+        """
+        link, newcomer = self._links.get(member.replica), Incarnation.read(hello, self._reactor.seconds())
+        if link is None or (rival := link.rival_of(member.disk, newcomer)) is None:
+            return b""
+        where = show_address(link.addresses[0])
+        if not newcomer.id:
+            raise Busy(f"it is connected to a copy of this replica at {where}")
+        return codec.fields(disk=self.member.disk, rival=where, is_older=rival.started < newcomer.started)
 
     def hello_response(self) -> bytes:
         """Encode the PeerHello response. If machines can join the group, it lists the other replicas' addresses."""
-        fields = field(b"disk", self.member.disk)
+        fields = field(b"disk", self.member.disk) + self._machine_fields()
         # After a restart, the level is unknown until the log has been replayed.
         if self.level() < SINCE[Join] and self._links.keys() <= self._addresses.keys():
             return fields
@@ -172,11 +212,7 @@ class PeerLinks:
     def hello_response_received(self, response: Box, peer_host: str) -> None:
         """Process a PeerHello response from a peer on `peer_host`."""
         for replica, (host, port) in _addresses_in(response):
-            if replica != self.member.replica and replica not in self._left:
-                address = peer_host if is_loopback(host) and not is_loopback(peer_host) else host, port
-                self.expect(replica, address)
-                if self.name_of(replica) not in self.address_cache:
-                    self.address_cache.record({self.name_of(replica): address})
+            self.add_hint(replica, (peer_host if is_loopback(host) and not is_loopback(peer_host) else host, port))
         self.on_hello(response)
 
     @property
@@ -224,8 +260,9 @@ class PeerLinks:
         link = self._guests.get(member)
         is_guest = regular is None or regular.disk not in (None, member.disk)
         if link is None and is_guest and member in self._seen_at and not self.is_stopped:
-            link = Link(self, self._reactor, member.replica, None, self._seen_at[member], self._tls, member.disk)
+            link = Link(self, self._reactor, member.replica, None, self._seen_at[member][-1], self._tls, member.disk)
             self._guests[member] = link
+            link.reconnect_now(self._seen_at[member])
             link.start()
         return None if link is None else link.protocol
 
@@ -246,17 +283,22 @@ class PeerLinks:
         """Return, by replica number, whether each peer has an open, accepted connection from us."""
         return {replica: link.protocol is not None for replica, link in self._links.items()}
 
-    def peer_connected(self, member: Member, address: Address | None) -> None:
+    @property
+    def connected_addresses(self) -> list[Address]:
+        """Return the addresses of the connected peers."""
+        return [each for link in self._links.values() if link.protocol is not None for each in link.addresses]
+
+    def peer_connected(self, member: Member, addresses: Sequence[Address]) -> None:
         """Connect back to a peer immediately, so that an election after a full restart does not wait for backoff.
 
-        `address`, if known, is where the peer listens. It may have moved since this replica started.
+        It may have moved since this replica started. `Link.reconnect_now` describes `addresses`.
         """
-        if address is not None:
-            self._seen_at[member] = address
+        if addresses:
+            self._seen_at[member] = addresses
         if member in self._guests and self._guests[member].is_stopped:
             self._close_guest_link(member)
         for link in filter(None, (self._links.get(member.replica), self._guests.get(member))):
-            link.reconnect_now(address)
+            link.reconnect_now(addresses)
 
     def peer_disconnected(self, member: Member) -> BoxProtocol:
         """Unregister a peer's incoming connection, and return it."""

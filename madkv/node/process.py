@@ -64,6 +64,8 @@ class HostedNode(Protocol):
     display_name: str
     process: "Process"
 
+    @property
+    def has_store(self) -> bool: ...
     def setServiceParent(self, parent: Any) -> None: ...
 
 

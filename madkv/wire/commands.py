@@ -97,6 +97,9 @@ def _fields(declared: str) -> _Arguments:
 class Hello(amp.Command):
     """Negotiate the protocol version. MadKV's clients send this first, but a script can omit it.
 
+    On the port of `madkv start`, `to` names the group that serves the connection, such as `m` for GetMap. It has an
+    effect only in the first request.
+
     `boot` identifies one run of an in-memory server: if it changes, the pairs are lost. It is empty for nodes with a
     disk. `role` is `solo` (a server without managers), `server` or `manager`. `cluster` is the cluster id, or empty if
     there is none or it is not known yet.
@@ -107,7 +110,7 @@ class Hello(amp.Command):
     """
 
     arguments, response, errors = _call(
-        "version: Integer, news: Integer? -> "
+        "version: Integer, news: Integer?, to? -> "
         "version: Integer, node, boot, role?, cluster?, writes: Integer?, managers?",
         errors.VersionMismatch,
     )
@@ -426,10 +429,16 @@ class PeerHello(amp.Command):
     `version` is the format level of the replica's group. A peer that does not support it responds with
     VERSION_MISMATCH. From level 4 on, `addresses` lists the peer's addresses for the other replicas, and a server also
     lists the `managers`.
+
+    Machines also exchange their advertised `address`, and the id and age of their `incarnation`. If the peer is
+    connected to another process with this disk id, the response has its address (`rival`) and `is_older`, and the
+    connection closes.
     """
 
     arguments, response, errors = _call(
-        "version: Integer, cluster, group, replica: Integer, disk, to: Integer, ports -> disk, addresses?, managers?",
+        "version: Integer, cluster, group, replica: Integer, disk, to: Integer, ports, "
+        "address?, incarnation?, age_ms: Integer? -> "
+        "disk, addresses?, managers?, address?, incarnation?, age_ms: Integer?, rival?, is_older: Boolean?",
         errors.Rejected,
         errors.VersionMismatch,
     )

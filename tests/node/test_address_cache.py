@@ -19,6 +19,17 @@ def test_addresses_survive_a_restart(tmp_path: Path) -> None:
     assert (again.of("m"), len(again.of("s0")), again.of("s1")) == ([("kv1", 3666)], 2, [])
 
 
+def test_a_host_name_is_erased_only_by_another_name(tmp_path: Path) -> None:
+    for address, candidates in (
+        ("kv1", ["kv1"]),
+        ("192.0.2.7", ["192.0.2.7", "kv1"]),
+        ("2001:db8::7", ["2001:db8::7", "kv1"]),
+        ("kv9", ["kv9"]),
+    ):
+        AddressCache(tmp_path).record({"m.1": (address, 3777)})
+        assert [host for host, _ in AddressCache(tmp_path).candidates("m.1")] == candidates
+
+
 def test_recording_does_not_wait_for_the_disk(tmp_path: Path) -> None:
     """Threads write the file, and may run in any order."""
     cache, threads = AddressCache(tmp_path), []

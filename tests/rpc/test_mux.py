@@ -5,6 +5,7 @@ from typing import Any
 from twisted.internet.protocol import Factory, Protocol
 from twisted.internet.task import Clock
 from twisted.internet.testing import StringTransport
+from twisted.protocols import amp
 from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.limits import HANDSHAKE_SECONDS_MAX, SWEEP_SECONDS, UNIDENTIFIED_MAX
@@ -12,6 +13,7 @@ from madkv.rpc.admission import Admission
 from madkv.rpc.mux import FIRST_BYTES_MAX, Mux
 from madkv.wire import codec
 from madkv.wire.boxes import blob, field
+from madkv.wire.commands import Hello
 from tools.fixtures.peers import hello_fields
 
 HELLO = codec.request(1, codec.HELLO, codec.hello_fields())
@@ -51,6 +53,13 @@ class MuxTests(SynchronousTestCase):
 
     def received(self) -> dict[bytes, bytes]:
         return {group: b"".join(node.received) for group, node in self.nodes.items() if node.received}
+
+    def test_an_amp_script_can_select_the_manager(self) -> None:
+        script, sent = amp.AMP(), StringTransport()
+        script.makeConnection(sent)
+        script.callRemote(Hello, version=codec.PROTOCOL_VERSION, to=b"m")
+        self.connect().protocol.dataReceived(sent.value())
+        self.assertEqual(self.received(), {b"m": sent.value()})
 
     def test_the_first_message_selects_the_node(self) -> None:
         for command, fields, group in (

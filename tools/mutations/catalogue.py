@@ -1,5 +1,6 @@
 """All mutations, grouped by the class of bug, and the checks that must catch them."""
 
+from tools.mutations.lists.addresses import MUTATIONS as ADDRESSES
 from tools.mutations.lists.coordination import MUTATIONS as COORDINATION
 from tools.mutations.lists.invitations import MUTATIONS as INVITATIONS
 from tools.mutations.lists.nodes import MUTATIONS as NODES
@@ -60,6 +61,9 @@ LISTS = (
             tests("tests/rpc/test_mux.py", "tests/node/test_peers_outgoing.py", "tests/node/test_node.py"),
             tests(START),
         ),
+    ),
+    MutationSuite(
+        "addresses", "madkv", ADDRESSES, (tests("tests/node/test_clones.py", "tests/node/test_discovery.py"),)
     ),
     MutationSuite(
         "transactions",
@@ -239,6 +243,21 @@ REQUIRED: dict[str, tuple[str, ...]] = {
     "clients that keep peers out": ("nodes: no connection beyond the limit of clients",),
     "an address that is trusted without asking who answers": ("nodes: an address noted before its node has answered",),
     "a vote before the address is stored": ("nodes: a store begun before the addresses of its peers are on disk",),
+    "host names that are replaced by IP addresses": (
+        "addresses: an IP address erases a host name",
+        "addresses: the source address is cached instead of the advertised one",
+    ),
+    "machines that do not recover from an address change": (
+        "addresses: a machine cannot take a published address",
+        "addresses: the seeds are not probed",
+    ),
+    "a clone that displaces its original": (
+        "addresses: a clone is not remembered across restarts",
+        "addresses: the previous address is not checked",
+        "addresses: peers accept a second process of a member",
+        "addresses: a half-open connection counts as a rival",
+        "addresses: an old copy may take over at a new address",
+    ),
     "half a transaction across partitions": (
         "transactions: a part that ends by a time-out",
         "transactions: a question that leaves no trace",

@@ -5,6 +5,7 @@ and `install` are durable immediately. A partially received snapshot is discarde
 """
 
 from collections.abc import Callable, Iterator
+from types import SimpleNamespace
 
 from sortedcontainers import SortedDict
 
@@ -96,6 +97,11 @@ class FakeStorage(StoredState):
     def data_bytes(self) -> int:
         """The size of all pairs and sessions."""
         return sum(len(key) + len(value) for table in self._tables for key, value in table.items())
+
+    @property
+    def file(self) -> SimpleNamespace:
+        """The part of `DataFile` that a status reports."""
+        return SimpleNamespace(used_bytes=self.data_bytes)
 
     def open_pairs(self) -> tuple[Iterator[tuple[bytes, bytes]], Callable[[], None]]:
         """Return a copy of all current pairs, and a no-op close function."""

@@ -44,6 +44,8 @@ class Internet:
         """Pairs of hosts that cannot reach each other."""
         self.dark: set[str] = set()
         """Powered-off hosts. They send no reset when a process dies."""
+        self.names: dict[str, str] = {}
+        """The DNS: IP addresses by host name."""
         self.loss = 0.0
         self.delay_max = 0.003
         self.connections: dict[Transport, None] = {}
@@ -144,6 +146,10 @@ class Reactor:
         """Schedule a call that runs only if the process is still alive."""
         return self._clock.callLater(delay, self.run, work)
 
+    def callInThread(self, work: Callable[[], None]) -> None:
+        """Run blocking work, which takes no simulated time."""
+        self.callLater(0, work)
+
     def getDelayedCalls(self) -> list[Any]:
         """Return an empty list. The daemons only check that nothing is scheduled before they replace the clock."""
         return []
@@ -151,9 +157,9 @@ class Reactor:
     # --- Names ----------------------------------------------------------------------------------------------------
 
     def resolveHostName(self, receiver: Any, hostName: str, portNumber: int = 0, *_: Any, **__: Any) -> Any:
-        """Resolve to the address itself, because simulated hosts have no names."""
+        """Resolve a name from `Internet.names`. Any other name stands for the host of that name."""
         receiver.resolutionBegan(None)
-        receiver.addressResolved(IPv4Address("TCP", hostName, portNumber))
+        receiver.addressResolved(IPv4Address("TCP", self.internet.names.get(hostName, hostName), portNumber))
         receiver.resolutionComplete()
         return receiver
 
@@ -285,7 +291,7 @@ class Transport:
         self._internet = reactor.internet
         self._here = here
         self._there = there
-        self._protocol: Any = None
+        self.protocol: Any = None
         self._is_open = True
         self._is_paused = False
         self._is_closing = False
@@ -297,7 +303,7 @@ class Transport:
 
     def connect(self, protocol: Any) -> None:
         """Attach the protocol."""
-        self._protocol = protocol
+        self.protocol = protocol
         if self._is_open:
             protocol.makeConnection(self)
             self._deliver()
@@ -345,6 +351,9 @@ class Transport:
     def registerProducer(self, producer: Any, streaming: bool) -> None:
         """Ignore the producer, because it never has to pause."""
 
+    def unregisterProducer(self) -> None:
+        """Do nothing, like `registerProducer`."""
+
     def pauseProducing(self) -> None:
         """Stop delivering data to the protocol until `resumeProducing`."""
         self._is_paused = True
@@ -387,12 +396,12 @@ class Transport:
         self._deliver()
 
     def _deliver(self) -> None:
-        while self._arrived and self._protocol is not None and self._is_open and not self._is_paused:
+        while self._arrived and self.protocol is not None and self._is_open and not self._is_paused:
             data = self._arrived.popleft()
             if data is None:
                 self._lose(ConnectionDone())
             elif not self._is_closing:
-                self._protocol.dataReceived(data)
+                self.protocol.dataReceived(data)
 
     # --- Teardown -------------------------------------------------------------------------------------------------
 
@@ -420,5 +429,5 @@ class Transport:
     def _lose(self, why: Exception) -> None:
         if self._is_open:
             self._close()
-            if self._protocol is not None:
-                self._protocol.connectionLost(Failure(why))
+            if self.protocol is not None:
+                self.protocol.connectionLost(Failure(why))

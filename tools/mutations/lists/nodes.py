@@ -45,7 +45,7 @@ MUTATIONS: list[Mutation] = [
         "an address noted before its node has answered",
         "node/peer_link.py",
         [
-            ("        links.address_cache.record({self._name: address})\n", ""),
+            ("links.address_cache.record({self._name: advertised_in(response, address[0]) or address})", "pass"),
             (
                 "        links = self._links\n",
                 "        links = self._links\n        links.address_cache.record({self._name: address})\n",

@@ -1,0 +1,206 @@
+"""Machines on the simulator's reactor, with real peer links, discovery and address caches. Only the disks are fakes."""
+
+import copy
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, NoReturn
+
+import attrs
+from twisted.internet.defer import Deferred
+from twisted.internet.protocol import Factory, Protocol
+
+from madkv.addresses import Address, show_address
+from madkv.errors import Rejected
+from madkv.limits import CONNECTIONS_MAX
+from madkv.manager.tap import Manager
+from madkv.node.node import Dependencies, Node
+from madkv.node.options import Setup
+from madkv.partitions import MANAGERS, group_name
+from madkv.raft.configuration import Configuration
+from madkv.replica.disk import InlineDisk
+from madkv.replica.interfaces import Tuning
+from madkv.rpc.mux import Mux
+from madkv.server.clustered import ClusteredServer
+from madkv.settings import Settings
+from madkv.state.operations import Join
+from madkv.storage.directory import Identity
+from madkv.storage.overlay import OverlaidPairs
+from tools.sim.fake_storage import FakeDisk, FakeStorage
+from tools.sim.reactor import Internet, ProcessExited, Reactor
+from tools.sim.world import LocalClock, World
+
+PORT = 3777
+
+
+@attrs.define
+class NodeDirectory:
+    """A node's directory: real small files, and a fake store."""
+
+    path: Path
+    identity: Identity
+    disk: FakeDisk = attrs.field(factory=FakeDisk)
+
+    @property
+    def is_new(self) -> bool:
+        return self.disk.meta is None
+
+    def join(self, cluster: str) -> None:
+        self.identity = attrs.evolve(self.identity, cluster=cluster)
+
+
+class Machine:
+    """A host with a data directory. It also stands in for the process of its nodes."""
+
+    tls = tls_files = None
+    connections_max = CONNECTIONS_MAX
+
+    def __init__(self, store: "Store", number: int, ip: str, name: str = "") -> None:
+        self.store, self.number, self.ip, self.name = store, number, ip, name
+        self.root = store.root / ip
+        self.directories: dict[int, NodeDirectory] = {}
+        for partition in (0, MANAGERS):
+            node = f"{group_name(partition)}.{number}"
+            (self.root / node).mkdir(parents=True)
+            self.directories[partition] = NodeDirectory(self.root / node, Identity("", node, b"disk %011d" % number))
+        self.first: bytes | None = None
+        self.previous: Address | None = None
+        self.reactor: Reactor | None = None
+        self.nodes: list[Any] = []
+        self.exit_message = ""
+
+    @property
+    def address(self) -> Address:
+        return self.name or self.ip, PORT
+
+    def start(self, *seeds: Address) -> None:
+        internet = self.store.internet
+        internet.names[self.name] = self.ip
+        internet.dark.discard(self.ip)
+        reactor = self.reactor = Reactor(internet, self.ip, LocalClock(self.store.world, lambda: None), lambda: None)
+        moved_from = None if self.previous == self.address else self.previous
+        self.previous, self.exit_message = self.address, ""
+        setup = Setup(
+            0, self.number, PORT, PORT, address=show_address(self.address), seeds=seeds, moved_from=moved_from
+        )
+        settings = None if self.number else Settings(1, (self.address,))
+        self.nodes = [
+            ClusteredServer(setup, [self.address, *seeds], reactor),
+            Manager(attrs.evolve(setup, partition=MANAGERS), settings, reactor, self.first),
+        ]
+        self.store.retired += self.nodes
+        groups = {node.setup.group.encode(): node for node in self.nodes}
+        services = {group: node.client_factory for group, node in groups.items()}
+        mux = Mux(reactor, services, {group: node.peer_service for group, node in groups.items()})
+        for node, factory in zip(self.nodes, (mux, None), strict=True):
+            self._wire(node, factory)
+        for node in self.nodes:
+            reactor.run(node.startService)
+
+    def _wire(self, node: Any, factory: Mux | None) -> None:
+        directory = self.directories[node.setup.partition]
+
+        def open_dependencies(first: Configuration) -> Dependencies:
+            storage = FakeStorage(directory.disk, first)
+            return Dependencies(storage, OverlaidPairs(storage), InlineDisk(), self.store.world.rng.randrange, Tuning())
+
+        node.process, node.client_factory = self, factory
+        node.open_directory, node.open_dependencies = lambda: directory, open_dependencies
+
+    def kill(self) -> None:
+        assert self.reactor is not None
+        self.reactor.kill()
+        self.reactor = None
+
+    def move(self, ip: str) -> None:
+        """Give this stopped machine another IP address. Packets to the old one are lost, unless it is taken over."""
+        if not any(each.reactor and each.ip == self.ip for each in self.store.machines):
+            self.store.internet.dark.add(self.ip)
+        self.ip = ip
+
+    def clone(self, ip: str) -> "Machine":
+        """Return a stopped machine with a copy of this one's directory."""
+        clone = Machine(self.store, self.number, ip)
+        shutil.copytree(self.root, clone.root, dirs_exist_ok=True)
+        for partition, mine in self.directories.items():
+            theirs = clone.directories[partition]
+            theirs.identity, theirs.disk = mine.identity, copy.deepcopy(mine.disk)
+        clone.first, clone.previous = self.first, self.previous
+        return clone
+
+    def fail(self, error: Exception) -> None:
+        self.exit_message = str(error) if isinstance(error, Rejected) else f"unexpected: {error!r}"
+        if self.reactor is not None:
+            self.kill()
+
+    def refuse(self, why: str) -> NoReturn:
+        self.fail(Rejected(why))
+        raise ProcessExited
+
+    @property
+    def hosts(self) -> list[Any]:
+        """The replicas that have started."""
+        return [node._host for node in self.nodes if self.reactor is not None and node._host is not None]
+
+
+class Store:
+    """A store whose machines have all joined and are voters."""
+
+    def __init__(self, root: Path, count: int, *, named: bool = False, seed: int = 0) -> None:
+        self.root, self.world = root, World(seed)
+        self.internet = Internet(self.world)
+        self.retired: list[Node] = []  # garbage-collecting them would run their coroutines
+        self.machines = [Machine(self, each, f"10.0.0.{each + 1}", f"kv{each}" * named) for each in range(count)]
+        founder, *others = self.machines
+        founder.start()
+        self.until(lambda: bool(founder.hosts[1:]) and founder.hosts[0].fsm.ownership.epoch > 0)
+        for machine in others:
+            self._join(machine, founder)
+        self.until_healthy()
+
+    def _join(self, machine: Machine, founder: Machine) -> None:
+        self.internet.names[machine.name] = machine.ip
+        silent = Reactor(self.internet, machine.ip, LocalClock(self.world, lambda: None), lambda: None)
+        silent.listenTCP(PORT, Factory.forProtocol(Protocol))
+        join, responses = Join(machine.directories[0].identity.disk, machine.address), []
+        Deferred.fromCoroutine(founder.nodes[1]._service.registrar.join(join, lambda name: None)).addBoth(
+            responses.append
+        )
+        self.until(lambda: bool(responses))
+        silent.kill()
+        machine.first = founder.hosts[1].fsm.first_configurations[MANAGERS].encode()
+        machine.start(founder.address)
+
+    def until(self, holds: Callable[[], bool], seconds: float = 30.0) -> None:
+        deadline = self.world.now + seconds
+        while not holds():
+            assert self.world.now < deadline, f"not in time; exits: {[each.exit_message for each in self.machines]}"
+            self.run(0.1)
+
+    def run(self, seconds: float) -> None:
+        over = self.world.later(seconds, lambda: None)
+        while over.active():
+            self.world.step()
+
+    def until_healthy(self, *down: Machine) -> None:
+        """Wait until all other machines are voters, follow a leader, reach each other, and are published correctly."""
+        machines = [each for each in self.machines if each not in down]
+
+        def is_healthy(machine: Machine) -> bool:
+            hosts, peers = machine.hosts, [each.number for each in machines if each is not machine]
+            return (
+                len(hosts) == 2
+                and all(
+                    host.replica.core.leader is not None
+                    and len(host.replica.core.configuration.voters) == len(self.machines)
+                    and all(host.links.connected.get(peer) for peer in peers)
+                    for host in hosts
+                )
+                and all(
+                    hosts[1].fsm.addresses.get((partition, each.number)) == each.address
+                    for each in machines
+                    for partition in (0, MANAGERS)
+                )
+            )
+
+        self.until(lambda: all(map(is_healthy, machines)))

@@ -1,0 +1,76 @@
+"""Simulated machines find each other after their addresses have changed."""
+
+from pathlib import Path
+
+import pytest
+
+from madkv.node.address_cache import AddressCache
+from madkv.node.peers import PeerLinks
+from tests.node.simulated_machines import Store
+
+
+def stop_all(store: Store) -> None:
+    store.run(0.1)  # Let the address caches reach the disk.
+    for machine in store.machines:
+        machine.kill()
+
+
+@pytest.mark.parametrize("advertises", [True, False], ids=["machines", "peers that advertise nothing"])
+def test_host_names_outlive_ip_addresses(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, advertises: bool) -> None:
+    """As on Kubernetes. In a rolling restart, each peer first appears at the IP address that it connects from."""
+    if not advertises:
+        monkeypatch.setattr(PeerLinks, "_machine_fields", lambda self: b"")
+    monkeypatch.setattr("madkv.node.discovery.Discovery.search", lambda self: None)
+    store = Store(tmp_path, 3, named=True)
+    for machine in store.machines:
+        machine.kill()
+        machine.start()
+        store.until_healthy()
+    stop_all(store)
+    for machine in store.machines:
+        machine.move(f"10.0.1.{machine.number}")
+        machine.start()
+    store.until_healthy()
+    if advertises:
+        assert AddressCache(store.machines[0].root / "m.0") == {"m.1": ("kv1", 3777), "m.2": ("kv2", 3777)}
+
+
+@pytest.mark.parametrize("taken_from", [(0, 2, 1), (1, 2, 0), (0, 1, 2, 4, 3)], ids=str)
+def test_machines_swap_addresses(tmp_path: Path, taken_from: tuple[int, ...]) -> None:
+    store = Store(tmp_path, len(taken_from))
+    stop_all(store)
+    ips = [store.machines[number].ip for number in taken_from]
+    for machine, ip in zip(store.machines, ips, strict=True):
+        machine.ip = ip
+        machine.start()
+    store.until_healthy()
+
+
+def test_a_machine_takes_the_address_of_one_that_is_down(tmp_path: Path) -> None:
+    store = Store(tmp_path, 3)
+    _, mover, other = store.machines
+    mover.kill()
+    other.kill()
+    mover.move(other.ip)
+    mover.start()
+    store.until_healthy(other)
+    other.ip = "10.0.1.1"
+    other.start()
+    store.until_healthy()
+
+
+@pytest.mark.parametrize("told_of", [{1: 0, 2: 0}, {0: 1, 1: 2, 2: 3, 3: 4}], ids=["star", "chain"])
+def test_all_addresses_change_at_once(tmp_path: Path, told_of: dict[int, int]) -> None:
+    """Each machine but one is told of a single peer, and needs that only once."""
+    store = Store(tmp_path, len(told_of) + 1)
+    machines = store.machines
+    stop_all(store)
+    for machine in machines:
+        machine.move(f"10.0.1.{machine.number}")
+    for machine in machines:
+        machine.start(*([machines[told_of[machine.number]].address] if machine.number in told_of else []))
+    store.until_healthy()
+    stop_all(store)
+    for machine in machines:
+        machine.start()
+    store.until_healthy()

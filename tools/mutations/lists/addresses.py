@@ -1,0 +1,43 @@
+"""Mutations of how machines find each other at new addresses, and keep clones out."""
+
+from tools.mutations.mutation import Mutation
+
+MUTATIONS: list[Mutation] = [
+    (
+        "an IP address erases a host name",
+        "node/address_cache.py",
+        [("self._names[name] = self[name]", "pass")],
+    ),
+    (
+        "the source address is cached instead of the advertised one",
+        "node/peer_link.py",
+        [("advertised_in(response, address[0]) or address", "address")],
+    ),
+    (
+        "a machine cannot take a published address",
+        "manager/registrar.py",
+        [("swap = {before: address, address: before}", "swap = {before: address}")],
+    ),
+    ("the seeds are not probed", "node/discovery.py", [("*setup.seeds, ", "")]),
+    (
+        "a clone is not remembered across restarts",
+        "node/node.py",
+        [("if why := self.clone_guard.refusal():", 'if why := "":')],
+    ),
+    (
+        "the previous address is not checked",
+        "node/discovery.py",
+        [("if previous is None or not links.replicas:", "if True:")],
+    ),
+    ("peers accept a second process of a member", "node/peer_port.py", [("        if rival:", "        if False:")]),
+    (
+        "a half-open connection counts as a rival",
+        "node/peer_link.py",
+        [("if protocol.outlived == newcomer:", "if True:")],
+    ),
+    (
+        "an old copy may take over at a new address",
+        "node/node.py",
+        [("is_suspect=has_moved", "is_suspect=False")],
+    ),
+]
