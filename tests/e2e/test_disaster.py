@@ -13,9 +13,9 @@ from tools.harness.cluster import Cluster
 
 
 def steps() -> list[str]:
-    """Return the section's commands."""
+    """Return the commands for separate managers and servers."""
     section = (ROOT / "docs/operations.md").read_text().split("## Recover from a disaster")[1].split("\n## ")[0]
-    return re.findall(r"`((?:systemctl|mkdir|madkv) [^`]+)`", section)
+    return re.findall(r"`((?:systemctl|mkdir|madkv) [^`]+)`", section.split("**Separate managers and servers:**")[1])
 
 
 @pytest.mark.full

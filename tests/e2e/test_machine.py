@@ -25,10 +25,10 @@ from tools.faults.disk import SmallDisk
 from tools.faults.frozen import FrozenReads
 from tools.faults.machine import Machine
 
-pytestmark = pytest.mark.full
-
 SECONDS_MAX = 1200
 """Ten times the duration on two idle cores."""
+
+pytestmark = [pytest.mark.full, pytest.mark.timeout(SECONDS_MAX)]
 
 
 @pytest.fixture(scope="module")
