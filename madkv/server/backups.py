@@ -114,7 +114,7 @@ class Backups:
         ranges = self._ownership().ranges
         await result_of(self._host.replica.read, ranges[0].start if ranges else b"")
 
-    async def go_on(self, cursor: int, owner: BoxProtocol, *, waits: bool) -> bytes:
+    async def resume(self, cursor: int, owner: BoxProtocol, *, waits: bool) -> bytes:
         """Return the response fields for the next page, or without pairs if the client keeps the backup parked.
 
         Raises ScanExpired if the view is no longer open.

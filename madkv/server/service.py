@@ -349,7 +349,7 @@ class ServerProtocol(WritingProtocol):
             raise NotLeader("this server is starting")
         waits = box.get(b"waits") == b"True"
         if b"cursor" in box:
-            return await backups.go_on(take_integer(box, b"cursor"), self, waits=waits)
+            return await backups.resume(take_integer(box, b"cursor"), self, waits=waits)
         return await backups.begin(self, self._service.watches, waits=waits)
 
 

@@ -152,7 +152,7 @@ async def test_a_leader_is_lost_while_partitions_are_read(
     monkeypatch.setattr(consistent_read, "BACKUP_IDLE_SECONDS_MAX", -1)
     async with Bank(replicas=2) as bank:
         last = backups_of(bank.groups[2])
-        go_on, asked = last.go_on, []
+        resume, asked = last.resume, []
 
         async def lost(cursor: int, owner: Any, *, waits: bool) -> bytes:
             asked.append(waits)
@@ -161,9 +161,9 @@ async def test_a_leader_is_lost_while_partitions_are_read(
                 while bank.groups[2].machine.prepared.transactions:
                     await turn()
                 await bank.groups[2].move_lead(1)
-            return await go_on(cursor, owner, waits=waits)
+            return await resume(cursor, owner, waits=waits)
 
-        last.go_on = lost  # type: ignore[method-assign]
+        last.resume = lost  # type: ignore[method-assign]
         _, pairs = await saved(bank, tmp_path / "file")
         assert pairs == {b"a": b"99", b"i": b"100", b"q": b"101"}
         assert asked == [True, True, True, True, False]
