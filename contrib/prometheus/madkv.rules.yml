@@ -2,6 +2,7 @@
 # docs/monitoring.md describes the metrics. Scrape job names must start with `madkv`.
 # Group-wide and cluster-wide rules use the cluster id from madkv_info. Its label is `exported_cluster` if your
 # targets already have a `cluster` label.
+# On a machine of `madkv start`, madkv_colocated_* covers the manager and further partitions, with a `group` label.
 groups:
   - name: madkv
     interval: 5s # the default of one minute would delay every alert
@@ -12,26 +13,26 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is down. If another replica fails, its group may lose quorum."
       - alert: MadKVReplicaCutOff
-        expr: madkv_raft_has_leader == 0
+        expr: '{__name__=~"madkv_(colocated_)?raft_has_leader"} == 0'
         for: 10s
         annotations:
           summary: "{{ $labels.instance }} has no contact with a leader."
       - alert: MadKVNoLeader
-        expr: max by (cluster, exported_cluster, group) (madkv_raft_is_leader * on (job, instance) group_left (cluster, exported_cluster, group) madkv_info) == 0
+        expr: max by (cluster, exported_cluster, group) (madkv_raft_is_leader * on (job, instance) group_left (cluster, exported_cluster, group) madkv_info or madkv_colocated_raft_is_leader * on (job, instance) group_left (cluster, exported_cluster) madkv_info) == 0
         for: 5s
         annotations:
           summary: "Group {{ $labels.group }} has no leader. Its keys can be neither read nor written."
       - alert: MadKVLeaderChanges
-        expr: increase(madkv_raft_leader_changes_total[10m]) > 6
+        expr: increase({__name__=~"madkv_(colocated_)?raft_leader_changes_total"}[10m]) > 6
         annotations:
           summary: "The group of {{ $labels.instance }} changes leader frequently: overload, a slow disk or a bad network."
       - alert: MadKVReplicaBehind
-        expr: max by (cluster, exported_cluster, group, replica) (madkv_raft_peer_lag_entries * on (job, instance) group_left (cluster, exported_cluster, group) madkv_info) > 1000
+        expr: max by (cluster, exported_cluster, group, replica) (madkv_raft_peer_lag_entries * on (job, instance) group_left (cluster, exported_cluster, group) madkv_info or madkv_colocated_raft_peer_lag_entries * on (job, instance) group_left (cluster, exported_cluster) madkv_info) > 1000
         for: 1m
         annotations:
           summary: "{{ $labels.group }}.{{ $labels.replica }} is persistently {{ $value }} entries behind its leader. Its disk or network is slow, or it needs a snapshot."
       - alert: MadKVNoVote
-        expr: madkv_raft_is_voter == 0
+        expr: '{__name__=~"madkv_(colocated_)?raft_is_voter"} == 0 unless {__name__=~"madkv_(colocated_)?raft_is_standby"} == 1'
         for: 10m
         annotations:
           summary: "{{ $labels.instance }} is still catching up on its new disk."
@@ -40,31 +41,31 @@ groups:
         annotations:
           summary: "A disk was declared lost, and its node has not yet been restarted on an empty directory."
       - alert: MadKVDiskSlow
-        expr: histogram_quantile(0.99, rate(madkv_sync_seconds_bucket[5m])) > 0.1
+        expr: histogram_quantile(0.99, rate({__name__=~"madkv_(colocated_)?sync_seconds_bucket"}[5m])) > 0.1
         annotations:
           summary: "The disk of {{ $labels.instance }} is slow. Each write waits for it."
       - alert: MadKVDiskStalled
-        expr: madkv_disk_stalled_seconds > 1
+        expr: '{__name__=~"madkv_(colocated_)?disk_stalled_seconds"} > 1'
         annotations:
           summary: "The disk of {{ $labels.instance }} has stalled. The node can neither lead nor follow."
       - alert: MadKVDiskFills
-        expr: predict_linear(madkv_store_bytes[6h], 86400 * 7) > 100e9 and present_over_time(madkv_store_bytes[1h] offset 5h) or madkv_store_bytes > 90e9 # your disk size, and 90 % of it
+        expr: predict_linear({__name__=~"madkv_(colocated_)?store_bytes"}[6h], 86400 * 7) > 100e9 and present_over_time({__name__=~"madkv_(colocated_)?store_bytes"}[1h] offset 5h) or {__name__=~"madkv_(colocated_)?store_bytes"} > 90e9 # your disk size, and 90 % of it
         annotations:
           summary: "The disk of {{ $labels.instance }} is nearly full, or will be full in a week at the growth rate of the last six hours."
       - alert: MadKVCallsSlow
-        expr: histogram_quantile(0.99, sum by (cluster, exported_cluster, le, call) (rate(madkv_call_seconds_bucket[5m]) * on (job, instance) group_left (cluster, exported_cluster) madkv_info)) > 0.5
+        expr: histogram_quantile(0.99, sum by (cluster, exported_cluster, le, call) (rate({__name__=~"madkv_(colocated_)?call_seconds_bucket"}[5m]) * on (job, instance) group_left (cluster, exported_cluster) madkv_info)) > 0.5
         annotations:
           summary: "The server-side p99 latency of {{ $labels.call }} exceeds 500 ms."
       - alert: MadKVCallsRefused
-        expr: rate(madkv_call_errors_total{error="Busy"}[5m]) > 1
+        expr: rate({__name__=~"madkv_(colocated_)?call_errors_total", error="Busy"}[5m]) > 1
         annotations:
           summary: "{{ $labels.instance }} is overloaded and is rejecting requests."
       - alert: MadKVTransactionOpen
-        expr: madkv_transactions_oldest_seconds >= 10
+        expr: '{__name__=~"madkv_(colocated_)?transactions_oldest_seconds"} >= 10'
         annotations:
           summary: "{{ $labels.instance }} cannot resolve a transaction, because another partition is unavailable. Its keys may be locked."
       - alert: MadKVBug
-        expr: increase(madkv_call_errors_total{error="InternalError"}[1h]) > 0
+        expr: increase({__name__=~"madkv_(colocated_)?call_errors_total", error="InternalError"}[1h]) > 0
         annotations:
           summary: "{{ $labels.instance }} had an internal error. Its log has a traceback."
       - alert: MadKVCertificateExpires

@@ -12,8 +12,8 @@ from importlib import import_module
 
 from madkv import __version__
 from madkv.cli import client_commands, operator_commands, store_commands
-from madkv.cli.options import DEFAULT_SERVER, add_tls
-from madkv.client.certificates import default_tls_files
+from madkv.cli.local_store import locate
+from madkv.cli.options import add_tls
 from madkv.errors import MadKVError
 from madkv.tls import OPTIONS, VARIABLES, tls_files
 
@@ -39,21 +39,28 @@ def main(argv: Sequence[str] | None = None) -> int:
             tls_files(None, None, None, os.environ)
         except MadKVError as error:
             parser.error(str(error))
-    if options.command in CLIENTS:
-        if options.server is not None and options.managers is not None:
-            parser.error("give either a server or the managers")
-        if options.server is None and options.managers is None:
-            options.server = DEFAULT_SERVER
+    if options.command in CLIENTS and options.server is not None and options.managers is not None:
+        parser.error("give either a server or the managers")
     if getattr(options, "secret", None) and not options.join:
         parser.error("--secret goes with --join: copy the whole line of `madkv invite`")
-    if options.command not in (*WITHOUT_TLS, "start"):
-        files = default_tls_files(getattr(options, "server", None), options.managers)
-        if files is not None:  # inherited by every client and child process of this command
-            os.environ |= dict(zip(VARIABLES, (files.ca, files.certificate, files.key), strict=True))
     try:
+        if options.command not in (*WITHOUT_TLS, "start"):
+            _locate_store(options)
         return _run(options)
     except KeyboardInterrupt:  # also during the imports, or while the client closes its session
         return 130
+
+
+def _locate_store(options: argparse.Namespace) -> None:
+    """Fill in the store's address and TLS files where the options leave them open."""
+    name = "server" if options.command in CLIENTS and options.managers is None else "managers"
+    try:
+        address, files = locate(options.dir, getattr(options, name))
+    except MadKVError as error:
+        options.parser.error(str(error))
+    setattr(options, name, address)
+    if files is not None:  # inherited by every client and child process of this command
+        os.environ |= dict(zip(VARIABLES, (files.ca, files.certificate, files.key), strict=True))
 
 
 def _parser() -> argparse.ArgumentParser:

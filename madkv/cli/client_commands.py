@@ -2,7 +2,7 @@
 
 import argparse
 
-from madkv.cli.options import DEFAULT_SERVER, Commands, add_command
+from madkv.cli.options import DEFAULT_SERVER, Commands, add_command, add_directory
 
 
 def add_commands(commands: Commands) -> None:
@@ -38,7 +38,9 @@ def _lock(commands: Commands) -> None:
     )
     command.add_argument("name", metavar="NAME", help="the lock, which is a key of the store")
     command.add_argument("words", nargs="+", metavar="COMMAND", help="the command with its arguments")
-    command.usage = "%(prog)s NAME [--seconds N] [--wait N] [--server HOST:PORT | --managers A,B,C] -- COMMAND ..."
+    command.usage = (
+        "%(prog)s NAME [--seconds N] [--wait N] [--server HOST:PORT | --managers A,B,C] [--dir DIR] -- COMMAND ..."
+    )
     command.add_argument("--seconds", type=float, default=10.0, metavar="N", help="TTL of the lock; default: 10")
     command.add_argument(
         "--wait", type=float, metavar="N", help="how long to wait for the lock and the store; default: forever"
@@ -61,8 +63,13 @@ def _watch(commands: Commands) -> None:
 
 
 def _add_store(command: argparse.ArgumentParser, *, positional: bool = False) -> None:
-    command.add_argument("--server", metavar="HOST:PORT", help=f"a single server; default: {DEFAULT_SERVER}")
+    command.add_argument(
+        "--server",
+        metavar="HOST:PORT",
+        help=f"a single server; default: {DEFAULT_SERVER}, or the store on this machine",
+    )
     command.add_argument("--managers", metavar="A,B,C", help="a cluster, given by the HOST:PORT of each manager")
+    add_directory(command)
     if positional:
         command.add_argument(
             "server", nargs="?", default=argparse.SUPPRESS, metavar="HOST:PORT", help="the same as --server HOST:PORT"

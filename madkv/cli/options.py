@@ -1,9 +1,11 @@
 """Declares a subcommand, and the options that several subcommands share."""
 
 import argparse
+from pathlib import Path
 from typing import TypeAlias
 
 from madkv.addresses import parse_addresses, show_address
+from madkv.client.certificates import PLACES
 from madkv.errors import MadKVError
 from madkv.tls import OPTIONS, VARIABLES
 
@@ -31,13 +33,24 @@ def add_command(
 
 
 def add_managers(command: argparse.ArgumentParser, note: str = "") -> None:
-    """Add `--managers`; `note` extends its help text."""
+    """Add `--managers` and `--dir`; `note` extends the former's help text."""
     command.add_argument(
         "--managers",
-        default=DEFAULT_SERVER,
         type=_normalise,
         metavar="A,B,C",
-        help=f"HOST:PORT of each manager{note}; default: %(default)s",
+        help=f"HOST:PORT of each manager{note}; default: {DEFAULT_SERVER}, or the store on this machine",
+    )
+    add_directory(command)
+
+
+def add_directory(command: argparse.ArgumentParser) -> None:
+    """Add `--dir` to a command that calls a store."""
+    command.add_argument(
+        "--dir",
+        type=Path,
+        metavar="DIR",
+        help="the data directory of `madkv start` on this machine, for the store's address and certificate; default: "
+        f"any of {', '.join(PLACES)}",
     )
 
 

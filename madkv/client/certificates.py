@@ -10,8 +10,10 @@ import os
 
 VARIABLES = ("MADKV_TLS_CA", "MADKV_TLS_CERT", "MADKV_TLS_KEY")  # the same as in madkv.tls
 DIRECTORY_VARIABLE = "MADKV_CERTIFICATES"
-PLACES = "madkv-data", "/var/lib/madkv/madkv-data"
-"""The default data directories of `madkv start`: standalone, and under systemd. Any other needs MADKV_CERTIFICATES."""
+PLACES = "madkv-data", "/var/lib/madkv/madkv-data", "/var/lib/madkv", "/data"
+"""The documented data directories of `madkv start`: the default, that under systemd, and those of docs/start.md for a
+server and a container. For any other, commands need --dir, and programs MADKV_CERTIFICATES.
+"""
 DIRECTORY = "tls"
 """The certificate subdirectory of a data directory."""
 FILES = "ca.pem", "client.pem", "client.key"
@@ -58,17 +60,36 @@ def _format_address(address: object) -> str:
 
 
 def _addresses_in(data_directory: str) -> set[str]:
-    """Return the store addresses recorded in a local data directory."""
-    known: set[str] = set()
-    for name in ("", *(entry for entry in os.listdir(data_directory) if entry[:1] in "ms")):
-        try:
-            with open(os.path.join(data_directory, name, "ADDRESSES")) as file:
-                known.update(file.read().replace(",", " ").split())
-        except OSError:
-            continue
-        if not name:
-            host, _, port = next(iter(known)).rpartition(":")
-            is_ip = ":" in host or host.replace(".", "").isdigit()
-            if host in _WILDCARDS or not is_ip:  # a machine with a host name also listens on all interfaces
-                known |= {f"{each}:{port}" for each in _LOOPBACK}
-    return known
+    """Return the store addresses recorded in a local data directory; none if that store no longer uses TLS."""
+    from pathlib import Path
+
+    from madkv.errors import MadKVError
+    from madkv.storage.machine_record import TLSMode, read_record
+
+    root = Path(data_directory)
+    try:
+        record = read_record(root)
+    except MadKVError:
+        record = None
+    if record is None:  # a directory of release 846bc90
+        own, known = _words_in(root / "ADDRESSES"), set()
+    elif record.tls is TLSMode.OFF:
+        return set()
+    else:
+        own = {_format_address(each) for each in (record.address, record.listen) if each is not None}
+        known = {*map(_format_address, record.peers.values())}
+        known |= {_format_address((name, record.address[1])) for name in record.names}
+    for address in own:
+        host, _, port = address.rpartition(":")
+        is_ip = ":" in host or host.replace(".", "").isdigit()
+        if host in _WILDCARDS or not is_ip:  # a machine with a host name also listens on all interfaces
+            known |= {f"{each}:{port}" for each in _LOOPBACK}
+    return known.union(own, *map(_words_in, root.glob("[ms]*/ADDRESSES")))
+
+
+def _words_in(path: os.PathLike[str]) -> set[str]:
+    try:
+        with open(path, errors="replace") as file:
+            return set(file.read().replace(",", " ").split())
+    except OSError:
+        return set()

@@ -36,6 +36,8 @@ class ManagerProtocol(RPCServerProtocol):
         }
 
     async def _get_map(self, box: Box) -> bytes:
+        if why := self._service.why_unavailable():
+            raise Busy(why)
         return blob(b"map", self._registrar.partition_map().encode())
 
     async def _register(self, box: Box) -> bytes:
@@ -97,6 +99,8 @@ class ManagerFactory(RPCServerFactory):
         self.times = {name: Histogram() for name in ("get_map", "register", "replace_disk", "move", "join", "remove")}
         self.registrar: Registrar | None = None
         """None until the managers have bootstrapped."""
+        self.why_unavailable: Callable[[], str | None] = lambda: None
+        """Returns why a restarted manager has no partition map yet, if so."""
 
     def hello_fields(self) -> bytes:
         """Return the new addresses of moved managers, since servers and clients were configured with the old ones."""

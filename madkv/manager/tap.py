@@ -21,6 +21,7 @@ from madkv.manager.address_order import SLOW, Place
 from madkv.manager.bootstrap import Bootstrap, IntroduceRequest, IntroduceResponse
 from madkv.manager.cluster_state import VOTERS_MAX, cluster_id
 from madkv.manager.initial_ranges import initial_ranges
+from madkv.manager.logged_state import LoggedState
 from madkv.manager.placement import ClusterFSM
 from madkv.manager.registrar import Registrar, new_cluster_advice
 from madkv.manager.service import ManagerFactory
@@ -109,6 +110,7 @@ class Manager(Node):
         super().__init__(setup, service, reactor, self._introduce)
         self._settings = settings
         self._fsm = ClusterFSM()
+        self._logged: LoggedState | None = None
         self._bootstrap: Bootstrap | None = None
         self._joins = joins
         self._has_warned = False  # about addresses in --servers that differ from the cluster's
@@ -154,6 +156,8 @@ class Manager(Node):
     def attach(self, host: ReplicaHost) -> None:
         """Serve requests from this replica, and start periodic reconciliation."""
         self._service.transfer_leader, self._service.raise_level = host.transfer_leader, host.level.raise_to
+        self._logged = LoggedState(host, self._fsm)
+        self._service.why_unavailable = self._logged.why_unavailable
         self._service.registrar = Registrar(
             host.replica,
             self._fsm,
@@ -337,15 +341,20 @@ class Manager(Node):
     # --- Status -------------------------------------------------------------------------------------------------------
 
     def _status(self) -> dict[str, Any]:
-        state, host = self._fsm, self._host
+        state, host = self._fsm if self._logged is None else self._logged.latest(), self._host
         facts: dict[str, Any] = {"role": "starting", "cluster": self._service.cluster.decode()}
         if host is not None:
             facts |= host.status()
+            if host.member in state.wanted(MANAGERS).learners:
+                facts["standby"] = True
+        if self.setup.address is not None:
+            facts["machine"] = True
         if state.founded is None:
             return facts | {"waiting": "for the other managers" if host is None else "for the cluster to be founded"}
         registrar = self._service.registrar
-        settings, addresses = state.settings, state.addresses if registrar is None else registrar.addresses()
-        facts |= {"epoch": state.epoch, "server_rf": settings.rf, "waiting": state.waiting_message() or ""}
+        addresses = state.addresses if registrar is None or state is not self._fsm else registrar.addresses()
+        waiting = "for its log to be committed" if self._fsm.founded is None else state.waiting_message() or ""
+        facts |= {"epoch": self._fsm.epoch, "server_rf": state.settings.rf, "waiting": waiting}
         if state.former:
             facts["former"] = sorted(state.former)
         facts["nodes"] = {

@@ -6,7 +6,7 @@ modules. docs/monitoring.md describes each metric.
 
 import gc
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from prometheus_client import CollectorRegistry, GCCollector, PlatformCollector, ProcessCollector, generate_latest
@@ -28,6 +28,7 @@ from madkv.raft.core import RaftCore
 from madkv.replica.interfaces import TICK_SECONDS
 
 CONTENT_TYPE = b"text/plain; version=0.0.4; charset=utf-8"
+COLOCATED = "madkv_colocated_"
 
 SNAPSHOTS = {
     "snapshots_begun": "Snapshot transfers that this leader started.",
@@ -50,8 +51,10 @@ WAITING = {
 class Metrics:
     """The metrics of one process."""
 
-    def __init__(self, node: str, internals: Callable[[], NodeInternals], seconds: Callable[[], float]) -> None:
-        """Register all collectors. `seconds` returns the current time."""
+    def __init__(
+        self, node: str, internals: Callable[[], Sequence[NodeInternals]], seconds: Callable[[], float]
+    ) -> None:
+        """Register all collectors. `internals` returns the process's nodes, `node` first; `seconds` is a clock."""
         self._seconds = seconds
         self._text = b""
         self._generated_at = float("-inf")
@@ -109,7 +112,7 @@ class _Pauses(Collector):
 class _Daemon(Collector):
     """Collects the metrics of the node's components."""
 
-    def __init__(self, node: str, internals: Callable[[], NodeInternals]) -> None:
+    def __init__(self, node: str, internals: Callable[[], Sequence[NodeInternals]]) -> None:
         self._node = node
         self._internals = internals
 
@@ -119,24 +122,52 @@ class _Daemon(Collector):
 
     def collect(self) -> Iterator[Metric]:
         """Return the current values."""
-        internals = self._internals()
+        internals, *colocated = self._internals()
         status = internals.service.status()
         named = {"node": self._node, "version": __version__}
         named |= {name: str(status.get(name, "")) for name in ("group", "cluster")}
         yield InfoMetricFamily("madkv", "Which node this is.", named)
-        yield from _of_service(internals)
-        yield from _of_placement(status)
         if internals.service.credentials is not None:
             expires, due = internals.service.credentials.expires, internals.service.credentials.due
             yield _gauge("certificate_expires_timestamp_seconds", "When the node's certificate expires.", expires)
             yield _gauge("certificate_due_timestamp_seconds", "When the certificate is due for renewal.", due)
-        if internals.replica is not None:
-            yield from _of_raft(internals.replica.core, internals.replica.leader_changes)
-            yield from _of_replica(internals.replica.counted)
-        if internals.storage is not None:
-            yield from _of_storage(internals.storage)
-        if internals.links is not None:
-            yield from _of_links(internals.links)
+        yield from _of_node(internals, status)
+        yield from _of_colocated(colocated)
+
+
+def _of_node(internals: NodeInternals, status: Mapping[str, Any]) -> Iterator[Metric]:
+    yield from _of_service(internals)
+    yield from _of_placement(status)
+    if internals.replica is not None:
+        yield _gauge("raft_is_standby", "1 while this replica is meant to be a learner.", "standby" in status)
+        yield from _of_raft(internals.replica.core, internals.replica.leader_changes)
+        yield from _of_replica(internals.replica.counted)
+    if internals.storage is not None:
+        yield from _of_storage(internals.storage)
+    if internals.links is not None:
+        yield from _of_links(internals.links)
+
+
+def _of_colocated(nodes: Iterable[NodeInternals]) -> Iterator[Metric]:
+    """Yield the metrics of a machine's further nodes as `madkv_colocated_*`, with a `group` label.
+
+    Under the plain names they would break every query that expects one node per instance, such as a join with
+    `madkv_info`. Only `madkv_disks` keeps its name, because it describes the cluster.
+    """
+    families: dict[str, Metric] = {}
+    for node in nodes:
+        group = node.service.node.decode().partition(".")[0]
+        for metric in _of_node(node, node.service.status()):
+            if metric.name == "madkv_disks":
+                yield metric
+                continue
+            name = metric.name.replace("madkv_", COLOCATED, 1)
+            family = families.setdefault(name, Metric(name, metric.documentation, metric.type))
+            for sample in metric.samples:
+                family.add_sample(
+                    sample.name.replace("madkv_", COLOCATED, 1), {"group": group, **sample.labels}, sample.value
+                )
+    yield from families.values()
 
 
 def _gauge(name: str, text: str, value: float) -> Metric:

@@ -1,9 +1,11 @@
 """`/healthz` and `/readyz`: the liveness and readiness probes, with the reasons for a failure."""
 
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from madkv.limits import READY_LAG_ENTRIES_MAX
 from madkv.monitor.daemon import NodeInternals
+from madkv.node_id import NodeId, parse_node
 from madkv.raft.bounds import ELECTION_TICKS, SLOW_TICKS_MAX
 from madkv.replica.interfaces import TICK_SECONDS
 
@@ -39,6 +41,38 @@ def not_ready(internals: NodeInternals) -> list[str]:
     if waiting := status.get("waiting"):
         reasons.append(f"the cluster is waiting {waiting.removeprefix('waiting ')}")
     return reasons
+
+
+def process_unhealthy(nodes: Sequence[NodeInternals]) -> list[str]:
+    """Return `unhealthy` for all nodes of a process."""
+    return _of_each(nodes, unhealthy)
+
+
+def process_not_ready(nodes: Sequence[NodeInternals]) -> list[str]:
+    """Return the reasons why a process is not ready. A machine needs a ready server of every partition.
+
+    Its manager only has to be healthy, because servers keep serving while the managers have no leader.
+    """
+    first, *others = nodes
+    reasons = _of_each(
+        nodes, lambda node: (unhealthy if node is not first and _id(node).group == "m" else not_ready)(node)
+    )
+    running = {_id(node).place for node in nodes}
+    for node in others:
+        for slot in map(parse_node, node.service.status().get("nodes", ())):
+            if slot.place[1] == _id(node).place[1] and slot.place not in running:
+                reasons.append(f"it runs without {slot}, whose directory is missing")
+    return reasons
+
+
+def _id(node: NodeInternals) -> NodeId:
+    return parse_node(node.service.node.decode())
+
+
+def _of_each(nodes: Sequence[NodeInternals], reasons_of: Callable[[NodeInternals], list[str]]) -> list[str]:
+    """Collect the nodes' reasons. Those of all but the first, which the response names, start with the node's id."""
+    first, *others = nodes
+    return [*reasons_of(first), *(f"{_id(node)}: {reason}" for node in others for reason in reasons_of(node))]
 
 
 def probe_body(internals: NodeInternals, node: str, reasons: list[str]) -> dict[str, Any]:

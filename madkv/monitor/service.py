@@ -1,7 +1,7 @@
 """A daemon's HTTP service: its routes, and the polling that feeds the status page."""
 
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -19,7 +19,7 @@ from madkv.addresses import Address, is_loopback, show_address
 from madkv.monitor.daemon import NodeInternals
 from madkv.monitor.metrics import CONTENT_TYPE, Metrics
 from madkv.monitor.port import JSON, Response, Route, Site
-from madkv.monitor.probes import not_ready, probe_body, unhealthy
+from madkv.monitor.probes import probe_body, process_not_ready, process_unhealthy
 from madkv.monitor.view import STEP_SECONDS, View
 from madkv.status.survey import ClusterStatus, Survey
 
@@ -35,7 +35,7 @@ FILES = {
 
 
 class MonitorService(Service):
-    """Listens on the HTTP port, and serves its routes."""
+    """Listens on the HTTP port, and serves its routes for a node and for any others in its process."""
 
     log = Logger()
 
@@ -50,24 +50,30 @@ class MonitorService(Service):
         super().startService()
         process, internals = self._process, self._process.internals()
         node = self._node = internals.service.node.decode()
-        self._metrics = Metrics(node, process.internals, process.reactor.seconds)
-        self._poller = Poller(node, process)
+        self._metrics = Metrics(node, self._internals, process.reactor.seconds)
+        self._poller = Poller(node, process, [each.service.node.decode() for each in self._internals()[1:]])
         routes: dict[bytes, Route] = {path: _file(*file) for path, file in FILES.items()}
         routes |= {
             b"/cluster.json": self._cluster,
             b"/metrics": self._scrape,
-            b"/healthz": partial(self._probe, unhealthy),
-            b"/readyz": partial(self._probe, not_ready),
+            b"/healthz": partial(self._probe, process_unhealthy),
+            b"/readyz": partial(self._probe, process_not_ready),
         }
         self._site = Site(process.reactor, routes)
         port = self._port = process.listen(self._address, self._site, None)
         self._metrics.start()
         where: Any = port.getHost()
         self._site.is_on_loopback = is_loopback(where.host)
-        internals.service.http = show_address((where.host, where.port))
+        for each in self._internals():
+            each.service.http = show_address((where.host, where.port))
         url = f"http://{internals.service.http}/"
         self.log.info("the status page of {node} is at {url}", node=node, url=url)
         self._poller.start()
+
+    def _internals(self) -> list[NodeInternals]:
+        """Return the components of this node, and then those of the others in its process."""
+        node = self._process
+        return [node.internals(), *(other.internals() for other in node.process.nodes if other is not node)]
 
     async def _stop(self) -> None:
         if self._port is not None and self._site is not None:
@@ -84,10 +90,10 @@ class MonitorService(Service):
     async def _scrape(self) -> Response:
         return Response(CONTENT_TYPE, self._metrics.text())
 
-    async def _probe(self, reasons_of: Callable[[NodeInternals], list[str]]) -> Response:
-        internals = self._process.internals()
-        reasons = reasons_of(internals)
-        body = json.dumps(probe_body(internals, self._node, reasons), indent=2).encode() + b"\n"
+    async def _probe(self, reasons_of: Callable[[Sequence[NodeInternals]], list[str]]) -> Response:
+        nodes = self._internals()
+        reasons = reasons_of(nodes)
+        body = json.dumps(probe_body(nodes[0], self._node, reasons), indent=2).encode() + b"\n"
         return Response(JSON, body, http.SERVICE_UNAVAILABLE if reasons else http.OK)
 
     async def _cluster(self) -> Response:
@@ -99,11 +105,11 @@ class Poller:
 
     log = Logger()
 
-    def __init__(self, node: str, process: Any) -> None:
+    def __init__(self, node: str, process: Any, colocated: Collection[str] = ()) -> None:
         self._node = node
         self._process = process
         self._survey = Survey(process.tls_files)
-        self._view = View(node)
+        self._view = View(node, colocated)
         self._body = b""
         self._polled_at = float("-inf")
         self._lock = DeferredLock()

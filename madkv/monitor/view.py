@@ -5,13 +5,13 @@ All strings in it are data, and some come from other nodes. The page never treat
 
 import time
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
 from madkv import __version__
 from madkv.histogram import SECONDS, quantile
 from madkv.node_id import NodeId, parse_node
-from madkv.status import health
+from madkv.status import health, machines
 from madkv.status.query import Status
 from madkv.status.survey import ClusterStatus
 
@@ -38,10 +38,10 @@ Point = dict[str, Any]
 class View:
     """Turns a series of polls into the content of the page."""
 
-    def __init__(self, node: str) -> None:
-        """Start with an empty history. `node` is the node that serves the page."""
+    def __init__(self, node: str, colocated: Collection[str] = ()) -> None:
+        """Start with an empty history. `node` serves the page, and `colocated` are the other nodes of its machine."""
         self._node = node
-        self._place = parse_node(node).place  # the only replica of a group has two equivalent ids
+        self._places = {parse_node(each).place for each in (node, *colocated)}  # `s0` and `s0.0` are the same node
         self._last: ClusterStatus | None = None
         self._marked: ClusterStatus | None = None
         """The poll behind the latest history point."""
@@ -67,6 +67,7 @@ class View:
             "well": not cluster.ailments,
             "ailments": cluster.ailments,
             "warnings": cluster.warnings,
+            **machines.facts(cluster.statuses),
             "groups": [self._group(name, cluster, last) for name in _groups(cluster)],
             "history": list(self._history),
             "events": merged([*self._detected, *_events(cluster.statuses, now)]),
@@ -112,7 +113,7 @@ class View:
     def _shown(self, node: NodeId, group: dict[NodeId, Status | None], cluster: ClusterStatus) -> dict[str, Any]:
         first, last = ((group[node] or {}).get(name) for name in ("first", "last"))
         return health.facts_of(node, group, SHOWN) | {
-            "here": node.place == self._place,
+            "here": node.place in self._places,
             "page": cluster.pages.get(node) or None,
             "log_entries": None if first is None or last is None else max(0, last - first + 1),
         }
@@ -122,7 +123,8 @@ class View:
     def _note_changes(self, last: ClusterStatus, cluster: ClusterStatus, now: float) -> None:
         """Record the nodes that stopped or resumed responding. There may be no peer left to report it."""
         for node, status in cluster.statuses.items():
-            if node in last.statuses and (status is None) != (last.statuses[node] is None):
+            before = health.node_at(last.statuses, node)
+            if before in last.statuses and (status is None) != (last.statuses[before] is None):
                 self._detected.append(_event(now, node.group, "lost" if status is None else "back", str(node)))
 
 
@@ -170,12 +172,14 @@ def _events(statuses: Mapping[NodeId, Status | None], now: float) -> list[dict[s
     for node, status in statuses.items():
         for event in (status or {}).get("events", ()):
             at = now - event["ago"]
-            peer = "" if event.get("peer") is None else str(NodeId(node.partition, event["peer"]))
+            peer = (
+                "" if event.get("peer") is None else str(health.node_at(statuses, node._replace(replica=event["peer"])))
+            )
             match event.get("what"):
                 case "leader" if event.get("leader") is None:
                     found.append(_event(at, node.group, "no leader", ""))
                 case "leader":
-                    leader = NodeId(node.partition, None if node.replica is None else event["leader"])
+                    leader = health.node_at(statuses, node._replace(replica=event["leader"]))
                     found.append(_event(at, node.group, "leader", str(leader), term=event["term"]))
                 case "lost" | "back" as what:
                     found.append(_event(at, node.group, what, peer))

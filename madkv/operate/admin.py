@@ -12,7 +12,7 @@ from madkv.levels import LATEST
 from madkv.node_id import NodeId, is_node, parse_node
 from madkv.operate.groups import Groups, ResponseLost
 from madkv.partitions import MANAGERS, group_name
-from madkv.status.health import group_of, leading_manager, levels_of, listed, why_needed
+from madkv.status.health import group_of, leading_manager, levels_of, listed, node_at, why_needed
 from madkv.status.query import known_level
 from madkv.status.survey import ClusterStatus
 from madkv.wire import codec
@@ -115,6 +115,7 @@ def why_not(node: NodeId, cluster: ClusterStatus) -> str | None:
             return None
         raise ClusterUnreachable("no manager has a partition map: try again")
     group = group_of(cluster.statuses, node.group)
+    node = node_at(group, node)
     if node not in group or len(group) == 1:
         return None
     if (needed := why_needed(node, group)) is not None:

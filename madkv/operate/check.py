@@ -1,4 +1,4 @@
-"""`madkv check`: verifies the directory of a stopped node without modifying it."""
+"""`madkv check`: verifies the directory of a stopped node or machine without modifying it."""
 
 import json
 import multiprocessing
@@ -14,10 +14,19 @@ from typing import Any
 
 from madkv.console import PROGRESS_SECONDS, Progress, fail, say, tell
 from madkv.errors import MadKVError
+from madkv.node_id import NodeId, is_node, parse_node
 from madkv.operate.backup import check_backup
 from madkv.operate.rows import rows_of
 from madkv.storage.check import Report, check_data, identify
-from madkv.storage.directory import locked_for_reading
+from madkv.storage.directory import (
+    ADDRESSES_FILE,
+    CREATING_FILE,
+    DATA_FILE,
+    IDENTITY_FILE,
+    WrongDirectory,
+    locked_for_reading,
+)
+from madkv.storage.machine_record import RECORD_FILE, read_record
 
 SOUND, DAMAGED, NOT_CHECKED = 0, 1, 2
 REPORT_SECONDS = 0.1
@@ -27,6 +36,8 @@ EXIT_BY_DAMAGE = frozenset((signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal
 """The signals with which a corrupt page can kill its reader. Any other signal is external, such as the OOM killer's
 SIGKILL.
 """
+
+REPLICA_FIELDS = ("node", "cluster", "disk", "term", "vote", "snapshot", "log", "applied")
 
 Update = tuple[Report, str, int, int]
 """The findings so far, the current table (empty after the last), the records read from it, and its record count."""
@@ -39,8 +50,6 @@ def check(directory: Path, as_json: bool = False) -> int:
     """
     if os.path.isfile(directory):  # Path.is_file raises for an invalid file name
         return check_backup(directory, as_json)
-    if nodes := [*directory.glob("m.[0-9]/"), *sorted(directory.glob("s[0-9]*.[0-9]/"))]:
-        return max([check(node, as_json) for node in nodes])
     progress, is_shown = Progress(), sys.stderr.isatty()
 
     def show(table: str, done: int, total: int) -> None:
@@ -48,11 +57,42 @@ def check(directory: Path, as_json: bool = False) -> int:
             tell(f"{table}: {done:,} of {total:,}" if total else f"reading {table}")
 
     try:
-        report = examine(directory, show)
+        nodes, own = nodes_in(directory)
+        if nodes or own.damage:
+            reports = {node: examine(node, show) for node in nodes}
+            result = machine_facts(directory, own, reports)
+            output = [line for node, report in reports.items() for line in lines(node, report)]
+            output += [f"{directory}: damaged: {each}" for each in own.damage.values()]
+            output.append(f"{directory}: {'sound' if result['sound'] else 'damaged'}")
+        else:
+            report = examine(directory, show)
+            result, output = facts(directory, report), lines(directory, report)
     except MadKVError as error:
         return fail("check", error, NOT_CHECKED)
-    is_printed = say(json.dumps(facts(directory, report), indent=2) if as_json else "\n".join(lines(directory, report)))
-    return DAMAGED if report.damage else SOUND if is_printed else NOT_CHECKED
+    is_printed = say(json.dumps(result, indent=2) if as_json else "\n".join(output))
+    return DAMAGED if not result["sound"] else SOUND if is_printed else NOT_CHECKED
+
+
+def nodes_in(root: Path) -> tuple[list[Path], Report]:
+    """Return the node directories in `root`, managers first, and a report of those that a machine has lost."""
+    report, record = Report(), None
+    found = {parse_node(path.name): path for path in root.glob("[ms]*.[0-9]/") if is_node(path.name)}
+    try:
+        record = read_record(root) if os.access(root / RECORD_FILE, os.R_OK) else None
+    except WrongDirectory:
+        report.damaged(f"{RECORD_FILE} cannot be read")
+    if record is not None:
+        number, partitions = record.number, record.partitions if record.cluster else 0  # 0: it has not served yet
+    elif found and os.path.exists(root / ADDRESSES_FILE):  # a machine of release 846bc90
+        number, partitions = max(node.place[1] for node in found), max(0, *(node.place[0] for node in found)) + 1
+    else:
+        number = partitions = 0
+    for partition in (None, *range(partitions)) if partitions else ():
+        node = NodeId(partition, number)
+        if not any(os.path.exists(root / str(node) / name) for name in (IDENTITY_FILE, DATA_FILE, CREATING_FILE)):
+            found.pop(node, None)
+            report.damaged(f"{node} is missing")
+    return [found[node] for node in sorted(found, key=lambda node: node.place)], report
 
 
 def examine(directory: Path, progress: Callable[[str, int, int], None]) -> Report:
@@ -169,6 +209,20 @@ def facts(directory: Path, report: Report) -> dict[str, Any]:
         "damage": [{"what": each.what, "count": each.count, "first": each.first} for each in report.damage.values()],
         "sound": not report.damage,
     }
+
+
+def machine_facts(root: Path, own: Report, reports: dict[Path, Report]) -> dict[str, Any]:
+    """Return a machine's JSON object: its first node's, with the counts and findings of all, and `nodes`."""
+    nodes = [facts(path, report) for path, report in reports.items()]
+    whole = facts(root, own)
+    for name in ("pairs", "sessions", "used_bytes", "file_bytes"):
+        counts = [node[name] for node in nodes]
+        whole[name] = sum(counts) if counts and None not in counts else None
+    for path, node in zip(reports, nodes, strict=True):
+        whole["notes"] += [f"{path.name}: {note}" for note in node["notes"]]
+        whole["damage"] += [each | {"what": f"{path.name}: {each['what']}"} for each in node["damage"]]
+    first = {name: nodes[0][name] for name in REPLICA_FIELDS} if nodes else {}
+    return whole | first | {"sound": not whole["damage"], "nodes": nodes}
 
 
 def lines(directory: Path, report: Report) -> list[str]:

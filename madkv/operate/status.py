@@ -6,7 +6,7 @@ from typing import Any
 from madkv.addresses import show_address
 from madkv.console import fail, say
 from madkv.errors import MadKVError
-from madkv.status import health
+from madkv.status import health, machines
 from madkv.status.query import known_level
 from madkv.status.survey import ClusterStatus, survey_cluster
 
@@ -35,7 +35,7 @@ def status(managers: str, as_json: bool = False) -> int:
             *health.owners(cluster.partition_map),
             *health.level_lines(cluster.statuses),
         ]
-        output += health.survival(cluster.statuses)
+        output += machines.survival(cluster.statuses)
         is_printed = say("\n".join([*output, *cluster.remarks]))
     return UNHEALTHY if cluster.ailments else HEALTHY if is_printed else UNREACHABLE
 
@@ -62,6 +62,7 @@ def facts(cluster: ClusterStatus) -> dict[str, Any]:
         "epoch": None if partition_map is None else partition_map.epoch,
         "nodes": nodes,
         "partitions": partitions,
+        **machines.facts(statuses),
         "ailments": cluster.ailments,
         "warnings": cluster.warnings,
         "well": not cluster.ailments,

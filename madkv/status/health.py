@@ -85,7 +85,7 @@ def _row(node: NodeId, status: Status | None, group: dict[NodeId, Status | None]
     for name in ("role", "term", "commit", "applied", "version"):
         if name in status:
             row[name] = str(status[name])
-    if (known := known_leader(node, status)) is not None:
+    if (known := known_leader(node, group)) is not None:
         row["leader"] = "itself" if known == node else str(known)
     if (lag := lag_of(status, group)) is not None:
         row["lag"] = str(lag)
@@ -94,23 +94,30 @@ def _row(node: NodeId, status: Status | None, group: dict[NodeId, Status | None]
     return row
 
 
-def known_leader(node: NodeId, status: Status) -> NodeId | None:
+def known_leader(node: NodeId, statuses: Statuses) -> NodeId | None:
     """Return the group's leader according to this node."""
-    leader = status.get("leader")
-    return None if leader is None else NodeId(node.partition, None if node.replica is None else leader)
+    leader = (statuses[node] or {}).get("leader")
+    return None if leader is None else node_at(statuses, NodeId(node.partition, leader))
+
+
+def node_at(statuses: Statuses, node: NodeId) -> NodeId:
+    """Return the id under which `statuses` lists a node. A node that began as `s0` keeps that id when its group grows,
+    although the managers then call it `s0.0`.
+    """
+    return next((each for each in statuses if each.place == node.place), node)
 
 
 def facts_of(node: NodeId, statuses: Statuses, names: Iterable[str]) -> dict[str, Any]:
     """Return a node's entry for JSON output and the status page. `names` are the fields to copy from its status."""
     status = statuses[node]
     reported = status or {}
-    leader = known_leader(node, reported)
+    leader = known_leader(node, statuses)
     return {
         "node": str(node),
         "answers": status is not None,
         "leader": None if leader is None else str(leader),
         "lag": lag_of(reported, group_of(statuses, node.group)),
-        **{name: reported.get(name) for name in names},
+        **{name: reported.get(name) if name != "level" or _knows_level(reported) else None for name in names},
     }
 
 
@@ -173,18 +180,9 @@ def listed(nodes: Iterable[NodeId]) -> str:
     return ", ".join(map(str, nodes))
 
 
-def survival(statuses: Statuses) -> list[str]:
-    """Return the lines that list the machines and the failure tolerance; none if no machine has ever joined."""
-    slots = {parse_node(name): slot["address"] for name, slot in slots_of(statuses).items()}
-    machines = [f"{node.replica or 0} at {address}" for node, address in slots.items() if address and node.group == "m"]
-    if not machines:
-        return []
-    lines = [f"machines: {', '.join(machines)}"]
-    if (count := spare_machines(statuses)) is None:
-        return lines
-    if count > 0:
-        return [*lines, f"survives the loss of {count} machine{'s' * (count > 1)}"]
-    return [*lines, f"survives no loss of a machine{': add one' * (len(machines) == 2)}"]
+def voters_in(status: Status) -> set[int]:
+    """Return the replica numbers of a group's voters according to this node."""
+    return {int(member.partition("/")[0]) for member in status.get("voters", ())}
 
 
 def spare_machines(statuses: Statuses) -> int | None:
@@ -195,7 +193,7 @@ def spare_machines(statuses: Statuses) -> int | None:
         leader = leader_of(members)
         if leader is None:
             return None
-        voters = {int(member.partition("/")[0]) for member in (members[leader] or {}).get("voters", ())}
+        voters = voters_in(members[leader] or {})
         live_voters = [node for node, status in members.items() if status is not None and (node.replica or 0) in voters]
         spare.append(len(live_voters) - len(voters) // 2 - 1)
     return min(spare)
@@ -276,20 +274,20 @@ def _node_problems(status: Status, group: Statuses) -> list[str]:
 
 def why_needed(node: NodeId, group: Statuses) -> str | None:
     """Return why a group cannot do without a node; None if the other members suffice."""
-    others = [each for each in group if each != node]
+    others = [each for each in group if each.place != node.place]
     if not others:
         return "there is no other replica to get its data from"
     leader = leader_of(group)
     if leader is None:
         return "the group has no leader"
-    voters = {int(member.partition("/")[0]) for member in (group[leader] or {}).get("voters", ())}
+    voters = voters_in(group[leader] or {})
     if voters == {node.replica or 0}:
         return "it has the only vote. Let a third machine join first"
     # A member that knows no leader is isolated or has just started, and a learner cannot vote.
     live_voters = [
         each
         for each in others
-        if each.replica in voters and (status := group[each]) is not None and status.get("leader") is not None
+        if each.place[1] in voters and (status := group[each]) is not None and status.get("leader") is not None
     ]
     needed = len(voters) // 2 + 1
     if len(live_voters) < needed:
@@ -356,18 +354,25 @@ def levels_of(statuses: Statuses) -> dict[str, int]:
     return found
 
 
+def _knows_level(status: Status) -> bool:
+    """Return whether a node's reported format level is reliable. After a restart it lags until the log is applied."""
+    is_stuck = status.get("leader") is None and status.get("applied", 0) < status.get("last", 0)
+    return status.get("role") != "starting" and not is_stuck
+
+
 def level_lines(statuses: Statuses) -> list[str]:
     """Return the lines about format levels for `madkv status`."""
     answering = {node: status for node, status in statuses.items() if status is not None}
     groups: dict[int, list[str]] = {}
-    for group, level in levels_of(answering).items():
+    for group, level in levels_of({node: each for node, each in answering.items() if _knows_level(each)}).items():
         groups.setdefault(level, []).append(group)
     if not groups:
         return []
     lines = ", ".join(f"{level} in {' '.join(names)}" for level, names in sorted(groups.items()))
     found = [f"format level {lines if len(groups) > 1 else next(iter(groups))}"]
     newest = max(map(known_level, answering.values()))
-    if min(groups) < newest:
+    is_leaderless = any(status.get("leader", 0) is None for status in answering.values())
+    if min(groups) < newest and not is_leaderless:  # an outage is no time for an upgrade
         knowing = [node for node, status in answering.items() if known_level(status) >= newest]
         rest = [node for node in statuses if node not in knowing]
         found.append(

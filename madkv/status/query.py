@@ -2,6 +2,7 @@
 
 import errno
 import json
+import re
 import time
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
@@ -40,6 +41,7 @@ _KINDS = {
 }
 """The types of the status fields that are used here. A later version may report more fields."""
 _SLOT = ("disk", "state", "address")
+_MEMBER = re.compile(r"[0-9]{1,5}/.*")
 _AGO_SECONDS_MAX = 1e9
 
 
@@ -129,6 +131,7 @@ def _is_status(reported: Status) -> bool:
         and ("term" in reported or reported.get("role") != "leader")
         and ("applied" in reported or not slots)
         and all(type(counts) is list and all(type(count) is int for count in counts) for counts in calls.values())
+        and all(type(member) is str and _MEMBER.fullmatch(member) for member in reported.get("voters", ()))
         and all(map(_is_event, reported.get("events", ())))
     )
 

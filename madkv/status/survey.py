@@ -12,7 +12,7 @@ from madkv.errors import ClusterUnreachable, InvalidArgument
 from madkv.node_id import NodeId, parse_node
 from madkv.partitions import PartitionMap
 from madkv.settings import about
-from madkv.status import health
+from madkv.status import health, machines
 from madkv.status.health import StatusMap, name_in, statuses_by_node
 from madkv.status.query import Status, ask_map, ask_statuses
 from madkv.tls import TLSFiles
@@ -138,7 +138,17 @@ class Survey:
     def _collect_at(self, places: Sequence[tuple[NodeId, str]], responses: Responses, cluster: str) -> StatusMap:
         self._addresses = {node.place: address for node, address in places}
         responses |= self._query(address for _, address in places if address not in responses)
-        return statuses_by_node([(node, responses.get(address, "")) for node, address in places], cluster)
+        return statuses_by_node([(node, self._response(at, responses, cluster)) for node, at in places], cluster)
+
+    def _response(self, address: str, responses: Responses, cluster: str) -> Status | str:
+        """Return the response from an address. A machine's first server also responds for any that it does not run."""
+        response, (group, _, where) = responses.get(address, ""), address.rpartition("@")
+        other = None if isinstance(response, str) else name_in(response, cluster)
+        if other and group not in ("", other.group) and self._addresses.get(other.place) == f"{other.group}@{where}":
+            return (
+                f"the machine at {where} runs without it: if its directory is lost, `madkv remove {where}` and rejoin"
+            )
+        return response
 
     def _evaluate(self, results: StatusMap) -> ClusterStatus:
         for node, status in results.items():
@@ -146,8 +156,8 @@ class Survey:
             if status and node.partition is None and (self._map is None or status.get("epoch", 0) > self._map.epoch):
                 self._map = ask_map(self._addresses[node.place], self._files) or self._map
         pages = {node: page_at(status, self._addresses[node.place]) for node, status in results.items() if status}
-        ailments, warnings = health.ailments(results, self._map), health.warnings(results)
-        return ClusterStatus(time.monotonic(), results, self._map, ailments, warnings, pages)
+        ailments = [*machines.outages(results), *health.ailments(results, self._map)]
+        return ClusterStatus(time.monotonic(), results, self._map, ailments, health.warnings(results), pages)
 
 
 def survey_cluster(text: str, files: TLSFiles | None = None, *, require_all: bool = True) -> ClusterStatus:

@@ -149,6 +149,28 @@ class TriesTests(SynchronousTestCase):
         self.assertEqual(set(waits[2:]), {ELECTION_RETRY_SECONDS_MAX})
         self.assertLess(sum(waits[:7]), 1.2)
 
+    def notice_after(self, group: int, *errors: Exception) -> str:
+        tries = RetryState(router_of_a_cluster(), group)
+        for why in errors:
+            tries.choose()
+            tries.failed(why)
+        return tries.notice(errors[-1])
+
+    def test_a_notice_names_the_replicas_that_a_quorum_lacks(self) -> None:
+        down, leaderless = ConnectionRefusedError("refused"), NotLeader("no leader is known")
+        electing = self.notice_after(0, down, leaderless, leaderless)
+        self.assertEqual(electing, "waiting: partition 0 is electing a leader")
+        self.assertEqual(
+            self.notice_after(0, down, leaderless, down),
+            "waiting: partition 0 has no leader, and s0.0 at s0:1, s0.2 at s0:3 are unreachable: start them, or see "
+            "`madkv status`",
+        )
+        self.assertEqual(self.notice_after(0, down, down, down), "waiting for s0.2 at s0:3: refused")
+
+    def test_a_notice_prefers_the_reason_that_a_manager_gave(self) -> None:
+        line = self.notice_after(MANAGERS, Busy("no majority"), OSError("refused"), OSError("refused"))
+        self.assertEqual(line, "waiting for the managers at m0:1,m1:1,m2:1: no majority")
+
     def test_the_next_call_goes_first_to_the_replica_that_answered(self) -> None:
         tries = RetryState(self.router, 0)
         tries.choose()

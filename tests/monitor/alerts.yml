@@ -79,3 +79,51 @@ tests:
           - exp_labels: {job: madkv, instance: "a:1"}
             exp_annotations:
               summary: "a:1 cannot resolve a transaction, because another partition is unavailable. Its keys may be locked."
+
+  - name: a standby has no vote by design, unlike a voter on a new disk or a node of an older version
+    interval: 1m
+    input_series:
+      - series: madkv_raft_is_voter{job="madkv", instance="standby:1"}
+        values: 0x12
+      - series: madkv_raft_is_standby{job="madkv", instance="standby:1"}
+        values: 1x12
+      - series: madkv_colocated_raft_is_voter{job="madkv", instance="standby:1", group="m"}
+        values: 0x12
+      - series: madkv_colocated_raft_is_standby{job="madkv", instance="standby:1", group="m"}
+        values: 1x12
+      - series: madkv_colocated_raft_is_voter{job="madkv", instance="standby:1", group="s1"}
+        values: 0x12
+      - series: madkv_colocated_raft_is_standby{job="madkv", instance="standby:1", group="s1"}
+        values: 0x12
+      - series: madkv_raft_is_voter{job="madkv", instance="voter:1"}
+        values: 1 0x11
+      - series: madkv_raft_is_standby{job="madkv", instance="voter:1"}
+        values: 0x12
+      - series: madkv_raft_is_voter{job="madkv", instance="older:1"}
+        values: 0x12
+    alert_rule_test:
+      - eval_time: 12m
+        alertname: MadKVNoVote
+        exp_alerts:
+          - exp_labels: {job: madkv, instance: "standby:1", group: s1}
+            exp_annotations: {summary: "standby:1 is still catching up on its new disk."}
+          - exp_labels: {job: madkv, instance: "voter:1"}
+            exp_annotations: {summary: "voter:1 is still catching up on its new disk."}
+          - exp_labels: {job: madkv, instance: "older:1"}
+            exp_annotations: {summary: "older:1 is still catching up on its new disk."}
+
+  - name: the managers on machines have no leader, while partition 0 has one
+    interval: 5s
+    input_series:
+      - series: madkv_info{job="madkv", instance="a:1", node="s0.0", group="s0", cluster="aaaa"}
+        values: 1x10
+      - series: madkv_raft_is_leader{job="madkv", instance="a:1"}
+        values: 1x10
+      - series: madkv_colocated_raft_is_leader{job="madkv", instance="a:1", group="m"}
+        values: 0x10
+    alert_rule_test:
+      - eval_time: 20s
+        alertname: MadKVNoLeader
+        exp_alerts:
+          - exp_labels: {cluster: aaaa, group: m}
+            exp_annotations: {summary: "Group m has no leader. Its keys can be neither read nor written."}

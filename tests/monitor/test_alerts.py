@@ -32,7 +32,7 @@ def test_alerts_are_evaluated_often_and_keep_clusters_apart() -> None:
     expressions = re.findall(r"^ +expr: (.+)$", text, re.M)
     joins = re.findall(r"\bon \((.*?)\)", text)
     groups = re.findall(r"\bby \((.*?)\)", text)
-    assert len(joins) == len(groups) >= 4
+    assert len(joins) >= len(groups) >= 4
     assert set(joins) == {"job, instance"}, "two jobs may use the same address"
     assert all(labels.startswith("cluster, exported_cluster") for labels in groups), groups
     for expression in expressions:

@@ -142,7 +142,9 @@ def test_alerts_use_only_metrics_exported_from_the_start(cluster: Cluster) -> No
     rules = (ROOT / "contrib" / "prometheus" / "madkv.rules.yml").read_text()
     expressions = re.findall(r"^ +expr: (.+)$", rules, re.M)
     assert len(expressions) == len(re.findall("alert: ", rules)) > 10
-    for expression in expressions:
+    for expression in expressions:  # tests/monitor/test_machine.py covers the colocated variants
+        expression = re.sub(r'\{__name__=~"madkv_\(colocated_\)\?(\w+)"(?:, )?', r"madkv_\1{", expression)
+        expression = expression.replace("madkv_colocated_", "madkv_")
         asked = re.findall(r"\b(madkv_\w+|up\b)(?:\{(\w+)=\"([^\"]+)\"\})?", expression)
         assert asked, expression
         for name, label, wanted in asked:

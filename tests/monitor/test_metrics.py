@@ -16,9 +16,9 @@ class MetricsTest(SynchronousTestCase):
 
         service = ServerFactory(clock, None, b"s0", b"")  # type: ignore[arg-type]
 
-        def internals() -> NodeInternals:
+        def internals() -> list[NodeInternals]:
             made.append(clock.seconds())
-            return NodeInternals(service)
+            return [NodeInternals(service)]
 
         metrics = Metrics("s0", internals, clock.seconds)
         for _ in range(3):

@@ -6,7 +6,7 @@ from twisted.internet.task import Clock
 
 from madkv.limits import READY_LAG_ENTRIES_MAX
 from madkv.monitor.daemon import NodeInternals
-from madkv.monitor.probes import not_ready, probe_body, unhealthy
+from madkv.monitor.probes import not_ready, probe_body, process_not_ready, unhealthy
 from madkv.raft.bounds import ELECTION_TICKS, SLOW_TICKS_MAX
 from madkv.server.service import ServerFactory
 from tests.replica.stepped import ELECTION_TICKS_MAX, Machine, ReplicaTestCase, put
@@ -95,3 +95,21 @@ class ProbesTest(ReplicaTestCase):
         self.assertIn(reason, not_ready(internals))
         body = probe_body(internals, "s0.0", [reason])
         self.assertEqual((body["node"], body["ok"], body["reasons"]), ("s0.0", False, [reason]))
+
+    def test_a_machine_needs_a_ready_server_of_every_partition(self) -> None:
+        group = self.make(1)
+        group.tick()
+        slots: dict[str, Any] = dict.fromkeys(("m.0", "m.1", "s0.0", "s0.1", "s1.0", "s1.1"))
+
+        def node(name: bytes, replica: Any, **status: Any) -> NodeInternals:
+            return NodeInternals(ServerFactory(Clock(), replica, name, b"", lambda: status), replica)
+
+        replica = group.machines[0].replica
+        first, manager = node(b"s0.1", replica), node(b"m.1", replica, nodes=slots)
+        self.assertEqual(process_not_ready([first, node(b"s1.1", replica), manager]), [])
+        self.assertEqual(process_not_ready([first, manager]), ["it runs without s1.1, whose directory is missing"])
+        self.assertEqual(
+            process_not_ready([first, node(b"s1.1", None), manager]),
+            ["s1.1: it is starting, and waits for other nodes"],
+        )
+        self.assertEqual(process_not_ready([manager]), [], "a separate manager hosts no servers")

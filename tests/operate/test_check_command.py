@@ -3,24 +3,30 @@
 import json
 import os
 import pty
+import shutil
 import signal
 import struct
 import subprocess
 import sys
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 import psutil
 import pytest
 
 from madkv.client.blocking import BlockingClient
 from madkv.limits import MIB
+from madkv.operate.check import check
 from madkv.raft.messages import HardState
 from madkv.storage.batch import Batch
 from madkv.storage.directory import DATA_FILE
+from madkv.storage.machine_record import RECORD_FILE, MachineRecord, RecordFile, TLSMode
 from madkv.storage.records import index_key
 from tests.needs import need
 from tests.processes import COMMAND_SECONDS_MAX, ROOT, Process, madkv, madkv_refusal
+from tests.released.stores import archive_of
+from tests.released.test_directories import unpack
 from tools.fixtures.stores import commit, entry, opened
 from tools.harness.cluster import Cluster
 
@@ -186,3 +192,26 @@ def test_an_interrupt_exits_promptly(store: Path) -> None:
         assert process.output.endswith(" looks")
     psutil.wait_procs([looker], COMMAND_SECONDS_MAX)
     assert not looker.is_running()
+
+
+def test_a_machine_has_one_result_that_covers_all_its_nodes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    root = unpack(archive_of("three"), tmp_path) / "kv1"
+
+    def checked(status: int) -> dict[str, Any]:
+        assert check(root, as_json=True) == status
+        found: dict[str, Any] = json.loads(capsys.readouterr().out)
+        assert (found["directory"], found["sound"]) == (str(root), not status)
+        return found
+
+    found = checked(0)
+    manager, server = found["nodes"]
+    assert (found["node"], found["log"], server["node"]) == ("m.1", manager["log"], "s0.1")
+    assert found["pairs"] == server["pairs"] > 0
+    RecordFile(root, MachineRecord(("kv1", 1), TLSMode.OFF, found["cluster"], number=1, partitions=2)).update()
+    os.truncate(root / "s0.1" / DATA_FILE, 5000)
+    assert [each["what"].split()[0] for each in checked(1)["damage"]] == ["s1.1", "s0.1:"]
+    (root / RECORD_FILE).unlink()
+    shutil.rmtree(root / "s0.1")
+    assert [each["what"] for each in checked(1)["damage"]] == ["s0.1 is missing"]
+    assert check(root) == 1
+    assert capsys.readouterr().out.splitlines()[-2:] == [f"{root}: damaged: s0.1 is missing", f"{root}: damaged"]

@@ -1,7 +1,6 @@
 """This version can check, serve and restore the stores and backups written by release 846bc90."""
 
 import json
-import re
 import subprocess
 import sys
 from pathlib import Path
@@ -22,7 +21,7 @@ def test_madkv_check_finds_no_damage(name: str, tmp_path: Path) -> None:
     for number in range(STORES[name][0]):
         done = madkv("check", tmp_path / f"kv{number}", "--json")
         assert done.returncode == 0, done.stdout + done.stderr
-        assert re.findall(r'"node": "(.*)"', done.stdout) == [f"m.{number}", f"s0.{number}"]
+        assert [node["node"] for node in json.loads(done.stdout)["nodes"]] == [f"m.{number}", f"s0.{number}"]
 
 
 @pytest.mark.ci

@@ -3,6 +3,7 @@
 from tools.mutations.lists.addresses import MUTATIONS as ADDRESSES
 from tools.mutations.lists.coordination import MUTATIONS as COORDINATION
 from tools.mutations.lists.invitations import MUTATIONS as INVITATIONS
+from tools.mutations.lists.monitoring import MUTATIONS as MONITORING
 from tools.mutations.lists.nodes import MUTATIONS as NODES
 from tools.mutations.lists.raft import MUTATIONS as RAFT
 from tools.mutations.lists.simulation import MUTATIONS as SIMULATION
@@ -64,6 +65,9 @@ LISTS = (
     ),
     MutationSuite(
         "addresses", "madkv", ADDRESSES, (tests("tests/node/test_clones.py", "tests/node/test_discovery.py"),)
+    ),
+    MutationSuite(
+        "monitoring", "madkv", MONITORING, (tests("tests/status/test_machines.py", "tests/monitor/test_probes.py"),)
     ),
     MutationSuite(
         "transactions",

@@ -207,6 +207,11 @@ class _Links:
     async def stop(self) -> None:
         """Do nothing: there are no connections."""
 
+    @property
+    def connected(self) -> dict[int, bool]:
+        """Return no peers, since the simulated network has no connections."""
+        return {}
+
     def expect(self, replica: int, address: Address | None = None) -> None:
         """Do nothing: the simulated network needs no addresses."""
 

@@ -218,6 +218,7 @@ class Groups:
         self._pauses: dict[Any, None] = {}
         self._busy_since: dict[str, float] = {}  # the last notice about a busy group, and when it was given
         self._waited_for: dict[int, float] = {}  # groups named in a notice that have not responded since
+        self._lacked_quorum: dict[int, bool] = {}  # whether that notice named unreachable replicas
         self.last_wait = ""
         """The node that a call last waited for, and the reason."""
         self.partial_effect = ""
@@ -327,12 +328,15 @@ class Groups:
     ) -> None:
         """Back off before the next attempt. Notify the user, unless already done since the group last responded.
 
-        If a group is too busy for some calls but serves others, the notice repeats every NOTICE_THROTTLE_SECONDS.
+        A second notice follows if an election turns into a loss of quorum. If a group is too busy for some calls
+        but serves others, the notice repeats every NOTICE_THROTTLE_SECONDS.
         """
         now = self.driver.now()
         self.last_wait = f"{tries.target()}: {why}"
-        if tries.group not in self._waited_for:
-            self._waited_for[tries.group] = now
+        lacks_quorum = not isinstance(why, Busy) and bool(tries.missing())
+        if tries.group not in self._waited_for or (lacks_quorum and not self._lacked_quorum.get(tries.group)):
+            self._waited_for.setdefault(tries.group, now)
+            self._lacked_quorum[tries.group] = lacks_quorum
             line = tries.notice(why)
             if not isinstance(why, Busy) or now - self._busy_since.get(line, -math.inf) >= NOTICE_THROTTLE_SECONDS:
                 self.notice(line)

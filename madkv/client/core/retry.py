@@ -10,6 +10,7 @@ from madkv.errors import (
     Busy,
     InternalError,
     Interrupted,
+    MadKVError,
     NotLeader,
     OutOfFiles,
     ProtocolError,
@@ -68,6 +69,7 @@ class RetryState:
     __slots__ = (
         *("_backoff", "_busy_responses", "_follower_responded", "_has_refreshed", "_refresh_after", "_router"),
         *("_tried", "_waited_seconds", "_wrong_nodes", "group", "is_unreachable", "replica", "try_seconds"),
+        *("_last_refusal", "_silent"),
     )
 
     def __init__(self, router: Router, group: int, replica: int = 0) -> None:
@@ -81,6 +83,8 @@ class RetryState:
         self._refresh_after = MAP_REFRESH_SECONDS_MIN  # total backoff before a map refresh
         self._has_refreshed = False  # whether wrong-node errors have forced a map refresh
         self._wrong_nodes: set[int] | None = None  # replicas whose last error was a wrong-node error
+        self._silent: frozenset[int] = frozenset()  # replicas whose last error was a connection error
+        self._last_refusal: Exception | None = None  # from a manager that has no map
         self.group = group
         self.replica = replica
         """The target of the latest attempt."""
@@ -109,6 +113,9 @@ class RetryState:
         if isinstance(why, TooOld) or (isinstance(why, OutOfFiles) and self._waited_seconds >= OUT_OF_FILES_SECONDS):
             raise why
         replica, count = self.replica, len(self._router.addresses(self.group))
+        self._silent = self._silent - {replica} if isinstance(why, MadKVError) else self._silent | {replica}
+        if isinstance(why, Busy) and self.group == MANAGERS:
+            self._last_refusal = why
         if isinstance(why, WRONG_NODE_ERRORS):
             self._wrong_nodes = self._wrong_nodes or set()
             self._wrong_nodes.add(replica)
@@ -180,11 +187,34 @@ class RetryState:
             return f"trying other nodes: {why}"
         return None
 
+    def missing(self) -> list[str]:
+        """Return a partition's unreachable replicas if others respond, but perhaps too few for a quorum.
+
+        The map does not say which replicas vote, so any two count, as does one of two.
+        """
+        if self.group == MANAGERS:
+            return []
+        addresses = self._router.addresses(self.group)
+        silent = {addresses[at]: at for at in sorted(self._silent) if at < len(addresses)}
+        count = len(set(addresses))  # an unused number repeats the next replica's address
+        is_minority = len(silent) < min(2, count / 2)
+        return (
+            []
+            if is_minority or len(silent) == count
+            else [self._router.describe(self.group, at) for at in silent.values()]
+        )
+
     def notice(self, why: Exception) -> str:
         """Return the notice for the user when the call starts backing off after this error."""
+        if not isinstance(why, Busy) and (missing := self.missing()):
+            are, them = ("are", "them") if len(missing) > 1 else ("is", "it")
+            return (
+                f"waiting: partition {self.group} has no leader, and {', '.join(missing)} {are} unreachable: "
+                f"start {them}, or see `madkv status`"
+            )
         if isinstance(why, NotLeader) and self.group != MANAGERS and not self._router.is_single:
             return f"waiting: partition {self.group} is electing a leader"  # the leader that was named has just failed
-        return f"waiting for {self.target()}: {why}"
+        return f"waiting for {self.target()}: {self._last_refusal or why}"
 
     def target(self) -> str:
         """Return the name and address of the node that the call waits for."""

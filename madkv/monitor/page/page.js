@@ -177,10 +177,32 @@ function showLines(list, lines) {
   }));
 }
 
+function showMachine(view, item, parts, machine) {
+  setText(parts.address, machine.address);
+  setText(parts.state, !machine.answers ? "no answer" : machine.votes ? "voter" : "standby");
+  setAttribute(parts.state, "class", machine.answers ? "role" : "role gone");
+  setAttribute(item, "class", machine.answers ? "" : "gone");
+  setText(parts.nodes, machine.nodes.join(" "));
+  parts.here.hidden = !machine.nodes.includes(view.here);
+}
+
+function showMachines(view) {
+  byId("store").hidden = view.machines.length === 0;
+  sync(byId("machines"), view.machines, (machine) => machine.number, "machine", (item, parts, machine) => showMachine(view, item, parts, machine));
+  const survives = view.survives ? `survives the loss of ${counted(view.survives, "machine")}` : "survives no loss of a machine";
+  setText(byId("survives"), known(view.survives) ? survives : "no majority responds");
+}
+
+function counted(howMany, noun) {
+  return `${howMany} ${noun}${howMany === 1 ? "" : "s"}`;
+}
+
 /** Summarise the cluster's health. */
 function summary(view) {
+  const down = view.machines.filter((machine) => !machine.answers).length;
+  if (down) return `${counted(down, "machine")} unreachable`;
   const silent = view.groups.flatMap((group) => group.nodes).filter((node) => !node.answers).length;
-  if (silent) return `${silent} node${silent === 1 ? "" : "s"} unreachable`;
+  if (silent) return `${counted(silent, "node")} unreachable`;
   return view.well ? "healthy" : "unhealthy";
 }
 
@@ -192,6 +214,7 @@ function show(view) {
   setAttribute(health, "class", `health ${view.well ? "well" : "unwell"}`);
   showLines(byId("ailments"), view.ailments);
   showLines(byId("warnings"), view.warnings);
+  showMachines(view);
   sync(byId("groups"), view.groups, (group) => group.group, "group", (card, parts, group) => showGroup(view, card, parts, group));
   byId("no-events").hidden = view.events.length > 0;
   const keyOf = (event) => [event.what, event.group, event.node, event.by, event.term, Math.round(event.at / 2000)].join("|");
@@ -224,7 +247,7 @@ async function poll() {
     setText(gone, `This node does not answer${since}. The page of any other node shows the same cluster.`);
     gone.hidden = false;
   }
-  byId("all").classList.toggle("stale", !gone.hidden);
+  for (const id of ["store", "all"]) byId(id).classList.toggle("stale", !gone.hidden);
   isPolling = false;
   clearTimeout(timer);
   if (!document.hidden) timer = setTimeout(poll, Math.max(100, PERIOD_MS - (performance.now() - started)));

@@ -1,0 +1,91 @@
+"""Chooses the address and the certificate for a command that calls a store, from a data directory on this machine."""
+
+import os
+import socket
+from pathlib import Path
+
+from madkv.addresses import WILDCARDS, Address, parse_address, show_address
+from madkv.cli.options import DEFAULT_SERVER
+from madkv.client.certificates import DIRECTORY, FILES, PLACES, VARIABLES, default_tls_files
+from madkv.errors import MadKVError, Rejected
+from madkv.os_errors import explain
+from madkv.storage.directory import ADDRESSES_FILE
+from madkv.storage.machine_record import MachineRecord, TLSMode, read_record
+from madkv.tls import TLSFiles
+
+CONNECT_SECONDS_MAX = 1.0
+
+
+def locate(directory: Path | None, given: str | None) -> tuple[str, TLSFiles | None]:
+    """Return the store's addresses, and its TLS files unless it has none or the environment names them.
+
+    `directory` is --dir, and `given` is --server or --managers. With neither, a store at the default address takes
+    precedence over those in the documented directories. Raises MadKVError if `directory` holds no readable store.
+    """
+    if directory is not None:
+        record = _record_in(directory)
+        files = _files_in(directory, record)
+        given = given or _choose([record], files)
+        return given, files or default_tls_files(given, None)
+    if given is None:
+        records = []
+        for place in PLACES:
+            try:
+                records.append(_record_in(Path(place)))
+            except MadKVError:
+                continue  # no store, or another user's
+        is_default = all(show_address(record.address) == DEFAULT_SERVER and not record.peers for record in records)
+        given = DEFAULT_SERVER if is_default or _accepts(parse_address(DEFAULT_SERVER)) else _choose(records, None)
+    return given, default_tls_files(given, None)
+
+
+def _record_in(root: Path) -> MachineRecord:
+    """Return a directory's record. A directory of release 846bc90 has only an address to derive one from."""
+    if (record := read_record(root)) is not None:
+        return record
+    try:
+        return MachineRecord(parse_address((root / ADDRESSES_FILE).read_text(errors="replace")), TLSMode.MANAGED)
+    except (FileNotFoundError, NotADirectoryError, MadKVError):
+        raise Rejected(f"there is no store in {root}: --dir is the data directory of `madkv start`") from None
+    except OSError as error:
+        raise Rejected(explain(error)) from None
+
+
+def _files_in(root: Path, record: MachineRecord) -> TLSFiles | None:
+    if record.tls is TLSMode.OFF or not os.path.exists(root / DIRECTORY) or not os.environ.keys().isdisjoint(VARIABLES):
+        return None
+    files = TLSFiles(*(str(root.absolute() / DIRECTORY / name) for name in FILES))
+    if not os.access(files.key, os.R_OK):
+        raise Rejected(f"cannot read {files.key}: run this as the user of the store")
+    return files
+
+
+def _choose(records: list[MachineRecord], files: TLSFiles | None) -> str:
+    """Return the address of the first of these machines that runs, else of a peer of theirs, else of the first."""
+    own = [_dialled(each) for record in records for each in (record.address, record.listen) if each is not None]
+    if len(own) == 1 and not records[0].peers:
+        return show_address(own[0])
+    for address in own:
+        if _accepts(address):
+            return show_address(address)
+    from madkv.status.query import ask_status
+
+    for record in records:
+        for peer in map(show_address, record.peers.values()):
+            status = ask_status(peer, files or default_tls_files(peer, None))
+            if isinstance(status, dict) and status.get("cluster") == record.cluster:  # the address may have been reused
+                return peer
+    return show_address(own[0])
+
+
+def _dialled(address: Address) -> Address:
+    host, port = address
+    return ("127.0.0.1" if host in WILDCARDS else host), port
+
+
+def _accepts(address: Address) -> bool:
+    try:
+        socket.create_connection(address, CONNECT_SECONDS_MAX).close()
+    except (OSError, UnicodeError):
+        return False
+    return True

@@ -1,0 +1,64 @@
+"""The managers' state as of the end of one manager's log, including entries that may be uncommitted.
+
+A restarted replica applies nothing until a leader tells it the commit index. Without a quorum, its log is therefore the
+only record of which nodes the cluster has.
+"""
+
+from contextlib import suppress
+from typing import Any
+
+from madkv.addresses import show_address
+from madkv.manager.placement import ClusterFSM
+from madkv.node.node import ReplicaHost
+from madkv.partitions import MANAGERS
+from madkv.raft.messages import EntryKind
+from madkv.state.operations import decode
+from madkv.storage.records import Damaged
+
+READ_BYTES = 1 << 20
+
+
+def state_in(store: Any) -> ClusterFSM:
+    """Replay a manager's store to the end of its log. Raises Damaged."""
+    fsm = ClusterFSM()
+    fsm.restore(store.sessions(), store.applied_index)
+    while fsm.last_applied < store.last_index:
+        for entry in store.entries(fsm.last_applied + 1, store.last_index, READ_BYTES):
+            if entry.kind in (EntryKind.OPERATION, EntryKind.LEVEL):
+                fsm.apply(entry.index, *decode(entry.payload))
+            else:
+                fsm.skip(entry.index)
+    return fsm
+
+
+class LoggedState:
+    """What a running manager knows beyond its applied state. It serves messages and status, never decisions."""
+
+    def __init__(self, host: ReplicaHost, applied: ClusterFSM) -> None:
+        self._host = host
+        self._applied = self._replayed = applied
+
+    def latest(self) -> ClusterFSM:
+        """Return the applied state, or that at the end of the log while this manager cannot catch up with its log."""
+        host, applied = self._host, self._applied
+        has_leader = host.replica.core.leader is not None
+        if applied.last_applied >= host.storage.last_index or (has_leader and applied.founded is not None):
+            return applied
+        if self._replayed.last_applied != host.storage.last_index:
+            with suppress(Damaged):  # the replica reports that when it reads the entry
+                self._replayed = state_in(host.storage)
+        return self._replayed
+
+    def why_unavailable(self) -> str | None:
+        """Return what a manager of a bootstrapped cluster is waiting for if it has not applied the bootstrap yet."""
+        if self._applied.founded is not None or (state := self.latest()).founded is None:
+            return None
+        host = self._host
+        configuration, connected = host.replica.core.configuration, host.links.connected
+        reachable = {each for each in configuration.voters if each == host.member or connected.get(each.replica)}
+        if host.replica.core.leader is not None or configuration.is_quorum(reachable):
+            return "this manager is starting"
+        places = [(MANAGERS, each.replica) for each in sorted(configuration.voters - reachable)]
+        names = [show_address(state.addresses[at]) if at in state.addresses else state.name_of(*at) for at in places]
+        are, them = ("are", "them") if len(names) > 1 else ("is", "it")
+        return f"no majority, because {', '.join(names)} {are} unreachable: start {them}, or see `madkv status`"

@@ -1,0 +1,162 @@
+"""A cluster's health in terms of machines: which are down, how many more may fail, and how to regain a lost quorum."""
+
+from collections.abc import Iterable
+from typing import Any
+
+import attrs
+
+from madkv.node_id import NodeId, parse_node
+from madkv.status.health import Statuses, StatusMap, group_of, leader_of, spare_machines, voters_in
+
+DISASTER = "see docs/operations.md#recover-from-a-disaster"
+
+
+@attrs.frozen
+class Machine:
+    """The nodes with one replica number, and their manager's address."""
+
+    number: int
+    address: str
+    nodes: tuple[NodeId, ...]
+    answers: bool
+    """Whether any of its nodes responds."""
+    votes: bool
+    """Whether any of its nodes is a voter."""
+
+
+def machines_of(statuses: Statuses) -> list[Machine]:
+    """Return the machines of a store; none if all of its nodes are separate daemons."""
+    addresses = _addresses(statuses)
+    managers = {number: address for (partition, number), address in addresses.items() if partition < 0 and address}
+    for node, status in statuses.items():
+        if node.group == "m" and status and status.get("machine") and node.place[1] not in managers:
+            # Until another machine joins, only the server's address is registered.
+            managers[node.place[1]] = addresses.get((0, node.place[1]), "")
+    if not any(address and addresses.get((0, number)) == address for number, address in managers.items()):
+        return []
+    voters = {group: _voters(statuses, group) for group in _groups(statuses)}
+    found = []
+    for number, address in sorted(managers.items()):
+        nodes = tuple(node for node in statuses if node.place[1] == number)
+        answers = any(statuses[node] is not None for node in nodes)
+        found.append(Machine(number, address, nodes, answers, any(number in voters[node.group] for node in nodes)))
+    return found
+
+
+def tolerance(statuses: Statuses) -> int | None:
+    """Return how many more machines may fail; None if a group lacks a quorum, or if the store has no machines."""
+    if not machines_of(statuses):
+        return None
+    spare = min(_spare_voters(statuses, group) for group in _groups(statuses))
+    return spare if spare >= 0 else None
+
+
+def facts(statuses: Statuses) -> dict[str, Any]:
+    """Return the fields about machines for JSON output and the status page."""
+    machines = [
+        attrs.asdict(each, recurse=False) | {"nodes": list(map(str, each.nodes))} for each in machines_of(statuses)
+    ]
+    return {"machines": machines, "survives": tolerance(statuses)}
+
+
+def survival(statuses: Statuses) -> list[str]:
+    """Return the lines that list the machines and the failure tolerance; none if no machine has ever joined."""
+    addresses = _addresses(statuses).items()
+    machines = [f"{number} at {address}" for (partition, number), address in addresses if address and partition < 0]
+    if not machines:
+        return []
+    lines = [f"machines: {', '.join(machines)}"]
+    if (count := spare_machines(statuses)) is None:
+        return lines
+    if count > 0:
+        return [*lines, f"survives the loss of {count} machine{'s' * (count > 1)}"]
+    return [*lines, f"survives no loss of a machine{': add one' * (len(machines) == 2)}"]
+
+
+def outages(statuses: Statuses) -> list[str]:
+    """Return the problem lines that name the missing machines or voters, the consequence, and the remedy."""
+    machines = machines_of(statuses)
+    down = [machine for machine in machines if not machine.answers]
+    lost = [group for group in _groups(statuses) if _has_lost_quorum(statuses, group)]
+    of_machines = {node for machine in down for node in machine.nodes}
+    by_nodes = [group for group in lost if not of_machines.issuperset(_silent_voters(statuses, group))]
+    lines = [_missing_voters(statuses, group) for group in by_nodes]
+    if not down:
+        return lines
+    faults = statuses.faults if isinstance(statuses, StatusMap) else {}
+    spare = tolerance(statuses)
+    # A machine may be running if its certificate is refused, or if the others still have a leader without it.
+    is_certain = of_machines.isdisjoint(faults) and (spare is not None or bool(lost))
+    line = f"{_subject(each.address for each in down)} {'down' if is_certain else 'unreachable'}"
+    if by_machines := [group for group in lost if group not in by_nodes]:
+        needed = -min(_spare_voters(statuses, group) for group in by_machines)
+        line += f"; the store has no majority: start {_some_of(needed, [each.address for each in down if each.votes])}"
+        line += ". After a permanent loss, stop a surviving machine and start it once with `madkv start --alone`"
+    elif spare is not None:
+        line += f"; the store survives {spare or 'no'} further loss{'es' * (spare > 1)}"
+    return [line, *lines]
+
+
+def _missing_voters(statuses: Statuses, group: str) -> str:
+    addresses = _addresses(statuses)
+    names = [
+        f"{node} at {addresses[node.place]}" if addresses.get(node.place) else str(node)
+        for node in _silent_voters(statuses, group)
+    ]
+    needed = -_spare_voters(statuses, group)
+    return f"group {group} has no majority: start {_some_of(needed, names)}. After a permanent loss, {DISASTER}"
+
+
+def _subject(names: Iterable[str]) -> str:
+    first, *others = names
+    return f"{', '.join((first, *others))} {'are' if others else 'is'}"
+
+
+def _some_of(needed: int, names: list[str]) -> str:
+    if needed >= len(names):
+        return " and ".join(names)
+    return " or ".join(names) if needed == 1 else f"{needed} of {', '.join(names)}"
+
+
+def _groups(statuses: Statuses) -> list[str]:
+    return list(dict.fromkeys(node.group for node in statuses))
+
+
+def _slots(statuses: Statuses) -> dict[tuple[int, int], dict[str, str]]:
+    """Return the slots by place, from the manager that has applied the most. This needs no leader."""
+    managers = [status for status in group_of(statuses, "m").values() if status and status.get("nodes")]
+    slots = max(managers, key=lambda status: int(status["applied"]))["nodes"] if managers else {}
+    return {parse_node(name).place: slot for name, slot in slots.items()}
+
+
+def _addresses(statuses: Statuses) -> dict[tuple[int, int], str]:
+    return {place: slot["address"] for place, slot in _slots(statuses).items()}
+
+
+def _voters(statuses: Statuses, group: str) -> set[int]:
+    """Return a group's voters according to its leader, else its longest log, else the managers."""
+    members = group_of(statuses, group)
+    leader = leader_of(members)
+    started = [status for status in members.values() if status and "voters" in status]
+    best = members[leader] if leader else max(started, key=lambda status: int(status.get("last", 0)), default=None)
+    if best and best.get("voters"):
+        return voters_in(best)
+    slots = _slots(statuses)
+    return {node.place[1] for node in members if node.place in slots and slots[node.place]["state"] != "standby"}
+
+
+def _silent_voters(statuses: Statuses, group: str) -> list[NodeId]:
+    voters = _voters(statuses, group)
+    return [node for node, status in group_of(statuses, group).items() if status is None and node.place[1] in voters]
+
+
+def _spare_voters(statuses: Statuses, group: str) -> int:
+    """Return by how many the responding voters exceed a quorum; negative if they fall short of one."""
+    count = len(_voters(statuses, group))
+    return count - len(_silent_voters(statuses, group)) - (count // 2 + 1)
+
+
+def _has_lost_quorum(statuses: Statuses, group: str) -> bool:
+    """Return whether too few voters respond. While a member knows a leader, they may only be unreachable from here."""
+    knows_leader = any(status and status.get("leader") is not None for status in group_of(statuses, group).values())
+    return not knows_leader and bool(_silent_voters(statuses, group)) and _spare_voters(statuses, group) < 0

@@ -1,0 +1,62 @@
+"""What operators see of a real store of `madkv start` as it grows, and then loses its majority."""
+
+import json
+import re
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from madkv.client.blocking import BlockingClient
+from madkv.errors import TimedOut
+from tests.monitor.daemons import get_json, samples, value
+from tests.monitor.test_alerts import RULES
+from tests.monitor.test_daemons import wait_until
+from tests.processes import Process, StoreProcess, free_address, madkv, madkv_command, status, wait_until_it_survives
+
+
+@pytest.mark.ci
+def test_metrics_status_and_notices_of_machines(tmp_path: Path) -> None:
+    http = free_address()
+    url = f"http://{http}/"
+    with ExitStack() as stack:
+        first = stack.enter_context(StoreProcess(tmp_path / "0"))
+        found = json.loads(madkv("status", "--dir", tmp_path / "0", "--json").stdout)
+        assert ([each["address"] for each in found["machines"]], found["survives"]) == ([first.address], 0)
+
+        second = stack.enter_context(StoreProcess(tmp_path / "1", "--join", first.address, "--http", http))
+        wait_until(lambda: samples(url).get("madkv_disks", {}).get((("state", "standby"),)) == 2)
+        metrics = samples(url)
+        assert len(metrics["madkv_info"]) == 1, "alerts join with it by instance"
+        assert (value(metrics, "madkv_raft_is_voter"), value(metrics, "madkv_raft_is_standby")) == (0, 1)
+        assert value(metrics, "madkv_colocated_raft_is_standby", group="m") == 1
+        assert {f"madkv_colocated_{name}" for name in re.findall(r"colocated_(?:\)\?)?(\w+)", RULES.read_text())} - set(
+            metrics
+        ) == {"madkv_colocated_raft_peer_lag_entries", "madkv_colocated_transactions_oldest_seconds"}, (
+            "leaders, servers"
+        )
+        wait_until(lambda: get_json(url, "/readyz")[0] == 200)
+
+        third = stack.enter_context(StoreProcess(tmp_path / "2", "--join", first.address))
+        wait_until_it_survives(first.address)
+        third.end()
+        line = f"{third.address} is down; the store survives no further loss"
+        wait_until(lambda: line in get_json(url, "/cluster.json")[1]["ailments"])
+        wait_until(lambda: f"unwell: {line}" in status(first.address))
+
+        first.end()
+        second.end()
+        stack.enter_context(Process(madkv_command("start", "--dir", tmp_path / "0")))
+        missing = f"{second.address}, {third.address} are"
+        wait_until(lambda: f"unwell: {missing} down; the store has no majority: start " in status(first.address))
+        assert "level" not in status(first.address)
+        notices: list[str] = []
+
+        def is_noticed() -> bool:
+            managers = ",".join(each.address for each in (first, second, third))
+            with BlockingClient(managers, notice=notices.append, timeout=1) as client, pytest.raises(TimedOut):
+                client.get(b"k")
+            return any(f"no majority, because {missing} unreachable: start them" in each for each in notices)
+
+        wait_until(is_noticed)
+        assert not any("bootstrap" in each for each in notices)

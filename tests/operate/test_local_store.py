@@ -1,0 +1,106 @@
+"""How commands find the store on their machine, and its certificate."""
+
+import socket
+from collections.abc import Iterator
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from madkv import cli
+from madkv.addresses import parse_address
+from madkv.cli import local_store
+from madkv.cli.local_store import locate
+from madkv.client import certificates
+from madkv.status import query
+from madkv.storage.machine_record import MachineRecord, RecordFile, TLSMode
+from tests.processes import ROOT, free_address, madkv_refusal
+
+
+@pytest.fixture
+def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A documented directory with a certificate. Nothing listens at the default address."""
+    for module in (certificates, local_store):
+        monkeypatch.setattr(module, "PLACES", (str(tmp_path / "missing"), str(tmp_path)))
+    monkeypatch.setattr(local_store, "DEFAULT_SERVER", free_address())
+    (tmp_path / "tls").mkdir()
+    (tmp_path / "tls" / "client.key").touch()
+    return tmp_path
+
+
+@pytest.fixture
+def listening() -> Iterator[str]:
+    with socket.create_server(("127.0.0.1", 0)) as port:
+        yield f"127.0.0.1:{port.getsockname()[1]}"
+
+
+def record(root: Path, address: str, tls: TLSMode = TLSMode.MANAGED, **fields: Any) -> None:
+    RecordFile(root, MachineRecord(parse_address(address), tls, "c", **fields)).update()
+
+
+def located(directory: Path | None, given: str | None = None) -> tuple[str, Path | None]:
+    address, files = locate(directory, given)
+    return address, None if files is None else Path(files.key).parent.parent
+
+
+def test_every_documented_directory_is_searched() -> None:
+    text = "".join(path.read_text() for path in (ROOT / "README.md", *(ROOT / "docs").glob("*.md")))
+    words = text.replace("`", " ").split()
+    documented = {after for word, after in pairwise(words) if word == "--dir" and after[0] == "/"}
+    assert "/var/lib/madkv" in documented and documented <= set(certificates.PLACES)
+
+
+def test_the_address_and_certificate_come_from_a_documented_directory(root: Path) -> None:
+    assert located(None) == (local_store.DEFAULT_SERVER, None)
+    address = free_address()
+    (root / "ADDRESSES").write_text(f"{address}\n")  # release 846bc90
+    assert located(None) == (address, root)
+    record(root, moved := free_address())
+    assert located(None) == (moved, root)
+    assert located(None, "127.0.0.1:1") == ("127.0.0.1:1", None), "another store"
+    record(root, moved, TLSMode.OFF)
+    assert located(None) == located(root) == (moved, None)
+
+
+def test_a_store_at_the_default_address_takes_precedence(
+    root: Path, listening: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    record(root, address := free_address())
+    monkeypatch.setattr(local_store, "DEFAULT_SERVER", listening)
+    assert located(None) == (listening, None)
+    assert located(root) == (address, root)
+
+
+def test_dir_names_any_other_directory(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(certificates, "PLACES", ())
+    monkeypatch.setenv("MADKV_CERTIFICATES", "elsewhere")
+    record(root, "0.0.0.0:4000")
+    assert located(root) == ("127.0.0.1:4000", root)
+    assert located(root, "kv1:4000") == ("kv1:4000", root)
+    monkeypatch.setenv("MADKV_TLS_CA", "")
+    assert located(root) == ("127.0.0.1:4000", None)
+    assert f"there is no store in {root / 'tls'}" in madkv_refusal(2, "status", "--dir", root / "tls")
+
+
+def test_the_listen_address_is_used_if_the_advertised_one_is_unreachable(root: Path, listening: str) -> None:
+    record(root, free_address(), listen=parse_address(listening))
+    assert located(root) == located(None) == (listening, root)
+
+
+def test_a_peer_of_the_same_cluster_stands_in_for_a_stopped_machine(
+    root: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    responses = {"kv1:1": "", "kv2:1": {"cluster": "other"}, "kv3:1": {"cluster": "c"}}
+    monkeypatch.setattr(query, "ask_status", lambda address, files: responses[address])
+    record(root, address := free_address(), peers=dict(enumerate(map(parse_address, responses), 1)))
+    assert located(root) == located(None) == ("kv3:1", root)
+    responses["kv3:1"] = ""
+    assert located(root) == (address, root)
+
+
+def test_every_command_that_calls_a_store_accepts_dir() -> None:
+    (commands,) = (action.choices for action in cli._parser()._actions if isinstance(action.choices, dict))
+    helps = {name: command.format_help() for name, command in commands.items()}
+    calling = {name for name, text in helps.items() if "--managers" in text} - {"certificates", "cluster"}
+    assert {"status", "shell", "backup"} <= calling and all("--dir DIR" in helps[name] for name in calling)

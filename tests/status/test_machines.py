@@ -1,0 +1,160 @@
+"""What the status says about machines, lost quorums, and clusters that grew from the nodes `m` and `s0`."""
+
+from collections.abc import Collection
+from typing import Any
+
+import pytest
+
+from madkv.monitor.view import View
+from madkv.node_id import parse_node
+from madkv.operate.admin import why_not
+from madkv.operate.status import facts
+from madkv.partitions import PartitionMap
+from madkv.status import health, machines, survey
+from madkv.status.query import Status
+
+MAP = PartitionMap(1, "c", [b""], [0], [[("kv0", 1)]])
+ALONE = ". After a permanent loss, stop a surviving machine and start it once with `madkv start --alone`"
+
+
+class Store:
+    """The responses of a store's nodes, for a real survey. Machine N is at kvN:1."""
+
+    def __init__(self, count: int, voters: int, leader: int | None = 0, partitions: int = 1) -> None:
+        groups = ["m", *(f"s{partition}" for partition in range(partitions))]
+        self.slots = {
+            f"{group}.{number}": {
+                "disk": "d",
+                "state": "registered" if number < voters else "standby",
+                "address": f"kv{number}:1",
+            }
+            for group in groups
+            for number in range(count)
+        }
+        self.responses: dict[str, Status | str] = {}
+        for name, slot in self.slots.items():
+            node = parse_node(name)
+            status = {"node": name, "role": "leader" if node.replica == leader else "follower", "leader": leader}
+            status |= {"term": 2, "commit": 9, "applied": 9, "last": 9, "level": 4, "known_level": 5, "cluster": "c"}
+            status |= {"voters": [f"{number}/d" for number in range(voters)]}
+            self.responses[f"{node.group}@{slot['address']}"] = status | (
+                {"nodes": self.slots} if node.group == "m" else {}
+            )
+
+    def change(self, address: str, **fields: Any) -> None:
+        status = self.responses[address]
+        assert isinstance(status, dict)
+        status |= fields
+
+    def poll(self, down: Collection[int] = (), why: str = "") -> survey.ClusterStatus:
+        def respond(address: str) -> Status | str:
+            if any(address.endswith(f"kv{number}:1") for number in down):
+                return why
+            return self.responses.get(address if "@" in address else f"m@{address}", "")
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(survey, "ask_statuses", lambda addresses, files: list(map(respond, addresses)))
+            patch.setattr(survey, "ask_map", lambda address, files: MAP)
+            return survey.survey_cluster("kv0:1")
+
+
+@pytest.mark.parametrize(
+    ("count", "voters", "leader", "down", "survives", "line"),
+    [
+        (3, 3, 0, [2], 0, "kv2:1 is down; the store survives no further loss"),
+        (3, 3, None, [2], 0, "kv2:1 is down; the store survives no further loss"),
+        (2, 1, 0, [1], 0, "kv1:1 is down; the store survives no further loss"),
+        (4, 3, 0, [3], 1, "kv3:1 is down; the store survives 1 further loss"),
+        (6, 5, 0, [5], 2, "kv5:1 is down; the store survives 2 further losses"),
+        (3, 3, None, [1, 2], None, f"kv1:1, kv2:1 are down; the store has no majority: start kv1:1 or kv2:1{ALONE}"),
+        (
+            4, 3, None, [1, 2, 3], None,
+            f"kv1:1, kv2:1, kv3:1 are down; the store has no majority: start kv1:1 or kv2:1{ALONE}",
+        ),
+        (
+            5, 5, None, [1, 2, 3, 4], None,
+            "kv1:1, kv2:1, kv3:1, kv4:1 are down; the store has no majority: start 2 of kv1:1, kv2:1, kv3:1, kv4:1"
+            + ALONE,
+        ),
+        # The survivor follows a leader that this command cannot reach. Forcing a new cluster would split the store.
+        (3, 3, 1, [1, 2], None, "kv1:1, kv2:1 are unreachable"),
+    ],
+)  # fmt: skip
+def test_the_first_problem_names_the_missing_machines(
+    count: int, voters: int, leader: int | None, down: list[int], survives: int | None, line: str
+) -> None:
+    cluster = Store(count, voters, leader).poll(down)
+    assert cluster.ailments[0] == line
+    assert cluster.ailments[1].endswith(" do not answer"), "the released line follows"
+    for found in (facts(cluster), View("s0.0").update(cluster)):
+        assert found["survives"] == survives
+        assert found["machines"] == [
+            {
+                "number": at,
+                "address": f"kv{at}:1",
+                "nodes": [f"m.{at}", f"s0.{at}"],
+                "answers": at not in down,
+                "votes": at < voters,
+            }
+            for at in range(count)
+        ]
+
+
+def test_a_machine_that_refuses_the_connection_is_not_called_down() -> None:
+    cluster = Store(3, 3).poll([2], "its certificate has expired")
+    assert cluster.ailments[0] == "kv2:1 is unreachable; the store survives no further loss"
+
+
+def test_a_healthy_store_has_no_problems() -> None:
+    cluster = Store(4, 3).poll()
+    assert (cluster.ailments, machines.tolerance(cluster.statuses)) == ([], 1)
+
+
+def test_separate_servers_without_a_majority_are_named_with_their_addresses() -> None:
+    store = Store(3, 3)
+    for number in range(3):
+        store.slots[f"s0.{number}"]["address"] = f"kv{number}:2"
+    store.responses["s0@kv0:2"] = store.responses["s0@kv0:1"]
+    store.change("s0@kv0:2", role="candidate", leader=None)
+    cluster = store.poll()
+    assert cluster.ailments[0].startswith("group s0 has no majority: start s0.1 at kv1:2 or s0.2 at kv2:2. After a ")
+    assert facts(cluster)["machines"] == []
+
+
+def test_no_level_and_no_upgrade_is_shown_without_a_majority() -> None:
+    store = Store(3, 3, leader=None)
+    assert health.level_lines(store.poll([1, 2]).statuses) == ["format level 4"]
+    for group in ("m", "s0"):  # after a restart
+        store.change(f"{group}@kv0:1", applied=0, level=1)
+    cluster = store.poll([1, 2])
+    assert health.level_lines(cluster.statuses) == []
+    assert {node["level"] for node in facts(cluster)["nodes"]} == {None}
+    assert machines.survival(cluster.statuses) == ["machines: 0 at kv0:1, 1 at kv1:1, 2 at kv2:1"]
+
+
+def test_a_machine_that_runs_without_a_partition_is_named() -> None:
+    store = Store(3, 3, partitions=2)
+    store.responses["s1@kv1:1"] = store.responses["s0@kv1:1"]  # the multiplexer falls back to its first node
+    (line,) = store.poll().ailments
+    assert line.startswith("s1.1: the machine at kv1:1 runs without it") and "`madkv remove kv1:1`" in line
+
+
+@pytest.mark.parametrize(("leader", "names"), [(0, ("m", "s0")), (1, ("m.1", "s0.1"))])
+def test_leaders_in_a_cluster_grown_from_unnumbered_nodes(leader: int, names: tuple[str, str]) -> None:
+    store = Store(3, 3, leader)
+    for address in store.responses:
+        store.change(address, events=[{"ago": 1, "what": "leader", "leader": leader, "term": 2}])
+    for group in ("m", "s0"):
+        store.change(f"{group}@kv0:1", node=group)
+    cluster = store.poll()
+    assert [node["leader"] for node in facts(cluster)["nodes"]] == [names[0]] * 3 + [names[1]] * 3
+    rows = [line.split() for line in health.table(cluster.statuses)[1:]]
+    assert [row[0] for row in rows if row[3] == "itself"] == list(names)
+    assert {event["node"] for event in View("s0").update(cluster)["events"]} == set(names)
+    assert str(why_not(parse_node("s0.0"), cluster)).startswith("s0 is running on its disk")
+    servers = health.group_of(store.poll([2]).statuses, "s0")
+    assert health.why_needed(parse_node("s0.2"), servers) is None
+    assert (
+        health.why_needed(parse_node("s0.0"), servers)
+        == "2 replicas must be able to vote, and without it only s0.1 can"
+    )

@@ -1,0 +1,16 @@
+"""Mutations of what operators see: the status, and readiness."""
+
+from tools.mutations.mutation import Mutation
+
+MUTATIONS: list[Mutation] = [
+    (
+        "a new cluster advised although the survivor follows a leader",
+        "status/machines.py",
+        [("return not knows_leader and bool(", "return bool(")],
+    ),
+    (
+        "a machine is ready without one of its partitions",
+        "monitor/probes.py",
+        [(" and slot.place not in running:", " and not running:")],
+    ),
+]
