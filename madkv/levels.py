@@ -29,6 +29,8 @@ from madkv.limits import (
 
 LATEST = 5
 """The highest level that this version of MadKV supports."""
+JOINT_CONSENSUS_LEVEL = 5
+"""The lowest level at which a group's log may contain joint configurations."""
 
 
 @attrs.frozen

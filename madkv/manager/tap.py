@@ -323,7 +323,7 @@ class Manager(Node):
                 self._next_reconcile.cancel()  # Nothing changes for a sole manager until a machine joins.
         if self._reconfigure_towards(wanted, self._fsm.numbers_left(MANAGERS)):
             return
-        if core.commit_index >= core.last_configuration_index:
+        if core.has_stable_configuration:
             for member in sorted(core.configuration.voters):
                 slot = self._fsm.slots.get((MANAGERS, member.replica))
                 if slot is not None and slot.is_catching_up and slot.disk == member.disk:

@@ -21,6 +21,7 @@ from twisted.logger import Logger
 
 from madkv.addresses import WILDCARDS, Address, is_loopback, parse_address, show_address
 from madkv.errors import MadKVError, Rejected
+from madkv.levels import JOINT_CONSENSUS_LEVEL
 from madkv.limits import TRANSFER_LAG_ENTRIES_MAX
 from madkv.monitor.daemon import NodeInternals
 from madkv.node.address_cache import AddressCache
@@ -318,6 +319,7 @@ class Node(Service):
         self._targets: dict[Member, tuple[int, int]] = {}  # (term, index) per learner; see `_has_caught_up`
         self._wanted = NO_MEMBERS  # the latest target configuration
         self._left: Collection[int] = ()
+        self._wanted_term = 0  # the term in which both were received
 
     # --- For subclasses -----------------------------------------------------------------------------------------------
 
@@ -525,34 +527,45 @@ class Node(Service):
         assert self._host is not None
         self._wanted, self._left = wanted, left
         replica = self._host.replica
-        core = replica.core
-        if core.leading is not None and core.member in core.configuration.voters & wanted.learners:
-            # This replica is being demoted. Transfer leadership first, so that no request waits for an election.
+        core, joint = replica.core, self._host.fsm.level >= JOINT_CONSENSUS_LEVEL
+        self._wanted_term = core.term
+        is_outgoing = core.member in wanted.learners or (joint and core.member.replica in left)
+        if core.leading is not None and core.is_voter and is_outgoing:
+            # This replica is losing its vote. Transfer leadership first, so that no request waits for an election.
             candidates = sorted(core.configuration.voters & wanted.voters)  # Some may be down.
             successor = next((voter for voter in candidates if self._has_caught_up(core, voter)), None)
             if successor is None or core.leading.successor is not None:
                 return False
             return replica.transfer_leadership(successor)
-        step = next_step(core.configuration, wanted, lambda member: self._has_caught_up(core, member), left)
+        step = next_step(core.configuration, wanted, partial(self._has_caught_up, core), left, joint=joint)
         if step is not None:
-            replica.change_members(step)
+            replica.request_members(step)
         return step is not None
 
     def members_changed(self) -> None:
         """Propose the next membership change immediately, since the group may now have an even number of voters."""
-        self._reconfigure_towards(self._wanted, self._left)
+        assert self._host is not None
+        # A new leader that completes its predecessor's joint configuration may only know an outdated target.
+        if self._wanted_term == self._host.replica.core.term:
+            self._reconfigure_towards(self._wanted, self._left)
+
+    @property
+    def is_outgoing_voter(self) -> bool:
+        """Whether this replica, if its machine is removed, still has a vote to give up in a joint transition."""
+        host = self._host
+        return host is not None and host.fsm.level >= JOINT_CONSENSUS_LEVEL and host.replica.core.is_voter
 
     def _member_readiness(self) -> dict[str, Configuration]:
         """Return the leader's membership report for the managers. A follower returns nothing.
 
-        `ready` lists the voters and, as learners, the standbys that have caught up. It lists no voters while the
-        configuration is uncommitted. `silent` lists the unresponsive standbys.
+        `ready` lists the voters and, as learners, the standbys that have caught up. It lists no voters during a
+        membership change. `silent` lists the unresponsive standbys.
         """
         if self._host is None or not self._host.leads:
             return {}
         core = self._host.replica.core
         standbys = sorted(self._wanted.learners & core.configuration.learners)
-        voters = core.configuration.voters if core.commit_index >= core.last_configuration_index else frozenset()
+        voters = core.configuration.voters if core.has_stable_configuration else frozenset()
         caught_up = frozenset(each for each in standbys if self._has_caught_up(core, each))
         silent = frozenset(each for each in standbys if _is_silent(core, each))
         return {"ready": Configuration(voters, caught_up), "silent": Configuration(frozenset(), silent)}

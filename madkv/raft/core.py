@@ -236,7 +236,7 @@ class RaftCore(ReplicaState):
         return entry.index
 
     def propose_configuration(self, configuration: Configuration) -> int | None:
-        """Propose adding or removing at most one voter. Return the entry's index, or None if not allowed now."""
+        """Propose a joint configuration or a change of at most one voter. Return its index, or None if not allowed."""
         return None if self.leading is None else self.leading.propose_configuration(configuration)
 
     def transfer_leadership(self, to: Member | None = None) -> bool:

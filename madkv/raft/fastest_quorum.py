@@ -30,8 +30,8 @@ class FastestQuorum:
 
     def responded(self, sender: Member) -> None:
         """Record a peer's response to the last broadcast."""
-        voters, first = self._state.configuration.voters, self._first
-        if sender in voters and sender not in first:
+        configuration, first = self._state.configuration, self._first
+        if self.members is not first and sender in configuration.voters and sender not in first:
             first.append(sender)
-            if len(first) + self._state.is_voter == len(voters) // 2 + 1:
-                self.members = first.copy()
+            if configuration.is_quorum((self._state.member, *first)):
+                self.members = first  # This completes the measurement.

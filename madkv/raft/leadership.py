@@ -30,7 +30,8 @@ from madkv.raft.messages import (
     SnapshotReply,
     TimeoutNow,
 )
-from madkv.raft.progress import Flow, Progress
+from madkv.raft.pending_change import PendingChange
+from madkv.raft.progress import Flow, Progress, VoterSet
 from madkv.raft.read_index import ReadIndex
 from madkv.raft.state import ReplicaState
 
@@ -56,6 +57,8 @@ class Leadership:
         """Replication progress of every other member."""
         self.voting: list[Progress] = []
         """Progress of the peers that are voters."""
+        self._voter_sets: list[VoterSet] = []
+        self._pending_change: PendingChange | None = None
         self._heartbeat_elapsed = 0
         self._known_index = 0  # the commit index that every active peer learned from the last heartbeat
         self.successor: Member | None = None
@@ -101,6 +104,9 @@ class Leadership:
                 return
         if self._yield_if_disk_stalled():
             return
+        if self._pending_change is not None and state.ticks >= self._pending_change.expiry_tick:
+            self._pending_change = None
+        self._leave_joint()  # It is postponed during a leadership transfer.
         self._release_deferred()
         self._heartbeat_elapsed += 1
         if self._heartbeat_elapsed >= (IDLE_HEARTBEAT_TICKS if self._is_idle else HEARTBEAT_TICKS):
@@ -187,8 +193,25 @@ class Leadership:
 
     # --- Membership changes and leadership transfer -------------------------------------------------------------------
 
+    def request_configuration(self, configuration: Configuration) -> None:
+        """Propose a configuration once the voters that it needs reply to a new heartbeat. The caller must retry."""
+        state, pending = self._state, self._pending_change
+        if configuration.voters == state.configuration.voters and not configuration.is_joint:
+            self.propose_configuration(configuration)
+        elif state.has_stable_configuration and (pending is None or pending.configuration != configuration):
+            self.reads.broadcast(self.progress)
+            self._pending_change = PendingChange(configuration, self.reads.round, state.ticks + ELECTION_TICKS)
+            self._propose_pending_change()
+
+    def _propose_pending_change(self) -> bool:
+        """Propose the pending change if it is confirmed. Return whether it was appended."""
+        if (pending := self._pending_change) is None or not pending.is_confirmed(self._state, self.progress):
+            return False
+        self._pending_change = None
+        return self.propose_configuration(pending.configuration) is not None
+
     def propose_configuration(self, configuration: Configuration) -> int | None:
-        """Propose adding or removing at most one voter. Return the entry's index, or None if not allowed now.
+        """Propose a joint configuration or a change of at most one voter. Return its index, or None if not allowed now.
 
         Both an entry of this term and the previous change must be committed first. Otherwise two disjoint majorities
         could exist (dissertation, section 4.1 and its erratum).
@@ -198,13 +221,19 @@ class Leadership:
             self.successor is not None
             or state.commit_index < self._term_start_index
             or state.last_configuration_index > state.commit_index
-            or not state.configuration.differs_by_one_voter(configuration)
-            or not configuration.voters
+            or not state.configuration.may_precede(configuration)
+            or not all(configuration.voter_sets)
         ):
             return None
+        self._pending_change = None  # It was planned for the previous configuration.
         index = state.append_own(EntryKind.CONFIGURATION, configuration.encode())
         self.update_peers()
         return index
+
+    def _leave_joint(self) -> None:
+        """Complete a joint configuration as soon as it is committed, whichever leader appended it."""
+        if self._state.configuration.is_joint:
+            self.propose_configuration(self._state.configuration.leave_joint())
 
     def update_peers(self) -> None:
         """Bring the set of tracked peers in line with the current configuration."""
@@ -215,7 +244,11 @@ class Leadership:
         for new in sorted(peers - self.progress.keys()):
             self.progress[new] = Progress(next_index=state.log.last_index + 1, heard_tick=state.ticks)
         self.voting = [self.progress[peer] for peer in peers & state.configuration.voters]
-        self.reads.set_peers(self.progress, self.voting)
+        self._voter_sets = [
+            VoterSet([self.progress[peer] for peer in peers & voters], state.member in voters)
+            for voters in state.configuration.voter_sets
+        ]
+        self.reads.set_peers(self.progress, self._voter_sets)
         self._write_quorum.select_all(self.progress)
         self.has_more_to_send = self.has_more_to_send and bool(peers)
         # With fewer voters, the acknowledgements received so far may already form a quorum.
@@ -309,7 +342,7 @@ class Leadership:
             progress.acked_round = message.round
             waiting = len(reads.rounds)
             reads.release_rounds()
-            if len(reads.rounds) < waiting:
+            if self._propose_pending_change() or len(reads.rounds) < waiting:
                 return True
         if not was_active:
             self._probe_again(message.sender, progress)  # The peer is back, and may need entries or a snapshot.
@@ -318,10 +351,13 @@ class Leadership:
     def count_acknowledgements(self) -> None:
         """Commit the highest index that is durable on a quorum, if its entry is of this term (5.4.2, Figure 8)."""
         state = self._state
-        matched = [progress.match_index for progress in self.voting]
-        if state.is_voter:
-            matched.append(state.log.stable_index)
-        index = quorum_value(matched)
+        durable = []
+        for peers, has_leader in self._voter_sets:
+            matched = [progress.match_index for progress in peers]
+            if has_leader:
+                matched.append(state.log.stable_index)
+            durable.append(quorum_value(matched))
+        index = min(durable)
         if index > state.commit_index and state.log.term_of(index) == state.term:
             state.commit_to(index)
             if self.progress:  # A partly committed batch also measures the latency of the peers' disks.
@@ -329,6 +365,8 @@ class Leadership:
                 self._commit_ticks = max(took, self._commit_ticks * 3 // 4)
             if not state.is_voter and state.last_configuration_index <= index:
                 self._step_down()  # The leader's own removal is committed (dissertation, section 4.2.2).
+            else:
+                self._leave_joint()
 
     # --- Sending ------------------------------------------------------------------------------------------------------
 

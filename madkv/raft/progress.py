@@ -2,6 +2,7 @@
 
 from collections import deque
 from enum import Enum, auto
+from typing import NamedTuple
 
 import attrs
 
@@ -88,3 +89,11 @@ class Progress:
         self.snapshot_index = 0
         self._in_flight.clear()
         self.in_flight_bytes = 0
+
+
+class VoterSet(NamedTuple):
+    """The leader's view of one set of voters. A joint configuration has two."""
+
+    peers: list[Progress]
+    has_leader: bool
+    """Whether the leader itself is in the set."""

@@ -10,7 +10,7 @@ from collections.abc import Callable, Hashable, Iterable
 
 from madkv.raft.configuration import Member, quorum_value
 from madkv.raft.fastest_quorum import FastestQuorum
-from madkv.raft.progress import Progress
+from madkv.raft.progress import VoterSet
 from madkv.raft.state import ReplicaState
 
 
@@ -30,7 +30,8 @@ class ReadIndex:
         self._term_start_index = term_start_index
         self._send_heartbeats = send_heartbeats
         self._release = release
-        self._voting: list[Progress] = []
+        self._voter_sets: list[VoterSet] = []
+        self._has_other_voters = False
         self.waiting: list[Hashable] = []
         """Reads that are not yet assigned to a round."""
         self.rounds: deque[tuple[int, int, list[Hashable]]] = deque()
@@ -41,9 +42,10 @@ class ReadIndex:
         """The latest round that was sent to all peers."""
         self.quorum = FastestQuorum(state)
 
-    def set_peers(self, peers: Iterable[Member], voting: list[Progress]) -> None:
-        """Adopt a new configuration. `voting` is the progress of the peers that are voters."""
-        self._voting = voting
+    def set_peers(self, peers: Iterable[Member], voter_sets: list[VoterSet]) -> None:
+        """Adopt a new configuration."""
+        self._voter_sets = voter_sets
+        self._has_other_voters = any(each.peers for each in voter_sets)
         self.quorum.select_all(peers)
 
     @property
@@ -53,7 +55,7 @@ class ReadIndex:
         A sole voter need not confirm its leadership, since no other replica could have been elected.
         """
         commit_index = self._state.commit_index
-        return None if self._voting or commit_index < self._term_start_index else commit_index
+        return None if self._has_other_voters or commit_index < self._term_start_index else commit_index
 
     def start_round(self) -> None:
         """Start one heartbeat round for all waiting reads, unless an earlier round is still unconfirmed.
@@ -87,10 +89,12 @@ class ReadIndex:
         """Release the reads of every round that a quorum has acknowledged."""
         if not self.rounds:
             return
-        acked = [progress.acked_round for progress in self._voting]
-        if self._state.is_voter:
-            acked.append(self.round)
-        confirmed = quorum_value(acked)
+        confirmed = self.round
+        for peers, has_leader in self._voter_sets:
+            acked = [progress.acked_round for progress in peers]
+            if has_leader:
+                acked.append(self.round)
+            confirmed = min(confirmed, quorum_value(acked))
         while self.rounds and self.rounds[0][0] <= confirmed:
             _, index, reads = self.rounds.popleft()
             self._release(reads, index)

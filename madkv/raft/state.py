@@ -89,6 +89,11 @@ class ReplicaState:
         """Index of the latest configuration entry, or of the start of the log."""
         return self.configurations[-1][0]
 
+    @property
+    def has_stable_configuration(self) -> bool:
+        """Whether no membership change is in progress: the latest configuration is committed, and is not joint."""
+        return self.commit_index >= self.last_configuration_index and not self.configuration.is_joint
+
     def append(self, entry: Entry) -> None:
         """Append an entry, and adopt it if it is a configuration. A leader must then call `update_peers`."""
         self.log.append(entry)

@@ -265,11 +265,18 @@ class Replica:
         }
 
     def change_members(self, configuration: Configuration) -> bool:
-        """Propose adding or removing at most one voter. Return False if this replica cannot do so now."""
+        """Propose a configuration immediately. Return False if this replica cannot do so now."""
         self._ticks.catch_up()
         index = self.core.propose_configuration(configuration) if self._is_running else None
         self._wake()
         return index is not None
+
+    def request_members(self, configuration: Configuration) -> None:
+        """As the leader, propose a configuration once the voters that it needs have shown that they are alive."""
+        self._ticks.catch_up()
+        if self._is_running and self.core.leading is not None:
+            self.core.leading.request_configuration(configuration)
+            self._wake()
 
     @property
     def leads(self) -> bool:

@@ -35,6 +35,9 @@ from madkv.wire.boxes import Box
 from madkv.wire.transactions import encode_number, token_at
 from madkv.wire.writes import RAISE_TOKEN, Writes, level_of, single
 
+HANDOVER_SECONDS_MAX = 10.0
+"""How long a removed machine keeps running for its groups to change their voters."""
+
 
 class _Starting:
     """A placeholder for the replica until it has started.
@@ -74,6 +77,7 @@ class ClusteredServer(Node):
         self._reported = NO_MEMBERS
         self._accepted_at = 0.0  # when a manager last accepted its registration
         service.may_announce_map = self._may_announce_map
+        self._removed_at: float | None = None  # when it learnt that its machine was removed
         self._is_known = False  # whether a manager has accepted this server since the process started
 
     # --- Lifecycle ----------------------------------------------------------------------------------------------------
@@ -180,9 +184,12 @@ class ClusteredServer(Node):
         return is_recent and self._host is not None and self._host.leads
 
     def _has_vote(self) -> bool:
-        """Return whether this disk is a voter of its group in a committed configuration."""
+        """Return whether this disk is a voter of its group in a stable configuration.
+
+        The managers may then remove another voter, which a joint configuration could still need.
+        """
         core = None if self._host is None else self._host.replica.core
-        if core is None or core.commit_index < core.last_configuration_index:
+        if core is None or not core.has_stable_configuration:
             return False
         if core.is_voter and self._lacks_vote:
             self.log.info("{node} has caught up, and has a vote on its new disk", node=self.display_name)
@@ -190,14 +197,21 @@ class ClusteredServer(Node):
         return core.is_voter
 
     def _rejected(self, why: Exception, by_wrong_nodes: bool) -> None:
-        if isinstance(why, Removed):
+        if isinstance(why, Removed) and not self._is_handing_over():
             self.process.leave(str(why))
         elif not self._is_known:
             self.process.fail(Rejected(str(why)))
         elif self._host is not None and self._host.leads and not by_wrong_nodes:
-            # Its disk was declared lost while it was unreachable. Only a leader that the managers accept can replace
-            # it.
+            # Its machine was removed, or its disk was declared lost while it was unreachable. Only a leader that the
+            # managers accept can replace it.
             self._reachability.step_down(tuple(sorted(self._host.links.replicas)))
+
+    def _is_handing_over(self) -> bool:
+        """Return whether this removed machine should keep voting, so that its groups survive a failure meanwhile."""
+        if self._removed_at is None:
+            self._removed_at = self.reactor.seconds()
+        is_recent = self.reactor.seconds() - self._removed_at < HANDOVER_SECONDS_MAX
+        return self._is_known and is_recent and any(node.is_outgoing_voter for node in self.process.nodes)
 
     def leadership_changed(self) -> None:
         """Wake waiting watches. Schedule an ownership update, which must not run within the replica's current step."""

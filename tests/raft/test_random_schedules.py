@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Callable
 from random import Random
 
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.raft.bounds import ELECTION_TICKS, Bounds
@@ -19,9 +20,12 @@ from tests import SEED
 from tests.raft import group as group_module
 from tests.raft import transcript
 from tests.raft.group import ELECTION, Group, Node
+from tools.sim.invariants import check_configurations
 
 SEEDS = 50
 STEPS = 1200
+MEMBERSHIP_SEEDS_FROM = 10**12
+"""These seeds run a `MembershipSchedule`."""
 REORDER_WINDOW = 20
 """The reordering window: each delivery picks from this many of the oldest messages."""
 
@@ -29,10 +33,13 @@ REORDER_WINDOW = 20
 class Schedule:
     """One group and its random faults."""
 
+    sizes: tuple[int, ...] = (1, 2, 3, 3, 3, 4, 5, 5, 7, 9)
+    steps = STEPS
+
     def __init__(self, seed: int) -> None:
         self.random = random = Random(seed)
         self.counted: Counter[str] = Counter()
-        size = random.choice([1, 2, 3, 3, 3, 4, 5, 5, 7, 9])
+        size = random.choice(self.sizes)
         absent = range(size + 1, size + 1 + random.choice([0, 0, 1, 2]))
         learners = random.sample(range(2, size + 1), random.choice([0, 0, min(1, size - 1)]))
         draw = random.randrange
@@ -51,16 +58,16 @@ class Schedule:
             self.partition: random.choice([0, 0.4, 1]),
             self.heal: random.choice([0.2, 0.5, 1]),
             self.change_members: random.choice([0, 1]),
+            self.change_voters_jointly: random.choice([0, 1, 3]),
             self.transfer: random.choice([0, 0.5]),
             self.compact: random.choice([0, 1, 3]),
             self.deliver: 40,
         }
-        self.acts: list[Callable[[], None]] = list(weights)
-        self.weights = list(weights.values())
+        self.weights: dict[Callable[[], None], float] = weights
 
     def run(self) -> None:
         """Run the random steps, and then check that the group recovers."""
-        for act in self.random.choices(self.acts, self.weights, k=STEPS):
+        for act in self.random.choices([*self.weights], [*self.weights.values()], k=self.steps):
             act()
         self.check_recovery()
 
@@ -73,6 +80,7 @@ class Schedule:
     def after(self, node: Node) -> None:
         """Check a node, and move its messages into the network."""
         node.check()
+        check_configurations(node.core)
         assert not node.core.lost_index, "an intact disk was mistaken for a rolled-back one"
         self.group.network += node.drain()
         self.group.history.check([node.core])
@@ -146,6 +154,17 @@ class Schedule:
             self.counted["changes"] += 1
         self.after(node)
 
+    def change_voters_jointly(self) -> None:
+        """Change to any set of voters, even a disjoint one, either immediately or once they have responded."""
+        node, everyone = self.node(), list(self.group.nodes)
+        voters = frozenset(self.random.sample(everyone, self.random.randint(1, len(everyone))))
+        joint = node.core.configuration.enter_joint(voters)
+        if node.core.leading is not None and self.random.random() < 0.3:
+            node.core.leading.request_configuration(joint)
+        elif node.core.propose_configuration(joint) is not None:
+            self.counted["joint changes"] += joint.is_joint
+        self.after(node)
+
     def transfer(self) -> None:
         node = self.node()
         if node.core.transfer_leadership(self.random.choice(list(self.group.nodes))):
@@ -202,6 +221,7 @@ class Schedule:
             group.tick()
             group.settle()
         assert any(read.request == "last" for read in leader.reads), "a read that is not released"
+        assert leader.core.has_stable_configuration, "a membership change that is never completed"
         for who in leader.core.configuration.members:
             core = group.nodes[who].core
             assert core.applied_index == leader.core.applied_index >= index, f"{who} is left behind"
@@ -210,9 +230,31 @@ class Schedule:
         self.counted["snapshots"] += sum(node.disk.snapshot_index > 0 for node in group.nodes.values())
 
 
+class MembershipSchedule(Schedule):
+    """A short schedule of a small group that starts with a leader and changes its voters constantly."""
+
+    sizes = (3, 3, 4)
+    steps = 150
+
+    def __init__(self, seed: int) -> None:
+        super().__init__(seed)
+        self.group.elect(1)
+        self.weights |= {self.change_voters_jointly: 8, self.time_out: 3, self.partition: 3, self.restart: 1.5}
+        self.weights |= {self.tick: 3, self.write: 25, self.heal: 2}
+
+    def time_out(self) -> None:
+        """Let the followers forget their leader, and one node campaign."""
+        for node in self.group.nodes.values():
+            if node.core.role is not Role.LEADER:
+                node.core.leader = None
+        node = self.random.choice(list(self.group.nodes.values()))
+        node.core.campaign()
+        self.after(node)
+
+
 def run(seed: int) -> Counter[str]:
     """Run one seed. If it fails, the error names the seed."""
-    schedule = Schedule(seed)
+    schedule = (MembershipSchedule if seed >= MEMBERSHIP_SEEDS_FROM else Schedule)(seed)
     try:
         schedule.run()
     except Exception as error:
@@ -232,6 +274,19 @@ class RandomSchedulesTest(SynchronousTestCase):
             counted += run(seed)
         for what in ("truncations", "restarts", "partitions", "changes", "transfers", "compactions", "installed"):
             self.assertTrue(counted[what], counted)
+
+    def test_joint_consensus(self) -> None:
+        self.run_membership_seeds(SEEDS)
+
+    @pytest.mark.full
+    def test_joint_consensus_with_many_seeds(self) -> None:
+        self.run_membership_seeds(2000)
+
+    def run_membership_seeds(self, count: int) -> None:
+        small(self.patch)
+        first = MEMBERSHIP_SEEDS_FROM + SEED * count
+        counted = sum(map(run, range(first, first + count)), Counter())
+        self.assertGreater(counted["joint changes"], count / 2, counted)
 
 
 def small(patch: Callable[[object, str, object], object]) -> None:

@@ -156,3 +156,37 @@ def test_a_standby_stays_a_learner() -> None:
     assert now == wanted
     newer = Configuration(frozenset(OLD[:1]), frozenset((OLD[1], NEW[2])))
     assert next_step(now, newer, lambda member: True) == Configuration(frozenset(OLD[:1]), frozenset((OLD[1],)))
+
+
+def joint_steps_to(now: Configuration, wanted: Configuration, *left: int) -> list[set[int]]:
+    """Return the replica numbers of the voters after each joint transition, and check that `wanted` is reached."""
+    seen = []
+    while (step := next_step(now, wanted, lambda member: True, left, joint=True)) is not None:
+        assert now.may_precede(step) and (step.is_joint or step.voters == now.voters)
+        assert not step.is_joint or next_step(step, wanted, lambda member: True, left, joint=True) is None
+        now = step.leave_joint()
+        if step.is_joint:
+            seen.append({voter.replica for voter in now.voters})
+    assert now == wanted
+    return seen
+
+
+def test_joint_consensus_skips_even_numbers_of_voters() -> None:
+    one, two, _ = OLD
+    three, joined = Configuration(frozenset(OLD)), Member(3, b"new")
+    assert joint_steps_to(Configuration(frozenset((one,))), three) == [{0, 1, 2}]
+    assert joint_steps_to(three, Configuration(frozenset((one,)), frozenset((two,))), 2) == [{0}]
+    assert joint_steps_to(three, Configuration(frozenset((one, two, joined))), 2) == [{0, 1, 3}]
+
+
+def test_a_departing_voter_stays_until_the_new_voters_are_ready() -> None:
+    joined = Member(3, b"new")
+    now = Configuration(frozenset(OLD), frozenset((joined,)))
+    undecided = Configuration(frozenset(OLD[:2]), frozenset((joined,)))
+    assert next_step(now, undecided, lambda member: True, (2,), joint=True) is None
+    assert next_step(now, Configuration(undecided.members), lambda member: False, (2,), joint=True) is None
+
+
+def test_one_newcomer_does_not_start_a_joint_transition() -> None:
+    now = Configuration(frozenset(OLD[:1]), frozenset(OLD[1:]))
+    assert next_step(now, Configuration(frozenset(OLD)), OLD[1].__eq__, joint=True) is None

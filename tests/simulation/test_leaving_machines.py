@@ -1,10 +1,13 @@
-"""Removing permanently lost machines from a simulated cluster, with no other faults."""
+"""Machines of a simulated cluster are permanently lost while its voters change, with no other faults."""
 
 from itertools import count
 
+import pytest
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
+from madkv.levels import LATEST
+from madkv.partitions import MANAGERS
 from tools.sim.growth import GrowthSimulation
 from tools.sim.nodes import NodeGroup
 
@@ -13,14 +16,12 @@ NOTICED_SECONDS = 2.0
 """Enough time to elect new leaders, and for them to detect the dead machines."""
 
 
-class LeavingMachinesTest(SynchronousTestCase):
-    """A removal must not wait for other machines that were lost at the same time."""
-
-    def begin(self, seed: int) -> None:
+class MachinesTestCase(SynchronousTestCase):
+    def begin(self, seed: int, known_level: int = LATEST) -> None:
         """Bootstrap a single-machine cluster."""
         self.simulation = next(
             simulation
-            for simulation in map(GrowthSimulation, count(seed))
+            for simulation in (GrowthSimulation(each, known_level) for each in count(seed))
             if [len(group.nodes) for group in simulation.groups] == [1, 1]
         )
         self.simulation._is_healed = True  # disables faults after membership change steps
@@ -43,18 +44,19 @@ class LeavingMachinesTest(SynchronousTestCase):
 
     def lose(self, number: int) -> None:
         """Crash a machine permanently."""
-        for node in self.simulation._of(number):
-            node.crash()
-            node.is_absent = True
+        self.simulation.lose_for_good(number)
         noticed = self.simulation.world.now + NOTICED_SECONDS
         self.wait(lambda: self.simulation.world.now >= noticed)
 
     def remove(self, number: int) -> None:
-        """Remove a machine, as the operator would."""
+        """Remove a machine, as the operator would, and wait until its groups have reconfigured."""
+        self.request_removal(number)
+        self.wait(lambda: all(map(self.is_complete, self.simulation.groups)), SETTLED_SECONDS_MAX, self.describe)
+
+    def request_removal(self, number: int) -> None:
         asked = Deferred.fromCoroutine(self.simulation._remove(self.simulation.partitions[0].nodes[number].member.disk))
         self.wait(lambda: asked.called, what=lambda: f"{number} cannot leave")
         self.successResultOf(asked)
-        self.wait(lambda: all(map(self.is_complete, self.simulation.groups)), SETTLED_SECONDS_MAX, self.describe)
 
     def describe(self) -> str:
         members = [leader.replica.core.configuration for group in self.simulation.groups if (leader := group.leader)]
@@ -66,11 +68,16 @@ class LeavingMachinesTest(SynchronousTestCase):
         if leader is None:
             return False
         members = leader.replica.core.configuration
-        return len(members.voters) % 2 == 1 and not {each.disk for each in members.members} & self.simulation._removed
+        has_removed = {each.disk for each in members.members} & self.simulation._removed
+        return len(members.voters) % 2 == 1 and not members.is_joint and not has_removed
 
     def votes(self) -> list[set[int]]:
         voters = [group.leader.replica.core.configuration.voters for group in self.simulation.groups]
         return [{member.replica for member in each} for each in voters]
+
+
+class LeavingMachinesTest(MachinesTestCase):
+    """A removal must not wait for other machines that were lost at the same time."""
 
     def test_leadership_is_transferred_to_a_live_replica(self) -> None:
         """The leaders must be demoted, and the first candidate to succeed them is dead."""
@@ -102,4 +109,59 @@ class LeavingMachinesTest(SynchronousTestCase):
         self.wait(lambda: not self.simulation._joining)
         self.remove(2)
         self.assertEqual(self.votes(), [{0, 1, 3}] * 2)
-        self.assertEqual(self.simulation.world.counts["growth: 2 to 1 votes"], 0)
+        self.assertEqual(self.simulation.world.counts["growth: 3 to 1 votes"], 0)
+
+    def test_a_removed_machine_votes_until_it_is_replaced(self) -> None:
+        """Machine 1 dies just after the removal of 2, so the transition to 0, 1 and 3 needs the votes of 2."""
+        self.begin(0)
+        self.grow(4)
+        self.request_removal(2)
+        self.lose(1)
+        self.wait(lambda: self.present() == [0, 3])
+        self.remove(1)
+        self.assertEqual(self.votes(), [{0}, {0}])
+
+
+class DyingNewcomerTest(MachinesTestCase):
+    """A single machine grows to three, and one of the newcomers dies."""
+
+    def appoint(self, known_level: int = LATEST) -> None:
+        """Let two machines join, and stop when the managers have appointed them in their own group."""
+        self.begin(0, known_level)
+        self.grow(2)
+        self.simulation._begin_to_join()
+        state = self.simulation.managers.leader.replica.state_machine
+        self.wait(lambda: state.slots[MANAGERS, 1].is_catching_up)
+
+    def check_dead_machine_gets_no_vote(self, known_level: int) -> None:
+        self.appoint(known_level)
+        self.lose(1)
+        self.assertNotIn(1, self.votes()[0])
+        self.remove(1)
+
+    def test_a_dead_machine_gets_no_vote(self) -> None:
+        self.check_dead_machine_gets_no_vote(LATEST)
+
+    def test_a_dead_machine_gets_no_vote_at_level_4(self) -> None:
+        self.check_dead_machine_gets_no_vote(4)
+
+    def check_death_at_its_vote(self, victim: int, group: int) -> None:
+        """The victim dies when a group's leader has appended the entry that makes it a voter."""
+        self.begin(0)
+        self.grow(2)
+        self.simulation._begin_to_join()
+        core = self.simulation.groups[group].leader.replica.core
+        self.wait(lambda: any(voter.replica == victim for voter in core.configuration.voters))
+        self.lose(victim)
+        self.assertEqual(self.votes()[group], {0, 1, 2})
+        self.assertTrue(core.has_stable_configuration)
+        self.remove(victim)
+        self.assertEqual(self.votes(), [{0}, {0}])
+
+    def test_the_second_machine_dies_at_its_vote_among_the_managers(self) -> None:
+        self.check_death_at_its_vote(1, 0)
+
+    @pytest.mark.full
+    def test_a_newcomer_dies_at_its_vote_in_any_group(self) -> None:
+        for victim, group in ((1, 1), (2, 0), (2, 1)):
+            self.check_death_at_its_vote(victim, group)

@@ -14,13 +14,14 @@ from twisted.internet.error import ConnectError, ConnectionClosed
 from twisted.internet.protocol import Factory, Protocol
 
 from madkv.errors import Interrupted, NotLeader, ProtocolError, Refused, Rejected
-from madkv.levels import LATEST
+from madkv.levels import JOINT_CONSENSUS_LEVEL, LATEST
 from madkv.manager.cluster_state import VOTERS_MAX
 from madkv.manager.placement import ClusterFSM
 from madkv.raft.configuration import Configuration, Member
 from madkv.state.operations import Appoint, Dismiss, Join, Operation, Remove, Result
 from madkv.wire import codec
 from tools.sim.cluster_simulation import ClusterSimulation, GroupFaults
+from tools.sim.invariants import check_configurations
 from tools.sim.nodes import API_PORT, MAN_PORT, Node, NodeGroup
 from tools.sim.operator import PAUSE_SECONDS, _AnswerLost
 from tools.sim.reactor import Reactor
@@ -35,6 +36,8 @@ DEPARTURES = (0, 1, 1, 2)
 LEAVE_CHANCE = 0.7
 """Probability that a departing machine is decommissioned. Otherwise it loses its disk and rejoins."""
 STRIKE_SECONDS_MAX = 0.012
+KNOWN_LEVELS = (JOINT_CONSENSUS_LEVEL - 1, LATEST, LATEST, LATEST)
+"""The highest format level that the machines support."""
 
 
 class GrowingGroup(NodeGroup):
@@ -73,15 +76,18 @@ class GrowingGroup(NodeGroup):
     def _check_members(self, core: Any) -> None:
         before, self._members = self._members, core.configuration
         known = core.configurations
+        check_configurations(core)
         for (_, one), (index, other) in pairwise(known):
-            assert one.differs_by_one_voter(other), f"two voters of {self.name} changed in one entry"
             for member in other.voters & one.learners:
                 progress = core.progress.get(member)
                 added = next((at for at, each in known if member in each.learners), index)
                 is_own = index == core.last_configuration_index and core.log.term_of(index) == core.term
                 if progress is not None and is_own:  # A later leader does not know the followers' progress yet.
                     assert progress.match_index >= added - 1, f"{member} of {self.name} votes before it has caught up"
-        if before is not None and len(before.voters) != len(core.configuration.voters):
+        if core.configuration.is_joint:
+            old, new = core.configuration.voter_sets
+            self.world.counts[f"growth: {len(old)} to {len(new)} votes"] += 1
+        elif before is not None and not before.is_joint and len(before.voters) != len(core.configuration.voters):
             self.world.counts[f"growth: {len(before.voters)} to {len(core.configuration.voters)} votes"] += 1
         self.stepped()
 
@@ -94,8 +100,6 @@ class GrowingFaults(GroupFaults):
     def __init__(self, simulation: "GrowthSimulation", group: NodeGroup) -> None:
         super().__init__(simulation, group)
         self._mixes = 0
-        for node in group.nodes:
-            node.known_level = LATEST
 
     def wipe_a_disk(self) -> None:
         self._simulation.lose_a_machine()
@@ -111,8 +115,9 @@ class GrowthSimulation(ClusterSimulation):
     group_type = GrowingGroup
     faults_type = GrowingFaults
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, known_level: int | None = None) -> None:
         super().__init__(seed)
+        self._known_level = known_level or self.world.rng.choice(KNOWN_LEVELS)
         self._joins_started = 0
         self._wanted = self.world.rng.choice(JOIN_COUNTS)
         self._joining: dict[bytes, str] = {}  # hosts of joining machines, by disk id
@@ -124,7 +129,10 @@ class GrowthSimulation(ClusterSimulation):
             assert isinstance(group, GrowingGroup)
             group.stepped, group.joined, group.removed = self._stepped, self._joined, self._note_removal
             for node in group.nodes:
-                node.leaves = self._leaves
+                self._adopt(node)
+
+    def _adopt(self, node: Node) -> None:
+        node.leaves, node.machine_nodes, node.known_level = self._leaves, self._of, self._known_level
 
     def _shape(self) -> tuple[int, int, int]:
         return self.world.rng.choice(GROWING_SHAPES)
@@ -162,7 +170,8 @@ class GrowthSimulation(ClusterSimulation):
                 if "`madkv remove " in str(error):
                     await self._remove(self._disk_at(host))
                 elif "finish-upgrade" in str(error):
-                    self.faults[0].upgrades.raise_level()
+                    for faults in self.faults:
+                        faults.upgrades.raise_level()
             except (_AnswerLost, Interrupted, Refused, ConnectError, ConnectionClosed, ProtocolError) as error:
                 at = self._following(at, error)
             await task.deferLater(operator._reactor, PAUSE_SECONDS)
@@ -224,7 +233,8 @@ class GrowthSimulation(ClusterSimulation):
         for group in self.groups:
             if number == len(group.machines):
                 node = Node(group, number)
-                node.ended, node.leaves = self._operator.ended, self._leaves
+                node.ended = self._operator.ended
+                self._adopt(node)
                 node.is_absent = True
                 group.machines.append(node)
                 if group.is_managers:
@@ -249,7 +259,8 @@ class GrowthSimulation(ClusterSimulation):
     def _stepped(self) -> None:
         """Occasionally fail a machine right after a membership change step."""
         if not self.is_calm and self.world.rng.random() < STRIKE_CHANCE:
-            strike = self.world.rng.choice((self._crash_newest, *(faults._crash_leader for faults in self.faults)))
+            leaders = (faults._crash_leader for faults in self.faults)
+            strike = self.world.rng.choice((self._crash_newest, self._lose_a_newcomer, *leaders))
             self.world.later(self.world.rng.uniform(0, STRIKE_SECONDS_MAX), self._strike_after_step, strike)
 
     def _strike_after_step(self, strike: Callable[[], None]) -> None:
@@ -263,6 +274,34 @@ class GrowthSimulation(ClusterSimulation):
         for node in self._of(number):
             if node.is_up:
                 node.crash()
+
+    def _lose_a_newcomer(self) -> None:
+        """Permanently lose a machine that is about to get its votes, and remove it. Joint consensus tolerates that."""
+        leader = self.managers.leader
+        if leader is None or leader.replica is None or self._removed:
+            return
+        if not self.is_membership_stable or not self._operator.is_idle:
+            return
+        if any(node.disk_image.layout < JOINT_CONSENSUS_LEVEL for node in self._of(0)):
+            return
+        state = leader.replica.state_machine
+        assert isinstance(state, ClusterFSM)
+        if appointed := sorted({number for (_, number), slot in state.slots.items() if slot.is_catching_up}):
+            number = self.world.rng.choice(appointed)
+            self._record_fault("growth: newcomer lost", str(number))
+            self.lose_for_good(number)
+            self._start_removal(number)
+
+    def lose_for_good(self, number: int) -> None:
+        """Crash a machine, and never restart it."""
+        for node in self._of(number):
+            if node.is_up:
+                node.crash()
+            node.is_absent = True
+
+    def _start_removal(self, number: int) -> None:
+        self._leaving = self.managers.nodes[number].member.disk
+        Deferred.fromCoroutine(self._remove(self._leaving)).addErrback(self._note_failure)
 
     def has_left(self, node: Node) -> bool:
         """Return whether a node's machine is absent, or removed without knowing it yet."""
@@ -299,15 +338,11 @@ class GrowthSimulation(ClusterSimulation):
         number = self.world.rng.choice(numbers)
         if number and self.world.rng.random() < LEAVE_CHANCE:  # new clients bootstrap from machine 0
             self._record_fault("growth: machine leaves", str(number))
-            self._leaving = self.managers.nodes[number].member.disk
-            Deferred.fromCoroutine(self._remove(self._leaving)).addErrback(self._note_failure)
+            self._start_removal(number)
             return True
         self._lost = host = self.partitions[0].nodes[number].host
         self._record_fault("growth: machine lost", str(number))
-        for node in self._of(number):
-            if node.is_up:
-                node.crash()
-            node.is_absent = True
+        self.lose_for_good(number)
         self.internet.dark.discard(host)
         self._begin_to_join(host)
         return True
@@ -335,7 +370,7 @@ class GrowthSimulation(ClusterSimulation):
         return (
             core.configuration.members == {node.member for node in present}
             and len(core.configuration.voters) == votes
-            and core.commit_index >= core.last_configuration_index
+            and core.has_stable_configuration
             and all(slot and not slot.is_vacant and not slot.is_catching_up for slot in slots)
             and [slot.disk for slot in slots if slot] == [node.member.disk for node in present]
         )

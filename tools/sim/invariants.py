@@ -5,10 +5,11 @@ invariants are those in Figure 3 of the Raft paper, and those that `RaftCore` do
 """
 
 from collections.abc import Iterable
+from itertools import pairwise
 
 import attrs
 
-from madkv.raft.configuration import Member
+from madkv.raft.configuration import Configuration, Member
 from madkv.raft.core import RaftCore, Role
 from madkv.raft.messages import Entry, HardState
 from madkv.raft.progress import Flow
@@ -51,6 +52,17 @@ def check_state(core: RaftCore) -> None:
     assert core.leading is not None
     assert {id(progress) for progress in core.leading.voting} == votes, "majorities are counted among the voters"
     check_progress(core)
+
+
+def check_configurations(core: RaftCore) -> None:
+    """Check the membership changes in a replica's log, without relying on the rules that the leader applies."""
+    for (_, before), (index, after) in pairwise(core.configurations):
+        assert not (before.is_joint and after.is_joint), "a joint configuration is completed before the next starts"
+        assert _quorums_overlap(before, after), f"entry {index} allows a quorum that is disjoint from an earlier one"
+
+
+def _quorums_overlap(one: Configuration, other: Configuration) -> bool:
+    return any(len(ours ^ theirs) <= 1 for ours in one.voter_sets for theirs in other.voter_sets)
 
 
 def check_progress(core: RaftCore, before: CoreState | None = None) -> None:

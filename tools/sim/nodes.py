@@ -74,6 +74,8 @@ class Node(Machine):
         """Called with the reason when the process exits on its own."""
         self.leaves: Callable[[Node], None] = lambda node: None
         """Called when the process shuts down because its machine was removed."""
+        self.machine_nodes: Callable[[int], list[Node]] = lambda number: [self]
+        """Returns the nodes of the machine with this number."""
 
     def _member_on(self, generation: int) -> Member:
         partition = 255 if self.group.is_managers else self.group.partition
@@ -251,6 +253,11 @@ class _Process:
 
     def __init__(self, place: Node) -> None:
         self._place = place
+
+    @property
+    def nodes(self) -> list[Any]:
+        """The running nodes that would share this process."""
+        return [each.process for each in self._place.machine_nodes(self._place.number) if each.is_up]
 
     def fail(self, error: Exception) -> NoReturn:
         """Exit because of an error."""

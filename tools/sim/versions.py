@@ -6,7 +6,8 @@ levels. These checks fail if any other unsupported data reaches it, because the 
 
 from collections.abc import Iterable
 
-from madkv.levels import LATEST, LEVEL_KEY, decode_raise
+from madkv.levels import JOINT_CONSENSUS_LEVEL, LATEST, LEVEL_KEY, decode_raise
+from madkv.raft.configuration import Configuration
 from madkv.raft.messages import Append, EntryKind, Message, SnapshotChunk
 from madkv.state.leases import is_row
 from madkv.state.operations import WriteBatch, decode
@@ -36,6 +37,9 @@ def check_disk(disk_image: FakeDisk, known_level: int) -> None:
     """Check that a directory which an older version would open contains only data that it supports."""
     levels = [decode_raise(entry.payload) for entry in disk_image.log if entry.kind is EntryKind.LEVEL]
     assert max(levels, default=1) <= known_level, "an older version finds an entry that raises the level too far"
+    changes = [Configuration.decode(entry.payload) for entry in disk_image.log if entry.kind is EntryKind.CONFIGURATION]
+    is_joint = any(each.is_joint for each in changes)
+    assert not is_joint or known_level >= JOINT_CONSENSUS_LEVEL, "an older version finds a joint configuration"
     payloads = [entry.payload for entry in disk_image.log if entry.kind is EntryKind.OPERATION]
     unknown = {payload[1] for payload in payloads} - KINDS_KNOWN[known_level]
     assert not unknown, f"an older version finds operations of the kinds {unknown}"

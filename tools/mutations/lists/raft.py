@@ -192,12 +192,12 @@ MUTATIONS: list[Mutation] = [
         [
             (
                 (
-                    "        index = quorum_value(matched)\n"
+                    "        index = min(durable)\n"
                     "        if index > state.commit_index and state.log.term_of(index) == state.term:\n"
                     "            state.commit_to(index)"
                 ),
                 (
-                    "        reached = quorum_value(matched)\n"
+                    "        reached = min(durable)\n"
                     "        index = state.commit_index\n"
                     "        while index < reached and state.log.term_of(index + 1) == state.term:\n"
                     "            index += 1\n"
@@ -350,11 +350,8 @@ MUTATIONS: list[Mutation] = [
         "configuration.py",
         [
             (
-                "return 2 * len(self.voters.intersection(members)) > len(self.voters)",
-                (
-                    "numbers = {voter.replica for voter in self.voters}\n"
-                    "        return 2 * len(numbers & {member.replica for member in members}) > len(numbers)"
-                ),
+                "2 * len(voters.intersection(members)) > len(voters)",
+                "2 * len({each.replica for each in voters} & {each.replica for each in members}) > len(voters)",
             ),
         ],
     ),

@@ -348,11 +348,11 @@ MUTATIONS: list[tuple[str, str, list[tuple[str, str]]]] = [
         "madkv/raft/replacement.py",
         [
             (
-                "    for gone in sorted(voters):\n",
+                "    for gone in sorted(voters - outgoing):\n",
                 "    for standby in sorted(voters & wanted.learners):\n"
                 "        if len(voters) > 1:\n"
                 "            return Configuration(voters - {standby}, learners | {standby})\n"
-                "    for gone in sorted(voters):\n",
+                "    for gone in sorted(voters - outgoing):\n",
             )
         ],
     ),

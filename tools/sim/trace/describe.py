@@ -145,7 +145,7 @@ def entry_text(entry: Entry, name: NameOf) -> str:
 
 def members_text(configuration: Configuration, name: NameOf) -> str:
     """Describe a configuration's voters and learners."""
-    text = f"voters: {', '.join(map(name, sorted(configuration.voters)))}"
+    text = "voters: " + " -> ".join(", ".join(map(name, sorted(voters))) for voters in configuration.voter_sets)
     if configuration.learners:
         text += f"; learners: {', '.join(map(name, sorted(configuration.learners)))}"
     return text

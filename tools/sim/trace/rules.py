@@ -45,10 +45,11 @@ def commit_violation(machines: Sequence[Machine], core: RaftCore, index: int) ->
         return f"entry {index} is from term {term}, and a leader may count replicas only for its current term"
     if term is None or not voters <= {machine.member for machine in machines}:
         return ""  # The entry was compacted, or a since-replaced disk may have acknowledged it.
-    holders = [machine for machine in machines if machine.member in voters and is_on_disk(machine, index, term)]
-    if 2 * len(holders) > len(voters):
-        return ""
-    return f"entry {index} is on the disks of {', '.join(map(str, holders)) or 'none'} only, of {len(voters)} voters"
+    for each in core.configuration.voter_sets:
+        holders = [str(machine) for machine in machines if machine.member in each and is_on_disk(machine, index, term)]
+        if 2 * len(holders) <= len(each):
+            return f"entry {index} is on the disks of {', '.join(holders) or 'none'} only, of {len(each)} voters"
+    return ""
 
 
 def compaction_violation(machine: Machine) -> str:
