@@ -31,6 +31,8 @@ LATEST = 5
 """The highest level that this version of MadKV supports."""
 JOINT_CONSENSUS_LEVEL = 5
 """The lowest level at which a group's log may contain joint configurations."""
+FORMER_ADDRESSES_LEVEL = 5
+"""The lowest level at which a forced new cluster records the addresses of the lost machines."""
 
 
 @attrs.frozen

@@ -79,18 +79,27 @@ def check_others(manager: Path, files: TLSFiles | None, *, alone: bool) -> None:
             raise Rejected(f"this machine is not alone: {address} answers. `madkv remove` removes lost machines")
 
 
-def force_new_cluster(root: Path, number: int) -> None:
+def force_new_cluster(root: Path, number: int, allow_partial: bool = False) -> None:
     """Turn the replicas in this directory into a new cluster. Safe to repeat after a crash.
 
-    Raises MadKVError or OSError. If the copy of the data is incomplete, nothing is changed.
+    Several partitions need `allow_partial`. Each copy ends at its own point in time, so one may have a transaction
+    that another lacks. That cannot be detected, because a resolved transaction leaves no record.
+
+    Raises MadKVError or OSError. After a refusal, nothing is changed.
     """
-    marker, manager = root / ALONE, root / f"m.{number}"
+    marker, manager, servers = root / ALONE, root / f"m.{number}", sorted(root.glob(f"s*.{number}"))
+    if len(servers) > 1 and not allow_partial and not marker.exists():
+        raise Rejected(
+            f"this machine's copies of the {len(servers)} partitions may end at different times, so cross-partition "
+            "transactions may be only partly applied. Restore a backup instead, or accept that with "
+            "--allow-partial-transactions"
+        )
     disk = (parse_disk_id(marker.read_text()) if marker.exists() else None) or new_disk_id()
     me = Member(number, disk)
     with ExitStack() as stack:
         stores = {
-            place: stack.enter_context(closing(_opened(place, me)))
-            for place in (manager, *sorted(root.glob(f"s*.{number}")))
+            place: stack.enter_context(closing(_opened(place, me, shares=len(servers) - max(at - 1, 0))))
+            for at, place in enumerate((manager, *servers))
         }
         fsm = _state_in(stores[manager])
         if fsm.founded is None or not all(store.last_index for store in stores.values()):
@@ -107,7 +116,7 @@ def force_new_cluster(root: Path, number: int) -> None:
     marker.unlink()
 
 
-def _opened(place: Path, me: Member) -> DurableStorage:
+def _opened(place: Path, me: Member, shares: int) -> DurableStorage:
     """Open a replica's store, which an interrupted attempt may already have given its new identity."""
     directory = Directory(place, None, place.name, me.disk)
     before, empty = directory.identity, Configuration(frozenset())
@@ -116,10 +125,10 @@ def _opened(place: Path, me: Member) -> DurableStorage:
         raise Rejected(f"{place} has no data: this machine was still joining")
     directory.identity = _identity_of(me, before)
     try:
-        return DurableStorage(directory, empty)
+        return DurableStorage(directory, empty, shares=shares)
     except Damaged:
         directory.identity = before
-        return DurableStorage(directory, empty)
+        return DurableStorage(directory, empty, shares=shares)
 
 
 def _identity_of(me: Member, before: Identity) -> Identity:

@@ -60,6 +60,8 @@ class ClusterState:
         """The disk ids of all removed machines."""
         self.former: set[str] = set()
         """The ids of the clusters that this one was forced from (`madkv start --alone`)."""
+        self.former_addresses: set[Address] = set()
+        """The addresses of their other nodes."""
         self.epoch = 0
         """The partition map's epoch: 1 after bootstrap, incremented when a node moves or a machine joins or leaves."""
         self.level = 1

@@ -25,7 +25,7 @@ import attrs
 
 from madkv.addresses import Address, parse_address, show_address
 from madkv.errors import Busy, InvalidArgument, Rejected
-from madkv.levels import LEVEL_KEY, decode_level, encode_level
+from madkv.levels import FORMER_ADDRESSES_LEVEL, LEVEL_KEY, decode_level, encode_level
 from madkv.manager.cluster_state import ClusterState
 from madkv.manager.slot import Slot
 from madkv.partitions import MANAGERS
@@ -135,7 +135,7 @@ class ClusterFSM(ClusterState):
         """Rebuild the state from these rows. Raises ValueError if one is malformed."""
         self.founded, self.epoch, self.time_ms, self.level = None, 0, 0, 1
         self.slots, self.first_configurations, self.addresses, self._changed = {}, {}, {}, {}
-        self.left, self.removed, self.former = set(), set(), set()
+        self.left, self.removed, self.former, self.former_addresses = set(), set(), set(), set()
         moved: dict[tuple[int, int], Address] = {}
         for key, row in rows:
             if key == TIME_KEY:
@@ -156,7 +156,7 @@ class ClusterFSM(ClusterState):
             elif key[:1] == b"a" and len(key) == _SLOT_KEY.size and len(row) >= _EPOCH.size:
                 _, partition, replica = _SLOT_KEY.unpack(key)
                 if len(row) > _EPOCH.size:
-                    moved[partition, replica] = _address_in(row)
+                    moved[partition, replica] = _address_in(row[_EPOCH.size :])
                 else:
                     self.left.add((partition, replica))
                 self.epoch = max(self.epoch, *_EPOCH.unpack_from(row))
@@ -164,6 +164,7 @@ class ClusterFSM(ClusterState):
                 self.removed.add(key[1:])
             elif key[:1] == b"p":
                 self.former.add(key[1:].decode())
+                self.former_addresses.update(_address_in(each) for each in row[_EPOCH.size :].split(b",") if each)
             else:
                 raise ValueError(f"the key {key[:40]!r} does not belong in a manager's table")
         self.addresses |= moved
@@ -280,7 +281,12 @@ class ClusterFSM(ClusterState):
             return
         self.epoch += 1
         self.former.add(self.cluster)
-        self._changed[b"p" + self.cluster.encode()] = _EPOCH.pack(self.epoch)
+        others = {address for (_, replica), address in self.addresses.items() if replica != me.replica}
+        lost = sorted(others) if self.level >= FORMER_ADDRESSES_LEVEL else []
+        self.former_addresses.update(lost)
+        self._changed[b"p" + self.cluster.encode()] = (
+            _EPOCH.pack(self.epoch) + ",".join(map(show_address, lost)).encode()
+        )
         self.founded = attrs.evolve(self.founded, managers=first)
         self._changed[_FOUND_KEY] = encode(0, self.founded)
         for place, slot in list(self.slots.items()):
@@ -313,8 +319,8 @@ class ClusterFSM(ClusterState):
         self._changed[_FIRST_KEY.pack(b"c", partition)] = first.encode()
 
 
-def _address_in(row: bytes) -> Address:
+def _address_in(text: bytes) -> Address:
     try:
-        return parse_address(row[_EPOCH.size :].decode())
+        return parse_address(text.decode())
     except InvalidArgument as error:
         raise ValueError(str(error)) from None

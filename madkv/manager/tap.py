@@ -20,6 +20,7 @@ from madkv.limits import CONNECT_SECONDS_MAX, REPLICAS_MAX
 from madkv.manager.address_order import SLOW, Place
 from madkv.manager.bootstrap import Bootstrap, IntroduceRequest, IntroduceResponse
 from madkv.manager.cluster_state import VOTERS_MAX, cluster_id
+from madkv.manager.former_clusters import FormerClusters
 from madkv.manager.initial_ranges import initial_ranges
 from madkv.manager.logged_state import LoggedState
 from madkv.manager.placement import ClusterFSM
@@ -111,6 +112,7 @@ class Manager(Node):
         self._settings = settings
         self._fsm = ClusterFSM()
         self._logged: LoggedState | None = None
+        self._former = FormerClusters(reactor, self._fsm, self._probe)
         self._bootstrap: Bootstrap | None = None
         self._joins = joins
         self._has_warned = False  # about addresses in --servers that differ from the cluster's
@@ -143,7 +145,12 @@ class Manager(Node):
             self._bootstrap.stop()
         if self._next_reconcile is not None and self._next_reconcile.active():
             self._next_reconcile.cancel()
+        self._former.stop()
         await super().close()
+
+    def recognise_former(self, cluster: str, where: str) -> bool:
+        """Extend Node: a manager knows the former clusters."""
+        return self._former.recognise(cluster, where)
 
     def known_addresses(self) -> tuple[tuple[str, ...], tuple[str, ...]]:
         """Return the servers' addresses. Servers know the managers' client addresses, but a manager does not."""
@@ -220,6 +227,7 @@ class Manager(Node):
         except (ConnectError, ConnectionClosed, DNSLookupError, MadKVError) as error:
             return str(error).rstrip(".")
         cluster = hello.get(b"cluster", b"")
+        self._former.recognise(shown(cluster), show_address(address))
         if hello.get(b"role") == b"solo" or cluster not in (b"", self._service.cluster):
             return f"{shown(hello[b'node'])} of another cluster answers there"
         return MANAGERS if node.partition is None else node.partition, node.replica or 0
@@ -314,6 +322,7 @@ class Manager(Node):
             if settings is not None and host.level.is_initialised(self.leadership_changed):
                 self._propose(Found(settings, self._first(), initial_ranges(settings.partitions, settings.splits)))
             return
+        self._former.start_polling()
         core, wanted = host.replica.core, self._fsm.wanted(MANAGERS)
         if self._next_reconcile is not None and self._next_reconcile.active():
             is_odd, may_grow = len(wanted.voters) % 2 == 1, len(wanted.learners) > 1 and len(wanted.voters) < VOTERS_MAX
@@ -356,7 +365,7 @@ class Manager(Node):
         waiting = "for its log to be committed" if self._fsm.founded is None else state.waiting_message() or ""
         facts |= {"epoch": self._fsm.epoch, "server_rf": state.settings.rf, "waiting": waiting}
         if state.former:
-            facts["former"] = sorted(state.former)
+            facts |= {"former": sorted(state.former), "former_running": ", ".join(self._former.running)}
         facts["nodes"] = {
             state.name_of(partition, replica): {
                 "disk": slot.disk.hex(),

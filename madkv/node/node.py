@@ -151,6 +151,8 @@ class ReplicaHost:
         )
         self.level = GroupLevel(self.replica, group, self.links.known_level, reactor)
         self.links.on_event = lambda what, replica: self.replica.events.add(what, peer=replica)
+        self.links.on_removed = lambda why: node.process.leave(why)
+        self.links.is_former = lambda *peer: any(each.recognise_former(*peer) for each in node.process.nodes)
         if setup.address is not None:
             address, self._discovery = parse_address(setup.address), Discovery(reactor, setup, self.links, node.tls)
             self.links.advertised = None if address[0] in WILDCARDS else address
@@ -333,6 +335,10 @@ class Node(Service):
 
     def leadership_changed(self) -> None:
         """Handle a change or loss of the group's leader. This runs inside the replica's step."""
+
+    def recognise_former(self, cluster: str, where: str) -> bool:
+        """Return whether this store was forced from `cluster`, which has a node running at `where`."""
+        return False
 
     def known_addresses(self) -> tuple[tuple[str, ...], tuple[str, ...]]:
         """Return the locally known addresses of the managers and of the servers."""

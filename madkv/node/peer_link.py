@@ -14,7 +14,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from madkv.addresses import Address, is_loopback, parse_address, show_address
-from madkv.errors import Busy, InvalidArgument, MadKVError, Rejected, UnknownCommand, VersionMismatch, shown
+from madkv.errors import Busy, InvalidArgument, MadKVError, Rejected, Removed, UnknownCommand, VersionMismatch, shown
 from madkv.limits import (
     CLOSE_SECONDS_MAX,
     PEER_CONNECT_SECONDS_MAX,
@@ -110,6 +110,7 @@ class LinkOwner(Protocol):
     is_stopped: bool
     on_event: Callable[[str, int], None]
     on_unreachable: Callable[[], None]
+    on_removed: Callable[[str], None]
     on_rival: Callable[[str, bool], None]
 
     def name_of(self, replica: int) -> str: ...
@@ -288,7 +289,9 @@ class Link:
         except (Rejected, VersionMismatch) as error:
             self._delay = RETRY_SECONDS_MAX
             why = f"{self._peer} refuses this replica: {error}"
-            if isinstance(error, Rejected) and address == self._address and not self._was_found:
+            if isinstance(error, Removed):
+                self._links.on_removed(why)
+            elif isinstance(error, Rejected) and address == self._address and not self._was_found:
                 self._is_refused = True
                 self._links.peer_rejected(self._replica, why)
             return why

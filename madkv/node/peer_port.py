@@ -20,6 +20,7 @@ from madkv.errors import (
     MadKVError,
     ProtocolError,
     Rejected,
+    Removed,
     VersionMismatch,
     shown,
 )
@@ -126,11 +127,11 @@ class PeerProtocol(BoxProtocol):
             raise ProtocolError("a second PeerHello")
         factory = self._factory
         links = factory.links
-        replica = -1
+        replica, host = -1, getattr(self.transport.getPeer(), "host", "")
         try:
             if links is None or links.is_stopped:
                 raise Busy("it is starting" if links is None else "it is shutting down")
-            replica, port = _check_hello(links, box, self.certified)
+            replica, port = _check_hello(links, box, self.certified, host)
             disk = take_bytes(box, b"disk")
             if len(disk) != DISK_ID_BYTES:
                 raise InvalidArgument(f"a disk id has {DISK_ID_BYTES} bytes; this one has {len(disk)}")
@@ -161,7 +162,6 @@ class PeerProtocol(BoxProtocol):
         if len(theirs) > MEMBER_CONNECTIONS_MAX:
             links.peer_disconnected(theirs[0]).drop("superseded by connections from other disks of its replica")
         self.send(codec.answer(tag, links.hello_response()))
-        host = getattr(self.transport.getPeer(), "host", "")
         links.peer_connected(self._sender, [*filter(None, (advertised_in(box, host), (host, port)))] if host else [])
 
     def _hello_timed_out(self) -> None:
@@ -199,8 +199,8 @@ class PeerProtocol(BoxProtocol):
         self.release()
 
 
-def _check_hello(links: PeerLinks, box: Box, certified: frozenset[str] | None) -> tuple[int, int]:
-    """Validate a PeerHello, and return the sender's replica number and p2p port.
+def _check_hello(links: PeerLinks, box: Box, certified: frozenset[str] | None, host: str) -> tuple[int, int]:
+    """Validate a PeerHello from `host`, and return the sender's replica number and p2p port.
 
     Raises Rejected, VersionMismatch or InvalidArgument if the sender does not belong to this group.
     """
@@ -213,6 +213,11 @@ def _check_hello(links: PeerLinks, box: Box, certified: frozenset[str] | None) -
     ports = take_ports(box, b"ports")
     check_claim(certified, other)
     if cluster != links.cluster:
+        advertised = advertised_in(box, host)
+        if links.is_former(cluster, host if advertised is None else show_address(advertised)):
+            raise Removed(
+                f"it has gone on alone, as cluster {links.cluster}: to join it, start this one on an empty directory"
+            )
         raise Rejected(
             f"{me} belongs to cluster {links.cluster}, {other} to cluster {cluster}; see their --backer and --peers"
         )

@@ -111,6 +111,10 @@ class PeerLinks:
         """Called if a peer is connected to another process with this disk id, with its address and whether it is
         older.
         """
+        self.on_removed: Callable[[str], None] = lambda why: None
+        """Called if a peer has forced a new cluster from this one, which must then stop serving."""
+        self.is_former: Callable[[str, str], bool] = lambda cluster, where: False
+        """Returns whether this store was forced from the cluster of the peer at `where`."""
         self.advertised: Address | None = None
         """The machine's address as the operator gave it; None for a separate daemon."""
         self.incarnation = Incarnation()

@@ -267,6 +267,11 @@ def _node_problems(status: Status, group: Statuses) -> list[str]:
         faults.append(f"is {lag:,} entries behind")
     if seconds := status.get("stalled_seconds"):
         faults.append(f"waits for its disk, which has done nothing for {seconds} s")
+    if where := status.get("former_running"):
+        faults.append(
+            f"has just seen the store from before `--alone` running at {where}, which may have writes that this one "
+            "lacks: stop it there"
+        )
     if status.get("certificate_days", 0) < 0:
         faults.append("has a certificate that has expired")
     return faults

@@ -36,6 +36,7 @@ _KINDS = {
     "voters": list,
     "events": list,
     "former": list,
+    "former_running": str,
     "calls": dict,
     "nodes": dict,
 }

@@ -101,6 +101,20 @@ def test_a_machine_that_was_still_joining_has_no_copy(tmp_path: Path) -> None:
     assert not (tmp_path / ALONE).exists()
 
 
+def test_several_partitions_need_consent_to_partial_transactions(tmp_path: Path) -> None:
+    unpack(JOINED, tmp_path)
+    (tmp_path / "s1.0").mkdir()
+    before = {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()}
+    with pytest.raises(Rejected, match=r"copies of the 2 partitions .* --allow-partial-transactions"):
+        force_new_cluster(tmp_path, 0)
+    assert {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()} == before
+    with pytest.raises(Rejected, match=r"s1\.0 has no data"):  # the next check
+        force_new_cluster(tmp_path, 0, allow_partial=True)
+    (tmp_path / ALONE).write_text("00" * 16)  # An interrupted attempt had the consent.
+    with pytest.raises(Rejected, match=r"s1\.0 has no data"):
+        force_new_cluster(tmp_path, 0)
+
+
 def test_one_machine_continues_and_the_others_cannot_return(tmp_path: Path) -> None:
     with ExitStack() as stack:
 

@@ -133,6 +133,9 @@ class Machine:
         if self.reactor is not None:
             self.kill()
 
+    def leave(self, why: str) -> None:
+        self.store.world.later(0, self.fail, Rejected(why))
+
     def refuse(self, why: str) -> NoReturn:
         self.fail(Rejected(why))
         raise ProcessExited

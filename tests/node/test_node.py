@@ -35,10 +35,11 @@ class Leading:
             commit_index=0,
             ticks=0,
             leading=None,
+            member=A,
         )
         self.steps: list[Configuration] = []
         machine = StateMachine(MemoryStore(), first_ownership=NOTHING)
-        replica = SimpleNamespace(core=self.core, change_members=self.steps.append)
+        replica = SimpleNamespace(core=self.core, request_members=self.steps.append)
         self.server: Any = ClusteredServer.__new__(ClusteredServer)
         self.server._targets, self.server._reported = {}, NO_MEMBERS
         self.server._host = SimpleNamespace(leads=True, fsm=machine, replica=replica)
@@ -128,17 +129,18 @@ def test_a_manager_does_not_reconfigure_from_stale_state() -> None:
         founded=1, wanted=lambda partition: Configuration(frozenset((A, B, NEW))), numbers_left=lambda partition: ()
     )
     core = SimpleNamespace(
-        configuration=Configuration(frozenset((A, B))), progress={}, term=1, commit_index=0, leading=None
+        configuration=Configuration(frozenset((A, B))), progress={}, term=1, commit_index=0, leading=None, member=A
     )
-    replica = SimpleNamespace(core=core, change_members=steps.append, read=lambda key, released: read.append(released))
+    replica = SimpleNamespace(core=core, request_members=steps.append, read=lambda key, released: read.append(released))
     manager: Any = Manager.__new__(Manager)
     manager.reactor, manager._fsm = Clock(), machine
-    manager._host = SimpleNamespace(leads=True, replica=replica, member=A)
+    manager._host = SimpleNamespace(leads=True, replica=replica, member=A, fsm=machine)
+    manager._former = SimpleNamespace(start_polling=lambda: None)
     manager._first = lambda: Configuration(frozenset((A, B)))
     manager.setup = SimpleNamespace(ports=(1, 2))
     manager._settings = SimpleNamespace(difference=lambda other, **_: None)
     manager._has_warned = True
-    machine.settings, machine.addresses = None, {}
+    machine.settings, machine.addresses, machine.level = None, {}, 1
     manager.learn = lambda addresses, left: None
     manager._reconcile()
     assert (len(read), steps) == (1, [])

@@ -117,7 +117,7 @@ class GrowthSimulation(ClusterSimulation):
 
     def __init__(self, seed: int, known_level: int | None = None) -> None:
         super().__init__(seed)
-        self._known_level = known_level or self.world.rng.choice(KNOWN_LEVELS)
+        known_level = known_level or self.world.rng.choice(KNOWN_LEVELS)
         self._joins_started = 0
         self._wanted = self.world.rng.choice(JOIN_COUNTS)
         self._joining: dict[bytes, str] = {}  # hosts of joining machines, by disk id
@@ -129,10 +129,10 @@ class GrowthSimulation(ClusterSimulation):
             assert isinstance(group, GrowingGroup)
             group.stepped, group.joined, group.removed = self._stepped, self._joined, self._note_removal
             for node in group.nodes:
-                self._adopt(node)
+                self._adopt(node, known_level)
 
-    def _adopt(self, node: Node) -> None:
-        node.leaves, node.machine_nodes, node.known_level = self._leaves, self._of, self._known_level
+    def _adopt(self, node: Node, known_level: int) -> None:
+        node.leaves, node.machine_nodes, node.known_level = self._leaves, self._of, known_level
 
     def _shape(self) -> tuple[int, int, int]:
         return self.world.rng.choice(GROWING_SHAPES)
@@ -234,7 +234,7 @@ class GrowthSimulation(ClusterSimulation):
             if number == len(group.machines):
                 node = Node(group, number)
                 node.ended = self._operator.ended
-                self._adopt(node)
+                self._adopt(node, group.nodes[0].known_level)
                 node.is_absent = True
                 group.machines.append(node)
                 if group.is_managers:

@@ -1,0 +1,103 @@
+"""After `--alone`, a former majority that was only paused is stopped or reported."""
+
+from pathlib import Path
+
+import pytest
+
+from madkv.machine.force_new_cluster import _identity_of
+from madkv.manager.former_clusters import POLL_SECONDS, REPORT_SECONDS
+from madkv.manager.placement import ClusterFSM
+from madkv.node_id import NodeId
+from madkv.partitions import MANAGERS
+from madkv.raft.configuration import Configuration, Member
+from madkv.raft.messages import Entry, EntryKind, HardState
+from madkv.settings import Settings
+from madkv.state.operations import Found, GoAlone, Join, RaiseLevel, Register, Tick, encode
+from madkv.status.health import ailments
+from madkv.storage.batch import Batch
+from madkv.storage.directory import ADDRESSES_FILE
+from tests.node.simulated_machines import Machine, Store
+from tools.sim.fake_storage import FakeStorage
+
+ME = Member(0, b"the new disk id.")
+
+
+def go_alone(machine: Machine) -> None:
+    """Do to a stopped machine's fake stores what `force_new_cluster` does to real ones."""
+    alone = Configuration(frozenset((ME,)))
+    for partition, directory in machine.directories.items():
+        store = FakeStorage(directory.disk, alone)
+        index, term = store.last_index, store.hard_state.term + 1
+        operation = encode(0, GoAlone(*ME) if partition == MANAGERS else Tick())
+        entries = (
+            Entry(index + 1, term, EntryKind.CONFIGURATION, alone.encode()),
+            Entry(index + 2, term, EntryKind.OPERATION, operation),
+        )
+        batch = Batch(HardState(term, ME), entries)
+        store.write(batch)
+        store.written(batch)
+        directory.identity = _identity_of(ME, directory.identity)
+        (directory.path / ADDRESSES_FILE).unlink(missing_ok=True)
+    machine.previous = None
+
+
+def problems(machine: Machine) -> str:
+    return "\n".join(ailments({NodeId(None, 0): machine.nodes[1]._status()}, None))
+
+
+def test_a_former_majority_exits_when_it_reaches_the_new_store(tmp_path: Path) -> None:
+    store = Store(tmp_path, 3)
+    first, *others = store.machines
+    first.kill()
+    go_alone(first)
+    first.start()
+    store.until(lambda: all(each.exit_message for each in others), seconds=3)
+    assert all("has gone on alone" in each.exit_message for each in others)
+    assert "running at 10.0.0.2:3777, 10.0.0.3:3777" in problems(first)
+    store.run(REPORT_SECONDS + 1)
+    assert "--alone" not in problems(first)
+
+
+def test_a_server_alone_is_stopped_too(tmp_path: Path) -> None:
+    """Servers that run as separate daemons keep serving without their managers."""
+    store = Store(tmp_path, 3)
+    first, second, _ = store.machines
+    first.kill()
+    second.hosts[1].links.stop()
+    go_alone(first)
+    first.start()
+    store.until(lambda: bool(second.exit_message), seconds=3)
+    assert second.exit_message.startswith("s0.0 (10.0.0.1:3777) refuses this replica: it has gone on alone")
+
+
+def test_a_former_majority_that_does_not_know_the_new_address_is_reported(tmp_path: Path) -> None:
+    store = Store(tmp_path, 3)
+    first, *others = store.machines
+    first.kill()
+    go_alone(first)
+    first.move("10.0.0.9")
+    store.internet.dark.update(each.ip for each in others)
+    first.start()
+    store.run(POLL_SECONDS / 2)
+    assert "--alone" not in problems(first)
+    store.internet.dark.difference_update(each.ip for each in others)
+    store.until(lambda: "running at 10.0.0.2:3777, 10.0.0.3:3777" in problems(first), seconds=POLL_SECONDS)
+    assert not any(each.exit_message for each in others), "a rehearsal on a copy must not stop the original"
+
+
+@pytest.mark.parametrize(("level", "addresses"), [(4, set()), (5, {("kv1", 3777), ("::1", 3778)})])
+def test_the_lost_addresses_are_stored_from_level_5_on(level: int, addresses: set[tuple[str, int]]) -> None:
+    founder, state, restored = Configuration(frozenset((Member(0, bytes(16)),))), ClusterFSM(), ClusterFSM()
+    operations = (
+        RaiseLevel(level),
+        Found(Settings(1, (("kv0", 3777),)), founder, ((b"", 0),)),
+        Register(0, 0, bytes(16), ()),
+        Join(b"1" * 16, ("kv1", 3777)),
+        Join(b"2" * 16, ("::1", 3778)),
+        GoAlone(*ME),
+    )
+    for index, operation in enumerate(operations, 1):
+        assert state.apply(index, 0, operation) is None
+    rows = [(key, row) for key, row in state.take_changes().items() if row is not None]
+    restored.restore(rows, len(operations))
+    assert state.former_addresses == restored.former_addresses == addresses
