@@ -15,11 +15,11 @@ from madkv.addresses import show_address
 from madkv.errors import Rejected, Removed
 from madkv.levels import LATEST
 from madkv.manager.cluster_state import cluster_id
-from madkv.manager.placement import ClusterFSM
+from madkv.manager.logged_state import state_in
 from madkv.node.address_cache import AddressCache
 from madkv.raft.configuration import Configuration, Member
 from madkv.raft.messages import Entry, EntryKind, HardState
-from madkv.state.operations import GoAlone, Operation, WriteBatch, decode, encode
+from madkv.state.operations import GoAlone, Operation, WriteBatch, encode
 from madkv.status.query import ask_statuses
 from madkv.storage.batch import Batch
 from madkv.storage.directory import (
@@ -38,7 +38,6 @@ from madkv.wire.transactions import encode_number, token_at
 from madkv.wire.writes import RAISE_TOKEN, single
 
 ALONE = "ALONE"
-READ_BYTES = 1 << 20
 
 
 def begin_alone(root: Path, number: int, alone: bool, is_new: bool, files: TLSFiles | None) -> bool:
@@ -101,7 +100,7 @@ def force_new_cluster(root: Path, number: int, allow_partial: bool = False) -> N
             place: stack.enter_context(closing(_opened(place, me, shares=len(servers) - max(at - 1, 0))))
             for at, place in enumerate((manager, *servers))
         }
-        fsm = _state_in(stores[manager])
+        fsm = state_in(stores[manager])
         if fsm.founded is None or not all(store.last_index for store in stores.values()):
             raise Rejected(f"{root} has no complete copy of the data: this machine was still joining")
         write_durably(marker, f"{disk.hex()}\n")
@@ -133,19 +132,6 @@ def _opened(place: Path, me: Member, shares: int) -> DurableStorage:
 
 def _identity_of(me: Member, before: Identity) -> Identity:
     return attrs.evolve(before, cluster=cluster_id(Configuration(frozenset((me,)))), disk=me.disk)
-
-
-def _state_in(store: DurableStorage) -> ClusterFSM:
-    """Return the managers' state as of the last entry in the log."""
-    fsm = ClusterFSM()
-    fsm.restore(store.sessions(), store.applied_index)
-    while fsm.last_applied < store.last_index:
-        for entry in store.entries(fsm.last_applied + 1, store.last_index, READ_BYTES):
-            if entry.kind in (EntryKind.OPERATION, EntryKind.LEVEL):
-                fsm.apply(entry.index, *decode(entry.payload))
-            else:
-                fsm.skip(entry.index)
-    return fsm
 
 
 def _separate(store: DurableStorage, me: Member, operation: Operation) -> None:

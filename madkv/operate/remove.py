@@ -7,13 +7,14 @@ command only observes those steps, so it is safe to interrupt.
 import time
 from collections.abc import Mapping
 
-from madkv.addresses import parse_address, show_address
+from madkv.addresses import parse_address, parse_addresses, show_address
 from madkv.console import Progress, run, tell
 from madkv.errors import ClusterUnreachable, MadKVError
 from madkv.node_id import NodeId, parse_node
 from madkv.operate.groups import LEADERLESS_SECONDS_MAX, POLL_SECONDS, Groups
 from madkv.partitions import MANAGERS
-from madkv.status.health import group_of, leader_of, slot_state, slots_of, spare_machines, why_needed
+from madkv.status.health import Statuses, group_of, leader_of, slot_state, slots_of, spare_machines, why_needed
+from madkv.status.machines import outages
 from madkv.status.survey import ClusterStatus, survey_cluster
 from madkv.wire import codec
 from madkv.wire.boxes import field
@@ -25,9 +26,10 @@ def remove(address: str, managers: str) -> int:
     def work() -> str:
         gone = show_address(parse_address(address))
         groups = Groups(managers)
-        slots = {parse_node(name): slot for name, slot in slots_of(groups.cluster_status.statuses).items()}
+        statuses = groups.cluster_status.statuses
+        slots = {parse_node(name): slot for name, slot in slots_of(statuses).items()}
         if not slots:
-            raise ClusterUnreachable("no manager leads: try again")
+            raise ClusterUnreachable(f"no manager leads: {_way_out(statuses)}")
         disks = {node: slot["disk"] for node, slot in slots.items() if slot["address"] == gone}
         others = sorted({slot["address"] for slot in slots.values()} - {"", gone})
         if not disks:
@@ -39,12 +41,23 @@ def remove(address: str, managers: str) -> int:
                 f"`madkv replace-disk {first} --managers …`, then start it on an empty directory"
             )
         for node in disks:
-            if needed := why_needed(node, group_of(groups.cluster_status.statuses, node.group)):
+            group = group_of(statuses, node.group)
+            if leader_of(group) is None:
+                raise MadKVError(f"group {node.group} has no leader: {_way_out(statuses)}")
+            if needed := why_needed(node, group):
                 raise MadKVError(f"group {node.group} needs {node}: {needed}")
         groups.call(MANAGERS, codec.REMOVE, field(b"disk", bytes.fromhex(disks[first])))
-        return f"{gone} is removed; {_left(_await_reconfiguration(','.join(others), disks))}"
+        # A manager that runs as a separate daemon has no registered address.
+        remaining = dict.fromkeys((*map(show_address, parse_addresses(managers)), *others))
+        cluster = _await_reconfiguration(",".join(each for each in remaining if each != gone), disks)
+        return f"{gone} is removed; {_left(cluster)}"
 
     return run("remove", work)
+
+
+def _way_out(statuses: Statuses) -> str:
+    """Return the advice for a group without a leader. Only an election is worth waiting for."""
+    return "; ".join(line for line in outages(statuses) if "no majority" in line) or "try again"
 
 
 def _await_reconfiguration(others: str, disks: Mapping[NodeId, str]) -> ClusterStatus | None:
@@ -70,8 +83,8 @@ def _await_reconfiguration(others: str, disks: Mapping[NodeId, str]) -> ClusterS
 def _is_reconfigured(cluster: ClusterStatus, gone: NodeId, disk: str) -> bool:
     """Return whether a node's group is fully reconfigured without it, which leaves an odd number of voters.
 
-    An even number is final too if another machine died just before its promotion. The voters then change when that
-    machine is removed.
+    If another machine died just before its promotion, the voters change only when that one is removed too. Until then
+    their number is even or, with joint consensus, they still include this node.
     """
     group = group_of(cluster.statuses, gone.group)
     leader = leader_of(group)
@@ -79,7 +92,8 @@ def _is_reconfigured(cluster: ClusterStatus, gone: NodeId, disk: str) -> bool:
     voters, member = status.get("voters", []), f"{gone.replica or 0}/{disk[:4]}"
     died = any(slot_state(cluster.statuses, node) == "catching up" for node, status in group.items() if status is None)
     is_without = bool(voters) and member not in (*voters, *status.get("learners", []))
-    return is_without and (len(voters) % 2 == 1 or died)
+    is_odd = len(voters) % 2 == 1
+    return (is_without and (is_odd or died)) or (is_odd and died)
 
 
 def _left(cluster: ClusterStatus | None) -> str:

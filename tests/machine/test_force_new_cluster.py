@@ -82,7 +82,7 @@ def check(root: Path, before: str) -> None:
     ((cluster, disk),) = identities
     me = Configuration(frozenset((Member(0, disk),)))
     assert [store.configurations[-1][1] for store in stores] == [me, me]
-    machine = module._state_in(stores[0])
+    machine = module.state_in(stores[0])
     assert (machine.cluster, machine.former) == (cluster, {before})
     assert cluster != before
     assert machine.slots.keys() == {(0, 0), (MANAGERS, 0)}

@@ -1,5 +1,6 @@
 """When `madkv remove` is complete, and which nodes it refuses to remove."""
 
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -33,6 +34,45 @@ def test_removal_does_not_wait_for_a_dead_machine() -> None:
     """The machine died just before its promotion to voter. The operator has to remove it too."""
     assert removing._is_reconfigured(look("0/aaaa 4/eeee", "rrcrr", silent=2), GONE, GONE_DISK)
     assert not removing._is_reconfigured(look("0/aaaa 1/2222", "rrcrr", silent=2), GONE, GONE_DISK)
+    assert removing._is_reconfigured(look("0/aaaa 1/2222 4/eeee", "rrcrr", silent=2), GONE, GONE_DISK)
+
+
+def pretend(monkeypatch: pytest.MonkeyPatch, statuses: dict[NodeId, Any]) -> list[str]:
+    """Let `remove` find these statuses. Return the address lists at which it waits for the reconfiguration."""
+    cluster, polled = ClusterStatus(0.0, statuses, None, []), []
+    groups = SimpleNamespace(cluster_status=cluster, call=lambda *request: {})
+    monkeypatch.setattr(removing, "Groups", lambda managers: groups)
+    monkeypatch.setattr(removing, "_await_reconfiguration", lambda others, disks: polled.append(others))
+    return polled
+
+
+def grown(leader: int | None) -> dict[NodeId, Any]:
+    """Return the statuses of a cluster that grew from the daemons `m` and `s0`, and whose third machine is down."""
+    addresses = {"m.0": "", "s0.0": "kv0:3777", "m.1": "kv1:3777", "s0.1": "kv1:3777"}
+    addresses |= {"m.2": "kv2:3777", "s0.2": "kv2:3777"}
+    slots = {name: {"state": "registered", "address": at, "disk": "11" * 16} for name, at in addresses.items()}
+    common = {"term": 1, "applied": 9, "leader": leader, "voters": ["0/aaaa", "1/bbbb", "2/cccc"], "nodes": slots}
+    statuses: dict[NodeId, Any] = {}
+    for partition in (None, 0):
+        statuses[NodeId(partition, None)] = common | {"role": "follower" if leader is None else "leader"}
+        statuses[NodeId(partition, 1)] = None if leader is None else common | {"role": "follower"}
+        statuses[NodeId(partition, 2)] = None
+    return statuses
+
+
+def test_a_lost_machine_leaves_a_cluster_that_grew_from_separate_daemons(monkeypatch: pytest.MonkeyPatch) -> None:
+    polled = pretend(monkeypatch, grown(leader=0))
+    assert remove("kv2:3777", "kv0:3666") == 0
+    assert polled == ["kv0:3666,kv0:3777,kv1:3777"], "the first manager is only known from --managers"
+
+
+def test_without_a_majority_the_advice_is_not_to_retry(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    pretend(monkeypatch, grown(leader=None))
+    assert remove("kv2:3777", "kv0:3666") == 2
+    said = capsys.readouterr().err
+    assert "start kv1:3777 or kv2:3777" in said and "--alone" in said and "try again" not in said
 
 
 def test_separate_daemons_cannot_be_removed(
@@ -43,12 +83,7 @@ def test_separate_daemons_cannot_be_removed(
         for name, address in (("m.0", ""), ("m.1", ""), ("s0.0", "10.0.0.1:3777"), ("s0.1", "10.0.0.2:3777"))
     }
     statuses = {NodeId(None, 0): {"role": "leader", "term": 1, "nodes": slots}}
-
-    class Groups:
-        def __init__(self, managers: str) -> None:
-            self.cluster_status = ClusterStatus(0.0, statuses, None, [])
-
-    monkeypatch.setattr(removing, "Groups", Groups)
+    pretend(monkeypatch, statuses)
     assert remove("10.0.0.2:3777", "10.0.0.1:3666") == 1
     assert capsys.readouterr().err == (
         "madkv remove: s0.1 at 10.0.0.2:3777 runs as a process of its own, and cannot be removed. If its disk is lost: "

@@ -145,6 +145,13 @@ class DyingNewcomerTest(MachinesTestCase):
     def test_a_dead_machine_gets_no_vote_at_level_4(self) -> None:
         self.check_dead_machine_gets_no_vote(4)
 
+    def test_level_4_changes_one_voter_at_a_time(self) -> None:
+        """Release 846bc90 could not read a joint configuration."""
+        self.begin(0, 4)
+        self.grow(3)
+        counts = self.simulation.world.counts
+        self.assertEqual((counts["growth: 1 to 3 votes"], counts["growth: 2 to 3 votes"]), (0, 2))
+
     def check_death_at_its_vote(self, victim: int, group: int) -> None:
         """The victim dies when a group's leader has appended the entry that makes it a voter."""
         self.begin(0)

@@ -3,6 +3,7 @@
 from tools.mutations.lists.addresses import MUTATIONS as ADDRESSES
 from tools.mutations.lists.coordination import MUTATIONS as COORDINATION
 from tools.mutations.lists.invitations import MUTATIONS as INVITATIONS
+from tools.mutations.lists.membership import MUTATIONS as MEMBERSHIP
 from tools.mutations.lists.monitoring import MUTATIONS as MONITORING
 from tools.mutations.lists.nodes import MUTATIONS as NODES
 from tools.mutations.lists.raft import MUTATIONS as RAFT
@@ -68,6 +69,16 @@ LISTS = (
     ),
     MutationSuite(
         "monitoring", "madkv", MONITORING, (tests("tests/status/test_machines.py", "tests/monitor/test_probes.py"),)
+    ),
+    MutationSuite(
+        "membership",
+        "madkv",
+        MEMBERSHIP,
+        (
+            tests("tests/raft/test_joint_consensus.py", "tests/raft/test_replacement.py"),
+            tests("tests/manager/test_former_clusters.py", "tests/simulation/test_leaving_machines.py"),
+            tests("tests/machine/test_force_new_cluster.py"),
+        ),
     ),
     MutationSuite(
         "transactions",
@@ -194,6 +205,30 @@ REQUIRED: dict[str, tuple[str, ...]] = {
     ),
     "a new machine that votes too early": ("simulation: a machine that joins votes before it has caught up",),
     "from one vote to three in one entry": ("simulation: from one vote to three in one entry",),
+    "a joint quorum that lacks a majority of one voter set": (
+        "membership: a majority of either voter set elects",
+        "membership: a majority of either voter set commits",
+        "membership: only the new voters confirm reads",
+    ),
+    "a joint transition that starts or ends at the wrong time": (
+        "membership: a joint configuration is left before it is committed",
+        "membership: a joint configuration starts from other voters",
+        "membership: a postponed second entry is never appended",
+        "membership: a joint configuration counts as stable",
+        "membership: a joint configuration below format level 5",
+    ),
+    "a membership change that depends on a dead machine": (
+        "membership: a dead learner gets a vote",
+        "membership: an earlier heartbeat shows that a learner is alive",
+        "membership: the voters shrink to a dead quorum",
+        "membership: a joint transition to an even number of voters",
+        "membership: a removed machine exits before it is replaced",
+    ),
+    "silent damage after a forced new cluster": (
+        "membership: a former majority keeps running",
+        "membership: the former addresses are not polled",
+        "membership: part of a transaction is served without consent",
+    ),
     "one number for two machines": ("simulation: one number for two machines",),
     "a machine that votes on an empty disk": ("simulation: a machine that joins again keeps the id of its lost disk",),
     "the last vote removed": ("simulation: the last vote is removed",),
