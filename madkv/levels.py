@@ -22,6 +22,7 @@ from madkv.limits import (
     KIB,
     MIB,
     PAGE_BYTES_MAX,
+    PREPARE_RANGES_MAX,
     SESSION_CALLS_MAX,
     UNSENT_BYTES_MAX,
     VALUE_BYTES_MAX,
@@ -122,6 +123,7 @@ class PrepareLimits:
 
 PREPARE_LIMITS = PrepareLimits()
 
+assert PREPARE_LIMITS.ranges_max == PREPARE_RANGES_MAX
 assert set(SESSION_LIMITS) == set(range(1, LATEST + 1))
 for _limits in SESSION_LIMITS.values():
     assert _limits.calls_max >= SESSION_CALLS_MAX, "clients may have this many calls in flight"

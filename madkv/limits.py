@@ -249,6 +249,8 @@ TURN_SECONDS_MAX = 0.25
 """How long a transaction's turn may defer other writes to its keys."""
 TURN_WAIT_SECONDS = 1.0
 """How long a server waits before responding that a turn has not started. The client retries, and keeps its place."""
+TURN_RENEWED_SECONDS_MAX = 10.0
+"""How long a client may keep renewing a turn while it waits for its turns in other groups."""
 TURN_STREAK_SECONDS = 0.1
 """After back-to-back turns for this long, their keys are left open for a quarter of the streak's duration."""
 TURNS_MAX = 1024
@@ -258,6 +260,11 @@ compared with it. Further transactions run without a turn.
 """
 TURN_RANGES_MAX = 16
 """Keys and ranges covered by one turn."""
+PREPARE_RANGES_MAX = 1000
+"""Ranges in one participant's read set. More never fit into a group's `levels.PrepareLimits`."""
+WATCH_KEYS_BYTES_MAX = 1 * MIB
+WATCH_KEYS_MAX = 65_535
+"""The keys that a Watch lists to validate a `get_many`. A larger one validates the range that spans its keys."""
 RANGE_DELETE_PAIRS_MAX = 1000
 """Pairs that one log entry deletes from a range. The client sends further range deletes for the rest."""
 SETTLE_STEPS_MAX = 1000

@@ -121,7 +121,7 @@ class AsyncClient(InFlightClient):
         See `BlockingClient.put` for the errors, which all writes share.
         """
         if seconds is not None:
-            from madkv.client.coordination.transactions import put_for
+            from madkv.client.coordination.operations import put_for
 
             return await put_for(self._current_calls(), key, value, seconds)
         return bool(await self._current_calls().execute_write(PUT, key, value))
@@ -145,7 +145,7 @@ class AsyncClient(InFlightClient):
         If this call creates the key, `seconds` is its TTL. Raises InvalidArgument unless both the key's value and the
         result are signed 64-bit integers in decimal text.
         """
-        from madkv.client.coordination.transactions import add
+        from madkv.client.coordination.operations import add
 
         return await add(self._current_calls(), key, number, seconds)
 
@@ -154,7 +154,7 @@ class AsyncClient(InFlightClient):
 
         None stands for a missing key: `expected=None` creates the key, and `value=None` deletes it.
         """
-        from madkv.client.coordination.transactions import compare_and_swap
+        from madkv.client.coordination.operations import compare_and_swap
 
         return await compare_and_swap(self._ops(), key, expected, value)
 
@@ -176,7 +176,7 @@ class AsyncClient(InFlightClient):
 
         This is not atomic. At least one argument is required; `prefix=b""` deletes everything.
         """
-        from madkv.client.coordination.transactions import delete_range
+        from madkv.client.coordination.operations import delete_range
 
         return await delete_range(self._ops(), start, end, prefix)
 

@@ -20,14 +20,8 @@ from madkv.addresses import Address
 from madkv.client.base import InFlightClient
 from madkv.client.certificates import default_tls_files
 from madkv.client.coordination.locks import lock_holder
-from madkv.client.coordination.transactions import (
-    TransactionAdapter,
-    add,
-    compare_and_swap,
-    delete_range,
-    put_for,
-    transact,
-)
+from madkv.client.coordination.operations import add, compare_and_swap, delete_range, put_for
+from madkv.client.coordination.transactions import TransactionAdapter, transact
 from madkv.client.core.driver import Driver
 from madkv.client.core.groups import FORKED
 from madkv.client.core.inflight import CallsInFlight, ReplicaRef

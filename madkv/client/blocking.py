@@ -216,7 +216,7 @@ class BlockingClient(BaseClient):
         * TimedOut: the client's `timeout` elapsed; WriteTimedOut if the write had already been sent.
         """
         if seconds is not None:
-            from madkv.client.coordination.transactions import put_for
+            from madkv.client.coordination.operations import put_for
 
             return self._run(partial(put_for, key=key, value=value, seconds=seconds))
         check_key(key)
@@ -247,7 +247,7 @@ class BlockingClient(BaseClient):
         and changes nothing if the key holds any other value, or if the result would overflow a signed 64-bit integer.
         Otherwise raises the same errors as `put`.
         """
-        from madkv.client.coordination.transactions import add
+        from madkv.client.coordination.operations import add
 
         return self._run(lambda calls: add(calls, key, number, seconds))
 
@@ -257,7 +257,7 @@ class BlockingClient(BaseClient):
         None stands for a missing key: `expected=None` creates the key, and `value=None` deletes it. Raises the same
         errors as `put`.
         """
-        from madkv.client.coordination.transactions import compare_and_swap
+        from madkv.client.coordination.operations import compare_and_swap
 
         return self._run_ops(lambda ops: compare_and_swap(ops, key, expected, value))
 
@@ -345,7 +345,7 @@ class BlockingClient(BaseClient):
         This is not atomic: pairs are deleted in batches of up to 1,000, and other clients can observe the intermediate
         states. At least one argument is required; `prefix=b""` deletes everything. Raises the same errors as `put`.
         """
-        from madkv.client.coordination.transactions import delete_range
+        from madkv.client.coordination.operations import delete_range
 
         return self._run_ops(lambda ops: delete_range(ops, start, end, prefix))
 

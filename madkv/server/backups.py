@@ -89,7 +89,7 @@ class Backups:
             # Wait until this replica has confirmed its leadership and applied all acknowledged writes.
             await self._read()
             if self._lock_waits.prepared.transactions:  # these may already have been acknowledged
-                await self._lock_waits.wait_for_prepared()
+                await self._lock_waits.wait_for_writers()
                 await self._read()
         finally:
             self._starting -= 1

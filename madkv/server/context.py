@@ -56,8 +56,8 @@ class ServerContext(RPCServerFactory):
         """None until the replica starts, and always on a server without a disk, which has the latest level."""
         self.cursors = Cursors(clock)
         self.watches = Watches(clock)
-        self.turn_queue = TurnQueue(clock)
         self.lock_waits = LockWaits(clock)
+        self.turn_queue = TurnQueue(clock, self.lock_waits)
         self.partition = 0
         """The partition that this server replicates."""
         self.backups: Backups | None = None

@@ -21,7 +21,7 @@ from madkv.replica.interfaces import READS_SLICE_SECONDS
 from madkv.server.context import ServerContext
 from madkv.server.pages import Pairs, read_page
 from madkv.server.txn.lock_waits import STARVATION_WAITS, Blocked, check_free
-from madkv.server.txn.turns import Get
+from madkv.server.txn.pending import Get
 from madkv.server.writing import WritingProtocol
 from madkv.state.executor import not_owned
 from madkv.storage.memory import MemoryStore, ReadView
@@ -157,17 +157,21 @@ class ServerProtocol(WritingProtocol):
         owner, level = (self, take_integer(box, b"turn")), self._service.level
         if b"keys" in box:
             keys, ranges = take_keys(take_blob(box, b"keys")), take_ranges(box)
-            if level is not None and level.level < level_of(TRANSACT):
-                # Do not queue a transaction until this replica becomes the leader: only a leader checks the level.
-                self._answer_turn(tag, keys, True)
+            reply = partial(self._answer_turn, tag, keys)
+            is_follower = self._service.lock_waits.prepared.transactions and not self._service.replica.leads
+            if is_follower or (level is not None and level.level < level_of(TRANSACT)):
+                # Do not queue a transaction on a follower: it would wait for locks, and only a leader checks the level.
+                reply(True)
+            elif box.get(b"renew") == b"True":
+                self._service.turn_queue.renew(owner, reply)
             else:
-                self._service.turn_queue.request(owner, ranges, partial(self._answer_turn, tag, keys))
+                self._service.turn_queue.request(owner, ranges, reply)
         else:
             self._service.turn_queue.release(owner)
             self._respond(tag, codec.answer(tag, b""))
 
     def _answer_turn(self, tag: bytes, keys: list[bytes], may_try: bool) -> None:
-        if may_try and not self._unread_by_peer:  # otherwise the responses to many turns could buffer a gigabyte
+        if may_try and tag and not self._unread_by_peer:  # the responses to many turns could buffer a gigabyte
             self._service.replica.peek(keys[0], partial(self._peeked, tag, keys, self._seconds()))
         else:
             self._respond(tag, codec.answer(tag, b""))
@@ -178,11 +182,13 @@ class ServerProtocol(WritingProtocol):
             if isinstance(result, NotLeader):
                 self._service.turn_queue.release_all()
         else:
-            prepared = self._service.lock_waits.prepared
-            blocked = [key for key in keys if prepared.writer_of(key) is not None] if prepared.transactions else []
-            answer = self._values_answer(
-                keys, began, tag, self._service.turn_queue.expected(result.get), blocked=blocked
-            )
+            resolver, get = self._service.lock_waits.resolver, result.get
+            blocked: list[bytes] = []
+            if resolver.prepared.transactions:
+                blocked = [key for key in keys if resolver.undecided(key) is not None]
+                get = partial(resolver.value_of, get=get)
+            get = self._service.turn_queue.pending.expected(get)
+            answer = self._values_answer(keys, began, tag, get, blocked=blocked)
         self._respond(tag, answer)
 
     def _scan(self, tag: bytes, box: Box) -> None:
@@ -327,8 +333,8 @@ class ServerProtocol(WritingProtocol):
             raise
         except Blocked as blocked:
             read.waited_for |= {blocked.transaction}
-            needed = blocked.ranges if len(read.waited_for) > STARVATION_WAITS else ()
-            if self._service.lock_waits.wait(blocked.transaction, read.began, partial(self._retry_read, read), needed):
+            claim = blocked.footprint if len(read.waited_for) > STARVATION_WAITS else None
+            if self._service.lock_waits.wait(blocked.transaction, read.began, partial(self._retry_read, read), claim):
                 return
             answer = self._error_response(read.tag, blocked)
         except Exception as error:

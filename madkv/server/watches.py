@@ -22,13 +22,13 @@ from madkv.limits import CALLS_PER_CONNECTION_MAX, SCAN_PAGE_BYTES, WATCHES_MAX
 from madkv.ranges import Ownership
 from madkv.replica.replica import Replica
 from madkv.rpc.protocol import SLICE_SECONDS
+from madkv.server.txn.footprints import NO_END
 from madkv.server.txn.lock_waits import check_free
-from madkv.server.txn.turns import NO_END
 from madkv.state.state_machine import StateMachine
 from madkv.wire import codec
 from madkv.wire.boxes import blob, field
 from madkv.wire.changes import Change, WatchRange, encode_changes
-from madkv.wire.turns import Range
+from madkv.wire.turns import Range, key_range
 
 Name = TypeVar("Name")
 
@@ -265,7 +265,8 @@ class Watches:
         if machine.prepared.transactions and not request.seconds:
             # A scan is validating that its pairs form a snapshot, and a prepared transaction may already have
             # committed.
-            check_free(machine.prepared, (request.start, request.before))
+            keys = request.keys
+            check_free(machine.prepared, *([(request.start, request.before)] if keys is None else map(key_range, keys)))
         entries, scanned = changes.after(index, request.start, request.before, SCAN_PAGE_BYTES)
         position = self._position(machine.last_applied if scanned is None else scanned)
         fields = blob(b"changes", encode_changes(entries)) + field(b"position", position)

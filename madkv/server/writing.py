@@ -9,21 +9,23 @@ from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 
 from madkv.arguments import check_key, check_value
-from madkv.errors import Busy, InvalidArgument, MadKVError, NotLeader, WrongPartition
+from madkv.errors import Busy, InvalidArgument, Locked, MadKVError, NotLeader, WrongPartition
 from madkv.limits import CLIENT_ID_BYTES, SESSIONS_PER_CONNECTION_MAX
 from madkv.replica.proposals import result_of
 from madkv.rpc.protocol import BATCH_RESPONSES
 from madkv.rpc.server import RPCServerProtocol
 from madkv.server.context import ServerContext
 from madkv.server.stale_map import StaleMapDetector
+from madkv.server.txn.admission import admit
 from madkv.server.txn.lock_waits import Blocked
-from madkv.server.txn.turns import Turn
+from madkv.server.txn.turns import Deferral
 from madkv.state.operations import CloseSession, OpenSession, Outcome, Settle
 from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field
 from madkv.wire.codec import take_blob, take_bytes, take_integer, take_session
 from madkv.wire.outcomes import ASK_AGAIN, answer_writes, encode_outcomes
-from madkv.wire.transactions import Verdict, encode_expiring, encode_verdict
+from madkv.wire.transactions import encode_expiring
+from madkv.wire.turns import Footprint, condensed
 from madkv.wire.two_phase import FORGET, QUERY_STATUS, Step, take_steps
 from madkv.wire.validation import check_values
 from madkv.wire.writes import (
@@ -145,7 +147,7 @@ class WritingProtocol(RPCServerProtocol):
             self._start(partial(self._write_older_kinds, writes), None, tag, box)
             return
         turns = take_turns(box[b"turns"]) if b"turns" in box else {}
-        self._propose_writes(tag, writes, answer_writes, turns)
+        self._propose_writes(tag, writes, answer_writes, turns, PREPARE in [write[0] for write in writes.writes])
 
     def _needs_higher_level(self, writes: Writes) -> bool:
         """Validate writes, and return whether the group's format level may be too low for any of them."""
@@ -216,7 +218,12 @@ class WritingProtocol(RPCServerProtocol):
         self._propose_writes(tag, writes, _single_response)
 
     def _propose_writes(
-        self, tag: bytes, writes: Writes, encode: WritesEncoder, turns: dict[int, int] = NO_TURNS
+        self,
+        tag: bytes,
+        writes: Writes,
+        encode: WritesEncoder,
+        turns: dict[int, int] = NO_TURNS,
+        has_prepare: bool = False,
     ) -> None:
         """Execute writes, deferring those whose keys are covered by another transaction's turn.
 
@@ -224,54 +231,64 @@ class WritingProtocol(RPCServerProtocol):
         """
         if self._epoch != self._service.epoch:
             self.announce_new_map()
-        turn_queue, lock_waits, turn = self._service.turn_queue, self._service.lock_waits, None
-        if turn_queue.turns or lock_waits.prepared.transactions:
-            blockers = [
-                turn_queue.blocking_turn(write, (self, turns.get(write[1], 0))) or lock_waits.holder_for(write)
-                for write in writes.writes
-            ]
-            refused = [
-                write[2] if write[0] == PREPARE and (blockers[at] or lock_waits.needs(write)) else None
-                for at, write in enumerate(writes.writes)
-            ]
-            if any(refused) and tag:
-                # A PREPARE never waits, because others may be waiting for its locks elsewhere. This outcome is not
-                # recorded: the client aborts the transaction, and resends the other writes.
-                outcomes = [encode_verdict(Verdict(conflict=key)) if key else ASK_AGAIN for key in refused]
-                self._respond(tag, answer_writes(tag, outcomes))
+        turn_queue, lock_waits, blockers = self._service.turn_queue, self._service.lock_waits, None
+        if turn_queue.turns or lock_waits.prepared.transactions or has_prepare:
+            admitted = [admit(write, (self, turns.get(write[1], 0)), turn_queue, lock_waits) for write in writes.writes]
+            if tag and any(each.refusal is not None for each in admitted):  # the client resends the other writes
+                self._respond(tag, answer_writes(tag, [each.refusal or ASK_AGAIN for each in admitted]))
                 return
-            turn = next((each for each in blockers if isinstance(each, Turn)), None)
-            if None in blockers and any(blockers) and tag:
+            if tag and not all(each.waits for each in admitted):
                 # Unblocked writes proceed now. The client resends the blocked ones, unless it wants no response.
-                turn = None
-                encode = partial(_partial_response, [each is None for each in blockers])
-                passing = [write for write, each in zip(writes.writes, blockers, strict=True) if each is None]
+                if any(each.waits for each in admitted):
+                    encode = partial(_partial_response, [not each.waits for each in admitted])
+                admitted = [each for each in admitted if not each.waits]
+            if (passing := [each.write for each in admitted]) != writes.writes:
                 writes = Writes(writes.session, writes.floor, passing)
+            blockers = [each for each in admitted if each.turn is not None]
         self._quota.begin(len(writes.data), len(writes.writes))
-        if turn is None:
-            self._propose_now(tag, writes, encode, self._seconds(), turns)
-        else:
-            turn.deferred.append(partial(self._propose_now, tag, writes, encode, self._seconds(), turns))
+        now = self._seconds()
+        if not blockers:
+            self._propose_now(tag, writes, encode, now, turns)
+            return
+        footprint = condensed({each: True for blocked in blockers for each in blocked.modified})
+        assert blockers[0].turn is not None
+        propose = partial(self._propose_now, tag, writes, encode, now, turns)
+        blockers[0].turn.deferred.append(Deferral(footprint, now, propose))
+        for _, sequence, _, _ in writes.writes:  # two transactions must not hold turns while they wait for each other
+            turn_queue.release((self, turns.get(sequence, 0)), is_used=True)
+
+    def _wait_for_locks(
+        self, tag: bytes, writes: Writes, encode: WritesEncoder, began: float, turns: dict[int, int]
+    ) -> bool:
+        """Queue writes if all are blocked by locks, or reject them after a timeout. Return whether either happened."""
+        lock_waits = self._service.lock_waits
+        if not self._service.replica.leads:
+            return False
+        holders = [lock_waits.holder_for(write) for write in writes.writes]
+        if holders[0] is None or (None in holders and tag):
+            return False
+        retry = partial(self._propose_now, tag, writes, encode, began, turns)
+        claim: Footprint = {}
+        for write in writes.writes:
+            claim |= {each: mode or claim.get(each, False) for each, mode in lock_waits.footprint(write).items()}
+        if not lock_waits.wait(holders[0], began, retry, claim):
+            self._written(tag, writes, encode, began, [Blocked(each or holders[0]) for each in holders])
+        return True
 
     def _propose_now(
         self, tag: bytes, writes: Writes, encode: WritesEncoder, began: float, turns: dict[int, int]
     ) -> None:
         turn_queue, lock_waits = self._service.turn_queue, self._service.lock_waits
-        if lock_waits.prepared.transactions and self._service.replica.leads:
-            holders = [lock_waits.holder_for(write) for write in writes.writes]
-            if holders[0] is not None and (None not in holders or not tag):
-                retry = partial(self._propose_now, tag, writes, encode, began, turns)
-                if not lock_waits.wait(holders[0], began, retry):
-                    self._written(tag, writes, encode, began, [Blocked(each or holders[0]) for each in holders])
-                return
+        if lock_waits.prepared.transactions and self._wait_for_locks(tag, writes, encode, began, turns):
+            return
         if lock_waits.resolver.waiting:
             lock_waits.resolver.propose()
-        if turn_queue.turns:
-            turn_queue.passed(writes, self, turns)
+        in_turn = partial(self._is_in_turn, turns) if turn_queue.turns else None
+        turn_queue.pending.add(writes, in_turn)
         try:
             self._service.replica.propose(writes, partial(self._written, tag, writes, encode, began))
         except Exception as error:
-            turn_queue.applied(writes)
+            turn_queue.pending.remove(writes)
             self._quota.end(len(writes.data), len(writes.writes))
             self._respond(tag, self._error_response(tag, error))
         for kind, sequence, _, _ in writes.writes if turns else ():
@@ -282,12 +299,24 @@ class WritingProtocol(RPCServerProtocol):
                 else:
                     turn_queue.release(owner, is_used=True)
 
+    def _is_in_turn(self, turns: dict[int, int], sequence: int) -> bool:
+        return self._service.turn_queue.is_granted((self, turns.get(sequence)))
+
     def _written(
         self, tag: bytes, writes: Writes, encode: WritesEncoder, began: float, result: list[Outcome] | MadKVError
     ) -> None:
         """Respond to writes that were applied or rejected."""
-        if self._service.turn_queue.in_flight:
-            self._service.turn_queue.applied(writes)
+        service = self._service
+        # A PREPARE that was still pending may have taken the lock first. A resent write could lose that race each time.
+        is_waiting = (
+            service.lock_waits.prepared.transactions
+            and isinstance(result, list)
+            and all(type(each) is Locked for each in result)
+            and self._wait_for_locks(tag, writes, encode, began, NO_TURNS)
+        )
+        service.turn_queue.pending.remove(writes)
+        if is_waiting:
+            return
         if isinstance(result, MadKVError):
             answer = self._error_response(tag, self._refusal(result))
         else:

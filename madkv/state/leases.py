@@ -135,6 +135,15 @@ class Leases:
                 self._remove(number)
                 yield None
 
+    def overdue_keys(self, start: bytes, before: bytes) -> Iterator[bytes]:
+        """Yield the keys with start <= key < before that `expired_keys` has skipped because they were locked."""
+        for _, number in self._blocked:
+            keys = self._leases[number].keys
+            if before != start + b"\0":
+                yield from (key for key in keys if start <= key < before)
+            elif start in keys:
+                yield start
+
     def requeue_blocked(self) -> None:
         """Let `expired_keys` revisit the keys that it skipped because they were locked."""
         if self._blocked:

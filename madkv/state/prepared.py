@@ -77,6 +77,14 @@ class PreparedTransactions:
             found = next((each for start, before, each in self._ranges if _is_within(key, start, before)), None)
         return found
 
+    def holders_in(self, start: bytes, before: bytes, with_shared: bool) -> Iterator[TransactionId]:
+        """Yield the holders of exclusive locks, and optionally of shared locks, on keys with start <= key < before."""
+        yield from map(self._writers.__getitem__, self._writers.irange(start, before, (True, False)))
+        if with_shared:
+            for key in self._readers.irange(start, before, (True, False)):
+                yield from self._readers[key]
+            yield from (each for first, end, each in self._ranges if first < before and (not end or start < end))
+
     def first_locked(self, start: bytes, before: bytes | None) -> bytes | None:
         """Return the first locked key with start <= key < before. A `before` of None is unbounded."""
         found = [next(keys.irange(start, before, (True, False)), None) for keys in (self._writers, self._readers)]
@@ -103,7 +111,7 @@ class PreparedTransactions:
     def is_full(self, txn: PreparedTransaction) -> bool:
         """Return whether preparing this transaction would exceed a limit."""
         limits = self.limits
-        ranges = sum(check.is_range for check in txn.checks)
+        ranges = txn.checks.ranges
         return (
             len(self.transactions) >= limits.transactions_max
             or self.size_bytes >= limits.bytes_max

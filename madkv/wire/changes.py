@@ -7,9 +7,10 @@ length (4), the key and the value. A value length of 2**32 - 1 marks a deletion.
 import struct
 
 from madkv.errors import InvalidArgument, ProtocolError
-from madkv.limits import WATCH_SECONDS_MAX
+from madkv.limits import WATCH_KEYS_MAX, WATCH_SECONDS_MAX
 from madkv.wire import codec
-from madkv.wire.boxes import Box, field
+from madkv.wire.boxes import Box, blob, field
+from madkv.wire.keys import encode_keys, take_keys
 from madkv.wire.pages import BOUND_BYTES_MAX
 
 Change = tuple[bytes, bytes | None]
@@ -62,7 +63,7 @@ def decode_changes(data: bytes) -> list[Entry]:
 class WatchRange:
     """The arguments of Watch, which returns the changes with start <= key < before since a position."""
 
-    __slots__ = ("after", "before", "seconds", "start")
+    __slots__ = ("after", "before", "keys", "seconds", "start")
 
     def __init__(self, start: bytes, before: bytes | None, after: bytes | None = None, seconds: int = 0) -> None:
         self.start = start
@@ -72,6 +73,8 @@ class WatchRange:
         """The position; None in the first request."""
         self.seconds = seconds
         """How long the server waits for a change."""
+        self.keys: list[bytes] | None = None
+        """The only keys whose locks delay a response without `seconds`; None for all keys of the range."""
 
     def __contains__(self, key: bytes) -> bool:
         return self.start <= key and (self.before is None or key < self.before)
@@ -81,6 +84,8 @@ class WatchRange:
         fields = field(b"start", self.start) + codec.integer(b"seconds", self.seconds)
         if self.before is not None:
             fields += field(b"before", self.before)
+        if self.keys is not None:
+            fields += blob(b"keys", encode_keys(self.keys))
         return fields if self.after is None else fields + field(b"after", self.after)
 
 
@@ -97,4 +102,7 @@ def take_watch(box: Box) -> WatchRange:
     seconds = codec.take_integer(box, b"seconds") if b"seconds" in box else 0
     if seconds > WATCH_SECONDS_MAX:
         raise InvalidArgument(f"a watch waits at most {WATCH_SECONDS_MAX} seconds at a time, not {seconds:,}")
-    return WatchRange(start, before, after, seconds)
+    request = WatchRange(start, before, after, seconds)
+    if b"keys" in box:
+        request.keys = take_keys(codec.take_blob(box, b"keys"), 0, WATCH_KEYS_MAX)
+    return request

@@ -225,14 +225,20 @@ class Turn(amp.Command):
     each covering the keys with start <= key < before. `turn` is a number chosen by the client, unique to the
     transaction on this connection. The turn is released when a Write names it in `turns`, or after 0.25 s. To release
     it earlier, send this command with `turn` alone. The PREPARE and COMMIT of a cross-partition transaction do not
-    release it.
+    release it. `shared` lists those of the ranges that the transaction only reads, which others may still lock for
+    reading.
 
-    A response without `outcomes` means that the turn has not started within a second: repeat the request. The values
-    may be stale, or come from writes that later fail, so the transaction must validate them. A server supports this
-    command if `writes` in its Hello response is at least 4.
+    With `renew`, the server executes the writes that it has deferred, and then restarts the turn ahead of those queued
+    behind it. It renews a turn for up to 10 s. The response has no `outcomes` if the turn was not renewed in time.
+
+    Otherwise, a response without `outcomes` means that the turn has not started within a second: repeat the request.
+    The values may be stale, or come from writes that later fail, so the transaction must validate them. A server
+    supports this command if `writes` in its Hello response is at least 4.
     """
 
-    arguments, response, errors = _call("turn: Integer, keys: Blob?, ranges: Pairs? -> outcomes: Blob?")
+    arguments, response, errors = _call(
+        "turn: Integer, keys: Blob?, ranges: Pairs?, shared: Pairs?, renew: Boolean? -> outcomes: Blob?"
+    )
 
 
 class Scan(amp.Command):
@@ -283,12 +289,14 @@ class Watch(amp.Command):
 
     With `after` and without `seconds`, the server does not wait for a change. But if a prepared cross-partition
     transaction will write to the range, the server waits until it is resolved, or responds with Busy after a second.
+    With `keys`, encoded as for Read, it waits only for transactions that will write one of them.
 
     In a cluster, a server returns only its own group's changes. Query every group that owns keys in the range.
     """
 
     arguments, response, errors = _call(
-        "start, before?, after?, seconds: Integer? -> changes: Changes, position, fresh: Boolean?, more: Boolean?"
+        "start, before?, after?, seconds: Integer?, keys: Blob? "
+        "-> changes: Changes, position, fresh: Boolean?, more: Boolean?"
     )
 
 

@@ -94,10 +94,15 @@ class Checks(list[Check]):
         self.append(Check(True, start or b"\0", before or b"", *_sum(pairs)))
 
     @property
+    def ranges(self) -> int:
+        """Return the number of ranges."""
+        return sum([check.is_range for check in self])
+
+    @property
     def read_bytes(self) -> int:
         """Return a replica's cost of validating this read set, in bytes. TRANSACTION_READ_BYTES_MAX limits it."""
-        ranges = sum([check.is_range for check in self])
-        return sum([check.size_bytes + PAIR_READ_BYTES * check.pairs for check in self]) + RANGE_READ_BYTES * ranges
+        pairs_bytes = sum([check.size_bytes + PAIR_READ_BYTES * check.pairs for check in self])
+        return pairs_bytes + RANGE_READ_BYTES * self.ranges
 
 
 def _digest(value: bytes) -> bytes:

@@ -13,6 +13,8 @@ from madkv.wire.pages import BOUND_BYTES_MAX
 
 Range = tuple[bytes, bytes]
 """All keys with start <= key < before."""
+Footprint = dict[Range, bool]
+"""The keys and ranges that a request accesses, each with True if it writes them, or False if it only reads them."""
 
 
 def key_range(key: bytes) -> Range:
@@ -20,7 +22,14 @@ def key_range(key: bytes) -> Range:
     return key, key + b"\0"
 
 
-def read_request(takes_writes: int, keys: list[bytes], turn: int, ranges: list[Range]) -> tuple[bytes, bytes] | None:
+def condensed(footprint: Footprint) -> Footprint:
+    """Return a footprint that fits into a turn: this one, or else the single range that spans it."""
+    if len(footprint) <= TURN_RANGES_MAX:
+        return footprint
+    return {(min(footprint)[0], max([before for _, before in footprint])): any(footprint.values())}
+
+
+def read_request(takes_writes: int, keys: list[bytes], turn: int, ranges: Footprint) -> tuple[bytes, bytes] | None:
     """Return the command and fields that read these keys in one request, in a turn for `ranges` if supported.
 
     `takes_writes` is the server's feature level. Return None if it does not support multi-key reads.
@@ -30,7 +39,9 @@ def read_request(takes_writes: int, keys: list[bytes], turn: int, ranges: list[R
     fields = blob(b"keys", encode_keys(keys))
     if not ranges or takes_writes < codec.TURN_VERSION:
         return codec.READ, fields
-    return codec.TURN, fields + blob(b"ranges", codec.encode_pairs(ranges)) + codec.integer(b"turn", turn)
+    if shared := [each for each, is_written in ranges.items() if not is_written]:
+        fields += blob(b"shared", codec.encode_pairs(shared))
+    return codec.TURN, fields + blob(b"ranges", codec.encode_pairs([*ranges])) + codec.integer(b"turn", turn)
 
 
 def take_values(answer: Box, keys: list[bytes]) -> dict[bytes, bytes | None] | None:
@@ -45,15 +56,20 @@ def take_values(answer: Box, keys: list[bytes]) -> dict[bytes, bytes | None] | N
     }
 
 
-def take_ranges(box: Box) -> list[Range]:
+def take_ranges(box: Box) -> Footprint:
     """Return the ranges for which a client requests a turn. Raises InvalidArgument."""
-    try:
-        ranges = list(dict.fromkeys(codec.decode_pairs(codec.take_blob(box, b"ranges"))))
-    except ProtocolError as error:
-        raise InvalidArgument(f"the argument 'ranges' is malformed: {error}") from None
+    shared = set(_take_pairs(box, b"shared")) if b"shared" in box else ()
+    ranges = {each: each not in shared for each in _take_pairs(box, b"ranges")}
     if not 0 < len(ranges) <= TURN_RANGES_MAX:
         raise InvalidArgument(f"a turn is for 1 to {TURN_RANGES_MAX} ranges, not {len(ranges):,}")
     for start, before in ranges:
         if not start < before or len(before) > BOUND_BYTES_MAX:
             raise InvalidArgument("the argument 'ranges' is malformed: a range ends before it starts, or is too long")
     return ranges
+
+
+def _take_pairs(box: Box, name: bytes) -> list[Range]:
+    try:
+        return codec.decode_pairs(codec.take_blob(box, name))
+    except ProtocolError as error:
+        raise InvalidArgument(f"the argument '{name.decode()}' is malformed: {error}") from None

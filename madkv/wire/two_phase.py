@@ -17,7 +17,7 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from madkv.errors import InvalidArgument
-from madkv.limits import PARTITIONS_MAX, SETTLE_STEPS_MAX
+from madkv.limits import PARTITIONS_MAX, PREPARE_RANGES_MAX, SETTLE_STEPS_MAX
 from madkv.wire.transactions import Change, Checks, decode_transaction, encode_transaction
 
 QUERY_STATUS, RESOLVE_COMMIT, RESOLVE_ABORT, FORGET = range(1, 5)
@@ -73,6 +73,15 @@ class PreparedTransaction(NamedTuple):
     """
     checks: Checks
     changes: list[Change]
+
+
+def check_participant(checks: Checks) -> None:
+    """Raise InvalidArgument if no participant could ever lock this read set."""
+    if (ranges := checks.ranges) > PREPARE_RANGES_MAX:
+        raise InvalidArgument(
+            f"a transaction may scan {PREPARE_RANGES_MAX:,} ranges in each partition but its coordinator; this one has "
+            f"scanned {ranges:,}: combine some of the scans"
+        )
 
 
 def encode_prepare(txn: PreparedTransaction) -> bytes:

@@ -30,6 +30,7 @@ from madkv.ranges import KeyRange, Ownership
 from madkv.replica.proposals import Callback
 from madkv.server.service import ServerFactory
 from madkv.server.txn.lock_waits import LockWaits
+from madkv.server.txn.turns import TurnQueue
 from madkv.server.watches import Watches
 from madkv.state.operations import CloseSession, OpenSession, Operation, Own, RaiseLevel
 from tests.client.proxy import Proxy, always_pass
@@ -143,6 +144,7 @@ class Group:
             factory = ServerFactory(network, Seat(self, number), node, b"", ownership=lambda: self.machine.ownership)
             factory.cluster = CLUSTER.encode()
             factory.watches, factory.lock_waits, factory.partition = self.watches, locked, partition
+            factory.turn_queue = TurnQueue(network, locked)
             self.servers.append(Listening(factory))
 
     def refusal_of(self, number: int) -> MadKVError | None:

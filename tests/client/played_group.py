@@ -6,11 +6,12 @@ from typing import Any
 
 from madkv.client.coordination.store_ops import BackgroundJob
 from madkv.client.coordination.two_phase import ReadWriteSet
+from madkv.client.core.turns import Wanted
 from madkv.errors import TimedOut
 from madkv.state.leases import Lease
 from madkv.wire.pages import PageRange
 from madkv.wire.transactions import Checks, Verdict, decode_verdict, encode_transaction
-from madkv.wire.turns import Range
+from madkv.wire.turns import Footprint, Range
 from madkv.wire.validation import check_values
 from madkv.wire.writes import TRANSACT, single
 from tests.state.machine import Machine
@@ -57,13 +58,13 @@ class Played:
     cancelled = asyncio.CancelledError
 
     def __init__(self, group: Group, split: bytes = b"\xff") -> None:
-        self.driver = self  # provides `call_later`
+        self.driver = self  # provides `call_later` and `gather`
         self.group = group
         self.split = split
         self.told: list[str] = []
         self.notice = self.told.append
         self.process = 1
-        self.contended: dict[Range, tuple[float, list[Range]]] = {}
+        self.contended: dict[Range, tuple[float, Footprint]] = {}
         self.writes = self.pages = 0
         self.shares: list[dict[int, ReadWriteSet]] = []
         self.patience: list[int] = []
@@ -80,6 +81,8 @@ class Played:
         self.after_write: Callable[[int], object] = lambda kind: None
 
     async def ensure_map(self) -> None: ...
+
+    async def ensure_routing(self, key: bytes) -> None: ...
 
     def group_of(self, key: bytes) -> int:
         return int(key >= self.split)
@@ -106,9 +109,15 @@ class Played:
     async def peek(self, key: bytes) -> bytes | None:
         return await self.get(key)
 
-    async def values(self, keys: list[bytes], ranges: list[Range]) -> dict[bytes, bytes | None]:
-        self.turns.append(ranges)
+    async def values(self, keys: list[bytes], ranges: Footprint) -> dict[bytes, bytes | None]:
+        self.turns.append([*ranges])
         return {key: self.group.pairs.get(key) for key in keys}
+
+    async def take_turns(self, wanted: dict[int, Wanted]) -> list[dict[bytes, bytes | None]]:
+        return [await self.values(*wanted[group]) for group in sorted(wanted)]
+
+    async def gather(self, coroutines: list[Coroutine[Any, Any, Any]]) -> list[Any]:
+        return [await each for each in coroutines]
 
     def end_turn(self) -> None:
         self.turns.append(None)

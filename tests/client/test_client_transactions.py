@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 
 from madkv.client.coordination.blocking import BlockingTransaction
-from madkv.client.coordination.transactions import AsyncTransaction, compare_and_swap, transact
+from madkv.client.coordination.operations import compare_and_swap
+from madkv.client.coordination.transactions import AsyncTransaction, transact
 from madkv.errors import InvalidArgument, LockLost, Rejected, TimedOut
 from madkv.limits import CONTENDED_SECONDS, READ_KEYS_MAX, TRANSACTION_BYTES_MAX, VALUE_BYTES_MAX
 from madkv.wire.pages import PageRange
@@ -150,7 +151,7 @@ def test_after_a_conflict_a_reader_reads_everything_at_once(steps: Played) -> No
     tries = 0
     run(steps, lambda txn: look(txn, 3))
     assert tries == 4
-    assert [ranges for ranges in steps.turns if ranges] == [[key_range(b"1")]]
+    assert [ranges for ranges in steps.turns if ranges] == [[(b"0", b"new3\0")]], "one range that spans all its keys"
 
 
 def test_an_unused_turn_is_released(steps: Played) -> None:
@@ -158,7 +159,7 @@ def test_an_unused_turn_is_released(steps: Played) -> None:
         raise TimedOut("no answer")
 
     steps.page = page
-    steps.contended[key_range(b"n")] = 1.0, [key_range(b"n")]
+    steps.contended[key_range(b"n")] = 1.0, {key_range(b"n"): True}
     with pytest.raises(TimedOut):
         run(steps, lambda txn: (txn.get(b"n"), txn.scan(b"a", b"b")))
     assert steps.turns == [[key_range(b"n")], None]

@@ -153,7 +153,7 @@ async def test_a_scan_and_a_transaction_do_not_wait_for_each_other(monkeypatch: 
     async with Cluster(*THREE) as cluster, ClientOf("deferred", managers=cluster.managers_text) as store:
         gates = [group.servers[0].factory.turn_queue for group in cluster.groups]
         transaction = "its connection", 1
-        gates[0].request(transaction, [(b"a", b"b")], lambda may_try: None)
+        gates[0].request(transaction, {(b"a", b"b"): True}, lambda may_try: None)
         before_next_read(cluster.groups[2], lambda: store.put(b"c", b"a change in the first group"))
         scanning = store.scan(b"", b"z")
         while len(gates[0].turns) < 2:

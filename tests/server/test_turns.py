@@ -36,7 +36,7 @@ class Competitor(Client):
         self.sequence = 0
 
     def request_turn(self, turn: int = 1, ranges: list[Range] = N, key: bytes = b"n") -> None:
-        request = read_request(codec.TURN_VERSION, [key], turn, ranges)
+        request = read_request(codec.TURN_VERSION, [key], turn, dict.fromkeys(ranges, True))
         assert request is not None
         self.send(*request)
 
@@ -86,7 +86,9 @@ class TurnQueueTest(SynchronousTestCase):
         while self.replica.waiting:
             self.replica.go_on()
         self.assertEqual(self.clock.getDelayedCalls(), [])
-        self.assertEqual((self.turn_queue.turns, self.turn_queue.in_flight, self.factory.in_flight.count), ({}, {}, 0))
+        self.assertEqual(
+            (self.turn_queue.turns, self.turn_queue.pending.messages, self.factory.in_flight.count), ({}, {}, 0)
+        )
 
     def test_turns_are_granted_in_order_and_share_an_entry(self) -> None:
         """Each client receives the counter's expected value, although nothing has been applied yet."""
@@ -307,7 +309,7 @@ class TurnQueueTest(SynchronousTestCase):
 
     def test_turns_for_other_keys_cost_a_write_nothing(self) -> None:
         compared = []
-        self.patch(turns, "_overlap", lambda one, other: compared.append(other))
+        self.patch(turns, "overlap", lambda one, other: compared.append(other))
         for turn in range(10):
             self.one.request_turn(turn, [key_range(b"%d" % turn)])
         self.one.request_turn(10, [(b"a", b"b")])
@@ -331,7 +333,7 @@ class TurnQueueTest(SynchronousTestCase):
     def test_malformed_turns_are_rejected(self) -> None:
         many = [key_range(b"%d" % number) for number in range(TURN_RANGES_MAX + 1)]
         for ranges in ([], many, [(b"b", b"a")], [(b"a", b"b" * 513)]):
-            request = read_request(codec.TURN_VERSION, [b"n"], 1, ranges or [(b"", b"")])
+            request = read_request(codec.TURN_VERSION, [b"n"], 1, dict.fromkeys(ranges or [(b"", b"")], True))
             assert request is not None
             self.assertEqual(self.one.call(*request)[b"_error_code"], b"INVALID_ARGUMENT")
         writes = blob(b"writes", encode_writes(self.one.session, 1, [(PUT, 1, b"n", b"")]))

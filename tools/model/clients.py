@@ -124,8 +124,6 @@ def steps_of(world: World, who: int) -> Iterator[Step]:
             yield finish_call(later, client, who, "returns", True)
         elif answer == "conflict":
             yield retry(later, client, who, "had a conflict")
-        elif answer == "not now":
-            pass  # the client resends the COMMIT
         elif "commit moves to a new session" in MUTATIONS:
             later, new = open_session(world, client, who, client.keys[0])
             yield Step(f"{who} sends COMMIT in a new session", after(new, later), who)

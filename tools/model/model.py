@@ -74,7 +74,9 @@ class Group(NamedTuple):
     commit_records: frozenset[Any] = frozenset()  # commit records (id, participants), kept until all have resolved
     lease: int = 0  # 0: no lease in this scene; 1: live; 2: expired
     is_attached: bool = False  # whether the key is attached to the lease
-    hold: int = 0  # 1: defer prepares; 2: defer writes too. Volatile leader state, which may be lost at any time.
+    # Volatile leader state, which may be lost at any time. 1: a claim refuses PREPAREs. 2: a turn also defers writes,
+    # and logs a conflict in place of a COMMIT.
+    hold: int = 0
 
 
 class World(NamedTuple):
@@ -143,11 +145,14 @@ def execute(world: World, request: tuple[Any, ...]) -> tuple[World, str]:
             group = group._replace(commit_records=frozenset(each for each in group.commit_records if each[0][1] != who))
     if number < session.floor:
         return set_group(world, at, group, (request, "stale")), "stale"
+    is_refused = group.hold >= (1 if kind == "PREPARE" else 2)
+    if is_refused and (kind == "PREPARE" or "a commit is refused outside the log" in MUTATIONS):
+        return world, "conflict"  # the leader responds alone, even to a retry
     answer = answer_in(session, number)
-    if answer is None and group.hold >= (1 if kind == "PREPARE" else 2):
-        return world, "not now"
     if answer is None:
-        holds = (txn.read is None or txn.read == group.value) and not (txn.binds and group.lease == 2)
+        holds = (
+            not is_refused and (txn.read is None or txn.read == group.value) and not (txn.binds and group.lease == 2)
+        )
         answer = "ready" if holds and is_free(group, txn.read is not None, txn.new is not None) else "conflict"
         if answer == "ready" and kind == "COMMIT":
             world = commit(world, txn, others)

@@ -116,6 +116,7 @@ SCENES: dict[str, tuple[Any, ...]] = {  # (groups, session expiries, *clients)
     "a scan and a transaction": (2, 1, BOTH, Put(0, (7,)), Scan((1, 0))),
     "a scan and writers": (2, 0, Put(0, (1, 0, 2)), Put(1, (1, 2)), Scan((0, 1))),
     "a scan that holds writes back": (2, 0, BOTH._replace(tries=1), Put(0, (7,)), Scan((1, 0), 1)),
+    "a scan takes a turn during a commit": (2, 0, Transact((), (0, 1), tries=1), Scan((0,), 1)),
 }
 KNOWN = {  # each mutation, and a scene that exposes it
     "reads ignore parts": "a transaction and a reader",
@@ -137,6 +138,7 @@ KNOWN = {  # each mutation, and a scene that exposes it
     "confirmations stay": "a scan and writers",
     "scan ignores parts": "a scan and a transaction",
     "holds are trusted": "a scan that holds writes back",
+    "a commit is refused outside the log": "a scan takes a turn during a commit",
 }
 RANDOM_SCENE = (
     *(3, 2, Transact((0, 1), (0, 1), 2, 4), Transact((2, 0, 1), (2, 1), 2, 4), Transact((), (1, 2), 2, 3)),

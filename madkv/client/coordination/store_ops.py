@@ -5,8 +5,7 @@ usually enough for a read-only transaction to succeed. One that writes also take
 during which the leader defers other writes to them (`madkv.server.txn.turns`). For CONTENDED_SECONDS afterwards, the
 client's transactions take a turn for these keys up front, rather than conflict again.
 
-A cross-partition transaction takes a turn for all its keys, one group at a time. All clients use the same group order,
-which prevents deadlock.
+A cross-partition transaction takes a turn for all its keys, and so does any other after several conflicts.
 """
 
 from collections import defaultdict
@@ -16,7 +15,7 @@ from typing import Any, TypeVar
 from madkv.client.coordination.two_phase import ReadWriteSet, execute_two_phase
 from madkv.client.core.groups import SingleFlight, ignore_result
 from madkv.client.core.inflight import CallsInFlight
-from madkv.client.core.turns import Turns
+from madkv.client.core.turns import Turns, Values
 from madkv.errors import Abandoned, TimedOut
 from madkv.limits import (
     CONTENDED_MAX,
@@ -30,10 +29,15 @@ from madkv.wire import codec
 from madkv.wire.boxes import Box, field
 from madkv.wire.changes import WatchRange
 from madkv.wire.transactions import Verdict
-from madkv.wire.turns import Range, key_range
+from madkv.wire.turns import Footprint, Range, condensed, key_range
 from madkv.wire.writes import GRANT
 
 T = TypeVar("T")
+
+CONFLICTS_BEFORE_FULL_TURN = 3
+"""The conflicts after which a transaction takes a turn for everything that it accesses. Until then, a read-only one
+takes none: it usually succeeds without, which spares writers.
+"""
 
 BackgroundJob = Callable[["StoreOps"], Coroutine[Any, Any, object]]
 
@@ -48,7 +52,7 @@ class StoreOps:
         self._is_for_locks = is_for_locks
         self.at_close = client.at_close
         self._turns = Turns(calls)
-        self.values, self.end_turn = self._turns.values, self._turns.release
+        self.values, self.take_turns, self.end_turn = self._turns.values, self._turns.take, self._turns.release
         self.notice = calls.notice
         self.contended = calls.contended
         self.cancelled = calls.driver.cancelled
@@ -64,6 +68,17 @@ class StoreOps:
     def ordinary(self) -> "StoreOps":
         """The same operations on the client's ordinary connections."""
         return StoreOps(self._client)
+
+    async def ensure_routing(self, key: bytes) -> None:
+        """Wait until `group_of` is reliable.
+
+        A client that was given one address takes it for a single server until that node has responded.
+        """
+        calls, router = self._calls, self._calls.router
+        if router.is_single and calls.ready_connection(0) is None:
+            await calls.get(key)
+        if not router.is_single and not (router.map and router.map.epoch):
+            await calls.await_newer_map()
 
     def group_of(self, key: bytes) -> int:
         """Return the group that owns a key."""
@@ -202,11 +217,11 @@ class Turn:
 
     def __init__(self, ops: StoreOps) -> None:
         self._ops = ops
-        self._ranges: list[Range] = []
+        self._ranges: Footprint = {}
 
     async def expect(self, first: Range) -> Prefetched:
         """Take a turn up front if the range that an attempt reads first was recently contended."""
-        until, ranges = self._ops.contended.get(first, (0.0, []))
+        until, ranges = self._ops.contended.get(first, (0.0, {}))
         if until <= self._ops.now():
             return {}
         self._ranges = ranges
@@ -215,35 +230,52 @@ class Turn:
             self._remember(ranges)
         return prefetched
 
-    async def after_conflict(self, conflicts: list[Range], keys: list[bytes], needs_turn: bool) -> Prefetched:
-        """Prefetch the keys of the last attempt, taking a turn for `conflicts` if `needs_turn`."""
-        if not needs_turn:
-            return await self._read(keys or [conflicts[0][0]], [])
-        self._ranges = [*self._ranges, *[each for each in conflicts if each not in self._ranges]][-TURN_RANGES_MAX:]
+    async def after_conflict(
+        self, conflict: Range, footprint: Footprint, keys: list[bytes], conflicts: int
+    ) -> Prefetched:
+        """Prefetch the `keys` of the last attempt, in a turn if it needs one. `conflicts` counts all so far."""
+        if conflicts < CONFLICTS_BEFORE_FULL_TURN and not any(footprint.values()):
+            return await self._read(keys or [conflict[0]], {})
+        contended = wanted = {conflict: True}
+        if len({self._ops.group_of(start) for start, _ in footprint}) > 1:
+            wanted = dict(sorted(footprint.items())[:TURN_RANGES_MAX])
+            # Transactions that only read a key could run in parallel, but would keep queueing for it.
+            contended = {each: True for each, is_written in wanted.items() if is_written}
+        if conflicts >= CONFLICTS_BEFORE_FULL_TURN:
+            wanted = footprint
+        self._ranges = self._ranges | {each: self._ranges.get(each) or mode for each, mode in wanted.items()}
         prefetched = await self._read(keys, self._ranges)
-        self._remember(conflicts)
+        self._remember(contended)
         return prefetched
 
-    def _remember(self, ranges: list[Range]) -> None:
+    def _remember(self, ranges: Footprint) -> None:
         """Make upcoming transactions that start with one of these ranges take a turn for all of them."""
         contended = self._ops.contended
         if len(contended) >= CONTENDED_MAX:
             contended.clear()
         contended.update(dict.fromkeys(ranges, (self._ops.now() + CONTENDED_SECONDS, ranges)))
 
-    async def _read(self, keys: list[bytes], ranges: list[Range]) -> Prefetched:
-        """Read keys, taking a turn for the ranges in each group."""
-        group_of = self._ops.group_of
-        by_group: defaultdict[int, tuple[list[bytes], list[Range]]] = defaultdict(lambda: ([], []))
-        for each in ranges:
-            by_group[group_of(each[0])][1].append(each)
-        for key in sorted(keys, key=lambda key: key_range(key) not in ranges):  # only the first request has the turn
-            by_group[group_of(key)][0].append(key)
+    async def _read(self, keys: list[bytes], ranges: Footprint) -> Prefetched:
+        """Take a turn for the ranges in each group, and read keys."""
+        ops = self._ops
+        by_group: defaultdict[int, tuple[list[bytes], Footprint]] = defaultdict(lambda: ([], {}))
+        for each, is_written in ranges.items():
+            by_group[ops.group_of(each[0])][1][each] = is_written
+        for key in sorted(keys, key=lambda key: key_range(key) not in ranges):  # the turn's request has the first ones
+            by_group[ops.group_of(key)][0].append(key)
+        wanted = {
+            group: (own[:READ_KEYS_MAX] or [min(held)[0]], condensed(held))
+            for group, (own, held) in by_group.items()
+            if held
+        }
         prefetched: Prefetched = {}
-        for _, (own, held) in sorted(by_group.items()):
-            own = own or [held[0][0]]
-            for at in range(0, len(own), READ_KEYS_MAX):
-                values = await self._ops.values(own[at : at + READ_KEYS_MAX], [] if at else held)
-                moment = None if held and not at else len(prefetched)
-                prefetched.update({key: (moment, value) for key, value in values.items()})
+        for values in await ops.take_turns(wanted) if wanted else ():
+            prefetched.update({key: (None, value) for key, value in values.items()})
+        reads: list[Coroutine[Any, Any, Values]] = [
+            ops.values(own[at : at + READ_KEYS_MAX], {})
+            for own, held in by_group.values()
+            for at in range(READ_KEYS_MAX if held else 0, len(own), READ_KEYS_MAX)
+        ]
+        for moment, values in enumerate(await ops.driver.gather(reads)):
+            prefetched.update({key: (moment, value) for key, value in values.items()})
         return prefetched

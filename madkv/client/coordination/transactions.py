@@ -1,4 +1,4 @@
-"""Transactions with optimistic concurrency control, and the single-request operations built like them.
+"""Transactions with optimistic concurrency control.
 
 No I/O; shared by all clients. Reads go to the store immediately, while writes are buffered in the client. On commit,
 one TRANSACT write carries digests of the read set, and the write set. If anything in the read set has changed, the
@@ -10,7 +10,6 @@ client validates its reads before propagating the exception.
 """
 
 import gc
-import math
 from abc import ABC, abstractmethod
 from bisect import bisect_left
 from collections import defaultdict
@@ -20,20 +19,16 @@ from itertools import chain
 from types import BuiltinMethodType, CellType, FunctionType, MethodType
 from typing import Any, Protocol, TypeVar, runtime_checkable
 
-from madkv.arguments import check_key, check_scan, check_seconds, check_value, range_of
+from madkv.arguments import check_key, check_scan, check_value
 from madkv.client.coordination.store_ops import Prefetched, StoreOps, Turn
 from madkv.client.coordination.two_phase import ReadWriteSet
-from madkv.client.core.inflight import CallsInFlight
 from madkv.errors import InvalidArgument, LeaseLost, Rejected, shown
 from madkv.limits import (
     CONFLICT_SECONDS_MAX,
     CONFLICT_SECONDS_MIN,
-    EXPIRY_SECONDS_MAX,
-    LEASE_SECONDS_MIN,
+    PREPARE_RANGES_MAX,
     TRANSACTION_BYTES_MAX,
     TRANSACTION_READ_BYTES_MAX,
-    TURN_RANGES_MAX,
-    VALUE_BYTES_MAX,
 )
 from madkv.wire.codec import Pair
 from madkv.wire.pages import PageRange
@@ -45,24 +40,15 @@ from madkv.wire.transactions import (
     Change,
     Checks,
     Verdict,
-    decode_deleted,
     decode_verdict,
-    encode_addition,
-    encode_expiring,
-    encode_range_delete,
     encode_transaction,
 )
-from madkv.wire.turns import Range, key_range
-from madkv.wire.two_phase import PREPARE_BYTES
-from madkv.wire.writes import ADD, DELETE_RANGE, PUT_FOR, TRANSACT
+from madkv.wire.turns import Footprint, Range, key_range
+from madkv.wire.two_phase import PREPARE_BYTES, check_participant
+from madkv.wire.writes import TRANSACT
 
 T = TypeVar("T")
 
-FIRST_KEY = b"\0"
-CONFLICTS_BEFORE_TURN = 3
-"""The conflicts after which a read-only transaction takes a turn. It usually succeeds without one, which spares
-writers.
-"""
 RECOVERY_SECONDS_MAX = 30
 """The upper bound of a cross-partition transaction's recovery timeout, which starts at one second and doubles."""
 CONFLICTS_BEFORE_NOTICE = 100
@@ -268,6 +254,7 @@ class AsyncTransaction(Transaction):
             # Values from a single request were consistent at the time of that request.
             is_valid = self._peeked is None or await self._ops.get(self._peeked) == self._values[self._peeked]
             return None if is_valid else self._peeked
+        await self._ops.ensure_routing(self._first or b"\0")
         leases = {key: await _number(lease, key) for key, lease in self._leases.items()} if written else {}
         rw_sets = self._rw_sets(written, leases)
         if not rw_sets:  # the function caught a read's error, and wrote nothing
@@ -312,27 +299,23 @@ class AsyncTransaction(Transaction):
             rw_sets[group_of(key)][1].append(Change(key, value, leases.get(key, 0)))
         if not any(coordinator):  # the function failed, so there are only reads
             del rw_sets[next(iter(rw_sets))]
+        for group, (checks, _) in rw_sets.items():
+            if checks.ranges > PREPARE_RANGES_MAX:  # only the coordinator needs no locks for them
+                return {group: rw_sets[group], **rw_sets}
         return rw_sets
-
-    @property
-    def writes(self) -> bool:
-        """Whether the function has written anything."""
-        return bool(self._written)
 
     def keys_read(self) -> list[bytes]:
         """Return the keys that `get` has read."""
         return list(self._values)
 
-    def contended(self, conflict: bytes) -> list[Range]:
-        """Return the ranges for which the next attempt needs a turn, after a conflict on this key."""
-        ranges = [key_range(key) for key in {**self._values, **self._written}]
+    def footprint(self) -> Footprint:
+        """Return the keys and ranges that the function has accessed. No range spans groups."""
+        read = [key_range(key) for key in self._values]
         for start, end in self._ranges:
-            ranges += [(begin or b"\0", before or end + b"\0") for _, begin, before in self._ops.subranges(start, end)]
-        if len({self._ops.group_of(start) for start, _ in ranges}) > 1:
-            return sorted(ranges)[:TURN_RANGES_MAX]
-        return [self._range_of(conflict)]
+            read += [(begin or b"\0", before or end + b"\0") for _, begin, before in self._ops.subranges(start, end)]
+        return dict.fromkeys(read, False) | dict.fromkeys(map(key_range, self._written), True)
 
-    def _range_of(self, conflict: bytes) -> Range:
+    def range_of(self, conflict: bytes) -> Range:
         """Return the scanned range from this key onwards, or just the key if no scan covered it."""
         ends = [end for start, end in self._ranges if start <= conflict <= end]
         return (conflict, max(ends) + b"\0") if ends else key_range(conflict)
@@ -366,6 +349,8 @@ async def execute(ops: StoreOps, checks: Checks, changes: list[Change]) -> Verdi
 async def _execute_two_phase(ops: StoreOps, rw_sets: dict[int, ReadWriteSet], recovery_seconds: int) -> Verdict:
     """Like `execute`, for keys in several groups."""
     _check_size(sum([len(encode_transaction(*rw_set)) + PREPARE_BYTES for rw_set in rw_sets.values()]))
+    for checks, _ in [*rw_sets.values()][1:]:
+        check_participant(checks)
     try:
         return await ops.execute_two_phase(rw_sets, recovery_seconds)
     except Rejected as why:
@@ -414,8 +399,8 @@ async def transact(ops: StoreOps, function: Callable[[AsyncTransaction], Awaitab
                 notice_at *= 10
             await ops.pause(seconds * ops.random())
             seconds = min(2 * seconds, CONFLICT_SECONDS_MAX)
-            needs_turn = transaction.writes or conflicts >= CONFLICTS_BEFORE_TURN
-            prefetched = await turn.after_conflict(transaction.contended(conflict), transaction.keys_read(), needs_turn)
+            footprint, keys = transaction.footprint(), transaction.keys_read()
+            prefetched = await turn.after_conflict(transaction.range_of(conflict), footprint, keys, conflicts)
             transaction = AsyncTransaction(ops, turn, prefetched, recovery_seconds)
     finally:
         if not transaction.is_executed:
@@ -458,57 +443,3 @@ def _escapes(result: object, transaction: AsyncTransaction) -> bool:
             seen.add(id(each))
             waiting += gc.get_referents(each)
     return False
-
-
-async def add(calls: CallsInFlight, key: bytes, number: int, seconds: float | None) -> int:
-    """Implement `BlockingClient.add`."""
-    if not isinstance(number, int) or not -(2**63) <= number < 2**63:
-        raise InvalidArgument("the number to add must be an integer from -2**63 to 2**63-1")
-    return int(await calls.execute_write(ADD, key, encode_addition(number, 0 if seconds is None else _ttl_ms(seconds))))
-
-
-async def put_for(calls: CallsInFlight, key: bytes, value: bytes, seconds: float) -> bool:
-    """Implement `BlockingClient.put` for a key with a TTL."""
-    check_value(value)
-    expiring = encode_expiring(value, _ttl_ms(seconds))
-    if len(expiring) > VALUE_BYTES_MAX:
-        raise InvalidArgument(f"a value with a TTL has at most {VALUE_BYTES_MAX - 8:,} bytes; it has {len(value):,}")
-    return bool(await calls.execute_write(PUT_FOR, key, expiring))
-
-
-def _ttl_ms(seconds: float) -> int:
-    check_seconds("seconds", seconds, LEASE_SECONDS_MIN, EXPIRY_SECONDS_MAX)
-    return math.ceil(1000 * seconds)
-
-
-async def compare_and_swap(ops: StoreOps, key: bytes, expected: bytes | None, value: bytes | None) -> bool:
-    """Implement `BlockingClient.compare_and_swap`."""
-    check_key(key)
-    for each in (expected, value):
-        if each is not None:
-            check_value(each)
-    checks = Checks()
-    checks.value_check(key, expected)
-    return (await execute(ops, checks, [Change(key, value)])).is_done
-
-
-async def delete_range(ops: StoreOps, start: bytes | None, end: bytes | None, prefix: bytes | None) -> int:
-    """Implement `BlockingClient.delete_range`.
-
-    Raises InvalidArgument if no bound is given, because a forgotten argument must not delete everything.
-    """
-    if start is None and end is None and prefix is None:
-        raise InvalidArgument("give a prefix, a start or an end; prefix=b'' stands for all keys")
-    first, before = range_of(start, end, prefix)
-    following: bytes | None = max(first, FIRST_KEY)
-    deleted = 0
-    while following is not None and (before is None or following < before):
-        try:
-            outcome = await ops.write(DELETE_RANGE, following, encode_range_delete(before))
-        except ops.cancelled:
-            if deleted:
-                ops.note_partial_effect(f"{deleted:,} pairs of the range were deleted")
-            raise
-        count, following = decode_deleted(outcome)
-        deleted += count
-    return deleted

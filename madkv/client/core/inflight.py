@@ -33,7 +33,7 @@ if TYPE_CHECKING:  # importing `typing` would double the line client's start-up 
     from madkv.client.core.session import Session
     from madkv.wire.pages import PageRange
     from madkv.wire.pending_calls import Caller
-    from madkv.wire.turns import Range
+    from madkv.wire.turns import Footprint, Range
 
     T = TypeVar("T")
     Get = tuple[bytes, Any]
@@ -124,7 +124,7 @@ class CallsInFlight(Groups):
         self._dedicated: dict[str, CallsInFlight] = {}
         self.at_close: dict[Callable[[], Callable[[float], Coroutine[Any, Any, None]] | None], None] = {}
         """Weak references to coroutine functions that release the locks when the user closes the client."""
-        self.contended: dict[Range, tuple[float, list[Range]]] = {}
+        self.contended: dict[Range, tuple[float, Footprint]] = {}
         """Recently contended ranges; see `madkv.client.coordination.store_ops.Turn`."""
         self.two_phase: Any = None
         """State shared by cross-partition transactions; see `madkv.client.coordination.two_phase`."""

@@ -14,7 +14,7 @@ Older servers send no position; their pages are used as they are.
 from __future__ import annotations
 
 from madkv.errors import MadKVError, ProtocolError, TooOld, WrongPartition
-from madkv.limits import READ_KEYS_MAX
+from madkv.limits import READ_KEYS_MAX, WATCH_KEYS_BYTES_MAX, WATCH_KEYS_MAX
 from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field
 from madkv.wire.keys import encode_keys
@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 
     from madkv.client.core.groups import Groups
     from madkv.client.core.router import Router
+    from madkv.client.core.turns import Wanted
     from madkv.wire.pending_calls import Caller
 
 RESPONSES_MAX = 16
@@ -76,9 +77,14 @@ class GroupRead:
         raise NotImplementedError
 
     @property
-    def range(self) -> tuple[bytes, bytes]:
-        """The half-open range that contains all keys of this read."""
-        return self._first, self._before
+    def ranges(self) -> list[tuple[bytes, bytes]]:
+        """The half-open ranges that this read covers."""
+        return [(self._first, self._before)]
+
+    @property
+    def _validated_keys(self) -> list[bytes] | None:
+        """The keys whose locks the next request for changes must wait for; None for the whole range."""
+        return None
 
     def start_round(self) -> None:
         """Start a validation round: the next request fetches changes."""
@@ -95,7 +101,9 @@ class GroupRead:
             return self._reading()
         from madkv.wire.changes import WatchRange
 
-        return codec.WATCH, WatchRange(self._first, self._before, self._position).request()
+        watch = WatchRange(self._first, self._before, self._position)
+        watch.keys = self._validated_keys if self._is_read else []  # only the last request validates
+        return codec.WATCH, watch.request()
 
     def take(self, response: Box) -> None:
         """Process the response to `request`. Raises ProtocolError if it is invalid, and WrongPartition."""
@@ -250,6 +258,15 @@ class KeysRead(GroupRead):
     def pairs(self) -> list[tuple[bytes, bytes | None]]:
         return [*{**self._values, **self._changed}.items()]
 
+    @property
+    def ranges(self) -> list[tuple[bytes, bytes]]:
+        return [(key, key + b"\0") for key in self._all]
+
+    @property
+    def _validated_keys(self) -> list[bytes] | None:
+        fits = len(self._all) <= WATCH_KEYS_MAX and sum(map(len, self._all)) <= WATCH_KEYS_BYTES_MAX
+        return self._all if fits else None
+
     def _reading(self) -> tuple[bytes, bytes]:
         keys = blob(b"keys", encode_keys(self._left[:READ_KEYS_MAX]))
         return codec.READ, keys + field(b"positioned", b"True")
@@ -313,14 +330,20 @@ async def read_atomically(groups: Groups, reads: list[GroupRead]) -> list[GroupR
                 from madkv.client.core.turns import Turns
 
                 turns = turns or Turns(groups)
-                whole = min([read.range[0] for read in reads]), max([read.range[1] for read in reads])
-                keys = {read.group: read.begin or b"\0" for read in reads}
-                for _, key in sorted(keys.items()):  # same order as transactions, to avoid deadlock
-                    await turns.values([key], [whole])
+                await turns.take(_turns_for(reads))
     finally:
         if turns is not None:
             turns.release()
     return reads
+
+
+def _turns_for(reads: list[GroupRead]) -> dict[int, Wanted]:
+    from madkv.wire.turns import condensed
+
+    wanted: dict[int, Wanted] = {}
+    for read in reads:
+        wanted.setdefault(read.group, ([read.begin or b"\0"], {}))[1].update(dict.fromkeys(read.ranges, False))
+    return {group: (keys, condensed(ranges)) for group, (keys, ranges) in wanted.items()}
 
 
 async def _read_all(groups: Groups, reads: list[GroupRead]) -> list[GroupRead]:

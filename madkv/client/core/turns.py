@@ -1,12 +1,25 @@
 """The client side of turns, in which a leader briefly defers other writes to some keys (`madkv.server.txn.turns`)."""
 
+from collections.abc import Callable
 from typing import Any
 
 from madkv.client.core.groups import Groups
 from madkv.errors import WrongPartition
+from madkv.limits import TURN_SECONDS_MAX, TURN_WAIT_SECONDS
 from madkv.wire import codec
+from madkv.wire.boxes import field
 from madkv.wire.pending_calls import Caller
-from madkv.wire.turns import Range, read_request, take_values
+from madkv.wire.turns import Footprint, read_request, take_values
+
+RENEW_SECONDS = TURN_SECONDS_MAX / 4
+"""The interval at which turns are renewed while the client waits in another group."""
+FRESH_SECONDS = TURN_SECONDS_MAX / 8
+"""How much of the first turn may have elapsed when the last one is granted. Otherwise all are renewed."""
+_RENEW = field(b"renew", b"True")
+
+Values = dict[bytes, bytes | None]
+Wanted = tuple[list[bytes], Footprint]
+"""Keys to read in one group, at least one, and the ranges of the turn."""
 
 
 class Turns:
@@ -16,11 +29,54 @@ class Turns:
         self._groups = groups
         self.numbers: dict[int, int] = {}
         """Per group: the number that this client assigned to the turn."""
+        self._heard_at = 0.0  # when a group last responded
 
-    async def values(self, keys: list[bytes], ranges: list[Range]) -> dict[bytes, bytes | None]:
-        """Read keys atomically, and take a turn for `ranges`, if any.
+    async def take(self, wanted: dict[int, Wanted]) -> list[Values]:
+        """Take a turn in each of these groups, so that all start at about the same time. Return the values read.
 
-        All keys must map to one group. Keys that it turns out not to own are missing from the result.
+        All clients use the same group order, which prevents deadlock.
+        """
+        if len(self.numbers) > 1:
+            self.release()
+        driver = self._groups.driver
+        first, *later = [wanted[group] for group in sorted(wanted)]
+        held, found = [first], [await self.values(*first)]
+        if not later:
+            return found
+        granted_at = driver.now()
+        stop: Callable[[], object]
+
+        def keep_alive() -> None:
+            nonlocal stop
+            stop = driver.call_later(RENEW_SECONDS, keep_alive)
+            # A group that is down must not block the keys of the others.
+            if driver.now() - self._heard_at < TURN_WAIT_SECONDS + TURN_SECONDS_MAX:
+                for keys, ranges in held:
+                    self._send_renewal(keys[0], ranges)
+
+        stop = driver.call_later(RENEW_SECONDS, keep_alive)
+        try:
+            for each in later:
+                found.append(await self.values(*each))
+                held.append(each)
+        finally:
+            stop()
+        if driver.now() - granted_at <= FRESH_SECONDS:
+            return found
+        return await driver.gather([self.values(*each, renews=True) for each in held])
+
+    def _send_renewal(self, key: bytes, ranges: Footprint) -> None:
+        group = self._groups.router.group_of(key)
+        caller = self._groups.ready_connection(group)
+        if caller is not None and caller.takes_writes >= codec.TURN_VERSION and group in self.numbers:
+            request: Any = read_request(caller.takes_writes, [key], self.numbers[group], ranges)
+            caller.send(codec.unanswered(codec.TURN, request[1] + _RENEW))
+
+    async def values(self, keys: list[bytes], ranges: Footprint, renews: bool = False) -> Values:
+        """Read keys atomically, and take or renew a turn for `ranges`, if any.
+
+        All keys must map to one group. Keys that it turns out not to own are missing from the result, and all are if
+        the renewal fails.
         """
         groups, first = self._groups, keys[0]
         group = groups.router.group_of(first)
@@ -28,12 +84,14 @@ class Turns:
             self.numbers[group] = next(groups.turns)
         turn = self.numbers.get(group, 0)
 
-        async def attempt(caller: Caller) -> dict[bytes, bytes | None]:
-            request: Any = read_request(caller.takes_writes, keys, turn, ranges)
-            values: dict[bytes, bytes | None] | None = {} if request is None else None
-            while values is None:
-                values = take_values(await caller.call(*request), keys)
-            return values
+        async def attempt(caller: Caller) -> Values:
+            request = read_request(caller.takes_writes, keys, turn, ranges)
+            while request is not None:
+                values = take_values(await caller.call(request[0], request[1] + (_RENEW if renews else b"")), keys)
+                self._heard_at = groups.driver.now()
+                if values is not None or renews:
+                    return values or {}
+            return {}
 
         try:
             return await groups.with_retries(group, lambda: first, attempt)

@@ -1,12 +1,14 @@
 """Lock waits: requests queued behind a prepared cross-partition transaction that locks a key they need.
 
-Only the leader queues requests, and only to save retries. Correctness does not depend on it: the state machine rejects
-any write that hits a lock, and a read checks for locks in the state that it would return.
+Only the leader queues requests. Safety does not depend on it: the state machine rejects any write that hits a lock, and
+a read checks for locks in the state that it would return.
 
-PREPARE and COMMIT never wait, because they treat locks as conflicts. Transactions therefore cannot deadlock.
+A waiting request *claims* its keys, and the leader refuses new PREPAREs that conflict with a claim. Otherwise a chain
+of overlapping transactions could keep a key locked forever. PREPARE and COMMIT never wait, because they treat locks and
+claims as conflicts. Transactions therefore cannot deadlock.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
 import attrs
@@ -16,22 +18,26 @@ from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from madkv.errors import Locked
 from madkv.levels import PREPARE_LIMITS
 from madkv.replica.interfaces import FSM
+from madkv.server.txn.footprints import NO_END, conflicts, footprint_of, is_key
 from madkv.server.txn.resolve import Resolver
 from madkv.state.executor import LOCKED
+from madkv.state.leases import Leases
 from madkv.state.prepared import PreparedTransactions
 from madkv.state.state_machine import StateMachine
-from madkv.wire.transactions import decode_range_delete, decode_transaction
-from madkv.wire.two_phase import TransactionId, decode_prepare
-from madkv.wire.writes import ADD, DELETE, DELETE_RANGE, PUT_FOR, TRANSACT, Write
+from madkv.wire.turns import Footprint, condensed
+from madkv.wire.two_phase import TransactionId
+from madkv.wire.writes import COMMIT, DELETE_RANGE, PREPARE, Write
 
 WAIT_SECONDS = 1.0
 """The longest lock wait. The client is then told to retry, before it would consider the server dead."""
 POLL_SECONDS = 0.25
 """The interval at which waiting requests check their deadline."""
-
-
-STARVATION_WAITS = 3
-"""The number of successive transactions that a read waits for before it bars new PREPAREs from its keys."""
+STALLED_SECONDS = 3.0
+"""How long a transaction is waited for before it counts as stalled. Recovery resolves an abandoned one sooner, so its
+coordinator is probably down. The claims of its waiters then lapse, so that their other keys remain usable.
+"""
+STARVATION_WAITS = 1
+"""The number of transactions that a read waits for before it claims its keys."""
 Range = tuple[bytes, bytes | None]
 """The keys with start <= key < before. A `before` of None is unbounded."""
 
@@ -43,6 +49,11 @@ class Blocked(Locked):
         super().__init__(f"{LOCKED} until s{transaction.partition} decides it")
         self.transaction = transaction
         self.ranges = ranges
+
+    @property
+    def footprint(self) -> Footprint:
+        """The footprint of the read."""
+        return {(start, NO_END if before is None else before): False for start, before in self.ranges}
 
 
 def check_free(prepared: PreparedTransactions, *ranges: Range) -> None:
@@ -57,10 +68,16 @@ def check_free(prepared: PreparedTransactions, *ranges: Range) -> None:
 class _Waiters:
     """The requests waiting for one transaction to be resolved."""
 
-    retry: list[Callable[[], None]]
-    timer: IDelayedCall
-    needed: list[Range]
-    """The ranges of starving reads, which have already waited for several transactions."""
+    since: float
+    """When the first of them started waiting."""
+    retry: list[Callable[[], None]] = attrs.Factory(list)
+    turns: list[Callable[[], None]] = attrs.Factory(list)
+    """The callbacks of turns. They run last, because a turn must see the effect of the requests ahead of it."""
+    timer: IDelayedCall | None = None
+    claims: dict[tuple[tuple[tuple[bytes, bytes], bool], ...], float] = attrs.Factory(dict)
+    """The items of each claimed footprint, and when its request arrived. A claim outlasts its request's timeout,
+    because the client will retry.
+    """
 
 
 class LockWaits:
@@ -71,11 +88,13 @@ class LockWaits:
         self.prepared = PreparedTransactions(PREPARE_LIMITS)
         """The group's prepared transactions. While there are none, callers can skip this class."""
         self.resolver = Resolver(clock)
+        self._machine: StateMachine | None = None
         self._waiters: dict[TransactionId, _Waiters] = {}
 
     def attach(self, machine: FSM) -> None:
         """Track the prepared transactions of this state machine."""
         assert isinstance(machine, StateMachine)
+        self._machine = machine
         self.prepared = self.resolver.prepared = machine.prepared
         self.prepared.on_resolved = self._wake
 
@@ -83,64 +102,124 @@ class LockWaits:
         """Return the number of waiting requests."""
         return sum(len(waiters.retry) for waiters in self._waiters.values())
 
+    # --- Waiting ------------------------------------------------------------------------------------------------------
+
     def wait(
-        self, transaction: TransactionId, began: float, retry: Callable[[], None], needed: Sequence[Range] = ()
+        self, transaction: TransactionId, began: float, retry: Callable[[], None], claim: Footprint | None = None
     ) -> bool:
         """Call `retry` when the transaction is resolved here, or after POLL_SECONDS.
 
-        Return False instead if the request, waiting since `began`, has timed out. While it waits, no new PREPARE may
-        lock a key in the `needed` ranges.
+        Return False instead if the request, waiting since `began`, has timed out.
         """
+        waiters = self._waiters_of(transaction)
+        if claim:
+            waiters.claims.setdefault(tuple(condensed(claim).items()), began)
         if self._clock.seconds() - began >= WAIT_SECONDS:
             return False
-        self.resolver.propose()
-        waiters = self._waiters.get(transaction)
-        if waiters is None:
-            timer = self._clock.callLater(POLL_SECONDS, self._wake, [transaction])
-            waiters = self._waiters[transaction] = _Waiters([], timer, [])
         waiters.retry.append(retry)
-        waiters.needed += needed
+        self._poll(transaction)
         return True
 
-    async def wait_for_prepared(self) -> None:
-        """Wait until all currently prepared transactions are resolved. Raises Locked."""
+    def wait_as_turn(self, transaction: TransactionId, retry: Callable[[], None]) -> None:
+        """Like `wait`, but without a timeout, and behind all waiting requests."""
+        self._waiters_of(transaction).turns.append(retry)
+        self._poll(transaction)
+
+    async def wait_for_writers(self) -> None:
+        """Wait until all currently prepared transactions that write here are resolved. Raises Locked."""
         began, transactions = self._clock.seconds(), self.prepared.transactions
-        for transaction in list(transactions):
-            while transaction in transactions:
+        for transaction in [each for each, txn in transactions.items() if txn.changes]:
+            while transaction in self.prepared.transactions:
                 resolved: Deferred[None] = Deferred()
                 if not self.wait(transaction, began, partial(resolved.callback, None)):
                     raise Blocked(transaction)
                 await resolved
 
+    def _waiters_of(self, transaction: TransactionId) -> _Waiters:
+        if transaction not in self._waiters:
+            # A snapshot removes transactions without resolving them.
+            prepared = self.prepared.transactions
+            self._waiters = {each: its for each, its in self._waiters.items() if its.timer or each in prepared}
+            self._waiters[transaction] = _Waiters(self._clock.seconds())
+        return self._waiters[transaction]
+
+    def _poll(self, transaction: TransactionId) -> None:
+        waiters = self._waiters[transaction]
+        if waiters.timer is None:
+            waiters.timer = self._clock.callLater(POLL_SECONDS, self._wake, [transaction])
+        self.resolver.propose()
+
     def _wake(self, transactions: list[TransactionId]) -> None:
+        requests: list[Callable[[], None]] = []
+        turns: list[Callable[[], None]] = []
         for transaction in transactions:
-            waiters = self._waiters.pop(transaction, None)
-            if waiters is not None:
-                if waiters.timer.active():
-                    waiters.timer.cancel()
-                for retry in waiters.retry:
-                    retry()
+            waiters = self._waiters.get(transaction)
+            if waiters is None:
+                continue
+            if waiters.timer is not None and waiters.timer.active():
+                waiters.timer.cancel()
+            requests += waiters.retry
+            turns += waiters.turns
+            waiters.retry, waiters.turns, waiters.timer = [], [], None
+            if transaction not in self.prepared.transactions:
+                del self._waiters[transaction]
+        for retry in requests + turns:
+            retry()
 
-    # --- Locks --------------------------------------------------------------------------------------------------------
+    def _is_stalled(self, transaction: TransactionId) -> bool:
+        """Return whether a transaction is stalled. The first call starts the timeout."""
+        return self._clock.seconds() - self._waiters_of(transaction).since >= STALLED_SECONDS
 
-    def needs(self, write: Write) -> bool:
-        """Return whether this PREPARE would lock keys that starving reads are waiting for."""
-        needed = [each for waiters in self._waiters.values() for each in waiters.needed]
-        return bool(needed) and any(
-            start <= change.key and (before is None or change.key < before)
-            for change in decode_prepare(write[3]).changes
-            for start, before in needed
-        )
+    # --- Locks and claims ---------------------------------------------------------------------------------------------
+
+    def footprint(self, write: Write) -> Footprint:
+        """Return the keys and ranges that a write accesses."""
+        machine = self._machine
+        return footprint_of(write, *((Leases(), 0) if machine is None else (machine.leases, machine.time_ms)))
 
     def holder_for(self, write: Write) -> TransactionId | None:
         """Return a transaction that this write must wait for."""
-        kind, _, key, value = write
-        prepared = self.prepared
-        if kind <= DELETE or kind in (ADD, PUT_FOR):
-            return prepared.holder_of(key)
-        if kind == TRANSACT:
-            found = prepared.conflict(*decode_transaction(value))
-            return None if found is None else found[1]
-        if kind == DELETE_RANGE and prepared.first_locked(key, decode_range_delete(value)[1]) == key:
-            return prepared.holder_of(key)
+        if not self.prepared.transactions or write[0] in (PREPARE, COMMIT):
+            return None
+        if write[0] == DELETE_RANGE:  # it deletes the keys before the first locked one
+            return self.prepared.holder_of(write[2])
+        return next(self._holders(self.footprint(write)), None)
+
+    def ahead_of(self, turn: Footprint, began: float) -> TransactionId | None:
+        """Return a transaction that a turn must wait for: it locks the turn's keys, or an earlier request for them is
+        waiting for it. Stalled transactions are ignored.
+        """
+        if not self.prepared.transactions:
+            return None
+        for transaction, claim, arrived in self._claims():
+            if arrived <= began and next(conflicts(turn, claim), None) is not None:
+                return transaction
+        sees_commits = all(map(is_key, turn))  # unlike a scan, a Get sees the writes of a committed transaction
+        for transaction in self._holders(turn):
+            if not (sees_commits and self.resolver.knows(transaction)) and not self._is_stalled(transaction):
+                return transaction
         return None
+
+    def claimed(self, footprint: Footprint) -> bytes | None:
+        """Return a key of a PREPARE's footprint that a waiting request has claimed."""
+        return next((key for _, claim, _ in self._claims() for key in conflicts(footprint, claim)), None)
+
+    def overdue(self, footprint: Footprint) -> bytes | None:
+        """Return a key of a PREPARE's footprint that has expired, and is deleted as soon as it is unlocked."""
+        if self._machine is not None:
+            for start, before in footprint:
+                for key in self._machine.leases.overdue_keys(start, before):
+                    if (holder := self.prepared.holder_of(key)) is not None and not self._is_stalled(holder):
+                        return start
+        return None
+
+    def _holders(self, footprint: Footprint) -> Iterator[TransactionId]:
+        for (start, before), is_written in footprint.items():
+            yield from self.prepared.holders_in(start, before, is_written)
+
+    def _claims(self) -> Iterator[tuple[TransactionId, Footprint, float]]:
+        """Yield the claims in force, each with the transaction that it waits for and the arrival of its request."""
+        for transaction, waiters in self._waiters.items():
+            if transaction in self.prepared.transactions and not self._is_stalled(transaction):
+                for items, arrived in waiters.claims.items():
+                    yield transaction, dict(items), arrived

@@ -63,6 +63,10 @@ class Resolver:
         for steps in self.prepared.divided([(RESOLVE_COMMIT, each) for each in waiting]):
             self._propose(Settle(steps), _ignore)
 
+    def knows(self, transaction: TransactionId) -> bool:
+        """Return whether a transaction has committed, and `value_of` returns the values that it writes."""
+        return transaction in self._values
+
     def undecided(self, key: bytes) -> TransactionId | None:
         """Return a transaction that may write a key, leaving its value unknown until the transaction is resolved."""
         transaction = self.prepared.writer_of(key)

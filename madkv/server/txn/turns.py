@@ -1,52 +1,51 @@
 """Turns: the leader defers competing writes while a transaction retries after a conflict, so that it cannot starve.
 
-Turns exist only in the leader's memory, and a new leader starts with none. No guarantee depends on them: validation at
-commit time alone decides whether a transaction takes effect.
+Turns exist only in the leader's memory, and a new leader starts with none. Safety does not depend on them: validation
+at commit time alone decides whether a transaction takes effect.
 
-A turn covers a set of keys and ranges. It starts once all earlier overlapping turns are released. It is released when
-its transaction arrives, when its connection closes, or after TURN_SECONDS_MAX. The writes that it deferred run before
-the next turn, so a write waits for at most one turn. After a long streak of turns, their keys are left open briefly, so
-that transactions without a turn can succeed.
+A turn covers a set of keys and ranges. It starts once all earlier overlapping turns are released, and then defers new
+writes to its keys. It is granted once the earlier writes and locks on them have drained. It is released when its
+transaction arrives, when its connection closes, or TURN_SECONDS_MAX after the grant. The writes that it deferred run
+before the next turn. After a long streak of turns, their keys are left open briefly, so that transactions without a
+turn can succeed.
 
-A cross-partition transaction takes a turn in each group, and the client releases these after all groups have applied
-its writes. Meanwhile, PREPAREs of other transactions are rejected: if they waited, they would keep their keys in other
-groups locked. For the same reason, a COMMIT is never deferred.
-
-The next turn does not wait for the previous transaction to become durable. Its client receives the values that the keys
-are expected to have, so many turns can share one log entry. If such a value turns out to be incorrect, the transaction
-fails with a conflict.
+A cross-partition transaction takes a turn in each group, in partition order. While it waits in one group, it renews its
+turns in the earlier ones. The client releases them all after the COMMIT. Meanwhile, conflicting PREPAREs and COMMITs of
+other transactions fail: if they waited, they would keep their keys in other groups locked.
 """
 
 from collections.abc import Callable, Hashable
 from functools import partial
-from typing import Any
+from math import inf
+from typing import NamedTuple
 
 import attrs
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
 from madkv.limits import (
-    KEY_BYTES_MAX,
     TURN_RANGE_KEYS,
+    TURN_RENEWED_SECONDS_MAX,
     TURN_SECONDS_MAX,
     TURN_STREAK_SECONDS,
     TURN_WAIT_SECONDS,
     TURNS_MAX,
 )
-from madkv.wire.transactions import decode_expiring, decode_range_delete, decode_transaction
-from madkv.wire.turns import Range, key_range
-from madkv.wire.two_phase import decode_prepare
-from madkv.wire.writes import ADD, DELETE, DELETE_RANGE, PREPARE, PUT_FOR, TRANSACT, Write, Writes
+from madkv.server.txn.footprints import conflicts, is_key, overlap
+from madkv.server.txn.lock_waits import LockWaits
+from madkv.server.txn.pending import PendingWrites
+from madkv.wire.turns import Footprint, Range
 
 Owner = tuple[Hashable, Hashable]
 """A connection, and the number that its client assigned to the turn."""
-NO_END = b"\xff" * (KEY_BYTES_MAX + 1)
-"""A bound that sorts after every key."""
-UNKNOWN: Any = object()
-"""A placeholder for a counter's value until the increment is applied."""
 
 
-Get = Callable[[bytes], bytes | None]
-"""A function that returns the value of a key, or None."""
+class Deferral(NamedTuple):
+    """A message of writes that waits for a turn."""
+
+    footprint: Footprint
+    """The keys and ranges that it modifies."""
+    arrived: float
+    propose: Callable[[], None]
 
 
 @attrs.define(eq=False)
@@ -54,7 +53,7 @@ class Turn:
     """A turn that is queued or active, or that was released and leaves its keys open briefly before the next one."""
 
     owner: Owner
-    ranges: list[Range]
+    ranges: Footprint
     reply: Callable[[bool], None] | None = None
     """The callback that reports to the client whether the turn has started. None while no request is outstanding."""
     earlier: int = 0
@@ -62,13 +61,15 @@ class Turn:
     later: list["Turn"] = attrs.field(factory=list)
     """The turns queued behind this one."""
     began: float | None = None
-    """When it started deferring writes."""
+    """When it started deferring writes, or last let them pass."""
+    renewable_until: float = 0.0
     may_try: bool = False
     """Whether the client may run its transaction, because everything that it needs to read is applied."""
     streak_since: float = 0.0
     """When the current streak of back-to-back turns started."""
-    deferred: list[Callable[[], None]] = attrs.field(factory=list)
-    """Callbacks that propose the writes deferred by this turn."""
+    deferred: list[Deferral] = attrs.field(factory=list)
+    behind_deferred: list[Callable[[], None]] = attrs.field(factory=list)
+    """The callbacks of other turns that wait for the deferred writes."""
     is_over: bool = False
     is_used: bool = False
     """Whether a PREPARE or COMMIT of its transaction has arrived."""
@@ -77,26 +78,25 @@ class Turn:
     @property
     def size(self) -> int:
         """Return the turn's weight against TURNS_MAX."""
-        return sum([1 if _is_key(each) else TURN_RANGE_KEYS for each in self.ranges])
+        return sum([1 if is_key(each) else TURN_RANGE_KEYS for each in self.ranges])
 
 
 class TurnQueue:
     """The turns of one server."""
 
-    def __init__(self, clock: IReactorTime) -> None:
+    def __init__(self, clock: IReactorTime, locks: LockWaits) -> None:
         self._clock = clock
+        self._locks = locks
         self.turns: dict[Owner, Turn] = {}
         """All turns. While there are none, callers can skip this class."""
         # The active turns, by range. `_active_wide` holds only the ranges wider than one key.
         self._active: dict[Range, Turn] = {}
         self._active_wide: dict[Range, Turn] = {}
-        self.in_flight: dict[int, list[Callable[[], None]]] = {}
-        """The writes recorded by `passed`, by `id`, each with the callbacks to run once they are applied."""
-        self._expected: dict[bytes, tuple[int, Any]] = {}  # key -> `id` of the writes that set it, value
+        self.pending = PendingWrites(locks.footprint)
 
     # --- Turns --------------------------------------------------------------------------------------------------------
 
-    def request(self, owner: Owner, ranges: list[Range], reply: Callable[[bool], None]) -> None:
+    def request(self, owner: Owner, ranges: Footprint, reply: Callable[[bool], None]) -> None:
         """Call `reply` with True when the client may run its transaction, or with False after TURN_WAIT_SECONDS.
 
         If the client then repeats the request, the turn keeps its place in the queue. If there are too many turns, the
@@ -117,7 +117,7 @@ class TurnQueue:
             reply(True)
             return
         for other in self.turns.values():
-            if any(_overlap(mine, its) for mine in ranges for its in other.ranges):
+            if any(overlap(mine, its) for mine in ranges for its in other.ranges):
                 other.later.append(turn)
                 turn.earlier += 1
         self.turns[owner] = turn
@@ -125,6 +125,20 @@ class TurnQueue:
             self._wait(turn, TURN_WAIT_SECONDS)
         else:
             self._start(turn)
+
+    def renew(self, owner: Owner, reply: Callable[[bool], None]) -> None:
+        """Propose the writes that a turn has deferred, and grant it again. Call `reply` with whether that happened."""
+        turn = self.turns.get(owner)
+        if turn is None or self._clock.seconds() >= turn.renewable_until:
+            reply(False)
+            return
+        self._notify(turn, False)
+        turn.reply = reply
+        if turn.may_try:
+            turn.may_try = False
+            self._wait(turn, TURN_WAIT_SECONDS)
+            self._flush(turn)
+            self._drain(turn, False)
 
     def use(self, owner: Owner) -> None:
         """Record that a PREPARE or COMMIT has arrived in this turn. The turn continues."""
@@ -150,17 +164,15 @@ class TurnQueue:
         for each in turn.ranges:
             del self._active[each]
             self._active_wide.pop(each, None)
-        deferred, turn.deferred = turn.deferred, []
-        for write in deferred:
-            write()
         pause = now - turn.began
+        self._flush(turn)
         if is_used or turn.is_used:
             streak = now - turn.streak_since
             pause = streak / 4 if streak >= TURN_STREAK_SECONDS else 0.0
         if pause:
             turn.is_over, turn.owner = True, (owner[0], turn)
             self.turns[turn.owner] = turn
-            self._when_applied(partial(self._pause, turn, pause))
+            self.pending.when_applied(partial(self._pause, turn, min(pause, TURN_SECONDS_MAX)))
         else:
             self._start_next(turn, turn.streak_since)
 
@@ -178,8 +190,7 @@ class TurnQueue:
         self._active_wide.clear()
         for turn in turns.values():
             self._stop_timer(turn)
-            for write in turn.deferred:
-                write()
+            self._flush(turn)
             self._notify(turn, True)
 
     def _pause(self, turn: Turn, seconds: float) -> None:
@@ -197,34 +208,56 @@ class TurnQueue:
         """Start a turn. `streak_since` is inherited from the previous turn; None after a pause."""
         turn.began = self._clock.seconds()
         turn.streak_since = turn.began if streak_since is None else streak_since
+        turn.renewable_until = turn.began + TURN_RENEWED_SECONDS_MAX
         for each in turn.ranges:
             self._active[each] = turn
-            if not _is_key(each):
+            if not is_key(each):
                 self._active_wide[each] = turn
-        if streak_since is None or not all(map(self._shows_expected, turn.ranges)):
-            # Transactions without a turn may have arrived during the pause, and scans do not show expected values.
-            if turn.timer is None:
-                self._wait(turn, TURN_WAIT_SECONDS)
-            self._when_applied(partial(self._grant, turn))
+        self._drain(turn, streak_since is not None and all(map(self.pending.is_predictable, turn.ranges)))
+        if turn.timer is None and self.turns.get(turn.owner) is turn:
+            self._wait(turn, TURN_WAIT_SECONDS)
+
+    def _drain(self, turn: Turn, sees_pending: bool) -> None:
+        """Grant a turn once no earlier request can change or lock its keys. Its time limit runs only from then.
+
+        `sees_pending` is true if its client would see the effect of all pending writes.
+        """
+        if self.turns.get(turn.owner) is not turn or turn.is_over:
+            return
+        assert turn.began is not None
+        again = partial(self._drain, turn, False)
+        if (transaction := self._locks.ahead_of(turn.ranges, turn.began)) is not None:
+            self._locks.wait_as_turn(transaction, again)
+            if self._clock.seconds() - turn.began >= TURN_SECONDS_MAX:
+                self._flush(turn)  # the transaction may take seconds to recover, and locks only some of the keys
+        elif (other := self._deferring_ahead_of(turn, turn.began)) is not None:
+            other.behind_deferred.append(again)
+        elif not sees_pending:
+            self.pending.when_applied(partial(self._drain, turn, True))
         else:
-            self._grant(turn)
-
-    def _shows_expected(self, each: Range) -> bool:
-        """Return whether a turn's client can see what this range will hold once all in-flight writes are applied."""
-        return _is_key(each) and self._expected.get(each[0], (0, None))[1] is not UNKNOWN
-
-    def _grant(self, turn: Turn) -> None:
-        """Notify the client that its turn has started. The time limit runs from now, however slow the disks are."""
-        if self.turns.get(turn.owner) is turn and not turn.is_over:
             turn.may_try = True
             self._wait(turn, TURN_SECONDS_MAX)
             self._notify(turn, True)
 
-    def _when_applied(self, do: Callable[[], None]) -> None:
-        """Call `do` once all writes currently in flight are applied."""
-        if self.in_flight:
-            self.in_flight[next(reversed(self.in_flight))].append(do)
-        else:
+    def _deferring_ahead_of(self, turn: Turn, began: float) -> Turn | None:
+        """Return a granted turn that defers an earlier write to this turn's keys."""
+        for other in dict.fromkeys(self._active.values()):
+            for write in other.deferred if other.may_try else ():
+                if write.arrived <= began and next(conflicts(turn.ranges, write.footprint), None) is not None:
+                    return other
+        return None
+
+    def _flush(self, turn: Turn) -> None:
+        """Propose the writes that a turn has deferred, unless another turn that started before them covers them too."""
+        deferred, waiting = turn.deferred, turn.behind_deferred
+        turn.deferred, turn.behind_deferred, turn.began = [], [], self._clock.seconds()
+        for write in deferred:
+            found = self.blocking(write.footprint, turn.owner, write.arrived)
+            if found is None:
+                write.propose()
+            else:
+                found[1].deferred.append(write)
+        for do in waiting:
             do()
 
     def _notify(self, turn: Turn, may_try: bool) -> None:
@@ -251,87 +284,30 @@ class TurnQueue:
 
     # --- Writes -------------------------------------------------------------------------------------------------------
 
-    def blocking_turn(self, write: Write, owner: Owner) -> Turn | None:
-        """Return a turn that covers keys modified by this write; None if the write may proceed.
+    def blocking(self, footprint: Footprint, owner: Owner, began_before: float = inf) -> tuple[bytes, Turn] | None:
+        """Return a key of a write's footprint and an active turn that conflict; None if there are none.
 
-        `owner` identifies the write's own turn. While that is active, the write never waits for other turns, since this
-        could deadlock.
+        `owner` identifies the write's own turn.
         """
-        if self._has_started(owner):
-            return None
-        for changed in _changed(write):
-            turn = self._active.get(changed)
-            if turn is not None:
-                return turn
-            for covered, turn in (self._active_wide if _is_key(changed) else self._active).items():
-                if _overlap(changed, covered):
-                    return turn
+        for mine, is_written in footprint.items():
+            same = [(mine, self._active[mine])] if mine in self._active else []
+            others = self._active_wide if is_key(mine) else self._active
+            for its, turn in (*same, *[each for each in others.items() if overlap(mine, each[0])]):
+                if (is_written or turn.ranges[its]) and turn.owner != owner and (turn.began or 0.0) < began_before:
+                    return mine[0], turn
         return None
 
-    def _has_started(self, owner: Owner) -> bool:
+    def uncovered(self, footprint: Footprint, owner: Owner) -> Footprint:
+        """Return the part of a write's footprint for which it has not been granted a turn."""
         turn = self.turns.get(owner)
-        return turn is not None and turn.began is not None
+        granted = turn.ranges.items() if turn is not None and turn.may_try else ()
+        return {
+            (start, before): is_written
+            for (start, before), is_written in footprint.items()
+            if not any(its[0] <= start and before <= its[1] and writes >= is_written for its, writes in granted)
+        }
 
-    def passed(self, writes: Writes, connection: Hashable, turns: dict[int, int]) -> None:
-        """Record writes that are about to be proposed. `turns` maps sequence numbers of transactions to their turns.
-
-        A transaction is expected to succeed only if it runs in its turn.
-        """
-        number = id(writes)
-        self.in_flight[number] = []
-        for kind, sequence, key, value in writes.writes:
-            if kind <= DELETE:
-                self._expected[key] = number, None if kind == DELETE else value
-            elif kind in (ADD, PUT_FOR):
-                self._expected[key] = number, UNKNOWN if kind == ADD else decode_expiring(value)[1]
-            elif kind == TRANSACT and self._has_started((connection, turns.get(sequence))):
-                for change in decode_transaction(value)[1]:
-                    if not change.is_stamped:
-                        self._expected[change.key] = number, change.value
-
-    def applied(self, writes: Writes) -> None:
-        """Forget writes recorded by `passed`, now that they are applied or rejected."""
-        number = id(writes)
-        waiting = self.in_flight.pop(number, None)
-        if waiting is None:
-            return
-        for write in writes.writes:
-            for key, _ in _changed(write):
-                if self._expected.get(key, (0,))[0] == number:
-                    del self._expected[key]
-        for do in waiting:
-            do()
-
-    def expected(self, get: Get) -> Get:
-        """Return a getter for the values that keys will have once all in-flight writes are applied, where known.
-
-        `get` reads the applied state.
-        """
-
-        def value_of(key: bytes) -> bytes | None:
-            value: bytes | None = self._expected.get(key, (0, UNKNOWN))[1]
-            return get(key) if value is UNKNOWN else value
-
-        return value_of
-
-
-def _changed(write: Write) -> list[Range]:
-    """Return the keys and ranges that a write modifies."""
-    kind, _, key, value = write
-    if kind <= DELETE or kind in (ADD, PUT_FOR):
-        return [key_range(key)]
-    if kind == TRANSACT:
-        return [key_range(change.key) for change in decode_transaction(value)[1]]
-    if kind == DELETE_RANGE:
-        return [(key, decode_range_delete(value)[1] or NO_END)]
-    if kind == PREPARE:
-        return [key_range(change.key) for change in decode_prepare(value).changes]
-    return []
-
-
-def _is_key(each: Range) -> bool:
-    return each == key_range(each[0])
-
-
-def _overlap(one: Range, other: Range) -> bool:
-    return one[0] < other[1] and other[0] < one[1]
+    def is_granted(self, owner: Owner) -> bool:
+        """Return whether this turn's client may run its transaction."""
+        turn = self.turns.get(owner)
+        return turn is not None and turn.may_try

@@ -1,0 +1,60 @@
+"""Decides whether a write proceeds, waits for a turn or a lock, or fails with a conflict."""
+
+from collections.abc import Collection
+from typing import NamedTuple
+
+from madkv.errors import InvalidArgument
+from madkv.server.txn.lock_waits import LockWaits
+from madkv.server.txn.turns import Owner, Turn, TurnQueue
+from madkv.wire.transactions import DIGEST_BYTES, Check, Checks, Verdict, encode_verdict
+from madkv.wire.turns import Range
+from madkv.wire.two_phase import check_participant, decode_commit, decode_prepare, encode_commit
+from madkv.wire.writes import COMMIT, PREPARE, Write
+
+
+class Admission(NamedTuple):
+    """The decision for one write."""
+
+    write: Write
+    """What to propose."""
+    refusal: bytes | InvalidArgument | None = None
+    """The outcome of a write that must not be proposed. Its session does not record it."""
+    waits: bool = False
+    """Whether it is blocked by a lock or by `turn`."""
+    turn: Turn | None = None
+    modified: Collection[Range] = ()
+    """The keys and ranges that a write blocked by a turn would modify."""
+
+
+def admit(write: Write, owner: Owner, turns: TurnQueue, locks: LockWaits) -> Admission:
+    """Decide about a write. `owner` identifies its own turn, if it has one."""
+    footprint = locks.footprint(write)
+    if write[0] == PREPARE:
+        try:
+            check_participant(decode_prepare(write[3]).checks)
+        except InvalidArgument as error:  # the state machine would answer Busy forever
+            return Admission(write, error)
+        # A PREPARE never waits, because others may be waiting for its locks elsewhere. Its own turn has waited for all
+        # earlier claims, and takes priority over later ones.
+        uncovered = turns.uncovered(footprint, owner)
+        found = turns.blocking(uncovered, owner)
+        key = found[0] if found else locks.claimed(uncovered) or locks.overdue(footprint)
+        return Admission(write, None if key is None else encode_verdict(Verdict(conflict=key)))
+    modified = {each: True for each, is_written in footprint.items() if is_written}
+    found = turns.blocking(modified, owner)
+    if found is None:
+        return Admission(write, waits=locks.holder_for(write) is not None)
+    if write[0] == COMMIT:
+        return Admission(_conflicting(write, found[0]))
+    return Admission(write, waits=True, turn=found[1], modified=modified)
+
+
+def _conflicting(commit: Write, key: bytes) -> Write:
+    """Return a COMMIT that fails with a conflict on `key`, in place of this one.
+
+    The leader cannot simply respond with a conflict. This may be the retry of a COMMIT that has taken effect, or still
+    will, and its client would then abort the participants. In the log, the session returns the first outcome.
+    """
+    kind, sequence, routed_by, value = commit
+    impossible = Check(False, key, b"", 1, 0, bytes(DIGEST_BYTES))  # an empty value whose digest is zero
+    return kind, sequence, routed_by, encode_commit(decode_commit(value)[0], Checks([impossible]), [])

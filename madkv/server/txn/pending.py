@@ -1,0 +1,98 @@
+"""The writes that a leader has proposed but not yet applied, and the values that they are expected to leave.
+
+The next turn does not wait for the previous transaction to become durable. Its client receives the values that the keys
+are expected to have, so many turns can share one log entry. If such a value turns out to be incorrect, the transaction
+fails with a conflict.
+"""
+
+from collections.abc import Callable
+from typing import Any
+
+from madkv.server.txn.footprints import is_key
+from madkv.wire.transactions import decode_expiring, decode_transaction
+from madkv.wire.turns import Footprint, Range
+from madkv.wire.writes import DELETE, PUT_FOR, TRANSACT, Write, Writes
+
+UNKNOWN: Any = object()
+"""A placeholder for a value that is not known until its write is applied."""
+ANY_KEY = b""
+"""Stands for all keys, while a write is pending whose keys are not recorded."""
+
+Get = Callable[[bytes], bytes | None]
+"""A function that returns the value of a key, or None."""
+
+
+class PendingWrites:
+    """The proposed writes of one server."""
+
+    def __init__(self, footprint: Callable[[Write], Footprint]) -> None:
+        self._footprint = footprint
+        self.messages: dict[int, tuple[list[bytes], list[Callable[[], None]]]] = {}
+        """By `id`, in order: the keys that each message has in `_expected`, and callbacks for when it is applied."""
+        self._expected: dict[bytes, tuple[int, Any]] = {}  # key -> `id` of the message that sets it, value
+
+    def add(self, writes: Writes, in_turn: Callable[[int], bool] | None) -> None:
+        """Record writes that are about to be proposed.
+
+        `in_turn` returns whether the write with a sequence number runs in its turn. None skips the prediction of
+        values, which only turns need.
+        """
+        number = id(writes)
+        keys: list[bytes] = []
+        self.messages[number] = keys, []
+        if in_turn is None:
+            keys.append(ANY_KEY)
+            self._expected[ANY_KEY] = number, UNKNOWN
+            return
+        for write in writes.writes:
+            for key, value in self._effect(write, in_turn(write[1])).items():
+                keys.append(key)
+                self._expected[key] = number, value
+
+    def _effect(self, write: Write, is_in_turn: bool) -> dict[bytes, Any]:
+        kind, _, key, value = write
+        if kind <= DELETE:
+            return {key: None if kind == DELETE else value}
+        if kind == PUT_FOR:
+            return {key: decode_expiring(value)[1]}
+        if kind != TRANSACT:
+            return {each[0] if is_key(each) else ANY_KEY: UNKNOWN for each in self._footprint(write)}
+        checks, changes = decode_transaction(value)
+        for check in checks:
+            expected = self._expected.get(check.key, (0, UNKNOWN))[1]
+            if not check.is_range and expected is not UNKNOWN and not check.holds_for(expected):
+                return {}
+        return {each.key: each.value if is_in_turn and not each.is_stamped else UNKNOWN for each in changes}
+
+    def remove(self, writes: Writes) -> None:
+        """Forget writes that were applied or rejected."""
+        number = id(writes)
+        keys, waiting = self.messages.pop(number, ((), ()))
+        for key in keys:
+            if self._expected.get(key, (0,))[0] == number:
+                del self._expected[key]
+        for do in waiting:
+            do()
+
+    def when_applied(self, do: Callable[[], None]) -> None:
+        """Call `do` once all currently pending writes are applied."""
+        if self.messages:
+            self.messages[next(reversed(self.messages))][1].append(do)
+        else:
+            do()
+
+    def is_predictable(self, each: Range) -> bool:
+        """Return whether `expected` knows what this range will hold. Scans do not show expected values."""
+        return is_key(each) and ANY_KEY not in self._expected and self._expected.get(each[0], (0, 0))[1] is not UNKNOWN
+
+    def expected(self, get: Get) -> Get:
+        """Return a getter for the values that keys will have once all pending writes are applied, where known.
+
+        `get` reads the applied state.
+        """
+
+        def value_of(key: bytes) -> bytes | None:
+            value: bytes | None = self._expected.get(key, (0, UNKNOWN))[1]
+            return get(key) if value is UNKNOWN else value
+
+        return value_of
