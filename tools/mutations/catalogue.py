@@ -10,6 +10,7 @@ from tools.mutations.lists.raft import MUTATIONS as RAFT
 from tools.mutations.lists.simulation import MUTATIONS as SIMULATION
 from tools.mutations.lists.storage import MUTATIONS as STORAGE
 from tools.mutations.lists.transactions import MUTATIONS as TRANSACTIONS
+from tools.mutations.lists.transactions import STARVATION
 from tools.mutations.mutation import Mutation, MutationSuite, search, tests
 
 CRASHES = ("tests/storage/test_crash.py", "tests/storage/test_damage.py")
@@ -86,9 +87,10 @@ LISTS = (
         TRANSACTIONS,
         (
             tests("tests/state/test_prepared.py", "tests/server/test_lock_waits.py", "tests/server/test_recovery.py"),
-            tests("tests/tools/test_model.py"),
+            tests("tests/server/test_progress.py", "tests/tools/test_model.py"),
         ),
     ),
+    MutationSuite("liveness", "madkv", STARVATION, (tests("tests/simulation/test_liveness.py"),)),
     MutationSuite(
         "coordination",
         "madkv",
@@ -304,6 +306,11 @@ REQUIRED: dict[str, tuple[str, ...]] = {
         "transactions: a decision dropped with its session",
         "transactions: parts that a restart loses",
         "transactions: parts found by their client",
+        "transactions: a commit refused outside the log",
+    ),
+    "a call that starves": (
+        "liveness: prepares that overtake a waiting write",
+        "liveness: a commit that bypasses turns",
     ),
     "a lock of a transaction across partitions that does not hold": (
         "transactions: reads that ignore locks",

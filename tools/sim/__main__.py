@@ -14,8 +14,9 @@ from madkv.local.interrupts import interrupt_on_terminate
 from tools.common.entry_point import run_tool
 from tools.common.options import Parser, whole
 from tools.common.transcript import Progress
+from tools.sim.adversaries import VICTIMS
 from tools.sim.group_simulation import Outcome
-from tools.sim.seeds import CLUSTER_EVERY, attempt, silence_logs
+from tools.sim.seeds import CLUSTER_EVERY, attempt, checks_liveness, silence_logs
 from tools.sim.trace.output import add_options, replay_seed
 
 SEEDS_PER_TASK = 5
@@ -54,6 +55,8 @@ MUST_HAPPEN = (
     *(f"growth: {each}" for each in ("machine leaves", "left by itself", "removed", "newcomer lost")),
     *(f"coordination: {each}" for each in ("transfers", "conflicts", "counts", "locks taken", "leases seen")),
     *(f"coordination: {each}" for each in ("LockTaken", "LeaseLost", "Rejected", "outcomes unknown", "places taken")),
+    *(f"liveness: {each.__name__}" for each in VICTIMS),
+    "liveness: client killed",
     *("disk wiped", "disk replaced", "truncations", "snapshots sent", "snapshots installed", "retries"),
     *(
         "commits lost",
@@ -129,7 +132,8 @@ def report(outcomes: Sequence[Outcome], seconds: float) -> None:
     print(f"{len(outcomes)} simulations in {seconds:.0f} s; medians: {calls:g} calls, {faults:g} faults in each")
     total = sum((each.counts for each in outcomes), Counter[str]())
     clusters = sum(outcome.seed % CLUSTER_EVERY == 0 for outcome in outcomes)
-    print(f"{clusters} of them simulated a whole cluster")
+    contended = sum(checks_liveness(outcome.seed) for outcome in outcomes)
+    print(f"{clusters} of them simulated a whole cluster under faults, and {contended} under contention")
     print("exercised: " + ", ".join(f"{number:,} {kind}" for kind, number in sorted(total.items())))
 
 

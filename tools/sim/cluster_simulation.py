@@ -172,7 +172,7 @@ class ClusterSimulation:
     """One simulated run of a cluster, its clients and their faults."""
 
     clock_error = 0.1
-    group_type = NodeGroup
+    group_type: type[NodeGroup] = NodeGroup
     faults_type: Callable[[Any, NodeGroup], GroupFaults] = GroupFaults
 
     def __init__(self, seed: int) -> None:

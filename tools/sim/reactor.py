@@ -48,6 +48,8 @@ class Internet:
         """The DNS: IP addresses by host name."""
         self.loss = 0.0
         self.delay_max = 0.003
+        self.distance: dict[str, float] = {}
+        """Per host: seconds added to the latency of the data that it sends or receives."""
         self.connections: dict[Transport, None] = {}
         """The client sides of open connections, in order of creation."""
         self._ports = 0
@@ -370,7 +372,9 @@ class Transport:
         """Start transmitting buffered data, unless a transmission is in progress."""
         if not self._is_transmitting and self._sent:
             self._is_transmitting = True
-            self._internet.world.later(self._internet.delay(), self._arrive)
+            internet = self._internet
+            distance = internet.distance.get(self._here.host, 0.0) + internet.distance.get(self._there.host, 0.0)
+            internet.world.later(internet.delay() + distance, self._arrive)
 
     def _arrive(self) -> None:
         self._is_transmitting = False

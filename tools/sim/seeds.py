@@ -11,16 +11,25 @@ from tools.sim.cluster_simulation import ClusterSimulation
 from tools.sim.coordination import CoordinationSimulation
 from tools.sim.group_simulation import GroupSimulation, Outcome
 from tools.sim.growth import GrowthSimulation
+from tools.sim.liveness import LivenessSimulation
 
 CLUSTER_EVERY = 3
+LIVENESS_EVERY = 9
+
+
+def checks_liveness(seed: int) -> bool:
+    """Return whether a seed runs the liveness check."""
+    return seed % LIVENESS_EVERY == LIVENESS_EVERY - 1
 
 
 def simulation_for(seed: int) -> GroupSimulation | ClusterSimulation:
     """Return the simulation for a seed.
 
     One seed in three simulates a whole cluster. A third of those add locks and transactions, another third joining
-    machines.
+    machines. One further seed in nine checks liveness under contention.
     """
+    if checks_liveness(seed):
+        return LivenessSimulation(seed)
     if seed % CLUSTER_EVERY:
         return GroupSimulation(seed)
     return (ClusterSimulation, CoordinationSimulation, GrowthSimulation)[seed // CLUSTER_EVERY % 3](seed)

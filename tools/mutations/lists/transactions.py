@@ -1,4 +1,4 @@
-"""Mutations of the server side of two-phase commit."""
+"""Mutations of the server side of two-phase commit: MUTATIONS break its safety, and STARVATION its liveness."""
 
 from tools.mutations.mutation import Mutation
 
@@ -41,6 +41,11 @@ MUTATIONS: list[Mutation] = [
         "state/prepared.py",
         [("                prepared._lock(txn, len(row))\n", "")],
     ),
+    (
+        "a commit refused outside the log",
+        "server/txn/admission.py",
+        [("Admission(_conflicting(write, found[0]))", "Admission(write, encode_verdict(Verdict(conflict=found[0])))")],
+    ),
     # --- A lost write, or a history that is not linearizable ----------------------------------------------------------
     (
         "reads that ignore locks",
@@ -82,5 +87,18 @@ MUTATIONS: list[Mutation] = [
         "a lock that expires while a transaction has read it",
         "state/executor.py",
         [("return bool(self.prepared.transactions) and self.prepared.holder_of(key) is not None", "return False")],
+    ),
+]
+
+STARVATION: list[Mutation] = [
+    (
+        "prepares that overtake a waiting write",
+        "server/txn/admission.py",
+        [("locks.claimed(uncovered) or ", "")],
+    ),
+    (
+        "a commit that bypasses turns",
+        "server/txn/admission.py",
+        [("Admission(_conflicting(write, found[0]))", "Admission(write)")],
     ),
 ]

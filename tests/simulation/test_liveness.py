@@ -1,0 +1,30 @@
+"""The liveness check, on the pairs of victim and adversary that starve without the leader's help."""
+
+import pytest
+
+from tools.sim.adversaries import Call, Calls
+from tools.sim.liveness import LivenessSimulation
+
+
+@pytest.mark.parametrize(
+    ("victim", "adversary", "seed"),
+    [
+        pytest.param(Calls.put, Calls.read_at_participant, 1, marks=pytest.mark.ci),
+        pytest.param(Calls.long_function, Calls.write_at_coordinator, 1, marks=pytest.mark.ci),
+        *[
+            pytest.param(victim, adversary, seed, marks=pytest.mark.full)
+            for victim, adversary in (
+                (Calls.get_many, Calls.write_at_coordinator),
+                (Calls.write_at_participant, Calls.read_at_participant),
+                (Calls.expire, Calls.scan_at_participant),
+                (Calls.lock, Calls.scan_at_participant),
+                (Calls.many_keys, Calls.put_any),
+                (Calls.long_function, Calls.write_blindly),
+            )
+            for seed in (0, 1)
+        ],
+    ],
+)
+def test_no_call_starves(victim: Call, adversary: Call, seed: int) -> None:
+    outcome = LivenessSimulation(seed, [victim], [adversary]).run(seed)
+    assert outcome.counts[f"liveness: {victim.__name__}"] and outcome.counts[f"liveness: {adversary.__name__}"]

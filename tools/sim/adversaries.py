@@ -1,0 +1,196 @@
+"""The calls of the liveness simulation. Each competes for the same few keys, and can be a victim or an adversary."""
+
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING
+
+from twisted.internet.defer import Deferred, gatherResults
+
+from madkv.limits import TURN_RANGES_MAX, TURN_SECONDS_MAX
+from tools.sim.cluster_clients import ClientHost
+
+if TYPE_CHECKING:
+    from madkv.client.api import DeferredTransaction
+
+MANY = TURN_RANGES_MAX + 4
+"""More keys or ranges than a turn can list."""
+HOT, LEASED, LOCK, ACCOUNT = b"hot", b"leased", b"lock", b"money"
+
+
+class Calls:
+    """One client's calls. `prefixes` has a key prefix for each partition, starting with the hot one."""
+
+    def __init__(self, host: ClientHost, number: int, prefixes: list[bytes]) -> None:
+        self._host = host
+        self._rng = host.world.rng
+        self._prefixes = prefixes
+        self._here = prefixes[0]
+        self._hot = self._here + HOT
+        self._own = self._rng.choice(prefixes[1:]) + b"own%d" % number
+        self._lock = self._here + LOCK + b"%d" % number
+        self._many = [self._hot + b"%d" % each for each in range(MANY)]
+
+    def _value(self) -> bytes:
+        return b"%d" % self._rng.randrange(10**9)
+
+    def _sleep(self, seconds: float) -> Deferred[None]:
+        slept: Deferred[None] = Deferred()
+        self._host.reactor.callLater(seconds, slept.callback, None)
+        return slept
+
+    async def _update(self, reads: list[bytes], writes: list[bytes], seconds: float = 0.0) -> None:
+        """Run a transaction. The first key that it reads selects the coordinator."""
+
+        async def update(txn: "DeferredTransaction") -> None:
+            await gatherResults([txn.get(key) for key in reads])
+            if seconds:
+                await self._sleep(seconds)
+            for key in writes:
+                txn.put(key, self._value())
+
+        await self._host.client.transact(update)
+
+    # --- Single requests ----------------------------------------------------------------------------------------------
+
+    async def put(self) -> None:
+        """Write the hot key."""
+        await self._host.client.put(self._hot, self._value())
+
+    async def put_any(self) -> None:
+        """Write one of many keys."""
+        await self._host.client.put(self._rng.choice(self._many), self._value())
+
+    async def swap_if_unchanged(self) -> None:
+        """Try a compare-and-swap of the hot key."""
+        client = self._host.client
+        await client.compare_and_swap(self._hot, await client.get(self._hot), self._value())
+
+    async def delete_range(self) -> None:
+        """Delete the hot keys."""
+        await self._host.client.delete_range(prefix=self._hot)
+
+    # --- Transactions -------------------------------------------------------------------------------------------------
+
+    async def read_at_participant(self) -> None:
+        """Hold shared locks on the hot key and a leased one."""
+
+        async def read(txn: "DeferredTransaction") -> None:
+            txn.put(self._own, self._value())
+            await gatherResults([txn.get(self._hot), txn.get(self._here + LEASED)])
+
+        await self._host.client.transact(read)
+
+    async def scan_at_participant(self) -> None:
+        """Hold a shared lock on the hot keys, leased keys and locks."""
+
+        async def scan(txn: "DeferredTransaction") -> None:
+            txn.put(self._own, self._value())
+            await txn.scan(self._hot, self._here + LOCK + b"~")
+
+        await self._host.client.transact(scan)
+
+    async def write_at_participant(self) -> None:
+        """Update the hot key through a PREPARE."""
+        await self._update([self._own, self._hot], [self._own, self._hot])
+
+    async def write_at_coordinator(self) -> None:
+        """Update the hot key through a COMMIT."""
+        await self._update([self._hot, self._own], [self._hot])
+
+    async def write_blindly(self) -> None:
+        """Write two keys without reading them."""
+        await self._update([], [self._hot, self._rng.choice(self._many)])
+
+    async def long_function(self) -> None:
+        """Update the hot key, using most of a turn."""
+        await self._update([self._hot, *self._rng.choice(([], [self._own]))], [self._hot], 0.6 * TURN_SECONDS_MAX)
+
+    async def too_long_function(self) -> None:
+        """Waste every turn."""
+        await self._update([self._hot, self._own], [self._hot], 1.2 * TURN_SECONDS_MAX)
+
+    async def many_keys(self) -> None:
+        """Read more keys than a turn can list."""
+        await self._update([*self._rng.choice(([], [self._own])), *self._many, self._hot], [self._many[-1]])
+
+    async def many_ranges(self) -> None:
+        """Scan more ranges than a turn can list."""
+
+        async def scan(txn: "DeferredTransaction") -> None:
+            txn.put(self._own, self._value())
+            await gatherResults([txn.scan(key, key + b"/") for key in (*self._many, self._hot)])
+
+        await self._host.client.transact(scan)
+
+    async def transfer(self) -> None:
+        """Move money between two partitions."""
+        accounts = [prefix + ACCOUNT for prefix in self._rng.sample(self._prefixes, 2)]
+
+        async def move(txn: "DeferredTransaction") -> None:
+            balances = await gatherResults([txn.get(key) for key in accounts])
+            for key, balance, amount in zip(accounts, balances, (-1, 1), strict=True):
+                txn.put(key, b"%d" % (int(balance or 0) + amount))
+
+        await self._host.client.transact(move)
+
+    # --- Snapshots ----------------------------------------------------------------------------------------------------
+
+    @property
+    def _audited(self) -> list[bytes]:
+        return [self._hot, *[prefix + ACCOUNT for prefix in self._prefixes]]
+
+    async def scan(self) -> None:
+        """Scan all partitions."""
+        _check_total(dict(await self._host.client.scan(min(self._prefixes), max(self._prefixes) + b"~")))
+
+    async def get_many(self) -> None:
+        """Read the hot key and all accounts."""
+        _check_total(await self._host.client.get_many(self._audited))
+
+    async def audit(self) -> None:
+        """Read the same keys in a transaction."""
+
+        async def read(txn: "DeferredTransaction") -> dict[bytes, bytes | None]:
+            return dict(zip(self._audited, await gatherResults([txn.get(key) for key in self._audited]), strict=True))
+
+        _check_total(await self._host.client.transact(read))
+
+    # --- Locks and leases ---------------------------------------------------------------------------------------------
+
+    async def lock(self) -> None:
+        """Take and release a lock that no other client wants, with the hot key attached."""
+        async with self._host.client.lock(self._lock, 60) as lock:
+            await lock.put(self._hot, self._value())
+
+    async def lease(self) -> None:
+        """Attach keys in two partitions to a lease, and release it."""
+        async with self._host.client.lease(60) as lease:
+
+            async def attach(txn: "DeferredTransaction") -> None:
+                for key in (self._own, self._hot):
+                    txn.put(key, self._value(), lease)
+
+            await self._host.client.transact(attach)
+
+    async def expire(self) -> None:
+        """Write a key with a TTL, and wait until that value is gone."""
+        client, key, value = self._host.client, self._here + LEASED, self._value()
+        await client.put(key, value, 1)
+        while await client.get(key) == value:
+            await self._sleep(0.25)
+
+
+def _check_total(pairs: "dict[bytes, bytes] | dict[bytes, bytes | None]") -> None:
+    total = sum([int(value or 0) for key, value in pairs.items() if key.endswith(ACCOUNT)])
+    assert total == 0, f"the accounts sum to {total}, not 0"
+
+
+Call = Callable[[Calls], Awaitable[None]]
+QUICK: tuple[Call, ...] = (
+    *(Calls.put, Calls.put_any, Calls.swap_if_unchanged, Calls.delete_range, Calls.write_blindly),
+    *(Calls.read_at_participant, Calls.scan_at_participant, Calls.write_at_participant, Calls.write_at_coordinator),
+    *(Calls.many_keys, Calls.many_ranges, Calls.transfer, Calls.scan, Calls.get_many, Calls.audit),
+    *(Calls.lock, Calls.lease),
+)
+"""The calls that fit into a turn even if their client is slow."""
+VICTIMS = (*QUICK, Calls.long_function, Calls.expire)
+ADVERSARIES = (*QUICK, Calls.long_function, Calls.too_long_function)

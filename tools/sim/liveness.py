@@ -1,0 +1,199 @@
+"""The liveness check: in a healthy cluster, every call finishes within a bound, whatever the other clients do.
+
+A victim issues random calls, while adversaries repeat theirs on the same keys without a pause. The adversaries stop
+only after the victim has finished, so a call that they can starve exceeds the bound. Their own calls are checked too.
+Some clients are slow, and some are killed in the middle of a call. docs/guarantees.md states the bound.
+"""
+
+from collections import Counter
+from collections.abc import Sequence
+from typing import Any
+
+import attrs
+from twisted.internet.defer import Deferred
+from twisted.python.failure import Failure
+
+from madkv.levels import LATEST
+from madkv.replica.interfaces import Tuning
+from madkv.state.operations import OpenSession, Operation, Result
+from tools.sim.adversaries import ADVERSARIES, QUICK, VICTIMS, Call, Calls
+from tools.sim.cluster_clients import ClientHost
+from tools.sim.cluster_simulation import HEALED_SECONDS_MAX, ClusterSimulation
+from tools.sim.group import each_write
+from tools.sim.group_simulation import Outcome
+from tools.sim.nodes import NodeGroup
+from tools.sim.world import ScheduledCall
+
+CALL_SECONDS_MAX = 10.0
+CALL_WRITES_MAX = 40
+"""The bound for one call: its duration, and the writes that it adds to the logs of all groups."""
+COMPETITORS_MAX = 8
+SLOW_SECONDS = 0.025
+"""The additional network delay of a slow client, in each direction."""
+KILL_CHANCE = 0.15
+"""Probability that a simulation kills an adversary, which may leave a transaction prepared."""
+VICTIM_STEPS = 4000
+"""The victim starts no further call after this many events."""
+
+
+class CountingGroup(NodeGroup):
+    """A group with production limits, which counts each client's writes in its log."""
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self.tuning, self._scan_page_pairs = Tuning(), 1000
+        self.writes: Counter[int] = Counter()
+        self._clients: dict[int, int] = {}  # by session
+
+    def _count(self, operation: Operation, outcome: Result) -> None:
+        if self.is_managers:
+            return
+        if isinstance(operation, OpenSession) and isinstance(outcome, int):
+            self._clients[outcome] = int(operation.client_id[:8])
+        self.writes.update(self._clients[session] for session, *_ in each_write(operation, outcome) if session)
+
+
+class Competitor:
+    """A client that issues calls back to back, and checks the bound for each."""
+
+    def __init__(self, simulation: "LivenessSimulation", kinds: Sequence[Call], is_slow: bool) -> None:
+        self._simulation = simulation
+        self._world = simulation.world
+        self._kinds = kinds
+        self._number = len(simulation.clients)
+        self._host = simulation.add_host(SLOW_SECONDS if is_slow else 0.0)
+        self._calls = Calls(self._host, self._number, simulation.prefixes)
+        self._deadline: ScheduledCall | None = None
+        self._writes_before = 0
+        self.kind = kinds[0]
+        self.is_stopping = False
+        self.is_busy = True
+        self._world.later(self._world.rng.uniform(0, 0.1), self._next_call)
+
+    @property
+    def _writes(self) -> int:
+        groups: list[Any] = self._simulation.partitions
+        return sum([group.writes[self._number] for group in groups]) - self._writes_before
+
+    def _next_call(self) -> None:
+        self._deadline = None
+        if self.is_stopping:
+            self.is_busy = False
+            return
+        self.kind = self._world.rng.choice(self._kinds)
+        self._writes_before += self._writes
+        deadline = self._deadline = self._world.later(CALL_SECONDS_MAX, self._check, True)
+        call: Any = self.kind(self._calls)
+        Deferred.fromCoroutine(call).addBoth(self._finished, deadline)
+
+    def _finished(self, result: Failure | None, deadline: ScheduledCall) -> None:
+        if deadline is not self._deadline:
+            return  # its client was killed
+        if result is not None:
+            assert isinstance(result.value, Exception)
+            self._simulation.errors.append(result.value)
+        self._check(False)
+        self._world.counts[f"liveness: {self.kind.__name__}"] += 1
+        self._simulation.note_call(self._world.now - deadline.time + CALL_SECONDS_MAX, self._writes, self.kind)
+        self._continue()
+
+    def _continue(self) -> None:
+        if self._deadline is not None and self._deadline.active():
+            self._deadline.cancel()
+        self._deadline = None
+        self._world.later(0, self._next_call)
+
+    def _check(self, is_late: bool) -> None:
+        if self.kind is not Calls.too_long_function and (is_late or self._writes > CALL_WRITES_MAX):
+            took = f"has not finished after {CALL_SECONDS_MAX:g} s and" if is_late else "has needed"
+            what = f"{self.kind.__name__} {took} {self._writes} log writes, against {self._simulation.opposition}"
+            self._simulation.errors.append(AssertionError(f"a call starves: {what}"))
+
+    def kill(self) -> None:
+        """Kill the client during its call, and continue with a new one."""
+        if self._deadline is not None:
+            self._world.note("liveness: client killed", lambda: self._host.host)
+            self._host.kill()
+            self._continue()
+
+
+class LivenessSimulation(ClusterSimulation):
+    """A cluster without faults, whose clients compete for a few keys."""
+
+    clock_error = 0.0004
+    group_type = CountingGroup
+
+    def __init__(self, seed: int, victims: Sequence[Call] = VICTIMS, adversaries: Sequence[Call] = ()) -> None:
+        """By default, the seed selects the calls of the adversaries."""
+        super().__init__(seed)
+        rng = self.world.rng
+        self._victims = victims
+        self._adversaries = adversaries or rng.sample(ADVERSARIES, rng.choice((1, 2, 2, 3)))
+        self.opposition = ", ".join([kind.__name__ for kind in self._adversaries])
+        self.prefixes: list[bytes] = []
+        """A key prefix in each partition, in random order."""
+        self.calls = 0
+        self.longest = 0.0, 0
+        """The highest duration and the highest number of log writes among the calls that the bound covers."""
+
+    def _shape(self) -> tuple[int, int, int]:
+        return *self.world.rng.choice(((2, 1), (3, 1), (3, 1), (2, 3))), 1
+
+    def add_host(self, delay_seconds: float) -> ClientHost:
+        """Start a client with this additional network delay."""
+        world, number = self.world, len(self.clients)
+        host = ClientHost(world, self.internet, number, self._addresses, [], _ignore, self.errors, _ignore)
+        self.internet.distance[host.host] = delay_seconds
+        self.clients.append(host)
+        return host
+
+    def note_call(self, seconds: float, writes: int, kind: Call) -> None:
+        """Record a finished call."""
+        self.calls += 1
+        if kind is not Calls.too_long_function:
+            self.longest = max(self.longest[0], seconds), max(self.longest[1], writes)
+
+    def run(self, seed: int) -> Outcome:
+        return attrs.evolve(super().run(seed), calls=self.calls)
+
+    def _run(self) -> None:
+        world, rng = self.world, self.world.rng
+        for node in self._nodes():
+            node.known_level = LATEST
+            node.start()
+        self._until(lambda: all(each.owned for each in self.partitions), HEALED_SECONDS_MAX, lambda: "no key ranges")
+        self.prefixes = [group.owned[max(group.owned)][0].start + b"!" for group in self.partitions]
+        rng.shuffle(self.prefixes)
+        slow_chance = rng.choice((0.0, 0.5, 1.0))
+        adversaries = [
+            Competitor(self, [kind], kind in QUICK and rng.random() < slow_chance)
+            for kind in rng.choices(self._adversaries, k=rng.choice((2, 4, COMPETITORS_MAX - 1)))
+        ]
+        self._run_for(0.4)  # the adversaries connect and open their sessions
+        quick = [kind for kind in self._victims if kind in QUICK]
+        is_slow = bool(quick) and rng.random() < 0.5
+        victim = Competitor(self, quick if is_slow else self._victims, is_slow)
+        if rng.random() < KILL_CHANCE:
+            world.later(rng.uniform(0, 0.5), adversaries[0].kill)
+        last_step = self._steps + VICTIM_STEPS
+        self._run_for(0.1)
+        self._until(lambda: self._steps >= last_step, 100 * CALL_SECONDS_MAX, lambda: "the clients are idle")
+        for stopping in ([victim], adversaries):
+            self._stop(stopping)
+        for group in self.groups:
+            group.check_states()
+
+    def _run_for(self, seconds: float) -> None:
+        until = self.world.now + seconds
+        self._until(lambda: self.world.now >= until, 2 * seconds + 1, lambda: "no time passes")
+
+    def _stop(self, competitors: list[Competitor]) -> None:
+        """Let these clients finish their current calls. An exempt call need not finish."""
+        for each in competitors:
+            each.is_stopping = True
+        bounded = [each for each in competitors if each.kind is not Calls.too_long_function]
+        self._until(lambda: not any(each.is_busy for each in bounded), 2 * CALL_SECONDS_MAX, lambda: "a call is lost")
+
+
+def _ignore(*_: object) -> None:
+    """Do nothing: these clients record no history, and suffer no faults."""
