@@ -82,7 +82,8 @@ def nodes_in(root: Path) -> tuple[list[Path], Report]:
     except WrongDirectory:
         report.damaged(f"{RECORD_FILE} cannot be read")
     if record is not None:
-        number, partitions = record.number, record.partitions if record.cluster else 0  # 0: it has not served yet
+        has_served = record.cluster and not os.path.exists(root / "JOINING")
+        number, partitions = record.number, record.partitions if has_served else 0
     elif found and os.path.exists(root / ADDRESSES_FILE):  # a machine of release 846bc90
         number, partitions = max(node.place[1] for node in found), max(0, *(node.place[0] for node in found)) + 1
     else:

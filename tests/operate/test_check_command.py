@@ -210,7 +210,10 @@ def test_a_machine_has_one_result_that_covers_all_its_nodes(tmp_path: Path, caps
     RecordFile(root, MachineRecord(("kv1", 1), TLSMode.OFF, found["cluster"], number=1, partitions=2)).update()
     os.truncate(root / "s0.1" / DATA_FILE, 5000)
     assert [each["what"].split()[0] for each in checked(1)["damage"]] == ["s1.1", "s0.1:"]
+    (root / "JOINING").touch()  # its directories may not exist yet
+    assert [each["what"].split()[0] for each in checked(1)["damage"]] == ["s0.1:"]
     (root / RECORD_FILE).unlink()
+    (root / "JOINING").unlink()
     shutil.rmtree(root / "s0.1")
     assert [each["what"] for each in checked(1)["damage"]] == ["s0.1 is missing"]
     assert check(root) == 1

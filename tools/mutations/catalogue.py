@@ -341,6 +341,10 @@ REQUIRED: dict[str, tuple[str, ...]] = {
         "coordination: a place in a semaphore while earlier clients wait",
         "coordination: a client that waits for a semaphore does not renew its lease",
     ),
+    "a status or a probe that misleads the operator": (
+        "monitoring: a new cluster advised although the survivor follows a leader",
+        "monitoring: a machine is ready without one of its partitions",
+    ),
     "LMDB opened with sync=False": ("storage: LMDB with sync off",),
     "LMDB opened with metasync=False": ("storage: LMDB with metasync off",),
 }
