@@ -36,6 +36,10 @@ RETRY_SECONDS = 0.3
 """The delay after a registration that failed because managers or other replicas are missing."""
 CALL_SECONDS_MAX = 2.0
 """How long a manager may stay silent while a request is outstanding."""
+_ADDRESS_TAKEN = "cannot both be at"
+"""Part of the refusal with which a manager of 846bc90 responds to a machine at another's published address. The machine
+is still a member, and an upgraded leader will publish its address.
+"""
 
 
 @attrs.frozen
@@ -226,6 +230,8 @@ class Registration:
             self._log_failure(f"the manager at {show_address(self._address)} refuses this server: {problem}")
         else:
             self._log_failure(f"waiting for the manager at {show_address(self._address)}: {problem}")
+        if _ADDRESS_TAKEN in str(problem):
+            return AGAIN_SECONDS
         if is_unverified or not is_refused:
             try:
                 if seconds := self._tries.failed(problem):

@@ -4,8 +4,11 @@ from pathlib import Path
 
 import pytest
 
+from madkv.addresses import Address
+from madkv.manager.registrar import Registrar
 from madkv.node.address_cache import AddressCache
 from madkv.node.peers import PeerLinks
+from madkv.state.operations import Move
 from tests.node.simulated_machines import Store
 
 
@@ -43,6 +46,26 @@ def test_machines_swap_addresses(tmp_path: Path, taken_from: tuple[int, ...]) ->
     for machine, ip in zip(store.machines, ips, strict=True):
         machine.ip = ip
         machine.start()
+    store.until_healthy()
+
+
+def test_swapped_machines_outlast_a_leader_of_846bc90(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """That version moves one machine at a time, and passes the conflict on as a refusal of the registration."""
+    refused = []
+
+    async def follow_machine(registrar: Registrar, place: tuple[int, int], address: Address) -> None:
+        refused.append(place)
+        registrar._fsm.check_move(Move(((*place, address),)))
+
+    store = Store(tmp_path, 3)
+    _, one, other = store.machines
+    stop_all(store)
+    one.ip, other.ip = other.ip, one.ip
+    with monkeypatch.context() as patch:
+        patch.setattr(Registrar, "_follow_machine", follow_machine)
+        for machine in store.machines:
+            machine.start()
+        store.until(lambda: refused.count((0, 1)) > 1)
     store.until_healthy()
 
 
