@@ -27,6 +27,7 @@ def test_host_names_outlive_ip_addresses(tmp_path: Path, monkeypatch: pytest.Mon
     store = Store(tmp_path, 3, named=True)
     for machine in store.machines:
         machine.kill()
+        store.run(1.5)  # Its peers back off, so it connects first.
         machine.start()
         store.until_healthy()
     stop_all(store)
