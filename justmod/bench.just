@@ -36,6 +36,12 @@ load *options:
 watchers *options:
     @exec {{ python }} -m tools.bench.watchers "$@"
 
+# measure a semaphore's throughput with 10 and with 100 waiters
+[no-exit-message]
+[positional-arguments]
+semaphores *options:
+    @exec {{ python }} -m tools.bench.semaphores "$@"
+
 # measure the wake-ups and CPU use of an idle store
 [no-exit-message]
 [positional-arguments]

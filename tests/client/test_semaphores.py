@@ -1,13 +1,16 @@
 """Semaphores: how many clients hold a permit, and in which order they acquire one."""
 
+from random import Random
 from typing import Any
 
 import pytest
 import pytest_twisted  # type: ignore[import-untyped]
-from twisted.internet.defer import Deferred, gatherResults
+from twisted.internet.defer import CancelledError, Deferred, gatherResults
 
+from madkv.client.coordination.locks import AsyncLock
 from madkv.client.coordination.semaphores import AsyncSemaphore
 from madkv.errors import InvalidArgument, LockTaken
+from madkv.wire.writes import GRANT
 from tests.client.cluster_in_process import FACES, ClientOf, Cluster, turn
 from tests.client.played_group import Group, Played
 from tests.client.test_client_locks import enter, leave, renew
@@ -81,6 +84,83 @@ def test_a_client_that_has_lost_its_place_in_the_queue_joins_again(group: Group)
     steps.on_pause = look
     assert enter(waiting).is_held
     assert group.pairs.keys() == {waiting.name} != set(first)
+
+
+@pytest.mark.parametrize("name", [b"s/eu", b"s/42", b"s/0", b"s/0000000000000001/a", b"s/00000000deadbeef"])
+def test_locks_and_semaphores_under_its_name_take_no_permit(group: Group, name: bytes) -> None:
+    ops: Any = Played(group)
+    others = [enter(AsyncLock(lambda: ops, name, 10, b"", 0)), enter(AsyncSemaphore(lambda: ops, name, 1, 10, b"", 0))]
+    permit = enter(semaphore_of(Played(group), 1))
+    with pytest.raises(LockTaken, match="the semaphore s is taken: me"):
+        enter(semaphore_of(Played(group), 1))
+    assert all(each.is_held for each in [permit, *others])
+
+
+@pytest.mark.parametrize("key", [b"s/", b"s/seen/4711", b"s/0000000000000001", b"s/000000000000000-"])
+@pytest.mark.parametrize("value", [b"", b"\0\0\1", bytes(8), b"some long text"])
+def test_plain_keys_under_its_name_take_no_permit(group: Group, key: bytes, value: bytes) -> None:
+    leave(enter(semaphore_of(Played(group), 1)))  # so that later tokens are above the numbers in the keys
+    group.pairs[key] = value
+    assert enter(semaphore_of(Played(group), 1)).is_held
+
+
+def test_keys_under_its_name_are_not_even_read(group: Group) -> None:
+    group.pairs.update({b"s/%d" % number: b"" for number in range(100)})
+    ops = Played(group)
+    enter(semaphore_of(ops))
+    assert ops.pages == 1
+
+
+class Suspending(Played):
+    """A client whose watches stay suspended until `wake`, and never time out."""
+
+    pending: tuple[Deferred[None], bytes, bytes, list[tuple[bytes, bytes]]] | None = None
+
+    async def watch(self, start: bytes, before: bytes, position: bytes | None, seconds: int) -> bytes:
+        if position is not None:
+            self.pending = Deferred(), start, before, list(self.group.pairs.pairs(start, before))
+            await self.pending[0]
+        return b"position"
+
+    def wake(self) -> bool:
+        """Resume the watch if its range has changed. Return whether it has."""
+        if self.pending is None:
+            return False
+        waiter, start, before, seen = self.pending
+        if waiter.called or list(self.group.pairs.pairs(start, before)) == seen:
+            return False
+        waiter.callback(None)
+        return True
+
+
+@pytest.mark.parametrize("count", [1, 2, 5])
+@pytest.mark.parametrize("overtaking", [0, 0.3])
+def test_a_departure_wakes_few_waiters_and_always_the_next_holder(group: Group, count: int, overtaking: float) -> None:
+    """Holders and waiters leave in random order. With `overtaking`, some join between another's grant and write."""
+    rng = Random(count)
+    queue: list[tuple[AsyncSemaphore, Suspending, Deferred[Any]]] = []
+
+    def join() -> None:
+        ops = Suspending(group)
+        ops.after_write = lambda kind: kind == GRANT and rng.random() < overtaking and join()
+        permit = semaphore_of(ops, count, None)
+        acquiring = Deferred.fromCoroutine(permit.acquire())
+        queue.append((permit, ops, acquiring))
+
+    for _ in range(30):
+        join()
+    names = [permit.name for permit, _, _ in queue]
+    assert (names != sorted(names)) == bool(overtaking)
+    while queue:
+        woken = sum([ops.wake() for _, ops, _ in queue])
+        assert overtaking or woken <= count
+        assert [permit.is_held for permit, _, _ in queue] == [position < count for position in range(len(queue))]
+        permit, _, acquiring = queue.pop(rng.randrange(min(len(queue), rng.choice((count, len(queue))))))
+        if permit.is_held:
+            leave(permit)
+        else:
+            acquiring.addErrback(lambda failure: failure.trap(CancelledError)).cancel()
+    assert group.pairs == group.leases == {}
 
 
 def test_a_permit_whose_key_was_deleted_is_lost(group: Group) -> None:

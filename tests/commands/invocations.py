@@ -106,6 +106,7 @@ INVOCATIONS = {
     "bench::load": Invocation("system=madkv-rf1 kind=write size=100 in-flight=4 rate=100 seconds=0.5"),
     "bench::profile": Invocation("rf=1 clients=1 seconds=0.5"),
     "bench::threads": completes("bound", "threads=2 calls=100 runs=1 rf=1"),
+    "bench::semaphores": completes("bound", "waiters=11 rf=1 runs=1 seconds=0.2"),
     "bench::watchers": completes("bound", "count=2 rf=1 runs=1 seconds=0.2"),
     "chaos::catchup": completes(HISTORY_CHECKED, "writes=300 value-bytes=250000 clients=2"),
     "chaos::coordinate": completes("Locks: ", f"seconds=3 {SMALL_CLUSTER}"),

@@ -1,22 +1,27 @@
 """Semaphores: locks that a limited number of clients can hold at once. No I/O; shared by all clients.
 
-Each holder or waiter owns a key under the semaphore's name, attached to its lease. The value starts with the token of
-the transaction that wrote it, and tokens increase in log order. A client holds a permit if fewer than `count` keys have
-lower tokens: later clients cannot overtake it, and earlier ones eventually leave. Permits are therefore granted in FIFO
-order.
+Each holder or waiter owns an entry attached to its lease. The key is the semaphore's name, a slash and the lease
+number. The value starts with the token of the transaction that wrote it, and tokens increase in log order. A client
+holds a permit if fewer than `count` entries have lower tokens: later clients cannot overtake it, and earlier ones
+eventually leave. Permits are therefore granted in FIFO order. Released clients rely on this format and this rule.
+
+A waiter cannot get a permit while its `count` nearest predecessors all remain, so it watches only those. A release then
+wakes about `count` waiters, however long the queue is.
 """
 
+import re
 from typing import Any
 
 from madkv.arguments import check_key
-from madkv.client.coordination.locks import AsyncLock, Lock
+from madkv.client.coordination.locks import NUMBER_BYTES, AsyncLock, Lock
 from madkv.client.coordination.store_ops import StoreOps
 from madkv.client.coordination.transactions import execute
 from madkv.errors import InvalidArgument, shown
 from madkv.wire.pages import PageRange
-from madkv.wire.transactions import Change, Checks, encode_number
+from madkv.wire.transactions import Change, Checks, decode_number, encode_number
 
 SUFFIX = b"/%016x"
+SUFFIX_PATTERN = re.compile(rb"/([0-9a-f]{16})")
 
 
 class Semaphore(Lock):
@@ -30,7 +35,6 @@ class Semaphore(Lock):
             raise InvalidArgument(f"count must be an integer above 0; it is {count!r}")
         self._semaphore = name
         self._count = count
-        self._watched = name + b"/", name + b"0"  # the character after the slash
 
     @property
     def shown(self) -> str:
@@ -42,15 +46,13 @@ class Semaphore(Lock):
         while True:
             if not self._grants:
                 await self._join(ops)
-            entries: list[bytes] = []
-            rest: PageRange | None = PageRange(*self._watched)
-            while rest is not None:
-                pairs, rest = await ops.page(rest)
-                entries += [value for _, value in pairs]
-            if self.entry in entries:
-                earlier = [entry for entry in entries if entry < encode_number(self.token)]
+            queue = await self._read_queue(ops)
+            if (self.entry, self.name) in queue:
+                earlier = queue[: queue.index((self.entry, self.name))]
                 if len(earlier) >= self._count:
-                    self._holder = earlier[0]
+                    self._holder = earlier[0][0]
+                    keys = [self.name, *(key for _, key in earlier[-self._count :])]
+                    self._watched = min(keys), max(keys) + b"\0"
                     return False
                 if await self._ensure_valid(self._grants[0], ops):
                     return True
@@ -59,13 +61,29 @@ class Semaphore(Lock):
             if deadline is not None and ops.now() > deadline:
                 return False
 
+    async def _read_queue(self, ops: StoreOps) -> list[tuple[bytes, bytes]]:
+        """Return entries and their keys in token order, including this client's and all earlier ones.
+
+        Lease numbers and tokens come from one counter, so an entry's lease number is below its token. That bounds the
+        range to read, and tells entries from other keys under the name, such as locks and nested semaphores.
+        """
+        name, queue = self._semaphore, []
+        rest: PageRange | None = PageRange(name + SUFFIX % 0, name + SUFFIX % self.token)
+        while rest is not None:
+            pairs, rest = await ops.page(rest)
+            for key, entry in pairs:
+                suffix = SUFFIX_PATTERN.fullmatch(key, len(name))
+                if suffix and len(entry) >= NUMBER_BYTES and int(suffix[1], 16) < decode_number(entry[:NUMBER_BYTES]):
+                    queue.append((entry, key))
+        return sorted(queue)
+
     async def _join(self, ops: StoreOps) -> None:
         """Obtain a lease, and write this client's key attached to it."""
         await ops.ensure_map()
-        last = self._semaphore + SUFFIX % (2**64 - 1)
-        if len({group for group, _, _ in ops.subranges(self._watched[0], last)}) > 1:
+        first, last = self._semaphore + b"/", self._semaphore + SUFFIX % (2**64 - 1)
+        if len({group for group, _, _ in ops.subranges(first, last)}) > 1:
             raise InvalidArgument(f"the keys of {self.shown} belong to several partitions: choose another name")
-        grant = await self._grant(ops, self._watched[0])
+        grant = await self._grant(ops, first)
         self._grants.append(grant)
         self.name = self._semaphore + SUFFIX % grant.number
         change = Change(self.name, self._value, grant.number, is_stamped=True)

@@ -58,4 +58,19 @@ MUTATIONS: list[Mutation] = [
         "client/coordination/semaphores.py",
         [("        self._renew(grant)  # even while waiting\n", "")],
     ),
+    (
+        "a semaphore's waiter watches only its nearest predecessor",
+        "client/coordination/semaphores.py",
+        [("earlier[-self._count :]", "earlier[-1:]")],
+    ),
+    (
+        "a semaphore's release wakes all waiters",
+        "client/coordination/semaphores.py",
+        [("earlier[-self._count :]", "earlier")],
+    ),
+    (
+        "a semaphore counts a key whose token is not above its lease number",
+        "client/coordination/semaphores.py",
+        [(" and int(suffix[1], 16) < decode_number(entry[:NUMBER_BYTES]):", ":")],
+    ),
 ]
