@@ -8,6 +8,8 @@
 `BlockingClient`, `AsyncClient` (asyncio) and `TwistedClient` have the same methods, and their errors derive from
 `MadKVError`. The other names are the types that these methods take and return, for annotations. This module is the
 public API; each name is imported on first use, so a program loads only the client that it needs.
+
+PYTEST_DONT_REWRITE: without this marker, pytest warns if the package was imported before its plugin is loaded.
 """
 
 __version__ = "0.2.0"

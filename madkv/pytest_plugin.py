@@ -1,8 +1,10 @@
 """pytest fixtures for programs that use MadKV. Installing MadKV makes them available in every test."""
 
+import os
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 import pytest
@@ -12,12 +14,29 @@ if TYPE_CHECKING:  # every pytest run loads this module, even in projects that d
 
 START_SECONDS_MAX = 30.0
 SERVER = """
-import os, sys, threading
+import os, threading, time
 from twisted.scripts.twistd import run
-threading.Thread(target=lambda: (sys.stdin.read(), os._exit(0)), daemon=True).start()
+
+def exit_with_parent():
+    while os.getppid() == %d:
+        time.sleep(0.5)
+    os._exit(0)
+
+threading.Thread(target=exit_with_parent, daemon=True).start()
 run()
 """
-"""Runs `twistd` until stdin is closed, so that it exits with the test run even if that is killed."""
+"""Runs `twistd` until the test run exits, even if that is killed. A pipe would be kept open by forked processes."""
+
+
+@contextmanager
+def _without_tls() -> Iterator[None]:
+    """Unset the environment variables that make clients and servers use TLS."""
+    from madkv.client.certificates import DIRECTORY_VARIABLE, VARIABLES
+
+    with pytest.MonkeyPatch.context() as patch:
+        for variable in (DIRECTORY_VARIABLE, *VARIABLES):
+            patch.delenv(variable, raising=False)
+        yield
 
 
 @pytest.fixture(scope="session")
@@ -26,11 +45,16 @@ def _madkv_server() -> Iterator[str]:
     from madkv.ports import free_ports
 
     address = f"127.0.0.1:{free_ports(1)[0]}"
-    command = [sys.executable, "-c", SERVER, "-n", "--pidfile=", "madkv-server", "--listen", address]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL):
-        with BlockingClient(address, timeout=START_SECONDS_MAX, notice=lambda line: None) as store:
+    command = [sys.executable, "-c", SERVER % os.getpid(), "-n", "--pidfile=", "madkv-server", "--listen", address]
+    with _without_tls():
+        server = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
+    try:
+        with _without_tls(), BlockingClient(address, timeout=START_SECONDS_MAX, notice=lambda line: None) as store:
             store.get(b"started")
         yield address
+    finally:
+        server.kill()
+        server.wait()
 
 
 @pytest.fixture
@@ -38,7 +62,7 @@ def madkv_store(_madkv_server: str) -> "Iterator[BlockingClient]":
     """A client of an empty MadKV store. All tests share one in-memory server."""
     from madkv.client.blocking import BlockingClient
 
-    with BlockingClient(_madkv_server) as store:
+    with _without_tls(), BlockingClient(_madkv_server) as store:
         store.delete_range(prefix=b"")
         yield store
 
@@ -47,3 +71,10 @@ def madkv_store(_madkv_server: str) -> "Iterator[BlockingClient]":
 def madkv_address(madkv_store: "BlockingClient", _madkv_server: str) -> str:
     """The HOST:PORT of the server behind `madkv_store`, for programs that create their own clients."""
     return _madkv_server
+
+
+@pytest.fixture(scope="session")
+def madkv_session_address(_madkv_server: str) -> Iterator[str]:
+    """The same address as `madkv_address`, for fixtures of any scope. It does not empty the store."""
+    with _without_tls():
+        yield _madkv_server

@@ -1,17 +1,29 @@
 """The pytest fixtures that MadKV provides to applications."""
 
+import os
+import signal
+import socket
 import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
+from madkv.client.certificates import DIRECTORY_VARIABLE, VARIABLES
 from tests.processes import ROOT
+from tests.released.machines import wait_until
 
 PROGRAM = """
 import asyncio
+import multiprocessing
+import os
+from concurrent.futures import ProcessPoolExecutor
 
 import pytest
 
-from madkv.client.aio import AsyncClient
+from madkv import AsyncClient, BlockingClient
+
+POOL = ProcessPoolExecutor(1, multiprocessing.get_context("fork"))  # its process outlives the fixtures
 
 
 @pytest.mark.parametrize("number", range(20))
@@ -28,14 +40,67 @@ def test_another_client(madkv_store, madkv_address):
 
     madkv_store.put(b"key", b"value")
     assert asyncio.run(get()) == b"value"
+
+
+def test_a_forked_pool(madkv_store):
+    assert madkv_store.add(b"jobs", POOL.submit(abs, -2).result()) == 2
+
+
+def test_other_tests_keep_the_environment():
+    assert os.environ["MADKV_CERTIFICATES"] == "missing"
+
+
+@pytest.fixture(scope="session")
+def shared(madkv_session_address):
+    with BlockingClient(madkv_session_address) as store:
+        yield store
+
+
+@pytest.mark.parametrize("number", [1, 2])
+def test_the_session_address_keeps_the_pairs(shared, number):
+    assert shared.add(b"visits") == number
+"""
+KILLED = """
+import os, signal
+
+def test_killed(madkv_address):
+    if os.fork():
+        print("address", madkv_address, flush=True)
+        os.kill(os.getpid(), signal.SIGKILL)
+    signal.pause()
 """
 
 
-def test_each_test_gets_an_empty_store(tmp_path: Path) -> None:
-    (tmp_path / "test_program.py").write_text(PROGRAM)
+def pytest_command(directory: Path, program: str, *options: str) -> list[str | Path]:
+    """Return a command that runs a test file with warnings as errors, from a program that has imported MadKV."""
+    (directory / "test_program.py").write_text(program)
+    main = "import sys, madkv, pytest; sys.exit(pytest.main())"
     plugin = ["-p", "no:madkv", "-p", "madkv.pytest_plugin"]  # this checkout may have been installed without it
-    command = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", *plugin, "--rootdir", tmp_path, tmp_path]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=120, check=False)
-    assert "21 passed" in done.stdout, done.stdout + done.stderr
+    warnings = ["-W", "error", "-W", "ignore:This process:DeprecationWarning"]  # Python 3.12 warns about forks
+    words = ["-p", "no:cacheprovider", *plugin, *warnings, *options, "--rootdir", directory, directory]
+    return [sys.executable, "-c", main, *words]
+
+
+def test_the_fixtures_work_with_exported_certificates_a_forked_pool_and_warnings_as_errors(tmp_path: Path) -> None:
+    environment = os.environ | dict.fromkeys((DIRECTORY_VARIABLE, *VARIABLES), "missing")
+    command = pytest_command(tmp_path, PROGRAM)
+    done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=120, check=False)
+    assert done.returncode == 0 and "25 passed" in done.stdout, done.stdout + done.stderr
     shown = subprocess.run([*command, "--fixtures"], cwd=ROOT, capture_output=True, text=True, timeout=120, check=False)
     assert "A client of an empty MadKV store." in shown.stdout
+
+
+@pytest.mark.ci
+def test_the_server_exits_with_a_killed_test_run_whose_forked_child_survives(tmp_path: Path) -> None:
+    command = pytest_command(tmp_path, KILLED, "-s")
+    with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True, start_new_session=True) as run:
+        try:
+            port = int(next(line for line in run.stdout if "address 127" in line).rpartition(":")[2])
+
+            def is_closed() -> bool:
+                with socket.socket() as probe:
+                    return probe.connect_ex(("127.0.0.1", port)) != 0
+
+            wait_until(is_closed, lambda: "the server is still listening")
+        finally:
+            os.killpg(run.pid, signal.SIGKILL)

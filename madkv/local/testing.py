@@ -1,5 +1,5 @@
 """The released name of `madkv.pytest_plugin`. Existing editable installations have it as their entry point."""
 
-from madkv.pytest_plugin import _madkv_server, madkv_address, madkv_store
+from madkv.pytest_plugin import _madkv_server, madkv_address, madkv_session_address, madkv_store
 
-__all__ = ["_madkv_server", "madkv_address", "madkv_store"]
+__all__ = ["_madkv_server", "madkv_address", "madkv_session_address", "madkv_store"]

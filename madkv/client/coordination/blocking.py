@@ -416,6 +416,10 @@ class _Waker:
         while self._waiting:
             self._loop.soon(self._waiting.popleft())
 
+    def __del__(self) -> None:
+        if (sock := self.__dict__.get("_wake_socket")) is not None:
+            sock.close()  # the loop closes only the other end
+
 
 def _serve(calls: FastPath, stopped: Waiter, creator: int) -> None:
     """Run the loop until `stopped` completes."""
