@@ -80,6 +80,11 @@ def show_address(address: Address) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
+def ascii_host(host: str) -> str:
+    """Return a host as certificates spell it: in ASCII, and without the final dot of an absolute name."""
+    return (host if host.isascii() else host.encode("idna").decode()).removesuffix(".")
+
+
 def is_loopback(host: str) -> bool:
     """Return whether this host is reachable only from the same machine."""
     return host in ("localhost", "::1") or host.startswith("127.")

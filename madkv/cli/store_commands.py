@@ -1,6 +1,7 @@
 """The subcommands that run a store and issue its certificates: `start`, `invite`, `certificates` and `cluster`."""
 
 import argparse
+from ipaddress import IPv6Address
 from pathlib import Path
 
 from madkv.addresses import Address, parse_address
@@ -40,15 +41,48 @@ def _start(commands: Commands) -> None:
     command.add_argument("--new", action="store_true", help="confirm a new, empty store at a non-loopback address")
     command.add_argument("--join", metavar="HOST:PORT", help="join that machine's store, with an empty data directory")
     _add_secret(command)
+    command.add_argument(
+        "--peers",
+        metavar="A,B,C",
+        help="HOST:PORT of all machines, the same on each: bootstrap a store if all are empty, or else join theirs",
+    )
+    command.add_argument(
+        "--listen", type=_address, metavar="HOST:PORT", help="where to listen, if not at the address (NAT, containers)"
+    )
+    command.add_argument(
+        "--tls-name",
+        type=_host,
+        action="append",
+        default=[],
+        metavar="HOST",
+        help="a further name or IP address for the machine's certificate; may be repeated",
+    )
     either = command.add_mutually_exclusive_group()
     either.add_argument(
         "--insecure", action="store_true", help="no TLS: anyone who can reach the address can read and change all data"
     )
     either.add_argument("--secure", action="store_true", help="use TLS even at a loopback address")
+    either.add_argument(
+        "--secret-file",
+        type=Path,
+        metavar="FILE",
+        help="derive the store's CA from this secret, the same on each machine",
+    )
     command.add_argument("--prepare", action="store_true", help="exit once the store is ready to run as a service")
     command.add_argument(
         "--alone", action="store_true", help="all other machines are lost: force a new cluster from this machine's data"
     )
+    command.add_argument(
+        "--allow-partial-transactions",
+        action="store_true",
+        help="with --alone: accept that a cross-partition transaction may be applied in part",
+    )
+    command.add_argument(
+        "--log-level",
+        choices=("debug", "info", "warn", "error", "critical"),
+        help="the minimum level logged on stderr; default: warnings and elections",
+    )
+    command.add_argument("--log-format", choices=("text", "json"), default="text", help="default: %(default)s")
     command.add_argument("--http", metavar="[HOST:]PORT", help="where to serve metrics, probes and a status page")
 
 
@@ -98,7 +132,21 @@ def _add_secret(command: argparse.ArgumentParser) -> None:
 
 def _own_address(text: str) -> Address:
     """Parse this machine's address. A bare port means that port on loopback."""
+    return _address(f"127.0.0.1:{text}" if text.isdigit() else text)
+
+
+def _host(text: str) -> str:
+    """Parse a host name or IP address."""
     try:
-        return parse_address(f"127.0.0.1:{text}" if text.isdigit() else text)
+        if ":" in text:
+            return str(IPv6Address(text.strip("[]")))
+        return parse_address(f"{text}:1")[0]
+    except (MadKVError, ValueError):
+        raise argparse.ArgumentTypeError(f"{text!r} is not a host name or IP address") from None
+
+
+def _address(text: str) -> Address:
+    try:
+        return parse_address(text)
     except MadKVError as error:
         raise argparse.ArgumentTypeError(str(error)) from None

@@ -1,5 +1,6 @@
 """`madkv start`: one machine of a store, with a manager and a server in a single process.
 
-Start with `start`. `join` and `enrol` add a machine to a running store, `enrol_service` and `certificate_renewal`
-maintain its certificates, and `force_new_cluster` recovers from the loss of a majority.
+Start with `startup`: it locks and reads the `data_directory`, queries its peers, has `decision` decide, and starts a
+`machine`. `start` and `command_line` are the command around it. `staged_certificates`, `enrol`, `enrol_service` and
+`certificate_renewal` maintain the certificates, and `force_new_cluster` recovers from the loss of a majority.
 """

@@ -1,30 +1,28 @@
 """Renews a `madkv start` machine's certificate daily, with `MachineCertificates.certify` in `madkv.pki`."""
 
-from twisted.application.service import Service
-from twisted.internet.interfaces import IDelayedCall
+import time
+from collections.abc import Callable
+
+from twisted.application.internet import TimerService
 
 from madkv.node.process import Process
 from madkv.tls import DAY_SECONDS
 
+POLL_SECONDS = 1.0
+"""The wall clock can be corrected at any time, without notification, and the certificate may then have expired."""
 
-class Renewal(Service):
-    """Reissues the machine's certificate daily. New connections use it without a restart."""
 
-    def __init__(self, process: Process) -> None:
+class Renewal(TimerService):
+    """Reissues the certificate whenever the wall clock has moved by a day. New connections use it without a restart."""
+
+    def __init__(self, process: Process, now: Callable[[], float] = time.time) -> None:
+        super().__init__(POLL_SECONDS, self._renew_if_due)
+        self.clock = process.reactor
         self._process = process
-        self._next: IDelayedCall | None = None
+        self._now = now
+        self._issued_at = now()
 
-    def startService(self) -> None:
-        """Schedule the first renewal; the process issued a certificate when it started."""
-        super().startService()
-        self._next = self._process.reactor.callLater(DAY_SECONDS, self._renew)
-
-    def stopService(self) -> None:
-        """Cancel the next renewal."""
-        super().stopService()
-        if self._next is not None and self._next.active():
-            self._next.cancel()
-
-    def _renew(self) -> None:
-        self._process.reload_certificates()
-        self._next = self._process.reactor.callLater(DAY_SECONDS, self._renew)
+    def _renew_if_due(self) -> None:
+        if abs(self._now() - self._issued_at) >= DAY_SECONDS:
+            self._issued_at = self._now()
+            self._process.reload_certificates()

@@ -1,8 +1,9 @@
 """The client side of enrolment: a new machine or program redeems an invitation for its certificate."""
 
 import argparse
-import datetime
+import socket
 import time
+from contextlib import suppress
 from pathlib import Path
 
 from cryptography import x509
@@ -17,45 +18,62 @@ from madkv.client.io.event_loop import Loop, Unreachable
 from madkv.console import fail, say
 from madkv.errors import InvalidArgument, MadKVError, Rejected
 from madkv.limits import ATTEMPT_SECONDS_MAX
-from madkv.machine.join import wait_for
+from madkv.machine.decision import STARTING_SECONDS_MAX
 from madkv.pki.authority import CA, DEFAULT_CLIENT, files
 from madkv.pki.invitations import Secret, fingerprint
-from madkv.pki.machine_certificates import begin, own_key
+from madkv.pki.machine_certificates import EPOCH, FOREVER, begin, own_key
 from madkv.rpc.tls_context import fetch_last_certificate
 from madkv.storage.directory import write_durably
 from madkv.tls import TLSFiles
 from madkv.wire import codec
 from madkv.wire.boxes import Box
 
-_ONE_DAY = datetime.timedelta(days=1)
+POLL_SECONDS = 0.2
 
 
-def accept(directory: Path, machines: str, secret: str, *, is_machine: bool) -> None:
-    """Redeem an invitation at the first of these machines, and create a certificate directory.
+def redeem(staging: Path, address: Address, secret: str, *, is_machine: bool) -> None:
+    """Redeem an invitation at the machine that issued it, into a staging directory.
 
-    A machine receives the CA key, and a program its certificate. The files are staged in another directory until they
-    are complete. A retry reuses the same key, so the invitation remains valid for it.
-
-    Raises MadKVError and OSError.
+    A machine receives the CA key, and a program its certificate. A retry in the same directory reuses the same key, so
+    the invitation remains valid for it. Raises MadKVError and OSError.
     """
-    invitation, address = Secret.read(secret), parse_addresses(machines)[0]
-    if directory.exists():
-        raise Rejected(f"{directory} exists already, and nothing is overwritten: choose another directory")
-    new = begin(directory)
-    mine = files(new, DEFAULT_CLIENT)
-    write_self_signed(new)
-    wait_for([address])
+    invitation, mine = Secret.read(secret), files(staging, DEFAULT_CLIENT)
+    write_self_signed(staging)
+    wait_for(address)
     authority = fetch_last_certificate(address, mine)
     if fingerprint(authority) != invitation.authority:
         raise Rejected(
             f"{show_address(address)} does not belong to the store of this invitation, so the secret was not sent"
         )
-    write_durably(new / f"{CA}.pem", authority.public_bytes(Encoding.PEM).decode())
+    write_durably(staging / f"{CA}.pem", authority.public_bytes(Encoding.PEM).decode())
     response = _ask(address, mine, codec.fields(password=invitation.password, machine=is_machine))
-    path = new / (f"{CA}.key" if is_machine else f"{DEFAULT_CLIENT}.pem")
+    path = staging / (f"{CA}.key" if is_machine else f"{DEFAULT_CLIENT}.pem")
     write_durably(path, codec.take_answer_field(response, b"pem").decode())
     path.chmod(0o600)
-    new.rename(directory)
+
+
+def release(staging: Path, address: Address, secret: str) -> None:
+    """Return a machine's invitation, if `redeem` may have used it. Raises MadKVError and OSError."""
+    invitation, trusted = Secret.read(secret), staging / f"{CA}.pem"
+    if trusted.exists() and fingerprint(x509.load_pem_x509_certificate(trusted.read_bytes())) == invitation.authority:
+        write_self_signed(staging)
+        fields = codec.fields(password=invitation.password, machine=True, release=True)
+        _ask(address, files(staging, DEFAULT_CLIENT), fields)
+
+
+def wait_for(address: Address) -> None:
+    """Wait until a machine accepts connections, since it may have only just been started.
+
+    Raises Rejected, or OSError if it is not reachable at all.
+    """
+    deadline = time.monotonic() + STARTING_SECONDS_MAX
+    while True:
+        with suppress(ConnectionRefusedError):
+            socket.create_connection(address, ATTEMPT_SECONDS_MAX).close()
+            return
+        if time.monotonic() >= deadline:
+            raise Rejected(f"nothing answers at {show_address(address)}: start the store there first")
+        time.sleep(POLL_SECONDS)  # There is no notification when another process starts listening.
 
 
 def run(options: argparse.Namespace) -> int:
@@ -63,7 +81,11 @@ def run(options: argparse.Namespace) -> int:
     try:
         if not options.secret:
             raise InvalidArgument("--join goes with --secret: copy the whole line of `madkv invite`")
-        accept(options.dir, options.join, options.secret, is_machine=False)
+        if options.dir.exists():
+            raise Rejected(f"{options.dir} exists already, and nothing is overwritten: choose another directory")
+        address, staging = parse_addresses(options.join)[0], begin(options.dir)
+        redeem(staging, address, options.secret, is_machine=False)
+        staging.rename(options.dir)
     except (MadKVError, OSError) as error:
         return fail("certificates", error, 1)
     say(f"the certificate is in {options.dir}; programs find it by {DIRECTORY_VARIABLE}={options.dir.absolute()}")
@@ -72,14 +94,9 @@ def run(options: argparse.Namespace) -> int:
 
 def write_self_signed(directory: Path) -> None:
     """Write a temporary self-signed certificate for the enrolling side's key."""
-    key, now = own_key(directory), datetime.datetime.now(datetime.UTC)
-    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "a newcomer")])
-    certificate = (
-        x509.CertificateBuilder(name, name, key.public_key(), x509.random_serial_number())
-        .not_valid_before(now - _ONE_DAY)
-        .not_valid_after(now + _ONE_DAY)
-        .sign(key, hashes.SHA256())
-    )
+    key, name = own_key(directory), x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "a newcomer")])
+    builder = x509.CertificateBuilder(name, name, key.public_key(), x509.random_serial_number(), EPOCH, FOREVER)
+    certificate = builder.sign(key, hashes.SHA256())
     write_durably(directory / f"{DEFAULT_CLIENT}.pem", certificate.public_bytes(Encoding.PEM).decode())
 
 

@@ -16,7 +16,8 @@ from madkv.errors import MadKVError, Rejected
 from madkv.machine.certificate_renewal import Renewal
 from madkv.node.process import Process
 from madkv.pki.authority import CA, Authority
-from madkv.pki.invitations import use
+from madkv.pki.invitations import restore, use
+from madkv.pki.machine_certificates import EPOCH
 from madkv.rpc.protocol import BoxProtocol
 from madkv.tls import CLIENT, SCHEME
 from madkv.wire import codec
@@ -56,12 +57,17 @@ class _EnrolmentProtocol(BoxProtocol):
             raise Rejected("the key of a newcomer must be an elliptic curve key")
         encoded = key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
         is_machine = box.get(b"machine") == b"True"
-        invitation = use(self._certificates, codec.take_bytes(box, b"password"), encoded, is_machine=is_machine)
+        password = codec.take_bytes(box, b"password")
+        if box.get(b"release") == b"True":
+            restore(self._certificates, password, encoded)
+            self.log.info("{peer} has returned an invitation", peer=self.peer)
+            return b""
+        invitation = use(self._certificates, password, encoded, is_machine=is_machine)
         self.log.info("{peer} has used an invitation", peer=self.peer)
         if is_machine:
             return (self._certificates / f"{CA}.key").read_bytes()
         uri = f"{SCHEME}{CLIENT}/{invitation.program}"
-        certificate = Authority(self._certificates).certify(key, [uri], days=PROGRAM_DAYS, is_node=False)
+        certificate = Authority(self._certificates).certify(key, [uri], days=PROGRAM_DAYS, is_node=False, since=EPOCH)
         return certificate.public_bytes(Encoding.PEM)
 
 

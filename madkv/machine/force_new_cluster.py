@@ -11,20 +11,16 @@ from pathlib import Path
 
 import attrs
 
-from madkv.addresses import show_address
-from madkv.errors import Rejected, Removed
+from madkv.errors import Rejected
 from madkv.levels import LATEST
 from madkv.manager.cluster_state import cluster_id
 from madkv.manager.logged_state import state_in
-from madkv.node.address_cache import AddressCache
 from madkv.raft.configuration import Configuration, Member
 from madkv.raft.messages import Entry, EntryKind, HardState
 from madkv.state.operations import GoAlone, Operation, WriteBatch, encode
-from madkv.status.query import ask_statuses
 from madkv.storage.batch import Batch
 from madkv.storage.directory import (
     ADDRESSES_FILE,
-    IDENTITY_FILE,
     Directory,
     Identity,
     new_disk_id,
@@ -33,49 +29,10 @@ from madkv.storage.directory import (
 )
 from madkv.storage.durable import DurableStorage
 from madkv.storage.records import Damaged
-from madkv.tls import TLSFiles
 from madkv.wire.transactions import encode_number, token_at
 from madkv.wire.writes import RAISE_TOKEN, single
 
 ALONE = "ALONE"
-
-
-def begin_alone(root: Path, number: int, alone: bool, is_new: bool, files: TLSFiles | None) -> bool:
-    """Check the other machines before a start, and force a new cluster if requested. Return whether one was forced.
-
-    Raises MadKVError or OSError if this machine must not start.
-    """
-    if is_new:
-        if alone:
-            raise Rejected(f"there is no copy of a store in {root}, with which this machine could go on alone")
-        return False
-    is_begun = (root / ALONE).exists()
-    if not is_begun:
-        check_others(root / f"m.{number}", files, alone=alone)
-    if alone or is_begun:
-        force_new_cluster(root, number)
-    return alone or is_begun
-
-
-def check_others(manager: Path, files: TLSFiles | None, *, alone: bool) -> None:
-    """Query the store's other machines before this one starts. `manager` is the local manager's directory.
-
-    Raises Removed if one of them has forced a new cluster. With `alone`, raises Rejected if any of them responds.
-    """
-    known, ours = AddressCache(manager), Identity.from_json((manager / IDENTITY_FILE).read_text()).cluster
-    addresses = [show_address(known[name]) for name in sorted(known) if name.startswith("m.")]
-    if alone and not addresses:
-        raise Rejected("no other machine belongs to this store: start it without --alone")
-    for address, status in zip(addresses, ask_statuses([f"m@{each}" for each in addresses], files), strict=True):
-        if isinstance(status, str):
-            continue  # no response
-        if ours in status.get("former", ()):
-            raise Removed(
-                f"the machine at {address} has gone on alone, as cluster {status['cluster']}: to join it, "
-                "start this one on an empty directory"
-            )
-        if alone and status.get("cluster") in ("", ours):
-            raise Rejected(f"this machine is not alone: {address} answers. `madkv remove` removes lost machines")
 
 
 def force_new_cluster(root: Path, number: int, allow_partial: bool = False) -> None:

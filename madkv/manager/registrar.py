@@ -332,11 +332,13 @@ class Registrar:
             raise InvalidArgument(f"{name} has {size} replicas: name one of them, such as {name}.1")
         return partition, node.replica or 0
 
-    async def join(self, join: Join, check: Callable[[str], None]) -> bytes:
+    async def join(self, join: Join, check: Callable[[str], None], *, replaces: bool = False) -> bytes:
         """Add a machine, and return the response fields. Its port must accept connections, but does not respond yet.
 
         `check` receives the future name of its manager, and raises Rejected if the machine's certificate does not
-        match. Raises Rejected, NotLeader, Busy, Interrupted.
+        match. With `replaces`, another disk at the same address is taken to be lost.
+
+        Raises Rejected, NotLeader, Busy, Interrupted.
         """
         await self._require_level(SINCE[Join], "adding a machine")
         await self._read_barrier()
@@ -347,6 +349,8 @@ class Registrar:
                     f"other machines cannot find {state.name_of(*place)} at {show_address(address)}: start it there "
                     "with the address of its machine first, such as `madkv start kv0:3777`"
                 )
+        if replaces and state.number_of(join.disk) is None:
+            await self._retire_disks_at(join, check)
         number = state.number_for(join)
         check(f"m.{number}")
         if state.number_of(join.disk) is None or state.addresses[MANAGERS, number] != join.address:
@@ -365,6 +369,22 @@ class Registrar:
             partitions=state.settings.partitions,
             first=state.first_configurations[MANAGERS],
         )
+
+    async def _retire_disks_at(self, join: Join, check: Callable[[str], None]) -> None:
+        """Retire the disks of the machine at a joining machine's address, unless a node still answers there.
+
+        The newcomer then takes over its number and its vote, so the groups never shrink to a single copy.
+        """
+        state = self._fsm
+        state.check_disk(join.disk)
+        disks = {place: slot.disk for place, slot in state.slots.items() if state.addresses.get(place) == join.address}
+        managers = [place for place in disks if place[0] == MANAGERS]
+        if managers and await self._probe(join.address) == SLOW:
+            check(f"m.{managers[0][1]}")
+            for place in (*managers, *sorted(disks.keys() - managers)):
+                slot = state.slots.get(place)  # A concurrent retry of this request may have replaced it already.
+                if slot is not None and slot.disk == disks[place] and not slot.is_vacant:
+                    await self._propose(Vacate(*place))
 
     async def remove(self, remove: Remove) -> None:
         """Remove a machine. Raises Rejected, NotLeader, Busy, Interrupted."""

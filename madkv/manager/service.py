@@ -66,7 +66,9 @@ class ManagerProtocol(RPCServerProtocol):
 
     async def _join(self, box: Box) -> bytes:
         join = Join(_disk_in(box), parse_address(take_text(box, b"address")))
-        return await self._registrar.join(join, partial(self._check, "machine", check_joining))
+        return await self._registrar.join(
+            join, partial(self._check, "machine", check_joining), replaces=box.get(b"replaces") == b"True"
+        )
 
     async def _remove(self, box: Box) -> bytes:
         await self._registrar.remove(Remove(_disk_in(box)))

@@ -6,6 +6,7 @@ settings, and from then on every manager checks its own settings against those. 
 managers' group when a disk is replaced.
 """
 
+from collections.abc import Callable
 from typing import Any
 
 from twisted.application.service import IService
@@ -19,7 +20,7 @@ from madkv.errors import MadKVError, Rejected, UnknownCommand, shown
 from madkv.limits import CONNECT_SECONDS_MAX, REPLICAS_MAX
 from madkv.manager.address_order import SLOW, Place
 from madkv.manager.bootstrap import Bootstrap, IntroduceRequest, IntroduceResponse
-from madkv.manager.cluster_state import VOTERS_MAX, cluster_id
+from madkv.manager.cluster_state import VOTERS_MAX, ClusterState, cluster_id
 from madkv.manager.former_clusters import FormerClusters
 from madkv.manager.initial_ranges import initial_ranges
 from madkv.manager.logged_state import LoggedState
@@ -117,6 +118,8 @@ class Manager(Node):
         self._joins = joins
         self._has_warned = False  # about addresses in --servers that differ from the cluster's
         self._next_reconcile: IDelayedCall | None = None
+        self.observe_state: Callable[[ClusterState], None] = lambda state: None
+        """Called with the cluster state at each reconciliation."""
 
     # --- Lifecycle ----------------------------------------------------------------------------------------------------
 
@@ -281,6 +284,7 @@ class Manager(Node):
         here = MANAGERS, host.member.replica
         others = {place: at for place, at in state.addresses.items() if place[0] == MANAGERS and place != here}
         managers_known = {f"m.{number}": address for (_, number), address in others.items()}
+        self.observe_state(state)
         self.learn(managers_known, state.numbers_left(MANAGERS))
         if managers != known and settings is not None:
             self._refused(f"this manager was started with --peers for {managers} managers, not {known} as at first")

@@ -76,15 +76,22 @@ def check_log_options(options: usage.Options) -> None:
 def observer_of(options: usage.Options, node: str) -> ILogObserver | None:
     """Return a node's log observer, or None if twistd's default observer satisfies the options."""
     global _json_node
-    _json_node = node if options["log-format"] == "json" else None
     twistd = _twistd(options)
     path = _file_of(twistd)
     if _is_default(options) and (path is None or twistd.get("syslog") or twistd.get("logger")):
+        _json_node = None
         return None
     out: Any = sys.stdout if path is None else _rotated_by_signal(LogFile(path))
-    observer = textFileLogObserver(out) if _json_node is None else json_observer(out, node)
+    observer = formatting_observer(out, options["log-format"], node)
     level = LogLevel.levelWithName(options["log-level"])
     return FilteringLogObserver(observer, [LogLevelFilterPredicate(defaultLogLevel=level)])
+
+
+def formatting_observer(out: IO[str], log_format: str, node: str) -> FileLogObserver:
+    """Return an observer that writes every event in one of the FORMATS, which then also applies to `last_line`."""
+    global _json_node
+    _json_node = node if log_format == "json" else None
+    return textFileLogObserver(out) if _json_node is None else json_observer(out, node)
 
 
 def observe(application: Any, observer: ILogObserver | None) -> None:

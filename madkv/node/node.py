@@ -387,6 +387,8 @@ class Node(Service):
         self.address_cache = AddressCache(path, self.arguments)
         self.tls_files = self.process.tls_files
         self.tls = self._service.credentials = self.process.tls
+        if self.tls is not None and self._directory.path is not None:
+            self._directory.restrict()
         self._service.admission.connections_max = self.process.connections_max
         self.open_ports()
         if not self._directory.is_new:
@@ -462,7 +464,7 @@ class Node(Service):
         """Listen for clients and peers."""
         setup = self.setup
         if self.client_factory is not None:
-            self._listen_on(setup.port, self.client_factory)
+            self._listen_on(setup.port if setup.listen is None else setup.listen[1], self.client_factory)
         if setup.p2p_port not in (None, setup.port):  # otherwise a Mux serves both
             self._listen_on(setup.p2p_port, self.peer_service, roles_of([name_of(setup.node)]))
         where = f" of {setup.bind}" if setup.bind else ""

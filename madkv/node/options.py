@@ -59,6 +59,8 @@ class Setup:
     """Addresses at which other machines may be found, in addition to the cached ones."""
     moved_from: Address | None = None
     """The machine's previous address, if it differs from `address`."""
+    listen: Address | None = None
+    """The local address of the machine's port, if `address` may not lead there from the machine itself."""
 
     @property
     def group(self) -> str:

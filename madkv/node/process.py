@@ -83,13 +83,15 @@ class Process(MultiService):
         nodes: Sequence[HostedNode],
         tls_files: TLSFiles | None = None,
         observer: ILogObserver | None = None,
+        reactor: Any = None,
     ) -> None:
         """Prepare a process for these nodes, without opening any file or port.
 
-        `program` prefixes the exit message. `observer` is the log observer for twistd's application.
+        `program` prefixes the exit message. `observer` is the log observer for twistd's application. A process without
+        nodes needs a `reactor`, and can `host` nodes once it runs.
         """
         super().__init__()
-        self.reactor = nodes[0].reactor
+        self.reactor = reactor or nodes[0].reactor
         self.program = program
         self.tls_files = tls_files
         self.tls: Credentials | None = None
@@ -98,16 +100,27 @@ class Process(MultiService):
         """The enrolment service: see `Credentials.enrol_factory`."""
         self.sign: Callable[[], object] = lambda: None
         """A hook that issues the certificate for `reload_certificates` to read, if this process signs its own."""
-        self.connections_max = CONNECTIONS_MAX if self.tls_files is None else TLS_CONNECTIONS_MAX
+        self.connections_max = CONNECTIONS_MAX
         """The client connection limit, reduced if the system allows too few open files."""
         self.nodes = nodes
         self._observer = observer
-        self._is_stopping = False
+        self.is_stopping = False
         self.status = 0
         """The exit status after a graceful shutdown."""
-        for node in nodes:
+        self._adopt_nodes()
+
+    def _adopt_nodes(self) -> None:
+        for node in self.nodes:
             node.process = self
+        for node in self.nodes:
             node.setServiceParent(self)
+
+    def host(self, nodes: Sequence[HostedNode], tls_files: TLSFiles | None) -> None:
+        """Start these nodes in a running process that has none, unless it is shutting down."""
+        if not self.is_stopping:
+            self.nodes, self.tls_files = nodes, tls_files
+            self._prepare_for_nodes()
+            self._adopt_nodes()
 
     # --- Failures ---------------------------------------------------------------------------------------------------
 
@@ -151,8 +164,8 @@ class Process(MultiService):
 
     def leave(self, why: str) -> None:
         """Print one line and shut down, because this machine no longer belongs to the cluster."""
-        if self.running and not self._is_stopping:
-            self._is_stopping = True
+        if self.running and not self.is_stopping:
+            self.is_stopping = True
             self._print_fatal(why)
             self.status = EXIT_REMOVED
             _arm_exit_timer(self.status)
@@ -171,10 +184,17 @@ class Process(MultiService):
         assert not self.reactor.getDelayedCalls()
         self.reactor.seconds = time.monotonic
         logging.getLogger("madkv").addHandler(_TO_DAEMON_LOG)
-        self._fit_into_file_limit()
         self._handle_signals()
-        self._read_certificates()
+        if self.nodes:
+            self._prepare_for_nodes()
         super().startService()
+
+    def _prepare_for_nodes(self) -> None:
+        if self.tls_files is not None:
+            self.connections_max = TLS_CONNECTIONS_MAX
+            os.umask(0o077)  # A local user who needs a certificate to connect must not read the files instead.
+        self._fit_into_file_limit()
+        self._read_certificates()
 
     @property
     def _display_name(self) -> str:
@@ -239,7 +259,7 @@ class Process(MultiService):
         With TLS, SIGHUP reloads the certificates.
         """
         numbers = {signal.SIGTERM, signal.SIGINT}
-        if self.tls_files is not None:
+        if self.tls_files is not None or not self.nodes:
             numbers.add(signal.SIGHUP)
         if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
             numbers.discard(signal.SIGINT)
@@ -252,7 +272,12 @@ class Process(MultiService):
             if number not in numbers:
                 continue  # macOS may return spuriously, for example when a stopped process is resumed
             if number == signal.SIGHUP:
-                self.reactor.callFromThread(self.reload_certificates)
+                if self.tls_files is not None:
+                    self.reactor.callFromThread(self.reload_certificates)
+                else:  # the default action, unless the signal is ignored
+                    signal.pthread_sigmask(signal.SIG_UNBLOCK, {number})
+                    signal.raise_signal(number)
+                    signal.pthread_sigmask(signal.SIG_BLOCK, {number})
                 continue
             status = sigint_status() if number == signal.SIGINT else 0
             if status:
@@ -261,9 +286,14 @@ class Process(MultiService):
             self.reactor.callFromThread(self._shut_down)
 
     def _shut_down(self) -> None:
-        if self.running and not self._is_stopping:  # a second signal has no effect
-            self._is_stopping = True
+        if self.running and not self.is_stopping:  # a second signal has no effect
             self.log.info("shutting down after a signal")
+            self.shut_down()
+
+    def shut_down(self) -> None:
+        """Start a graceful shutdown, unless one is in progress."""
+        if not self.is_stopping:
+            self.is_stopping = True
             self.reactor.stop()
 
 

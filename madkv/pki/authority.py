@@ -23,7 +23,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from madkv.addresses import parse_address
+from madkv.addresses import ascii_host, parse_address
 from madkv.console import fail, say
 from madkv.errors import MadKVError
 from madkv.tls import CA_DAYS, CLIENT, DAYS, OPERATOR, SCHEME, VARIABLES, TLSFiles, name_of
@@ -42,6 +42,9 @@ NAME_CHARACTERS_MAX = 50
 COMMON_NAME_MAX = 64
 """The X.509 limit on the length of a common name."""
 ONE_DAY = datetime.timedelta(days=1)
+_CA_NAME = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "MadKV CA")])
+
+AuthorityKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey | ed25519.Ed25519PrivateKey
 
 
 class CertificatesError(MadKVError):
@@ -59,11 +62,11 @@ class Authority:
             extensions = self.certificate.extensions
         except (OSError, ValueError, TypeError) as error:
             raise CertificatesError(f"{directory} has no CA to use: {error}") from None
-        if not isinstance(key, (ec.EllipticCurvePrivateKey, rsa.RSAPrivateKey, ed25519.Ed25519PrivateKey)):
+        if not isinstance(key, AuthorityKey):
             raise CertificatesError(f"{directory / CA}.key is not an EC, RSA or Ed25519 key")
         if key.public_key() != self.certificate.public_key():
             raise CertificatesError(f"{directory / CA}.key is not the key of {CA}.pem")
-        self._key = key
+        self.key: AuthorityKey = key
         try:  # Other tools may compute the key identifier differently than `from_issuer_public_key`.
             known = extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
             self._key_id = x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(known)
@@ -74,15 +77,7 @@ class Authority:
     def make(cls, directory: Path, days: int = CA_DAYS) -> "Authority":
         """Create a CA."""
         key = ec.generate_private_key(ec.SECP256R1())
-        name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "MadKV CA")])
-        certificate = (
-            _builder(name, name, key.public_key(), days)
-            .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-            .add_extension(_usage(signs=True), critical=True)
-            .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
-            .sign(key, hashes.SHA256())
-        )
-        write(directory, CA, [certificate], key)
+        write(directory, CA, [authority_certificate(key, *_validity(days))], key)
         return cls(directory)
 
     def issue(
@@ -112,42 +107,56 @@ class Authority:
         *,
         is_node: bool = True,
         age_days: int = 1,
+        since: datetime.datetime | None = None,
     ) -> x509.Certificate:
         """Issue a certificate for a public key.
 
-        It is backdated by `age_days` to tolerate clock skew, and expires `days` from now. With `days` below 1 it has
-        already expired.
+        It is backdated by `age_days`, or to `since`, to tolerate clock skew, and expires `days` from now. With `days`
+        below 1 it has already expired.
         """
         uses = [ExtendedKeyUsageOID.CLIENT_AUTH]
         if is_node:
             uses.append(ExtendedKeyUsageOID.SERVER_AUTH)
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, uris[0].removeprefix(SCHEME)[:COMMON_NAME_MAX])])
         names = [*map(x509.UniformResourceIdentifier, uris), *map(_general_name, _with_aliases(hosts))]
+        begins, ends = _validity(days, age_days)
         return (
-            _builder(subject, self.certificate.subject, key, days, age_days)
+            x509.CertificateBuilder(
+                self.certificate.subject, subject, key, x509.random_serial_number(), since or begins, ends
+            )
             .add_extension(x509.SubjectAlternativeName(names), critical=False)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(_usage(signs=False), critical=True)
             .add_extension(x509.ExtendedKeyUsage(uses), critical=False)
             .add_extension(self._key_id, critical=False)
-            .sign(self._key, None if isinstance(self._key, ed25519.Ed25519PrivateKey) else hashes.SHA256())
+            .sign(self.key, _digest_for(self.key))
         )
 
 
-def _builder(
-    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey, days: int, age_days: int = 1
-) -> x509.CertificateBuilder:
-    now = datetime.datetime.now(datetime.UTC)
-    begins = min(now - age_days * ONE_DAY, now + (days - 1) * ONE_DAY)
+def authority_certificate(
+    key: AuthorityKey,
+    begins: datetime.datetime,
+    ends: datetime.datetime,
+    name: x509.Name = _CA_NAME,
+    serial: int | None = None,
+) -> x509.Certificate:
+    """Return the self-signed certificate of a CA. Its serial number is random by default."""
     return (
-        x509.CertificateBuilder()
-        .subject_name(subject)
-        .issuer_name(issuer)
-        .public_key(key)
-        .serial_number(x509.random_serial_number())
-        .not_valid_before(begins)
-        .not_valid_after(now + days * ONE_DAY)
+        x509.CertificateBuilder(name, name, key.public_key(), serial or x509.random_serial_number(), begins, ends)
+        .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
+        .add_extension(_usage(signs=True), critical=True)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
+        .sign(key, _digest_for(key))
     )
+
+
+def _digest_for(key: AuthorityKey) -> hashes.SHA256 | None:
+    return None if isinstance(key, ed25519.Ed25519PrivateKey) else hashes.SHA256()
+
+
+def _validity(days: int, age_days: int = 1) -> tuple[datetime.datetime, datetime.datetime]:
+    now = datetime.datetime.now(datetime.UTC)
+    return min(now - age_days * ONE_DAY, now + (days - 1) * ONE_DAY), now + days * ONE_DAY
 
 
 def _usage(signs: bool) -> x509.KeyUsage:
@@ -168,7 +177,7 @@ def _general_name(host: str) -> x509.GeneralName:
     try:
         return x509.IPAddress(ipaddress.ip_address(host))
     except ValueError:
-        return x509.DNSName(host.encode("idna").decode())
+        return x509.DNSName(ascii_host(host))
 
 
 def _with_aliases(hosts: Iterable[str]) -> list[str]:
@@ -178,9 +187,7 @@ def _with_aliases(hosts: Iterable[str]) -> list[str]:
     return list(dict.fromkeys(every))
 
 
-def write(
-    directory: Path, file: str, certificates: Iterable[x509.Certificate], key: ec.EllipticCurvePrivateKey
-) -> None:
+def write(directory: Path, file: str, certificates: Iterable[x509.Certificate], key: AuthorityKey) -> None:
     """Write a certificate chain, and its key with owner-only access. Raises CertificatesError if either file exists."""
     pem = b"".join(certificate.public_bytes(Encoding.PEM) for certificate in certificates)
     for name, data, mode in ((f"{file}.key", private_pem(key), 0o600), (f"{file}.pem", pem, 0o644)):
@@ -195,7 +202,7 @@ def write(
             os.fsync(written)
 
 
-def private_pem(key: ec.EllipticCurvePrivateKey) -> bytes:
+def private_pem(key: AuthorityKey) -> bytes:
     """Serialise a private key as unencrypted PEM."""
     return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
 
@@ -289,13 +296,18 @@ def _hosts(options: argparse.Namespace) -> dict[str, list[str]]:
     return hosts_of(Topology.project_3(managers, manager_p2ps, options.server_rf, servers, server_p2ps))
 
 
+def check_client_name(name: str) -> None:
+    """Raise CertificatesError unless a client's certificate can carry this name."""
+    if not (name.isascii() and name.isidentifier()) or len(name) > NAME_CHARACTERS_MAX:
+        raise CertificatesError(
+            f"{name[:NAME_CHARACTERS_MAX]!r} is not a name for a client: use up to {NAME_CHARACTERS_MAX} ASCII "
+            "letters, digits and _"
+        )
+
+
 def _check_clients(names: Iterable[str], taken: list[str]) -> None:
     for name in names:
-        if not (name.isascii() and name.isidentifier()) or len(name) > NAME_CHARACTERS_MAX:
-            raise CertificatesError(
-                f"{name[:NAME_CHARACTERS_MAX]!r} is not a name for a client: use up to {NAME_CHARACTERS_MAX} ASCII "
-                "letters, digits and _"
-            )
+        check_client_name(name)
         if name in taken:
             raise CertificatesError(f"the name {name} is taken: give each client another one")
         taken.append(name)

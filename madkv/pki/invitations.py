@@ -2,7 +2,8 @@
 
 An invitation is redeemed at the machine that created it. Each is a file in that machine's `tls/invitations`, named by
 the hash of its password, so it needs no consensus and stays used after a crash. Redeeming is idempotent, because the
-response may be lost: the file records the hash of the redeemer's public key.
+response may be lost: the file records the hash of the redeemer's public key. A machine whose start is then refused
+returns the invitation.
 """
 
 import argparse
@@ -10,7 +11,6 @@ import json
 import os
 import re
 import secrets
-import socket
 import time
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from hashlib import sha256
@@ -20,11 +20,12 @@ import attrs
 from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 
-from madkv.addresses import WILDCARDS, parse_address, show_address
+from madkv.addresses import parse_address, show_address
 from madkv.client.certificates import PLACES
 from madkv.console import fail, say, tell
 from madkv.errors import InvalidArgument, MadKVError, Rejected
-from madkv.pki.authority import CA, DIRECTORY, NAME_CHARACTERS_MAX
+from madkv.local_addresses import advertised
+from madkv.pki.authority import CA, DIRECTORY, check_client_name
 from madkv.storage.directory import ADDRESSES_FILE, write_durably
 
 SECONDS_MAX = 3600
@@ -115,6 +116,12 @@ def use(certificates: Path, password: bytes, key: bytes, *, is_machine: bool) ->
     return invitation
 
 
+def restore(certificates: Path, password: bytes, key: bytes) -> None:
+    """Make a machine's invitation unused again, for the key that redeemed it. Raises Rejected."""
+    invitation = use(certificates, password, key, is_machine=True)
+    attrs.evolve(invitation, key="").write(_path(certificates, password))
+
+
 def _path(certificates: Path, password: bytes) -> Path:
     return certificates / INVITATIONS / sha256(password).hexdigest()
 
@@ -124,19 +131,18 @@ def run(options: argparse.Namespace) -> int:
     places = [options.dir] if options.dir else [Path(place) for place in PLACES]
     root = next((place for place in places if (place / ADDRESSES_FILE).exists()), places[0])
     try:
-        if options.program and (not options.program.isidentifier() or len(options.program) > NAME_CHARACTERS_MAX):
-            raise InvalidArgument(f"{options.program!r} is not a name for a program: use letters, digits and _")
+        if options.program:
+            check_client_name(options.program)
         if not (root / ADDRESSES_FILE).exists():
             raise Rejected(f"there is no store in {root}: run this on a machine of the store, and name its --dir")
         if not (root / DIRECTORY).exists():
             raise Rejected(f"the store in {root} has no certificates of its own: see docs/tls.md")
         if (root / DIRECTORY).stat().st_uid != os.geteuid():
             raise Rejected(f"{root} belongs to another user: run this as the user of the store")
-        host, port = parse_address((root / ADDRESSES_FILE).read_text())
+        here = show_address(advertised(parse_address((root / ADDRESSES_FILE).read_text())))
         secret = invite(root / DIRECTORY, options.program)
     except (MadKVError, OSError) as error:
         return fail("invite", error, 1)
-    here = show_address((socket.gethostname() if host in WILDCARDS else host, port))
     what = "certificates" if options.program else "start ADDRESS"
     tell(f"valid for an hour, for one {'program' if options.program else 'machine, at its own ADDRESS'}:")
     say(f"madkv {what} --join {here} --secret {secret}")

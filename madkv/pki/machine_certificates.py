@@ -6,57 +6,95 @@
 
 Every machine holds the CA key. It can therefore enrol others and renew its own certificate even if all other machines
 are lost. This grants no additional power, since a machine already has all the data and a vote.
+
+All of these certificates are valid from 1970, and the CA forever, so that a wrong clock at issuance does no harm later.
 """
 
+import datetime
 import socket
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from functools import cache
 from pathlib import Path
 
-from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec, ed25519
+from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 
-from madkv.addresses import WILDCARDS
-from madkv.pki.authority import CA, DEFAULT_CLIENT, Authority, CertificatesError, files, private_pem
+from madkv.addresses import ascii_host
+from madkv.local_addresses import LOOPBACK, interface_addresses, resolve
+from madkv.pki.authority import (
+    CA,
+    DEFAULT_CLIENT,
+    Authority,
+    AuthorityKey,
+    CertificatesError,
+    authority_certificate,
+    files,
+    private_pem,
+    write,
+)
 from madkv.storage.directory import write_durably
 from madkv.tls import OPERATOR, SCHEME, TLSFiles, name_of
 
-CA_DAYS = 36_500
-"""A store's CA is never renewed."""
-LOOPBACK = "127.0.0.1"
+EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
+FOREVER = datetime.datetime(9999, 12, 31, 23, 59, 59, tzinfo=datetime.UTC)
+"""RFC 5280's value for a certificate that does not expire."""
+_AUTHORITY_FILES = f"{CA}.key", f"{CA}.pem"
 
 
 class MachineCertificates:
-    """A machine's certificate directory. Its files are usable after `certify`."""
+    """A machine's certificate directory, which holds a CA. Its files are usable after `certify`."""
 
-    def __init__(self, directory: Path, host: str = LOOPBACK, bind: str = "") -> None:
-        """`host` is the machine's advertised host, and `bind` its listen address (empty for all interfaces).
-
-        This resolves the host name, which can take seconds.
-        """
+    def __init__(self, directory: Path, hosts: Sequence[str] = (LOOPBACK,)) -> None:
+        """`hosts` are the names and IP addresses to certify, starting with the advertised one."""
         self.directory = directory
-        self._hosts = _hosts_of(host, bind)
+        self._hosts = hosts
 
     @property
     def files(self) -> TLSFiles:
         """Return the files for this machine's connections."""
         return files(self.directory.absolute(), DEFAULT_CLIENT)
 
-    def make(self) -> None:
-        """Create the CA of a new store."""
-        new = begin(self.directory)
-        for name in (f"{CA}.key", f"{CA}.pem"):  # left over from an interrupted attempt
-            (new / name).unlink(missing_ok=True)
-        Authority.make(new, CA_DAYS)
-        own_key(new)
-        new.rename(self.directory)
-
     def certify(self, nodes: Iterable[str] = ()) -> None:
         """Issue a new certificate for this machine and its nodes, with the existing key."""
         authority, key, hosts = Authority(self.directory), own_key(self.directory), self._hosts
-        uris = [f"{SCHEME}{OPERATOR}/{hosts[0]}", *map(name_of, nodes)]
-        chain = authority.certify(key.public_key(), uris, hosts), authority.certificate
+        ca, now = authority.certificate, datetime.datetime.now(datetime.UTC)
+        if not ca.not_valid_before_utc <= now <= ca.not_valid_after_utc:  # Release 846bc90 dated it by its clock.
+            ca = authority_certificate(authority.key, EPOCH, FOREVER, ca.subject)
+            write_durably(self.directory / f"{CA}.pem", ca.public_bytes(Encoding.PEM).decode())
+        uris = [f"{SCHEME}{OPERATOR}/{ascii_host(hosts[0])}", *map(name_of, nodes)]
+        chain = authority.certify(key.public_key(), uris, hosts, since=EPOCH), ca
         text = "".join(each.public_bytes(Encoding.PEM).decode() for each in chain)
         write_durably(self.directory / f"{DEFAULT_CLIENT}.pem", text)
+
+
+def make_authority(directory: Path, secret: str | None = None) -> None:
+    """Create a store's CA in a staging directory: a random one, or that of a shared secret."""
+    for name in _AUTHORITY_FILES:  # left over from an interrupted attempt
+        (directory / name).unlink(missing_ok=True)
+    if secret is None:
+        key: AuthorityKey = ec.generate_private_key(ec.SECP256R1())
+        certificate = authority_certificate(key, EPOCH, FOREVER)
+    else:
+        certificate, key = derive_authority(secret)
+    write(directory, CA, [certificate], key)
+
+
+@cache
+def derive_authority(secret: str) -> tuple[x509.Certificate, AuthorityKey]:
+    """Return the CA of a shared secret. Every machine derives the same bytes, since Ed25519 signs deterministically."""
+    seed = Scrypt(b"MadKV CA 1", length=32, n=2**14, r=8, p=1).derive(secret.encode())
+    key = ed25519.Ed25519PrivateKey.from_private_bytes(seed)
+    return authority_certificate(key, EPOCH, FOREVER, serial=1), key
+
+
+def copy_authority(directory: Path, staging: Path) -> None:
+    """Copy a CA into a staging directory. Raises CertificatesError if it is unusable."""
+    authority = Authority(directory)
+    for name in _AUTHORITY_FILES:
+        (staging / name).unlink(missing_ok=True)
+    write(staging, CA, [authority.certificate], authority.key)
 
 
 def begin(directory: Path) -> Path:
@@ -80,11 +118,12 @@ def own_key(directory: Path) -> ec.EllipticCurvePrivateKey:
     return key
 
 
-def _hosts_of(host: str, bind: str) -> list[str]:
-    """Return the names and IP addresses under which a machine with this host is reachable."""
-    name = socket.gethostname() if host in WILDCARDS else host
-    try:
-        found = sorted({str(each[4][0]) for each in socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)})
-    except OSError:
-        found = []
-    return list(dict.fromkeys([name, *found, *([] if bind else [LOOPBACK])]))
+def hosts_of(host: str, bind: str, names: Iterable[str] = ()) -> list[str]:
+    """Return the names and IP addresses under which a machine is reachable. This may block for seconds.
+
+    `host` is its advertised host, `bind` its listen address (empty for all interfaces), and `names` are the operator's.
+    """
+    own = socket.gethostname()
+    is_valid = own.isascii() and all(0 < len(label) < 64 for label in own.split("."))  # The kernel accepts any bytes.
+    local = [bind] if bind else [LOOPBACK, *interface_addresses(), *([own] if is_valid else [])]
+    return list(dict.fromkeys([host, *names, *resolve(host), *local]))

@@ -23,7 +23,7 @@ from twisted.internet.abstract import isIPAddress, isIPv6Address
 from twisted.internet.ssl import Certificate as TrustedCertificate
 from twisted.internet.ssl import CertificateOptions, TLSVersion, trustRootFromCertificates
 
-from madkv.addresses import Address
+from madkv.addresses import Address, ascii_host
 from madkv.alternative_names import DNS, IP, URI, alternative_names, texts
 from madkv.errors import InvalidArgument, TLSError
 from madkv.limits import CONNECT_SECONDS_MAX
@@ -61,14 +61,21 @@ class ExpectedPeer:
             return fault
         if self.node and name_of(self.node) not in names:
             return f"its certificate belongs to {holder(names)}, not to {holder([name_of(self.node)])}"
-        if self.host:
-            is_ip = isIPAddress(self.host) or isIPv6Address(self.host)
-            identity = IPAddress_ID(self.host) if is_ip else DNS_ID(self.host.encode("idna").decode())
-            try:
-                verify_service_identity(_patterns(alternatives), [identity], [])
-            except (VerificationError, CertificateError):
-                return f"the certificate of {holder(names)} is not valid for the address {self.host}"
+        if self.host and not _covers(alternatives, ascii_host(self.host)):
+            return f"the certificate of {holder(names)} is not valid for the address {self.host}"
         return ""
+
+
+def _covers(alternatives: list[tuple[int, bytes]], host: str) -> bool:
+    """Return whether a certificate is valid for a host name or IP address."""
+    is_ip = isIPAddress(host) or isIPv6Address(host)
+    if not is_ip and host.isdigit():  # such as a container's id, which `service_identity` takes for an IP address
+        return host in texts(alternatives, DNS)
+    try:
+        verify_service_identity(_patterns(alternatives), [IPAddress_ID(host) if is_ip else DNS_ID(host)], [])
+    except (VerificationError, CertificateError, ValueError):
+        return False
+    return True
 
 
 def _patterns(alternatives: list[tuple[int, bytes]]) -> list[CertificatePattern]:

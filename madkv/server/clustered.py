@@ -89,7 +89,7 @@ class ClusteredServer(Node):
         peers, rf = ",".join(map(show_address, setup.peers.values())), len(setup.peers) + 1
         self._registration = Registration(
             self.reactor,
-            self._known_managers(),
+            [*dict.fromkeys(filter(None, (setup.listen, *self._known_managers())))],
             Claim(
                 setup.partition, setup.number, identity.disk, setup.port, setup.p2p_port or 0, peers, rf, setup.address
             ),

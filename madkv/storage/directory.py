@@ -16,7 +16,7 @@ import json
 import logging
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import attrs
@@ -92,7 +92,7 @@ class Directory:
         self.is_new = False
         self.identity: Identity
         try:
-            _make_directory(path)
+            make_directory(path)
             self._lock = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         except OSError as error:
             why = "it is a file" if path.is_file() else reason(error, path)
@@ -125,6 +125,12 @@ class Directory:
     def close(self) -> None:
         """Release the lock."""
         os.close(self._lock)
+
+    def restrict(self) -> None:
+        """Deny other users access to the directory and its files, except where those belong to another user."""
+        for path in (self.path, *self.path.iterdir()):
+            with suppress(PermissionError, FileNotFoundError):
+                path.chmod(path.stat().st_mode & 0o700)
 
     def join(self, cluster: str) -> None:
         """Assign a new directory to a cluster. Raises WrongDirectory if it belongs to a different one."""
@@ -164,7 +170,7 @@ class Directory:
     def _identify(self, cluster: str | None, node: str, new_disk: bytes) -> None:
         names = set(os.listdir(self.path)) - {LOST_AND_FOUND}
         if IDENTITY_FILE in names:
-            self.identity = self._read_identity()
+            self.identity = read_identity(self.path)
             self._check(self.identity.cluster if cluster is None else cluster, node)
             if CREATING_FILE in names:
                 (self.path / CREATING_FILE).unlink()
@@ -187,16 +193,18 @@ class Directory:
             _write(creating, f"{disk.hex()}\n")
         self.identity = Identity(cluster or "", node, disk)
 
-    def _read_identity(self) -> Identity:
-        path = self.path / IDENTITY_FILE
-        try:
-            return Identity.from_json(path.read_text())
-        except WrongDirectory as error:
-            raise WrongDirectory(f"{self.path} has {error}") from None
-        except OSError as error:
-            raise WrongDirectory(f"{path} cannot be read: {reason(error, path)}") from None
-        except ValueError:
-            raise WrongDirectory(f"{path} cannot be read: the directory is damaged") from None
+
+def read_identity(directory: Path) -> Identity:
+    """Return the identity of a node's directory. Raises WrongDirectory."""
+    path = directory / IDENTITY_FILE
+    try:
+        return Identity.from_json(path.read_text())
+    except WrongDirectory as error:
+        raise WrongDirectory(f"{directory} has {error}") from None
+    except OSError as error:
+        raise WrongDirectory(f"{path} cannot be read: {reason(error, path)}") from None
+    except ValueError:
+        raise WrongDirectory(f"{path} cannot be read: the directory is damaged") from None
 
 
 @contextmanager
@@ -264,10 +272,10 @@ def _write(path: Path, text: str) -> None:
         sync(file.fileno())
 
 
-def _make_directory(path: Path) -> None:
+def make_directory(path: Path) -> None:
     """Create a directory and its parents, syncing each, so that a crash cannot lose a directory with synced files."""
     if not path.is_dir():
-        _make_directory(path.parent)
+        make_directory(path.parent)
         path.mkdir(exist_ok=True)
         _sync_directory(path.parent)
 

@@ -37,10 +37,10 @@ class MachineRecord:
     """A machine's durable identity and configuration."""
 
     address: Address
-    """The advertised address, as the operator typed it."""
+    """The address at which it last served, as the operator typed it. It may be a wildcard."""
     tls: TLSMode
     cluster: str = attrs.field(default="", validator=instance_of(str))
-    """Empty until the machine has bootstrapped or joined a cluster."""
+    """Empty until all of its nodes have a store."""
     number: int = attrs.field(default=0, validator=instance_of(int))
     """The replica number of all of its nodes."""
     partitions: int = attrs.field(default=1, validator=instance_of(int))
@@ -50,8 +50,12 @@ class MachineRecord:
     """The listen address, if the operator gave one."""
     names: tuple[str, ...] = attrs.field(default=(), validator=deep_iterable(instance_of(str)))
     """Further host names and IP addresses for its certificate."""
-    joined_with: str = attrs.field(default="", validator=instance_of(str))
-    """A digest of the --join and --secret with which it joined; empty for a founder, or if they are unknown."""
+    is_founder: bool = attrs.field(default=True, validator=instance_of(bool))
+    """Whether it bootstrapped its cluster."""
+    join: tuple[Address, ...] | None = ()
+    """The --join with which it joined. None if that is unknown, because it joined under release 846bc90."""
+    invitation: str = attrs.field(default="", validator=instance_of(str))
+    """A digest of the invitation with which it joined."""
 
     def to_json(self) -> str:
         """Return the content of the file."""
@@ -59,6 +63,7 @@ class MachineRecord:
             "address": show_address(self.address),
             "peers": {str(number): show_address(address) for number, address in sorted(self.peers.items())},
             "listen": self.listen and show_address(self.listen),
+            "join": self.join and list(map(show_address, self.join)),
         }
         return json.dumps(facts, indent=2) + "\n"
 
@@ -73,6 +78,7 @@ class MachineRecord:
                 "peers": {int(number): parse_address(address) for number, address in facts["peers"].items()},
                 "listen": None if facts["listen"] is None else parse_address(facts["listen"]),
                 "names": tuple(facts["names"]),
+                "join": None if facts["join"] is None else tuple(map(parse_address, facts["join"])),
             }
             return cls(**facts)
         except (KeyError, TypeError, AttributeError, RecursionError, InvalidArgument):
@@ -103,7 +109,7 @@ class RecordFile:
         self._lock = Lock()
 
     def update(self, **changes: Any) -> None:
-        """Change these fields durably, as in `update(peers=…)`. Skip the write if nothing changed. Raises OSError."""
+        """Change these fields durably. The write is skipped if nothing is new. Raises OSError."""
         with self._lock:
             self.record = attrs.evolve(self.record, **changes)
             if self._root is not None and self.record != self._written:

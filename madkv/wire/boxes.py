@@ -35,7 +35,7 @@ _GREETINGS = (
 )
 """The opening bytes of other protocols. The first two bytes already rule out a valid name length."""
 _TLS_ALERT = b"\x15\x03"
-_NEEDS_TLS = (
+TLS_REQUIRED = (
     "it requires TLS, and this side has no certificate: run `madkv invite` on a machine of the store, or see --tls-ca; "
     "for a recipe, write tls=yes"
 )
@@ -86,7 +86,7 @@ def parse_boxes(data: bytes, boxes: MutableSequence[Box], bytes_max: int = BOX_B
 def _other_protocol(data: bytes, name_length: int) -> str:
     """Return the error message for data of another protocol, or for an overlong field name."""
     if data.startswith(_TLS_ALERT):
-        return _NEEDS_TLS
+        return TLS_REQUIRED
     protocol = next((what for prefix, what in _GREETINGS if data.startswith(prefix)), "")
     return f"not an AMP box: {protocol or f'a field name of {name_length:,} bytes'}"
 

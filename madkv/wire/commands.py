@@ -355,11 +355,14 @@ class Join(amp.Command):
 
     `disk` is 16 random bytes that the machine stores, and `address` is shared by all its nodes. The machine must accept
     connections there, but must not respond yet. The response has the replica number of its nodes, the number of
-    partitions, and the managers' initial configuration, encoded as in `madkv.raft.configuration`.
+    partitions, and the managers' initial configuration, encoded as in `madkv.raft.configuration`. With `replaces`,
+    the disk takes the place of a lost one at the same address.
     """
 
     arguments, response, errors = _call(
-        "disk, address -> cluster, replica: Integer, partitions: Integer, first", errors.Rejected, errors.Removed
+        "disk, address, replaces: Boolean? -> cluster, replica: Integer, partitions: Integer, first",
+        errors.Rejected,
+        errors.Removed,
     )
 
 
@@ -367,10 +370,11 @@ class Certify(amp.Command):
     """For the machine that issued an invitation: enrol a joining machine or client.
 
     The caller presents a self-signed certificate, which permits no other request. `password` is the invitation's
-    password. The response has a certificate for the caller's key or, for a `machine`, the key of the store's CA.
+    password. The response has a certificate for the caller's key or, for a `machine`, the key of the store's CA. With
+    `release`, a machine whose start was refused returns the invitation instead.
     """
 
-    arguments, response, errors = _call("password, machine: Boolean -> pem", errors.Rejected)
+    arguments, response, errors = _call("password, machine: Boolean, release: Boolean? -> pem", errors.Rejected)
 
 
 class Remove(amp.Command):

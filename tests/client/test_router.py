@@ -88,6 +88,17 @@ class MapTests(SynchronousTestCase):
     def test_a_map_of_another_cluster_is_refused(self) -> None:
         self.assertRaises(Rejected, router_of_a_cluster().update_map, map_answer(6, "another"))
 
+    def test_a_new_store_at_one_of_several_addresses_is_used_last(self) -> None:
+        """That machine may have lost its disk."""
+        lone = answer(blob(b"map", PartitionMap(1, "empty", [b""], [0], [[("kv0", 1)]]).encode()))
+        Router(None, "kv0:1").update_map(lone)
+        for second, cluster in ((map_answer(5), "c0ffee"), (lone, "empty")):
+            router = Router(None, "kv0:1,kv1:1,kv2:1")
+            self.assertRaises(ProtocolError, router.update_map, lone)
+            router.update_map(second)
+            assert router.map is not None
+            self.assertEqual(router.map.cluster, cluster)
+
     def test_an_answer_without_a_map_is_refused(self) -> None:
         for fields in (b"", blob(b"map", b"what?"), field(b"map", b"") + field(b"map.1", b"")):
             self.assertRaises(ProtocolError, Router(None, "m:1").update_map, answer(fields))

@@ -4,6 +4,7 @@ import json
 import re
 import shlex
 import signal
+import socket
 import subprocess
 import time
 from collections.abc import Iterator
@@ -21,11 +22,11 @@ from madkv.client.blocking import BlockingClient
 from madkv.client.certificates import default_tls_files
 from madkv.errors import InvalidArgument, MadKVError, Rejected
 from madkv.machine.certificate_renewal import Renewal
-from madkv.machine.enrol import write_self_signed
+from madkv.machine.enrol import wait_for, write_self_signed
 from madkv.node.process import EXIT_REMOVED
 from madkv.pki.authority import Authority, files, options_of
-from madkv.pki.invitations import Invitation, Secret, invite, use
-from madkv.pki.machine_certificates import MachineCertificates
+from madkv.pki.invitations import Invitation, Secret, invite, restore, use
+from madkv.pki.machine_certificates import MachineCertificates, make_authority
 from madkv.tls import DAY_SECONDS, TLSFiles, name_of
 from madkv.wire import codec
 from tests.processes import (
@@ -54,6 +55,14 @@ def line_of(*words: str | Path) -> list[str]:
     return line
 
 
+def new_certificates(directory: Path) -> MachineCertificates:
+    directory.mkdir()
+    make_authority(directory)
+    own = MachineCertificates(directory)
+    own.certify()
+    return own
+
+
 def certificates_in(directory: Path) -> TLSFiles:
     return files(directory, "client")
 
@@ -75,14 +84,18 @@ def store(root: Path) -> Iterator[StoreProcess]:
 
 
 def test_an_invitation_is_valid_once_and_for_an_hour(tmp_path: Path) -> None:
-    own = MachineCertificates(tmp_path / "tls")
-    own.make()
+    own = new_certificates(tmp_path / "tls")
     secret = invite(own.directory)
     assert Secret.read(str(secret)) == secret
     for _ in range(2):  # the first response may have been lost
         assert 3590 < use(own.directory, secret.password, b"one", is_machine=True).ends - time.time() <= 3600
     with pytest.raises(Rejected, match=USED):
         use(own.directory, secret.password, b"another", is_machine=True)
+    with pytest.raises(Rejected, match=USED):
+        restore(own.directory, secret.password, b"another")
+    restore(own.directory, secret.password, b"one")
+    use(own.directory, secret.password, b"another", is_machine=True)
+    restore(own.directory, secret.password, b"another")
     expire(own.directory)
     with pytest.raises(Rejected, match=EXPIRED):
         use(own.directory, secret.password, b"one", is_machine=True)
@@ -95,8 +108,7 @@ def expire(certificates: Path) -> None:
 
 
 def test_an_invitation_is_for_a_machine_or_a_program(tmp_path: Path) -> None:
-    own = MachineCertificates(tmp_path / "tls")
-    own.make()
+    own = new_certificates(tmp_path / "tls")
     for program, is_machine in (("", False), ("web", True)):
         secret = invite(own.directory, program)
         with pytest.raises(Rejected, match="this invitation is for"):
@@ -186,6 +198,15 @@ def test_an_uninvited_client_is_rejected(store: StoreProcess, root: Path, tmp_pa
     with Dialogue(where) as connection, pytest.raises(MadKVError, match=no_certificate):
         connection.ask(codec.HELLO, codec.hello_fields(), CALL_SECONDS_MAX)
     assert no_certificate in madkv_refusal(1, "start", free_address(), "--dir", tmp_path / "1", "--join", store.address)
+
+
+def test_enrolment_waits_for_a_store_that_is_starting(monkeypatch: pytest.MonkeyPatch) -> None:
+    """`systemctl enable --now` returns before the store listens, and the next command may be a join."""
+    address, started = parse_address(free_address()), []
+    monkeypatch.setattr("madkv.machine.enrol.time.sleep", lambda _: started.append(socket.create_server(address)))
+    wait_for(address)
+    started.pop().close()
+    assert started == []
 
 
 def test_the_secret_is_sent_only_to_the_inviting_store(store: StoreProcess, root: Path, tmp_path: Path) -> None:
@@ -320,8 +341,7 @@ def test_programs_find_the_certificate_of_their_machine(tmp_path: Path, monkeypa
     monkeypatch.setattr(places, "PLACES", (str(tmp_path),))
     (tmp_path / "ADDRESSES").write_text("kv0:3777\n")
     assert default_tls_files("kv0:3777", None) is None
-    own = MachineCertificates(tmp_path / "tls")
-    own.make()
+    own = new_certificates(tmp_path / "tls")
     for server in ("kv0:3777", ("kv0", 3777), "127.0.0.1:3777"):
         found = default_tls_files(server, None)
         assert found is not None and found.key == own.files.key
@@ -373,11 +393,14 @@ class _Process:
         self.reloads += 1
 
 
-def test_certificates_are_renewed_every_day() -> None:
-    process = _Process()
-    renewal = Renewal(process)  # type: ignore[arg-type]
+def test_certificates_are_renewed_every_day_and_when_the_clock_jumps() -> None:
+    process, offset = _Process(), 0
+    renewal = Renewal(process, lambda: process.reactor.seconds() + offset)  # type: ignore[arg-type]
     renewal.startService()
     process.reactor.pump([DAY_SECONDS - 1, 1, DAY_SECONDS])
     assert process.reloads == 2
+    for offset in (400 * DAY_SECONDS, -400 * DAY_SECONDS):  # noqa: B007
+        process.reactor.pump([1, 1])
+    assert process.reloads == 4
     renewal.stopService()
     assert not process.reactor.getDelayedCalls()

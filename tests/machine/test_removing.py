@@ -6,7 +6,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from madkv.client.blocking import BlockingClient
-from madkv.machine.join import JOINING
+from madkv.machine.data_directory import JOINING
 from madkv.node.process import EXIT_REMOVED
 from madkv.storage.directory import IDENTITY_FILE
 from tests.processes import StoreProcess, madkv, madkv_refusal, status, wait_until_it_survives

@@ -12,8 +12,6 @@ from pathlib import Path
 import pytest
 
 from madkv.client.blocking import BlockingClient
-from madkv.errors import Rejected
-from madkv.machine import start
 from madkv.pki.authority import files, options_of
 from tests.processes import Process, StoreProcess, free_address, madkv, madkv_refusal
 
@@ -63,7 +61,7 @@ def test_usage_errors_are_one_line(store: StoreProcess, tmp_path: Path) -> None:
     directory = directory_of(store)
     process = re.escape(f"process {store.pid} (")
     for words, line in (
-        ((free_address(), "--dir", directory), rf"the directory {directory}/s0\.0 is in use by {process}"),
+        ((free_address(), "--dir", directory), rf"the directory {directory} is in use by {process}"),
         ((store.address, "--dir", tmp_path / "a"), f"cannot listen on {store.address}: .* in use by {process}"),
         ((free_address(), "--dir", directory / "s0.0"), "is the directory of a single node"),
         ((free_address(), "--dir", directory.parent.parent), "has other files, such as new"),
@@ -104,21 +102,11 @@ def test_a_store_requires_both_of_its_nodes(store: StoreProcess, tmp_path: Path)
         other.stop()
     line = madkv_refusal(1, "start", "--dir", tmp_path, "--join", store.address)
     assert f" belongs to cluster {other.cluster}; choose an empty --dir to join cluster {store.cluster}" in line
-    assert not start.begins(tmp_path, may_begin=False)
     checked = madkv("check", tmp_path)
     assert checked.returncode == 0 and len(re.findall(r"^node", checked.stdout, re.M)) == 2
     os.truncate(tmp_path / "m.0" / "data.mdb", 5000)
     assert "m.0" in madkv_refusal(1, "start", "--dir", tmp_path), "the server does not continue without its manager"
     for node in ("m.0", "s0.0"):
         os.rename(tmp_path / node, tmp_path / "away")
-        with pytest.raises(Rejected, match=f"has no {node} any more"):
-            start.begins(tmp_path, may_begin=True)
+        assert f"has no {node} any more" in madkv_refusal(1, "start", "--new", "--dir", tmp_path)
         os.rename(tmp_path / "away", tmp_path / node)
-    assert not start.begins(tmp_path, may_begin=False)
-
-
-def test_an_empty_store_is_created_only_when_allowed(tmp_path: Path) -> None:
-    assert start.begins(tmp_path, may_begin=True)
-    for empty in (tmp_path, tmp_path / "missing"):
-        with pytest.raises(Rejected, match="add --new to begin an empty one"):
-            start.begins(empty, may_begin=False)

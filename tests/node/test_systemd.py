@@ -70,6 +70,7 @@ def test_the_machine_unit_matches_madkv_start() -> None:
     program, command, *words = shlex.split(found["ExecStart"])
     assert (program, command, words) == (str(Path(INSTALLED).with_name("madkv")), "start", [])
     assert f"{found['WorkingDirectory']}/{PLACES[0]}" == PLACES[1]
+    assert found["AssertPathExistsGlob"] == f"{found['RequiresMountsFor']}/m.*/IDENTITY" == f"{PLACES[1]}/m.*/IDENTITY"
     assert int(found["RestartPreventExitStatus"]) == EXIT_REMOVED
     assert found["WorkingDirectory"] == f"/var/lib/{found['StateDirectory']}"
     others = unit("manager")

@@ -103,7 +103,12 @@ LISTS = (
             ),
         ),
     ),
-    MutationSuite("invitations", "madkv", INVITATIONS, (tests("tests/machine/test_invitations.py"),)),
+    MutationSuite(
+        "invitations",
+        "madkv",
+        INVITATIONS,
+        (tests("tests/machine/test_decision.py"), tests("tests/machine/test_invitations.py")),
+    ),
 )
 
 REQUIRED: dict[str, tuple[str, ...]] = {
@@ -324,6 +329,10 @@ REQUIRED: dict[str, tuple[str, ...]] = {
         "invitations: a server registered with the certificate of another one",
     ),
     "a client's certificate that joins as a machine": ("invitations: any certificate may join",),
+    "a start that fails open": (
+        "invitations: TLS lost with its directory",
+        "invitations: a silent peer taken for an empty one",
+    ),
     "a secret that works twice": ("invitations: an invitation that stays new",),
     "an invitation that has expired": ("invitations: an invitation without an end",),
     "the secret sent before the fingerprint is checked": ("invitations: the fingerprint checked after the answer",),

@@ -3,8 +3,8 @@
 import tarfile
 from pathlib import Path
 
+from madkv.machine.data_directory import DataDirectory
 from madkv.machine.force_new_cluster import force_new_cluster
-from madkv.machine.join import disk_of
 from madkv.manager.placement import ClusterFSM
 from madkv.partitions import MANAGERS
 from madkv.raft.configuration import Configuration, Member
@@ -68,7 +68,8 @@ def joining_machine_loses_its_disk(sandbox: Sandbox) -> None:
     disks = []
     for name in ("first", "second"):
         root: Path = sandbox.path / name
-        disks.append(disk_of(root))
+        root.mkdir()
+        disks.append(DataDirectory(root).begin_join())
         sandbox.tell(f"joins with the disk id {disks[-1].hex()[:8]}", who="kv1")
     if disks[0] == disks[1]:
         raise GuaranteeViolated("An empty disk is a new member", "the new disk votes with the identity of the lost one")

@@ -57,6 +57,7 @@ class Router:
         self.abandoned_since: dict[int, float] = {}
         """Per group: when a caller first abandoned a call since the group or a manager last responded."""
         self._epoch_needed = 0
+        self._suspects: set[str] = set()  # see `_is_suspect`
         self._managers: list[Address] = []
         self._preferred: dict[int, int] = {}  # per group: the replica to try first
         self._wrong_nodes: dict[tuple[int, int], str] = {}  # per replica: the last wrong-node error
@@ -124,11 +125,24 @@ class Router:
             raise Rejected(f"the managers are of cluster {partitions.cluster}, but were of {current.cluster} before")
         if partitions.epoch < self._epoch_needed:
             raise ProtocolError(f"its partition map has epoch {partitions.epoch}, not yet {self._epoch_needed}")
+        if current is None and self._is_suspect(partitions):
+            self._suspects.add(partitions.cluster)
+            raise ProtocolError("it is a new store on one machine, so the other addresses are tried first")
         self._epoch_needed = partitions.epoch
         if self.sole_address is not None and [len(each) for each in partitions.replicas] == [1]:
             # A server in a container, for example, may not know this address.
             partitions.replicas[0][0] = self.sole_address
         self.map = partitions
+
+    def _is_suspect(self, partitions: PartitionMap) -> bool:
+        """Return whether a first map may be that of a machine that lost its disk, and bootstrapped an empty store.
+
+        The program named several machines, but this store has only ever had one. It is used if the others fail.
+        """
+        if len(self._managers) < 2 or partitions.epoch != FIRST_EPOCH or partitions.cluster in self._suspects:
+            return False
+        servers = [address for replicas in partitions.replicas for address in replicas]
+        return len(servers) == 1 and servers[0][1] in (port for _, port in self._managers)
 
     # --- Groups and their replicas ------------------------------------------------------------------------------------
 

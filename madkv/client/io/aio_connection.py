@@ -116,7 +116,10 @@ async def _connected(
     sock = await (_connect_socket(found[0]) if len(found) == 1 else _connect_first(found))
     try:
         return await loop.create_connection(
-            lambda: AsyncConnection(try_seconds), sock=sock, ssl=tls, server_hostname=None if tls is None else host
+            lambda: AsyncConnection(try_seconds),
+            sock=sock,
+            ssl=tls,
+            server_hostname=None if tls is None else host.removesuffix("."),
         )
     except BaseException:
         sock.close()

@@ -3,7 +3,7 @@
 from tools.mutations.mutation import Mutation
 
 SHOWN = "    authority = fetch_last_certificate(address, mine)\n"
-SENT = """    write_durably(new / f"{CA}.pem", authority.public_bytes(Encoding.PEM).decode())
+SENT = """    write_durably(staging / f"{CA}.pem", authority.public_bytes(Encoding.PEM).decode())
     _ask(address, mine, codec.fields(password=invitation.password, machine=is_machine))
 """
 PAST = "self.wrappedProtocol = self._protocol"
@@ -26,6 +26,12 @@ MUTATIONS: list[Mutation] = [
         [("        attrs.evolve(invitation, key=key_hash).write(path)\n", "        pass\n")],
     ),
     ("an invitation without an end", "pki/invitations.py", [("if invitation.ends < time.time():", "if False:")]),
+    ("TLS lost with its directory", "machine/decision.py", [("if had is not TLSMode.OFF:", "if False:")]),
+    (
+        "a silent peer taken for an empty one",
+        "machine/decision.py",
+        [("if answer.peer in (Peer.SILENT, Peer.INCOMPATIBLE):", "if False:")],
+    ),
     ("the fingerprint checked after the answer", "machine/enrol.py", [(SHOWN, SHOWN + SENT)]),
     (
         "newcomers reach the nodes",

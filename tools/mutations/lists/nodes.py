@@ -22,8 +22,8 @@ MUTATIONS: list[Mutation] = [
     ),
     (
         "two nodes in one directory",
-        "machine/start.py",
-        [('root / f"{group_name(partition)}.{number}"', 'root / f"s0.{number}"')],
+        "machine/machine.py",
+        [('/ f"{group_name(partition)}.{number}"', '/ f"s0.{number}"')],
     ),
     ("the first node gets all connections", "rpc/mux.py", [('first.get(b"to", b"")', 'b""')]),
     (

@@ -325,7 +325,7 @@ MUTATIONS: list[tuple[str, str, list[tuple[str, str]]]] = [
     ),
     (
         "a machine that joins again keeps the id of its lost disk",
-        "madkv/machine/join.py",
+        "madkv/machine/data_directory.py",
         [("disk = new_disk_id()", "disk = bytes(16)")],
     ),
     (

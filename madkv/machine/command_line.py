@@ -1,0 +1,115 @@
+"""Turns the options of `madkv start` into a request: reads the secrets, and resolves the machine's own addresses."""
+
+import argparse
+import os
+import socket
+from hashlib import sha256
+from pathlib import Path
+
+from twisted.internet.abstract import isIPAddress, isIPv6Address
+
+from madkv.addresses import WILDCARDS, Address, is_loopback, parse_addresses, show_address
+from madkv.errors import InvalidArgument, Rejected
+from madkv.limits import REPLICAS_MAX
+from madkv.local_addresses import advertised, is_local, resolve
+from madkv.machine.data_directory import DEFAULT_ADDRESS
+from madkv.machine.decision import Request, Secret
+from madkv.monitor.option import parse_http
+from madkv.storage.machine_record import MachineRecord
+from madkv.tls import tls_files
+
+SECRET_CHARACTERS = range(32, 4097)
+"""The length of a shared secret. Anyone who can connect sees the CA's public key, and can test guesses against it."""
+
+
+def request_of(options: argparse.Namespace, record: MachineRecord | None) -> Request:
+    """Return the request. Without an address, the record's addresses and names apply. Raises MadKVError and OSError."""
+    files = tls_files(None, None, None, os.environ)
+    peers = () if options.peers is None else tuple(sorted(parse_addresses(options.peers)))
+    for is_wrong, why in (
+        (peers and (options.new or options.join), "--peers replaces --new and --join: omit them"),
+        (len(peers) > REPLICAS_MAX, f"--peers: a store has at most {REPLICAS_MAX} machines"),
+        (options.secret_file and (files or options.secret), "--secret-file replaces --secret and --tls-ca: omit them"),
+        (options.allow_partial_transactions and not options.alone, "--allow-partial-transactions goes with --alone"),
+    ):
+        if is_wrong:
+            raise InvalidArgument(why)
+    address, listen, names = options.address, options.listen, tuple(options.tls_name)
+    if peers and (address is None or address[0] in WILDCARDS):
+        address, listen = _own_among(peers, record), listen or address
+    elif address is None and record is not None:
+        address, listen, names = record.address, listen or record.listen, names or record.names
+    address = address or DEFAULT_ADDRESS
+    return Request(
+        address,
+        advertised(address),
+        _bind(address[0], listen, may_be_unpublished=bool(peers)),
+        listen,
+        names,
+        new=options.new,
+        join=() if options.join is None else tuple(parse_addresses(options.join)),
+        peers=peers,
+        alone=options.alone,
+        allow_partial=options.allow_partial_transactions,
+        insecure=options.insecure,
+        secure=options.secure,
+        files=files,
+        invitation=_invitation(options.secret) if options.secret and not (files or options.insecure) else None,
+        shared_secret=options.secret_file and _shared_secret(options.secret_file),
+        http=None if options.http is None else parse_http(options.http),
+    )
+
+
+def _own_among(peers: tuple[Address, ...], record: MachineRecord | None) -> Address:
+    """Find this machine in --peers: by its host name, else by its IP addresses, else by its record."""
+    name = socket.gethostname().partition(".")[0].lower()
+    found = [peer for peer in peers if peer[0].partition(".")[0].lower() == name]
+    found = found or [peer for peer in peers if any(map(is_local, resolve(peer[0])))]
+    if len(found) == 1:
+        return found[0]
+    if record is not None:
+        return record.address
+    which = f"{', '.join(map(show_address, found))} all are" if found else "none of them is"
+    raise Rejected(f"--peers: {which} on this machine ({name}): pass its own address too")
+
+
+def _bind(host: str, listen: Address | None, *, may_be_unpublished: bool) -> str:
+    """Return the IP address to listen on, or an empty string for all interfaces.
+
+    A host name binds all interfaces, because a machine's own name often resolves to loopback. Raises Rejected for an
+    address of another machine. The name of a restarted pod, however, may be unknown or stale for a while.
+    """
+    if listen is not None:
+        host, may_be_unpublished = listen[0], False
+    if host in WILDCARDS:
+        return ""
+    is_ip = isIPAddress(host) or isIPv6Address(host)
+    if may_be_unpublished and not is_ip and not is_loopback(host):
+        return ""
+    found = resolve(host)
+    advice = "" if listen else "; behind NAT, add --listen"
+    if not found:
+        raise Rejected(f"cannot find the address of {host}{advice}")
+    if not (local := list(filter(is_local, found))):
+        raise Rejected(f"{host} is not an address of this machine{advice}")
+    return host if is_ip else local[0] if listen or is_loopback(host) else ""
+
+
+def _invitation(text: str) -> Secret:
+    from madkv.pki import invitations  # `cryptography` is imported only if the store issues its own certificates
+
+    return Secret(text, sha256(text.encode()).hexdigest(), invitations.Secret.read(text).authority)
+
+
+def _shared_secret(path: Path) -> Secret:
+    from madkv.pki.invitations import fingerprint
+    from madkv.pki.machine_certificates import derive_authority
+
+    with path.open("rb") as file:
+        text = file.read(SECRET_CHARACTERS.stop).strip().decode("latin-1")
+    if len(text) not in SECRET_CHARACTERS:
+        raise InvalidArgument(
+            f"--secret-file: {path} must hold {SECRET_CHARACTERS.start} to {SECRET_CHARACTERS[-1]} random characters, "
+            "such as the output of `openssl rand -hex 32`"
+        )
+    return Secret(text, "", fingerprint(derive_authority(text)[0]))

@@ -1,0 +1,227 @@
+"""The data directory of `madkv start`: all of start-up's disk I/O, except for certificates.
+
+    MACHINE      the record; see `madkv.storage.machine_record`
+    ADDRESSES    a copy of the record's address, for release 846bc90 and its clients
+    JOINING      the disk id of all nodes of a joining machine, until their stores exist. The managers assign the same
+                 number to the same disk, which makes joining idempotent across crashes
+    m.N, sP.N    the directories of its nodes
+    tls          the store's CA; see `madkv.pki.machine_certificates`
+
+The lock is taken on the directory itself, and is held until the process exits.
+"""
+
+import fcntl
+import os
+import re
+from base64 import b64decode
+from contextlib import suppress
+from hashlib import sha256
+from pathlib import Path
+from shutil import rmtree
+
+import attrs
+
+from madkv.addresses import Address, parse_address, show_address
+from madkv.client.certificates import DIRECTORY as CERTIFICATES
+from madkv.errors import InvalidArgument, Rejected
+from madkv.local_addresses import LOOPBACK
+from madkv.machine.decision import Local, Phase
+from madkv.machine.force_new_cluster import ALONE, force_new_cluster
+from madkv.node.address_cache import AddressCache
+from madkv.os_errors import holder_of_lock, reason
+from madkv.storage.directory import (
+    ADDRESSES_FILE,
+    CREATING_FILE,
+    IDENTITY_FILE,
+    LOST_AND_FOUND,
+    Identity,
+    locked_for_reading,
+    make_directory,
+    new_disk_id,
+    parse_disk_id,
+    read_identity,
+    write_durably,
+)
+from madkv.storage.machine_record import RECORD_FILE, MachineRecord, RecordFile, TLSMode, read_record
+
+JOINING = "JOINING"
+DEFAULT_ADDRESS = LOOPBACK, 3777
+_NODE = re.compile(r"(?:m|s([0-9]+))\.([0-9])")
+_OWN_FILES = {RECORD_FILE, ADDRESSES_FILE, JOINING, CERTIFICATES}
+
+
+def node_names(record: MachineRecord) -> list[str]:
+    """Return the names of a machine's nodes: its servers, then its manager."""
+    return [*(f"s{partition}.{record.number}" for partition in range(record.partitions)), f"m.{record.number}"]
+
+
+def lost_node(root: Path, node: str) -> Rejected:
+    """Return the error for a machine that has lost one of its nodes."""
+    return Rejected(f"{root} has no {node} any more: put it back, or start the machine on an empty directory")
+
+
+class DataDirectory:
+    """A machine's data directory. Its methods raise MadKVError and OSError. A simulation can substitute a fake."""
+
+    def __init__(self, root: Path) -> None:
+        self.root = root
+        self._lock: int | None = None
+        self._created: list[Path] = []
+
+    # --- Lock -----------------------------------------------------------------------------------------------------
+
+    def lock(self) -> None:
+        """Exclude other processes, creating the directory if necessary."""
+        root = self.root
+        try:
+            if (root / IDENTITY_FILE).exists():
+                raise Rejected(f"{root} is the directory of a single node, which twistd runs: choose another --dir")
+            missing = [path for path in (root, *root.parents) if not path.exists()]
+            make_directory(root)
+            self._lock = os.open(root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            if not os.path.samestat(os.fstat(self._lock), root.stat()):
+                raise BlockingIOError  # A refused start has just removed it, and a third one has created it again.
+        except BlockingIOError:
+            assert self._lock is not None
+            raise Rejected(
+                f"the directory {root} is in use by {holder_of_lock(self._lock)}: this machine is already running, or "
+                "the other one needs a --dir of its own"
+            ) from None
+        except OSError as error:
+            why = "it is a file" if root.is_file() else reason(error, root)
+            raise Rejected(f"cannot use the directory {root}: {why}") from None
+        self._created = missing
+        for node in self._nodes():  # Release 846bc90 locks only these.
+            with locked_for_reading(root / node):
+                pass
+
+    def abandon(self) -> None:
+        """After a refusal, remove the directories that `lock` created if they are still empty, and unlock."""
+        with suppress(OSError):
+            for path in self._created:
+                path.rmdir()
+        if self._lock is not None:
+            os.close(self._lock)
+        self._lock, self._created = None, []
+
+    # --- Read -----------------------------------------------------------------------------------------------------
+
+    def read(self) -> Local:
+        """Return the directory's state. Raises Rejected if it is incomplete, or holds something else."""
+        root, nodes = self.root, self._nodes()
+        stores = {node: read_identity(root / node) for node in nodes if self._has_store(node)}
+        saved, is_joining = read_record(root), (root / JOINING).exists()
+        record = saved or self._infer_record(stores)
+        local = Local(str(root), Phase.EMPTY, record, saved is None, self._authority(), (root / ALONE).exists())
+        if record is None or not (stores or record.cluster):
+            others = {name for name in os.listdir(root) if name.removesuffix(".new") not in _OWN_FILES}
+            if others := others - {LOST_AND_FOUND, *nodes}:
+                raise Rejected(f"{root} has other files, such as {min(others)}: choose an empty --dir for a new store")
+            return local
+        *servers, manager = names = node_names(record)
+        missing = [node for node in names if node not in stores]
+        # The manager's store is created first. A cluster is recorded only once all stores exist.
+        is_unfinished = not record.cluster and (is_joining or (record.is_founder and servers[0] in nodes))
+        if missing and (manager in missing or not is_unfinished):
+            raise lost_node(root, missing[-1])
+        if record.cluster not in ("", stores[manager].cluster):  # --alone, interrupted or by release 846bc90
+            record = attrs.evolve(record, is_founder=False, peers=self._cached_peers(record.number))
+        if record.cluster:  # Release 846bc90 may have run here at another address since the record was written.
+            record = attrs.evolve(record, address=self._copied_address() or record.address)
+        record = attrs.evolve(record, cluster=stores[manager].cluster)
+        if saved is not None and not record.peers:  # Nodes may have cached a first peer just before a crash.
+            record = attrs.evolve(record, peers=self._cached_peers(record.number, "m"))
+        phase = Phase.JOINING if missing and is_joining else Phase.MEMBER
+        return attrs.evolve(local, phase=phase, record=record, is_complete=not missing)
+
+    def _nodes(self) -> list[str]:
+        return sorted(name for name in os.listdir(self.root) if _NODE.fullmatch(name))
+
+    def _has_store(self, node: str) -> bool:
+        """Return whether a node's directory is past its creation, even if it has lost files since."""
+        names = set(os.listdir(self.root / node)) - {LOST_AND_FOUND}
+        return IDENTITY_FILE in names or (bool(names) and CREATING_FILE not in names)
+
+    def _infer_record(self, stores: dict[str, Identity]) -> MachineRecord | None:
+        """Reconstruct the record of a directory of release 846bc90. Return None if it has no trace of a store."""
+        address = self._copied_address()
+        if not stores and address is None:
+            return None
+        matches = [match for match in map(_NODE.fullmatch, self._nodes()) if match]
+        number = max((int(match[2]) for match in matches), default=0)
+        # All nodes of a joined machine share one disk id.
+        disks = [identity.disk for identity in stores.values()]
+        has_joined = (self.root / JOINING).exists() or len(set(disks)) < len(disks) or number > 0
+        return MachineRecord(
+            address or DEFAULT_ADDRESS,
+            TLSMode.MANAGED if (self.root / CERTIFICATES).exists() else TLSMode.OFF,
+            # The release wrote the address once the machine was serving.
+            cluster=next(iter(stores.values())).cluster if stores and address is not None else "",
+            number=number,
+            partitions=1 + max((int(match[1] or 0) for match in matches), default=0),
+            peers=self._cached_peers(number),
+            is_founder=not has_joined,
+            join=None if has_joined else (),
+        )
+
+    def _cached_peers(self, number: int, *groups: str) -> dict[int, Address]:
+        """Return the other machines in the nodes' address caches. The server's has kept their host names."""
+        caches = [AddressCache(self.root / f"{group}.{number}") for group in groups or ("m", "s0")]
+        found = {name[2:]: address for cache in caches for name, address in cache.items() if name.startswith("m.")}
+        return {int(other): address for other, address in found.items() if other.isdigit() and int(other) != number}
+
+    def _copied_address(self) -> Address | None:
+        try:
+            return parse_address((self.root / ADDRESSES_FILE).read_text(errors="replace"))
+        except (FileNotFoundError, InvalidArgument):
+            return None
+
+    def _authority(self) -> bytes | None:
+        """Return the CA's fingerprint, without importing `cryptography`; empty if its certificate is unreadable."""
+        directory = self.root / CERTIFICATES
+        if not directory.exists() or not os.listdir(directory):
+            return None
+        try:
+            return sha256(b64decode((directory / "ca.pem").read_bytes().split(b"-----")[2])).digest()
+        except (OSError, ValueError, IndexError):
+            return b""
+
+    # --- Act ------------------------------------------------------------------------------------------------------
+
+    def joining_disk(self) -> bytes | None:
+        """Return the disk id with which an earlier attempt to join may have been admitted."""
+        path = self.root / JOINING
+        return parse_disk_id(path.read_text(errors="replace")) if path.exists() else None
+
+    def begin_join(self) -> bytes:
+        """Return the durable disk id with which this machine joins."""
+        disk = self.joining_disk()
+        if disk is None:
+            disk = new_disk_id()
+            write_durably(self.root / JOINING, f"{disk.hex()}\n")
+        return disk
+
+    def end_join(self) -> None:
+        """Forget that disk id, because the cluster has refused it or the nodes' stores now hold it."""
+        (self.root / JOINING).unlink(missing_ok=True)
+
+    def clear(self) -> None:
+        """Remove the node directories of an interrupted first start. They have no data."""
+        for node in self._nodes():
+            assert not self._has_store(node)
+            rmtree(self.root / node)
+
+    def force_new_cluster(self, number: int, allow_partial: bool) -> None:
+        """Turn this machine's replicas into a new cluster."""
+        force_new_cluster(self.root, number, allow_partial)
+
+    def save(self, record: MachineRecord) -> RecordFile:
+        """Write the record, and return it for later updates."""
+        file = RecordFile(self.root, record)
+        file.update()
+        return file
+
+    def copy_address(self, address: Address) -> None:
+        """Write the copy of the record's address."""
+        write_durably(self.root / ADDRESSES_FILE, f"{show_address(address)}\n")

@@ -1,0 +1,375 @@
+"""The start-up decision: a pure function of the options, the data directory and the peers' answers. No I/O.
+
+`plan` says which certificate to use and whom to query, and `decide` what to do given their answers. Both raise Rejected
+to refuse the start. They fail closed: a missing file or option never turns TLS off, or bootstraps a second store.
+"""
+
+from collections.abc import Mapping
+from enum import Enum, auto
+
+import attrs
+
+from madkv.addresses import Address, is_loopback, show_address
+from madkv.errors import Rejected, Removed
+from madkv.storage.machine_record import MachineRecord, TLSMode
+from madkv.tls import TLSFiles
+
+STARTING_SECONDS_MAX = 10.0
+"""How long --join waits for a store that may only just have been started."""
+LEADERLESS_SECONDS_MAX = 30.0
+"""How long --join waits for the store's managers to elect a leader."""
+
+
+@attrs.frozen
+class Secret:
+    """An invitation, or the secret that all machines share."""
+
+    text: str = attrs.field(repr=False)
+    digest: str
+    authority: bytes
+    """The fingerprint of the CA that it leads to."""
+
+
+@attrs.frozen
+class Request:
+    """The command line, with defaults from the record and the machine's own addresses resolved."""
+
+    address: Address
+    """As the operator typed it; possibly a wildcard."""
+    advertised: Address
+    bind: str = ""
+    """The IP address to listen on; empty for all."""
+    listen: Address | None = None
+    names: tuple[str, ...] = ()
+    new: bool = False
+    join: tuple[Address, ...] = ()
+    peers: tuple[Address, ...] = ()
+    """Sorted, so that all machines agree on the first."""
+    alone: bool = False
+    allow_partial: bool = False
+    insecure: bool = False
+    secure: bool = False
+    files: TLSFiles | None = None
+    invitation: Secret | None = None
+    shared_secret: Secret | None = None
+    http: Address | None = None
+
+    @property
+    def port(self) -> int:
+        """The port to listen on."""
+        return (self.listen or self.address)[1]
+
+
+class Phase(Enum):
+    """How far a data directory has come."""
+
+    EMPTY = auto()
+    """No node has a store."""
+    JOINING = auto()
+    """A cluster has admitted the machine, but some of its nodes have no store yet."""
+    MEMBER = auto()
+
+
+@attrs.frozen
+class Local:
+    """The state of a data directory."""
+
+    root: str
+    """Its path, for messages."""
+    phase: Phase = Phase.EMPTY
+    record: MachineRecord | None = None
+    """Always present unless the phase is EMPTY."""
+    is_inferred: bool = False
+    """Whether the record was reconstructed, because release 846bc90 wrote the directory."""
+    authority: bytes | None = None
+    """The fingerprint of the CA in the `tls` subdirectory; None if there is no such directory."""
+    is_going_alone: bool = False
+    """Whether an earlier start with --alone was interrupted."""
+    is_complete: bool = True
+    """False for a founder that was interrupted before its server had a store."""
+
+
+class Source(Enum):
+    """Where this start gets its certificate."""
+
+    NONE = auto()
+    PROVIDED = auto()
+    EXISTING_CA = auto()
+    NEW_CA = auto()
+    INVITATION = auto()
+    SHARED_SECRET = auto()
+
+    @property
+    def mode(self) -> TLSMode:
+        """The TLS mode to record."""
+        return {Source.NONE: TLSMode.OFF, Source.PROVIDED: TLSMode.PROVIDED}.get(self, TLSMode.MANAGED)
+
+
+@attrs.frozen
+class Plan:
+    """The preparation for a decision."""
+
+    source: Source
+    queried: tuple[Address, ...]
+
+
+class Peer(Enum):
+    """What was found at an address."""
+
+    SILENT = auto()
+    INCOMPATIBLE = auto()
+    """It has another CA, or only one side uses TLS."""
+    SELF = auto()
+    EMPTY = auto()
+    """A machine that has no store, and waits for its --peers."""
+    NODE = auto()
+
+
+@attrs.frozen
+class Answer:
+    """The result of querying an address."""
+
+    peer: Peer
+    why: str = ""
+    """The reason for SILENT and INCOMPATIBLE, if known."""
+    peers: tuple[Address, ...] = ()
+    """The --peers of an EMPTY machine."""
+    cluster: str = ""
+    """A NODE's cluster; empty while it is starting."""
+    former: tuple[str, ...] = ()
+    """The clusters that this one was forced from."""
+    leader: Address | None = None
+    """The address of the managers' leader, if the NODE knows one."""
+    unrecorded: int = 0
+    """The number of managers whose addresses the cluster does not know."""
+
+
+Answers = Mapping[Address, Answer]
+
+
+class Action(Enum):
+    """What a start does next."""
+
+    BOOTSTRAP = auto()
+    JOIN = auto()
+    RESUME = auto()
+    FORCE_NEW_CLUSTER = auto()
+    WAIT = auto()
+
+
+@attrs.frozen
+class Decision:
+    """An action, with its arguments."""
+
+    action: Action
+    why: str = ""
+    """For WAIT, the reason. For RESUME, why --join is ignored, if it is."""
+    seconds_max: float = float("inf")
+    """For WAIT: the time since the start after which `why` becomes a refusal."""
+    leader: Address | None = None
+    """For JOIN: the managers' leader."""
+    is_join_confirmed: bool = False
+    """For RESUME: whether --join is known to have led to this store, so that later starts may ignore it."""
+
+
+def plan(request: Request, local: Local) -> Plan:
+    """Return the certificate source and the addresses to query. Raises Rejected."""
+    if local.phase is Phase.MEMBER:
+        assert local.record is not None
+        if request.alone and not local.is_going_alone and not local.record.peers:
+            raise Rejected("no other machine belongs to this store: start it without --alone")
+        queried = (*request.join, *local.record.peers.values(), *request.peers)
+    else:
+        queried = (*seeds(request, local), *([request.advertised] if request.peers else []))
+        if request.alone:
+            raise Rejected(f"there is no copy of a store in {local.root}, with which this machine could go on alone")
+        if not queried and local.phase is Phase.JOINING:
+            raise Rejected(f"the machine in {local.root} has not finished joining: repeat its --join")
+        if not queried and not request.new and _is_exposed(request.address, request.listen):
+            raise Rejected(
+                f"there is no store in {local.root}: add --new to begin an empty one, or --join to join another"
+            )
+    return Plan(_source(request, local), tuple(dict.fromkeys(queried)))
+
+
+def seeds(request: Request, local: Local) -> tuple[Address, ...]:
+    """Return the addresses through which a machine joins. An interrupted join continues without its --join."""
+    interrupted = None if local.record is None or (request.new and local.phase is Phase.EMPTY) else local.record.join
+    return request.join or request.peers or interrupted or ()
+
+
+def _is_exposed(address: Address, listen: Address | None) -> bool:
+    return not is_loopback(address[0]) or (listen is not None and not is_loopback(listen[0]))
+
+
+def _source(request: Request, local: Local) -> Source:
+    record, tls = local.record, f"{local.root}/tls"
+    had = TLSMode.OFF if record is None else record.tls
+    if request.files is not None:
+        return Source.PROVIDED
+    if request.insecure:
+        return Source.NONE
+    secret = request.invitation or request.shared_secret
+    if local.authority is not None and (had is not TLSMode.PROVIDED or request.secure or secret):
+        is_leftover = request.invitation is not None and _is_leftover_invitation(request, local)
+        if secret is not None and secret.authority != local.authority and not is_leftover:
+            what = "this invitation" if request.invitation else "--secret-file"
+            raise Rejected(
+                f"{what} is for another CA than the one in {tls}: choose an empty --dir to join another store. "
+                f"If this store's CA is being replaced, delete {tls}"
+            )
+        return Source.EXISTING_CA
+    if secret is not None:
+        return Source.INVITATION if request.invitation else Source.SHARED_SECRET
+    is_member = local.phase is Phase.MEMBER
+    follows = bool(request.peers or (request.join if is_member else seeds(request, local)))
+    if request.secure:
+        if follows and not (is_member and _is_leftover_join(request, local)):
+            raise Rejected("--secure would create a CA that the other machines do not trust: add a secret")
+        return Source.NEW_CA
+    if had is not TLSMode.OFF:
+        missing = f"{tls} is missing" if had is TLSMode.MANAGED else "--tls-ca, --tls-cert and --tls-key are missing"
+        raise Rejected(f"this store uses TLS, but {missing}. {_TLS_CHOICES}")
+    was_exposed = is_member and record is not None and _is_exposed(record.address, record.listen)
+    if was_exposed or not _is_exposed(request.address, request.listen):
+        return Source.NONE
+    if not follows:
+        return Source.NEW_CA
+    if is_member or request.peers:
+        raise Rejected("other machines can reach this address: add a secret or --tls-ca for TLS, or --insecure")
+    return Source.NONE  # It can only join a store that was started with --insecure.
+
+
+_TLS_CHOICES = (
+    "Pass --secure for a new CA, an invitation or --secret-file for the store's CA, your own certificates, "
+    "or --insecure to turn TLS off"
+)
+
+
+def _is_leftover_join(request: Request, local: Local) -> bool:
+    """Return whether --join is the one with which this directory joined.
+
+    Release 846bc90 did not record that. For its directories, --join counts if it names one of the machine's peers.
+    """
+    if local.record is None or not request.join:
+        return False
+    if local.record.join is None:
+        return not set(request.join).isdisjoint(local.record.peers.values())
+    return set(request.join) == set(local.record.join)
+
+
+def _is_leftover_invitation(request: Request, local: Local) -> bool:
+    assert request.invitation is not None
+    if local.record is not None and local.record.join is not None:
+        return request.invitation.digest == local.record.invitation
+    return _is_leftover_join(request, local)
+
+
+def decide(request: Request, local: Local, answers: Answers, expected_by: str = "") -> Decision:
+    """Return what to do, given an answer for each address in the plan. Raises Rejected, or Removed.
+
+    `expected_by` is a cluster whose replicas have connected to this machine's address while it was empty.
+    """
+    if local.phase is Phase.MEMBER:
+        return _decide_for_member(request, local, answers)
+    if request.peers and answers[request.advertised].peer is not Peer.SELF:
+        # Otherwise a second machine with the same name would replace a healthy member, or bootstrap a second store.
+        return Decision(Action.WAIT, f"{show_address(request.advertised)} does not lead to this process")
+    if any(answer.peer is Peer.NODE for answer in answers.values()):
+        return _decide_to_join(request, local, answers)
+    if request.peers:
+        if why := _why_not_bootstrap(request, local, answers):
+            return Decision(Action.WAIT, why)
+    elif answers:
+        for address, answer in answers.items():
+            if answer.peer is Peer.INCOMPATIBLE:
+                raise Rejected(f"cannot join {show_address(address)}: {answer.why}")
+        why = next((f" ({answer.why})" for answer in answers.values() if answer.why), "")
+        line = f"nothing answers at {_show(answers)}{why}: start the store there first"
+        return Decision(Action.WAIT, line, STARTING_SECONDS_MAX)
+    if expected_by:
+        raise Rejected(
+            f"cluster {expected_by} has a machine at this address, so {local.root} may be lost or not mounted. If it "
+            f"is lost for good, run `madkv remove {show_address(request.advertised)}` there, and use --join"
+        )
+    return Decision(Action.BOOTSTRAP)
+
+
+def _why_not_bootstrap(request: Request, local: Local, answers: Answers) -> str:
+    """Only the first of the --peers bootstraps, and only if all of them have the same list and no store."""
+    if local.phase is Phase.JOINING:
+        return "no machine of its store answers"
+    for address in request.peers:
+        answer = answers[address]
+        if answer.peer in (Peer.SILENT, Peer.INCOMPATIBLE):
+            return f"{show_address(address)} does not answer, and may have the data{answer.why and f': {answer.why}'}"
+        if answer.peer is Peer.EMPTY and answer.peers != request.peers:
+            return f"{show_address(address)} has other --peers"
+    first = request.peers[0]
+    return "" if answers[first].peer is Peer.SELF else f"{show_address(first)} is about to bootstrap the store"
+
+
+def _decide_to_join(request: Request, local: Local, answers: Answers) -> Decision:
+    nodes = {address: answer for address, answer in answers.items() if answer.peer is Peer.NODE}
+    clusters = sorted({answer.cluster for answer in nodes.values()} - {""})
+    seconds_max = float("inf") if request.peers else LEADERLESS_SECONDS_MAX
+    if len(clusters) > 1:
+        why = f"{_show(nodes)} belong to several clusters: {', '.join(clusters)}"
+        return Decision(Action.WAIT, why, seconds_max if request.peers else 0.0)
+    if local.phase is Phase.JOINING and local.record is not None and clusters not in ([], [local.record.cluster]):
+        raise _other_store(local, local.record.cluster, clusters[0])
+    if (count := max(answer.unrecorded for answer in nodes.values())) > len(seeds(request, local)):
+        raise Rejected(f"--join: name all {count} managers of this cluster")
+    leaders = [answer.leader for answer in nodes.values() if answer.leader is not None]
+    if not leaders:
+        return Decision(Action.WAIT, f"the store at {_show(nodes)} has no leader", seconds_max)
+    return Decision(Action.JOIN, seconds_max=seconds_max, leader=max(leaders, key=leaders.count))
+
+
+def _decide_for_member(request: Request, local: Local, answers: Answers) -> Decision:
+    assert local.record is not None
+    if local.is_going_alone:
+        return Decision(Action.FORCE_NEW_CLUSTER)
+    ours, source = local.record.cluster, _source(request, local)
+    for address, answer in answers.items():
+        where = show_address(address)
+        if ours in answer.former:
+            raise Removed(
+                f"the machine at {where} has gone on alone, as cluster {answer.cluster}: to join it, "
+                "start this one on an empty directory"
+            )
+        if request.alone and answer.peer is Peer.NODE and answer.cluster in ("", ours):
+            raise Rejected(
+                f"this machine is not alone: {where} answers. If this machine and those that run are a majority, "
+                "start it without --alone, and `madkv remove` the lost ones. Otherwise stop the others first"
+            )
+    if local.is_inferred and source is Source.NONE and not request.insecure:
+        # The directory cannot tell a store without TLS from one whose certificates are missing, but its peers can.
+        known = [answers[address].peer for address in local.record.peers.values()]
+        if Peer.INCOMPATIBLE in known and Peer.NODE not in known:
+            raise Rejected(f"the other machines of this store use TLS. {_TLS_CHOICES}")
+    is_confirmed = any(answers[address].cluster == ours for address in request.join)
+    # An invitation that is redeemed now is never a leftover: its CA must not be installed in another store.
+    is_leftover = source is not Source.INVITATION and _is_leftover_join(request, local)
+    warning = ""
+    for address in request.join:
+        answer, where = answers[address], show_address(address)
+        if answer.cluster not in ("", ours) or answer.peer is Peer.INCOMPATIBLE:
+            if not is_leftover:
+                raise _other_store(local, ours, answer.cluster, f"the store at {where} ({answer.why})")
+            warning = f"ignoring --join: another store answers at {where} now"
+    if source is Source.INVITATION and not is_confirmed:
+        return Decision(Action.WAIT, f"nothing answers at {_show(answers)}", STARTING_SECONDS_MAX)
+    action = Action.FORCE_NEW_CLUSTER if request.alone else Action.RESUME
+    return Decision(action, warning, is_join_confirmed=is_confirmed or is_leftover)
+
+
+def _other_store(local: Local, ours: str, theirs: str, otherwise: str = "") -> Rejected:
+    other = f"cluster {theirs}" if theirs else otherwise
+    return Rejected(
+        f"{local.root} belongs to cluster {ours}; choose an empty --dir to join {other}, or omit --join to keep it"
+    )
+
+
+def _show(answers: Answers) -> str:
+    return ", ".join(map(show_address, answers))

@@ -1,0 +1,136 @@
+"""A running machine: one replica of every group, behind one port, and the record that describes it."""
+
+from typing import Any
+
+from twisted.internet.task import deferLater
+from twisted.logger import Logger
+
+from madkv.addresses import WILDCARDS, Address, show_address
+from madkv.errors import Rejected
+from madkv.local_addresses import LOOPBACK
+from madkv.machine.data_directory import DataDirectory, lost_node
+from madkv.machine.decision import Action, Request
+from madkv.machine.join import Joined
+from madkv.manager.cluster_state import ClusterState
+from madkv.manager.tap import Manager
+from madkv.monitor.option import http_port
+from madkv.monitor.probes import process_not_ready
+from madkv.node.node import Node
+from madkv.node.options import Setup
+from madkv.node.process import Process
+from madkv.os_errors import explain
+from madkv.partitions import MANAGERS, group_name
+from madkv.rpc.mux import Mux
+from madkv.server.clustered import ClusteredServer
+from madkv.settings import Settings
+from madkv.storage.machine_record import RecordFile
+from madkv.tls import TLSFiles
+
+POLL_SECONDS = 0.02
+"""The poll interval until the nodes are ready."""
+
+
+class Machine:
+    """The nodes of one machine."""
+
+    log = Logger()
+
+    def __init__(
+        self,
+        process: Process,
+        directory: DataDirectory,
+        file: RecordFile,
+        request: Request,
+        action: Action,
+        files: TLSFiles | None,
+        joined: Joined | None,
+    ) -> None:
+        """Prepare the nodes, without opening any file or port. `action` is how this start came about."""
+        self.file, self.request, self.action, self.files = file, request, action, files
+        self._process = process
+        self._directory = directory
+        self._disk = b"" if joined is None else joined.disk
+        record = file.record
+        # A machine that has never served may not have cached any peer's address.
+        joined_through = (record.join or ()) if directory.joining_disk() else ()
+        managers = list(dict.fromkeys((request.advertised, *request.join, *joined_through)))
+        self._seeds = tuple(dict.fromkeys((*managers[1:], *request.peers, *record.peers.values())))
+        self.servers = [self.create_server(self._setup(each), managers) for each in range(record.partitions)]
+        settings = Settings(1, (request.advertised,)) if record.is_founder else None
+        self.manager = self.create_manager(self._setup(MANAGERS), settings, None if joined is None else joined.first)
+        self.manager.observe_state = self._state_observed
+        self.nodes: list[Node] = [*self.servers, self.manager]
+        """In start order: the first server opens the port, without which no cluster must be bootstrapped."""
+        services: dict[bytes, Any] = {node.setup.group.encode(): node.client_factory for node in self.nodes}
+        peers = {node.setup.group.encode(): node.peer_service for node in self.nodes}
+        for node in self.nodes:
+            node.client_factory = None
+        self.servers[0].client_factory = Mux(process.reactor, services, peers)
+
+    def create_server(self, setup: Setup, managers: list[Address]) -> ClusteredServer:
+        """Return a server. Simulations override this."""
+        return ClusteredServer(setup, managers, self._process.reactor)
+
+    def create_manager(self, setup: Setup, settings: Settings | None, first: bytes | None) -> Manager:
+        """Return the manager. Simulations override this."""
+        return Manager(setup, settings, self._process.reactor, first)
+
+    def _setup(self, partition: int) -> Setup:
+        request, number, before = self.request, self.file.record.number, self.file.record.address
+        port = request.advertised[1]
+        # Behind NAT, or before DNS has published its name, a machine cannot reach itself at its advertised address.
+        is_indirect = request.listen is not None or request.peers or request.address[0] in WILDCARDS
+        return Setup(
+            partition,
+            number,
+            port,
+            port,
+            backer=self._directory.root.absolute() / f"{group_name(partition)}.{number}",
+            bind=request.bind,
+            address=show_address(request.advertised),
+            new_disk=self._disk,
+            seeds=tuple(seed for seed in self._seeds if seed != request.advertised),
+            moved_from=None if before == request.address else before,
+            listen=(request.bind or LOOPBACK, request.port) if is_indirect else None,
+        )
+
+    def start(self) -> None:
+        """Start the nodes and the HTTP port."""
+        self._process.host(self.nodes, self.files)
+        if self.request.http is not None:
+            http_port(self.servers[0], self.request.http).setServiceParent(self._process)
+
+    @property
+    def cluster(self) -> str:
+        """The cluster's id; empty until the first server has a store."""
+        return str(self.servers[0].internals().service.cluster.decode())
+
+    async def until_serving(self) -> bool:
+        """Wait until all servers are ready, and complete the record. Return False if the process shuts down first.
+
+        Raises OSError.
+        """
+        while self._process.running:  # Afterwards the stores may be closed.
+            if not process_not_ready([node.internals() for node in self.nodes]):
+                request = self.request
+                self._directory.copy_address(request.address)
+                self.file.update(
+                    cluster=self.cluster, address=request.address, listen=request.listen, names=request.names
+                )
+                self._directory.end_join()
+                return True
+            await deferLater(self._process.reactor, POLL_SECONDS)
+        return False
+
+    def _state_observed(self, state: ClusterState) -> None:
+        """Record the peers' addresses. They change rarely, so the write may block the reactor."""
+        record = self.file.record
+        peers = {number: at for (group, number), at in state.addresses.items() if group == MANAGERS}
+        if peers.pop(record.number, None) is None:
+            return  # This replica has not applied its own admission yet, or the machine has never had a peer.
+        try:
+            self.file.update(peers=peers, partitions=state.settings.partitions)
+        except OSError as error:
+            self._process.fail(Rejected(explain(error)))
+        if record.partitions < state.settings.partitions:  # Release 846bc90 did not record the count.
+            self._process.fail(lost_node(self._directory.root, f"s{record.partitions}.{record.number}"))

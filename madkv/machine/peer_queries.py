@@ -1,0 +1,184 @@
+"""How a starting machine talks to others before its nodes exist: one-shot requests, and the port that answers them."""
+
+import errno
+import json
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+import attrs
+from twisted.internet import error
+from twisted.internet.defer import Deferred, maybeDeferred
+from twisted.internet.interfaces import IAddress
+from twisted.internet.protocol import Factory
+
+from madkv.addresses import Address, parse_address, parse_addresses, show_address
+from madkv.errors import MadKVError, ProtocolError, Rejected, TLSError
+from madkv.limits import UNIDENTIFIED_MAX
+from madkv.machine.decision import Answer, Peer
+from madkv.node.node import ALL_ROLES, ANY_IPV4, ANY_IPV6
+from madkv.node_id import parse_node
+from madkv.os_errors import holder_of_port
+from madkv.rpc.client import RPCClientProtocol
+from madkv.rpc.endpoint import connect, endpoint_to
+from madkv.rpc.protocol import BoxProtocol
+from madkv.status.query import Status, read_status
+from madkv.wire import codec
+from madkv.wire.boxes import ASK, COMMAND, TLS_REQUIRED, Box, blob
+
+if TYPE_CHECKING:  # at run time, OpenSSL is imported only with TLS
+    from madkv.rpc.tls import Credentials
+
+QUERY_SECONDS_MAX = 2.0
+
+
+class NoResponse(MadKVError):
+    """A request failed in transit. It may or may not have been executed."""
+
+
+@attrs.frozen
+class Peers:
+    """Sends each request on a connection of its own."""
+
+    reactor: Any
+    tls: "Credentials | None"
+    token: str
+    """A random id of this process, by which it recognises itself under any name."""
+
+    def call(self, address: Address, command: bytes, fields: bytes, seconds_max: float) -> Deferred[Box]:
+        """Return the response to a request. Fails with NoResponse, TLSError, or the error in the response."""
+
+        def timed_out(result: object, seconds: float) -> Any:
+            raise NoResponse("no answer in time")
+
+        calling = Deferred.fromCoroutine(self._call(address, command, fields, seconds_max))
+        return calling.addTimeout(seconds_max, self.reactor, timed_out)
+
+    async def _call(self, address: Address, command: bytes, fields: bytes, seconds_max: float) -> Box:
+        endpoint = endpoint_to(address, self.reactor, seconds_max)
+        if self.tls is not None:
+            endpoint = self.tls.connecting(endpoint, self.reactor, address)
+        try:
+            connection = await connect(endpoint, lambda: RPCClientProtocol(self.reactor, seconds_max))
+            try:
+                return await connection.call(command, fields)
+            finally:
+                connection.abort()
+        except error.ConnectionRefusedError:
+            raise NoResponse("") from None
+        except (error.ConnectError, error.ConnectionClosed, error.DNSLookupError) as failure:
+            why = str(failure).rstrip(".")
+            raise (TLSError if TLS_REQUIRED in why or "certificate" in why else NoResponse)(why) from None
+
+    async def status(self, address: Address, group: str) -> Status:
+        """Return the status of the node at an address; on a shared port, that of `group`. Raises MadKVError."""
+        response = await self.call(address, codec.STATUS, codec.fields(to=group, starting=True), QUERY_SECONDS_MAX)
+        status = read_status(codec.take_answer_blob(response, b"status"))
+        if status is None:
+            raise ProtocolError("its answer is not the status of a node")
+        return status
+
+    async def query(self, addresses: Sequence[Address]) -> dict[Address, Answer]:
+        """Query all addresses in parallel."""
+        queries = {address: Deferred.fromCoroutine(self._query(address)) for address in addresses}
+        return {address: await answer for address, answer in queries.items()}
+
+    async def _query(self, address: Address) -> Answer:
+        try:
+            return self._answer_in(await self.status(address, "m"), address)
+        except MadKVError as failure:
+            return Answer(Peer.INCOMPATIBLE if isinstance(failure, TLSError) else Peer.SILENT, str(failure))
+
+    def _answer_in(self, status: Status, address: Address) -> Answer:
+        if status.get("token") == self.token:
+            return Answer(Peer.SELF)
+        if listed := status.get("empty_among"):
+            return Answer(Peer.EMPTY, peers=tuple(parse_addresses(str(listed))))
+        if "token" in status:
+            return Answer(Peer.SILENT, "it is starting")
+        slots = {parse_node(name): slot["address"] for name, slot in status.get("nodes", {}).items()}
+        managers = {node.replica or 0: at for node, at in slots.items() if node.partition is None}
+        leader = managers.get(status.get("leader", -1))
+        return Answer(
+            Peer.NODE,
+            cluster=status.get("cluster", ""),
+            former=tuple(status.get("former", ())),
+            leader=address
+            if managers and status.get("role") == "leader"
+            else parse_address(leader)
+            if leader
+            else None,
+            unrecorded=list(managers.values()).count(""),
+        )
+
+
+class StartupPort(Factory):
+    """The port of a machine whose nodes do not exist yet.
+
+    It answers only other starting machines. To the managers' leader, a port that accepts connections and stays silent
+    proves that a joining machine is reachable.
+    """
+
+    noisy = False
+
+    def __init__(self, reactor: Any, token: str) -> None:
+        self.reactor = reactor
+        self.token = token
+        self.empty_among: Sequence[Address] = ()
+        """This machine's --peers, while it has no store and is not being admitted to one."""
+        self.expected_by = ""
+        """The cluster of the last replica that connected in search of its peer."""
+        self.connections: dict[BoxProtocol, None] = {}
+        self._port: Any = None
+
+    def listen(self, bind: str, port: int, tls: "Credentials | None") -> None:
+        """Listen on an IP address, or on all if `bind` is empty. Raises Rejected."""
+        factory = self if tls is None else tls.listening(self, self.reactor, ALL_ROLES)
+        for interface in (bind,) if bind else (ANY_IPV6, ANY_IPV4):  # The first accepts IPv4 too.
+            try:
+                self._port = self.reactor.listenTCP(port, factory, interface=interface)
+                return
+            except error.CannotListenError as failure:
+                why: Any = failure.socketError
+        holder = f" by {holder_of_port(port)}" if why.errno == errno.EADDRINUSE else ""
+        raise Rejected(f"cannot listen on {show_address((interface, port))}: {why.strerror}{holder}")
+
+    async def close(self) -> None:
+        """Close the port, if it is open, and its connections."""
+        port, self._port = self._port, None
+        if port is not None:
+            await maybeDeferred(port.stopListening)
+        for connection in list(self.connections):
+            connection.abandon()
+
+    def buildProtocol(self, addr: IAddress | None) -> "_StartupProtocol":
+        """Return a protocol for a connection."""
+        return _StartupProtocol(self)
+
+
+class _StartupProtocol(BoxProtocol):
+    box_bytes_max = 4096
+
+    def __init__(self, port: StartupPort) -> None:
+        super().__init__(port.reactor)
+        self._startup_port = port
+
+    def connectionMade(self) -> None:
+        super().connectionMade()
+        connections = self._startup_port.connections
+        connections[self] = None
+        if len(connections) > UNIDENTIFIED_MAX:
+            oldest = next(iter(connections))
+            del connections[oldest]
+            oldest.abandon()
+
+    def connectionLost(self, *reason: Any) -> None:
+        self._startup_port.connections.pop(self, None)
+        super().connectionLost(*reason)
+
+    def box_received(self, box: Box) -> None:
+        port = self._startup_port
+        if box.get(COMMAND) == codec.PEER_HELLO and box.get(b"cluster", b"").isalnum():
+            port.expected_by = box[b"cluster"].decode()
+        elif box.get(COMMAND) == codec.STATUS and b"starting" in box:
+            status = {"token": port.token, "empty_among": ",".join(map(show_address, port.empty_among))}
+            self.send(codec.answer(box.get(ASK, b""), blob(b"status", json.dumps(status).encode())))

@@ -1,0 +1,72 @@
+"""The managed certificates of a starting machine, staged in `tls.new` until the start is certain."""
+
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from shutil import rmtree
+from typing import Any, TypeVar
+
+from twisted.internet.defer import Deferred
+from twisted.internet.threads import deferToThreadPool
+
+from madkv.errors import MadKVError
+from madkv.machine.decision import Request, Source
+from madkv.machine.enrol import redeem, release
+from madkv.machine.enrol_service import serve_enrolment
+from madkv.node.process import Process
+from madkv.pki.authority import DIRECTORY
+from madkv.pki.machine_certificates import MachineCertificates, begin, copy_authority, hosts_of, make_authority
+from madkv.tls import TLSFiles
+
+T = TypeVar("T")
+
+
+class StagedCertificates:
+    """A CA, and a temporary certificate with which the machine queries its peers."""
+
+    def __init__(self, reactor: Any, root: Path, request: Request, source: Source) -> None:
+        self._reactor = reactor
+        self._directory = root / DIRECTORY
+        self._staging = begin(self._directory)
+        self._request = request
+        self._source = source
+        self._hosts: list[str] = []
+
+    def _in_thread(self, work: Callable[[], T]) -> Deferred[T]:
+        return deferToThreadPool(self._reactor, self._reactor.getThreadPool(), work)
+
+    def stage(self) -> Deferred[TLSFiles]:
+        """Obtain the CA, and return the temporary certificate. Fails with MadKVError or OSError."""
+        return self._in_thread(self._stage)
+
+    def _stage(self) -> TLSFiles:
+        request, staging = self._request, self._staging
+        self._hosts = hosts_of(request.advertised[0], request.bind, request.names)
+        if self._source is Source.EXISTING_CA:
+            copy_authority(self._directory, staging)
+        elif request.invitation is not None:
+            redeem(staging, request.join[0], request.invitation.text, is_machine=True)
+        else:
+            make_authority(staging, request.shared_secret.text if request.shared_secret else None)
+        temporary = MachineCertificates(staging, self._hosts)
+        temporary.certify(["m"])  # Peers accept only a node's certificate, but the machine may have no number yet.
+        return temporary.files
+
+    async def discard(self) -> None:
+        """Remove the staged files. If an invitation was redeemed for them, make it valid again."""
+        request = self._request
+        if self._source is Source.INVITATION and request.invitation is not None:
+            with suppress(MadKVError, OSError):  # The reason for the refusal matters more.
+                await self._in_thread(partial(release, self._staging, request.join[0], request.invitation.text))
+        rmtree(self._staging)
+
+    def install(self, process: Process, nodes: list[str]) -> TLSFiles:
+        """Keep the CA, and have the process issue and renew the certificate of these nodes. Return its files."""
+        if self._source is Source.EXISTING_CA:
+            rmtree(self._staging)
+        else:
+            self._staging.rename(self._directory)
+        own = MachineCertificates(self._directory, self._hosts)
+        serve_enrolment(process, self._directory, partial(own.certify, nodes))
+        return own.files

@@ -1,0 +1,210 @@
+"""A machine's start-up: lock the directory, read it, decide, and act.
+
+Nothing durable changes until the decision is made. Certificates are staged, and a refusal discards them and returns the
+invitation. The reactor, the directory and the process are arguments, so that a simulation can run this code.
+"""
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+import attrs
+from twisted.internet.task import deferLater
+from twisted.logger import Logger
+
+from madkv.errors import InvalidArgument, MadKVError, Rejected, Removed
+from madkv.limits import RETRY_SECONDS_MAX
+from madkv.machine.data_directory import DataDirectory, node_names
+from madkv.machine.decision import Action, Answers, Decision, Local, Peer, Phase, Request, Source, decide, plan, seeds
+from madkv.machine.join import Joined, join, publish_separate_managers
+from madkv.machine.machine import Machine
+from madkv.machine.peer_queries import Peers, StartupPort
+from madkv.node.process import Process
+from madkv.storage.machine_record import MachineRecord
+from madkv.tls import TLSFiles
+
+if TYPE_CHECKING:  # at run time, OpenSSL and `cryptography` are imported only with TLS
+    from madkv.machine.staged_certificates import StagedCertificates
+    from madkv.rpc.tls import Credentials
+
+POLL_SECONDS = 0.2
+"""The pause between two rounds of queries."""
+GRACE_SECONDS = 1.5 * RETRY_SECONDS_MAX
+"""How long --new listens for a cluster that still has a machine at its address. Replicas reconnect more often."""
+REPEAT_SECONDS = 30.0
+"""The interval at which an unchanged reason for waiting is logged again."""
+
+
+class Startup:
+    """One attempt to start a machine."""
+
+    log = Logger()
+    machine_type = Machine
+    _request: Request
+    _local: Local
+    _source: Source
+
+    def __init__(self, reactor: Any, directory: DataDirectory, process: Process, token: str) -> None:
+        """`process` will host the nodes. `token` is a random id of this start."""
+        self._reactor = reactor
+        self._directory = directory
+        self._process = process
+        self._port = StartupPort(reactor, token)
+        self._staged: StagedCertificates | None = None
+        self._joined: Joined | None = None
+        self._may_be_admitted = False  # whether a cluster may have recorded this directory's disk id
+
+    async def run(self, configure: Callable[[MachineRecord | None], Request]) -> Machine:
+        """Start the machine's nodes. `configure` returns the request, given the directory's record.
+
+        Raises MadKVError or OSError if the start is refused.
+        """
+        try:
+            self._directory.lock()
+            local = self._local = self._directory.read()
+            self._request = configure(local.record)
+            self._may_be_admitted = self._directory.joining_disk() is not None
+            decision = await self._decide()
+            await self._port.close()
+            machine = self._act(decision)
+        except (MadKVError, OSError):
+            await self._undo()
+            raise
+        machine.start()
+        return machine
+
+    # --- Decide ---------------------------------------------------------------------------------------------------
+
+    async def _decide(self) -> Decision:
+        """Query the peers until the decision is final. A decision to join is final once the cluster has agreed."""
+        request, local, reactor, port = self._request, self._local, self._reactor, self._port
+        planned = plan(request, local)
+        self._source = planned.source
+        for bind, number in ((request.bind, request.port), *filter(None, [request.http])):
+            port.listen(bind, number, None)  # Find out now that a port is taken.
+            await port.close()
+        peers = Peers(reactor, await self._credentials(), port.token)
+        if local.phase is not Phase.MEMBER:
+            port.listen(request.bind, request.port, peers.tls)
+            if request.new and not planned.queried and self._source in (Source.NONE, Source.PROVIDED):
+                await deferLater(reactor, GRACE_SECONDS)  # With a new CA, no replica or client would trust this store.
+        began, logged = reactor.seconds(), dict[str, float]()
+        while True:
+            port.empty_among = request.peers if local.phase is Phase.EMPTY else ()
+            answers = await peers.query(planned.queried)
+            decision = decide(request, local, answers, port.expected_by)
+            if decision.action is Action.JOIN:
+                decision = await self._join(peers, decision, answers)
+            if decision.action is not Action.WAIT:
+                return decision
+            now = reactor.seconds()
+            if now - began >= decision.seconds_max:
+                raise Rejected(decision.why)
+            if request.peers and now >= logged.get(decision.why, began + GRACE_SECONDS):
+                logged[decision.why] = now + REPEAT_SECONDS
+                self.log.warn("waiting: {why}", why=decision.why)
+            port.empty_among = request.peers if local.phase is Phase.EMPTY else ()
+            await deferLater(reactor, POLL_SECONDS)
+
+    async def _credentials(self) -> "Credentials | None":
+        """Return the credentials for querying peers, without changing the directory's certificates."""
+        if self._source is Source.NONE:
+            return None
+        from madkv.rpc.tls import Credentials
+
+        if self._request.files is not None:
+            return Credentials(self._request.files)
+        from madkv.machine.staged_certificates import StagedCertificates
+
+        self._staged = StagedCertificates(self._reactor, self._directory.root, self._request, self._source)
+        return Credentials(await self._staged.stage())
+
+    async def _join(self, peers: Peers, decision: Decision, answers: Answers) -> Decision:
+        """Ask the cluster to admit this machine. Return WAIT if that may succeed later."""
+        request, directory, leader = self._request, self._directory, decision.leader
+        assert leader is not None
+        self._port.empty_among = ()
+        is_sent = False
+        try:
+            await publish_separate_managers(peers, leader, [at for at in answers if answers[at].peer is Peer.NODE])
+            disk, is_sent = directory.begin_join(), True
+            self._joined = await join(peers, leader, disk, request.advertised, replaces=bool(request.peers))
+        except MadKVError as error:
+            is_refused = isinstance(error, (Rejected, InvalidArgument))
+            if isinstance(error, Removed):
+                if self._local.phase is not Phase.EMPTY:
+                    raise
+                self._may_be_admitted = False  # It crashed while joining. Having no data, it may use a new id.
+            elif not is_refused:
+                self._may_be_admitted |= is_sent
+            if not self._may_be_admitted:
+                directory.end_join()
+            if is_refused and not isinstance(error, Removed) and not request.peers:
+                raise
+            return Decision(Action.WAIT, f"cannot join: {error}", decision.seconds_max)
+        self._may_be_admitted = True
+        return decision
+
+    async def _undo(self) -> None:
+        """Leave the directory as it was, unless the cluster may have admitted it: a retry must then find its key."""
+        await self._port.close()
+        if self._staged is not None and not (self._may_be_admitted and self._source is Source.INVITATION):
+            with suppress(OSError):
+                await self._staged.discard()
+        self._directory.abandon()
+
+    # --- Act ------------------------------------------------------------------------------------------------------
+
+    def _act(self, decision: Decision) -> Machine:
+        """Make the decision durable, and return the machine, which is ready to start."""
+        request, local, directory = self._request, self._local, self._directory
+        record, files = self._record_after(decision), request.files
+        if files is not None:
+            _check_certificate(files, node_names(record))
+        if decision.action is Action.FORCE_NEW_CLUSTER:
+            directory.force_new_cluster(record.number, request.allow_partial)
+        if local.phase is Phase.EMPTY:
+            directory.clear()
+        if decision.action is Action.BOOTSTRAP:
+            directory.end_join()
+        if self._staged is not None:
+            files = self._staged.install(self._process, node_names(record))
+        if decision.why:
+            self.log.warn("{why}", why=decision.why)
+            request = attrs.evolve(request, join=())
+        file = directory.save(record)
+        return self.machine_type(self._process, directory, file, request, decision.action, files, self._joined)
+
+    def _record_after(self, decision: Decision) -> MachineRecord:
+        """Return the record to write before the nodes start. `Machine` adds the cluster and address once they serve."""
+        request, local, joined, mode = self._request, self._local, self._joined, self._source.mode
+        digest = "" if request.invitation is None else request.invitation.digest
+        if local.phase is not Phase.MEMBER:
+            record = MachineRecord(request.address, mode, listen=request.listen, names=request.names)
+            if joined is None:
+                return record
+            through = seeds(request, local)
+            return attrs.evolve(
+                record,
+                number=joined.number,
+                partitions=joined.partitions,
+                is_founder=False,
+                join=through,
+                invitation=digest,
+            )
+        assert local.record is not None
+        record = attrs.evolve(local.record, tls=mode)
+        if decision.is_join_confirmed:
+            record = attrs.evolve(record, join=request.join, invitation=digest or record.invitation)
+        if decision.action is Action.FORCE_NEW_CLUSTER:
+            record = attrs.evolve(record, is_founder=False, peers={})
+        if not local.is_complete:
+            record = attrs.evolve(record, cluster="")
+        return record
+
+
+def _check_certificate(files: TLSFiles, nodes: list[str]) -> None:
+    """Raise InvalidArgument unless the operator's certificate is valid for these nodes."""
+    from madkv.rpc.tls import Credentials
+
+    Credentials(files, *nodes)

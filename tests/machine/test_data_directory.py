@@ -1,0 +1,116 @@
+"""Locking and reading the data directory of `madkv start`, including those of release 846bc90."""
+
+from collections.abc import Iterator
+from pathlib import Path
+from shutil import rmtree
+
+import attrs
+import pytest
+
+from madkv.errors import MadKVError, Rejected
+from madkv.machine.data_directory import JOINING, DataDirectory
+from madkv.machine.decision import Phase
+from madkv.storage.directory import Directory
+from madkv.storage.machine_record import RECORD_FILE, MachineRecord, TLSMode, read_record
+
+RECORD = MachineRecord(
+    ("kv1", 3777), TLSMode.PROVIDED, "ours", 1, 2, {0: ("::1", 1)}, ("0.0.0.0", 1), ("kv",), False, (("kv0", 1),), "x"
+)
+
+
+@pytest.fixture
+def directory(tmp_path: Path) -> Iterator[DataDirectory]:
+    directory = DataDirectory(tmp_path / "data")
+    directory.lock()
+    yield directory
+    directory.abandon()
+
+
+def create(root: Path, *nodes: str, disk: bytes = b"d" * 16, cluster: str = "ours") -> None:
+    for node in nodes:
+        made = Directory(root / node, cluster, node, disk)
+        made.made()
+        made.close()
+
+
+def test_the_record_is_read_back(directory: DataDirectory) -> None:
+    for record in (attrs.evolve(RECORD, join=None), attrs.evolve(RECORD, join=(), listen=None), RECORD):
+        directory.save(record)
+        assert read_record(directory.root) == record
+    create(directory.root, "m.1", "s0.1", "s1.1")
+    local = directory.read()
+    assert (local.phase, local.record, local.is_inferred) == (Phase.MEMBER, RECORD, False)
+
+
+@pytest.mark.parametrize("text", ["", "[]", '{"address": 1}', RECORD.to_json().replace("provided", "unknown")])
+def test_a_damaged_record_is_not_taken_for_a_missing_one(directory: DataDirectory, text: str) -> None:
+    (directory.root / RECORD_FILE).write_text(text)
+    with pytest.raises(MadKVError, match="the directory is damaged"):
+        directory.read()
+
+
+@pytest.mark.parametrize("lost", ["m.1", "s0.1", "s1.1", "s1.1/IDENTITY", "m.1 s0.1 s1.1"])
+def test_a_machine_requires_all_of_its_nodes(directory: DataDirectory, lost: str) -> None:
+    directory.save(RECORD)
+    create(directory.root, "m.1", "s0.1", "s1.1")
+    for path in map(directory.root.joinpath, lost.split()):
+        rmtree(path) if path.is_dir() else path.rename(path.with_name("data.mdb"))
+    with pytest.raises(MadKVError, match=lost.split()[0]):
+        directory.read()
+
+
+def test_an_interrupted_first_start_continues(directory: DataDirectory) -> None:
+    directory.begin_join()
+    directory.save(attrs.evolve(RECORD, cluster=""))
+    (directory.root / "s0.1").mkdir()
+    assert directory.read().phase is Phase.EMPTY
+    create(directory.root, "m.1", "s0.1")
+    assert directory.read().phase is Phase.JOINING
+    create(directory.root, "s1.1")
+    assert directory.read().phase is Phase.MEMBER
+
+
+def test_the_record_of_a_released_directory_is_inferred(directory: DataDirectory) -> None:
+    root = directory.root
+    create(root, "m.0")
+    create(root, "s0.0", disk=b"e" * 16)
+    (root / "ADDRESSES").write_text("kv0:3777\n")
+    (root / "m.0" / "ADDRESSES").write_text("arguments \nm.1 192.0.2.1:3777\n")
+    (root / "s0.0" / "ADDRESSES").write_text("arguments \nm.0 kv0:3777\nm.1 kv1:3777\ns0.1 192.0.2.1:3777\n")
+    founder = MachineRecord(("kv0", 3777), TLSMode.OFF, "ours", peers={1: ("kv1", 3777)})
+    assert (directory.read().record, directory.read().is_inferred) == (founder, True)
+    (root / "s0.0" / "IDENTITY").unlink()
+    (root / "s0.0" / "CREATING").touch()
+    create(root, "s0.0")  # with the manager's disk id
+    (root / "tls").mkdir()
+    record = directory.read().record
+    assert record is not None and (record.tls, record.is_founder, record.join) == (TLSMode.MANAGED, False, None)
+
+
+def test_changes_by_the_release_override_the_record(directory: DataDirectory) -> None:
+    """After a rollback, it may have served at another address, or forced a new cluster."""
+    directory.save(RECORD)
+    create(directory.root, "m.1", "s0.1", "s1.1", cluster="forced")
+    directory.copy_address(("moved", 1))
+    assert directory.read().record == attrs.evolve(RECORD, cluster="forced", address=("moved", 1), peers={})
+
+
+def test_only_one_process_has_the_directory(directory: DataDirectory) -> None:
+    second = DataDirectory(directory.root)
+    with pytest.raises(Rejected, match="is in use by"):
+        second.lock()
+    second.abandon()
+    assert directory.root.exists()
+    released = Directory(directory.root / "m.0", None, "m.0", b"d" * 16)  # The release locks only its nodes.
+    directory.abandon()
+    with pytest.raises(MadKVError, match="is in use by"):
+        directory.lock()
+    released.close()
+
+
+def test_a_machine_keeps_its_disk_id_until_it_has_joined(directory: DataDirectory) -> None:
+    (directory.root / JOINING).write_text("ab" * 16)  # partly written, so it was never sent
+    first = directory.begin_join()
+    assert directory.begin_join() == first != b"\xab" * 16
+    directory.end_join()
+    assert directory.begin_join() != first

@@ -1,0 +1,206 @@
+"""The start-up decision, for every combination of directory, options and answers.
+
+Each table lists conditions and an outcome. The first matching row applies, and every row must apply to some input.
+A condition lists the values that it accepts. An outcome in lower case is part of a refusal.
+"""
+
+from collections.abc import Callable
+from itertools import product
+
+import attrs
+import pytest
+
+from madkv.addresses import Address
+from madkv.errors import Rejected
+from madkv.machine.decision import Action, Answer, Local, Peer, Phase, Request, Secret, decide, plan
+from madkv.storage.machine_record import MachineRecord, TLSMode
+from madkv.tls import TLSFiles
+
+Case = dict[str, str]
+Table = list[tuple[Case, str]]
+
+OWN, LOOPBACK, PEER, STRANGER, EARLIER = ("kv1", 1), ("127.0.0.1", 1), ("kv2", 1), ("kv9", 1), ("kv0", 1)
+JOINED = MachineRecord(OWN, TLSMode.OFF, "ours", 1, peers={0: PEER}, is_founder=False, join=(PEER,), invitation="used")
+FOUNDER = attrs.evolve(JOINED, is_founder=True, join=(), invitation="")
+DIRECTORIES = {
+    "empty": Local("data"),
+    "joining": Local("data", Phase.JOINING, JOINED),
+    "single": Local("data", Phase.MEMBER, attrs.evolve(FOUNDER, address=LOOPBACK, peers={})),
+    "founder": Local("data", Phase.MEMBER, FOUNDER),
+    "joined": Local("data", Phase.MEMBER, JOINED),
+    "old": Local("data", Phase.MEMBER, attrs.evolve(JOINED, join=None, invitation=""), is_inferred=True),
+    "forcing": Local("data", Phase.MEMBER, JOINED, is_going_alone=True),
+}
+"""`single` served on loopback. `old` joined under release 846bc90. `forcing` was interrupted during --alone."""
+MODES: dict[str, dict[str, object]] = {
+    "plain": {},
+    "new": {"new": True},
+    "join": {"join": (PEER,)},
+    "join-stranger": {"join": (STRANGER,)},
+    "first-peer": {"peers": (OWN, PEER)},
+    "later-peer": {"peers": (EARLIER, OWN)},
+    "alone": {"alone": True},
+}
+OPTIONS: dict[str, dict[str, object]] = {
+    "none": {},
+    "insecure": {"insecure": True},
+    "secure": {"secure": True},
+    "files": {"files": TLSFiles("ca", "certificate", "key")},
+    "invitation": {"invitation": Secret("", "unused", b"our CA")},
+    "foreign-invitation": {"invitation": Secret("", "unused", b"another CA")},
+    "used-invitation": {"invitation": Secret("", "used", b"a former CA")},
+    "secret": {"shared_secret": Secret("", "", b"our CA")},
+    "foreign-secret": {"shared_secret": Secret("", "", b"another CA")},
+}
+ANSWERS = {
+    "silent": Answer(Peer.SILENT),
+    "incompatible": Answer(Peer.INCOMPATIBLE, "another CA"),
+    "empty": Answer(Peer.EMPTY),
+    "other-list": Answer(Peer.EMPTY, peers=(STRANGER,)),
+    "starting": Answer(Peer.NODE),
+    "leaderless": Answer(Peer.NODE, cluster="ours"),
+    "ours": Answer(Peer.NODE, cluster="ours", leader=PEER),
+    "foreign": Answer(Peer.NODE, cluster="theirs", leader=PEER),
+    "successor": Answer(Peer.NODE, cluster="theirs", former=("ours",), leader=PEER),
+}
+NEWCOMERS, MEMBERS = "empty joining", "single founder joined old forcing"
+JOIN, PEERS = "join join-stranger", "first-peer later-peer"
+INVITATIONS = "invitation foreign-invitation used-invitation"
+
+PLANS: Table = [
+    ({"directory": NEWCOMERS, "mode": "alone"}, "there is no copy of a store"),
+    ({"directory": "single", "mode": "alone"}, "no other machine belongs"),
+    ({"directory": "empty", "mode": "plain", "address": "exposed"}, "add --new"),
+    ({"option": "files"}, "PROVIDED"),
+    ({"option": "insecure"}, "NONE"),
+    # The directory has a CA.
+    ({"ca": "yes", "option": "used-invitation", "directory": "joining joined forcing"}, "EXISTING_CA"),
+    ({"ca": "yes", "option": INVITATIONS, "directory": "old", "mode": "join"}, "EXISTING_CA"),
+    ({"ca": "yes", "option": "foreign-invitation used-invitation foreign-secret"}, "is for another CA"),
+    ({"ca": "yes", "option": "none", "had": "provided"}, "--tls-key are missing"),
+    ({"ca": "yes"}, "EXISTING_CA"),
+    # It has none.
+    ({"option": INVITATIONS}, "INVITATION"),
+    ({"option": "secret foreign-secret"}, "SHARED_SECRET"),
+    ({"option": "secure", "directory": "joined old forcing", "mode": "join"}, "NEW_CA"),
+    ({"option": "secure", "mode": f"{JOIN} {PEERS}"}, "--secure would create a CA"),
+    ({"option": "secure", "directory": "joining"}, "--secure would create a CA"),
+    ({"option": "secure"}, "NEW_CA"),
+    # No option says what is meant.
+    ({"had": "managed"}, "data/tls is missing"),
+    ({"had": "provided"}, "--tls-key are missing"),
+    ({"address": "loopback"}, "NONE"),
+    ({"directory": "founder joined old forcing"}, "NONE"),
+    ({"directory": "empty single", "mode": "plain new"}, "NEW_CA"),
+    ({"directory": "single"}, "other machines can reach this address"),
+    ({"mode": PEERS}, "other machines can reach this address"),
+    ({"directory": NEWCOMERS}, "NONE"),
+]
+
+DECISIONS: Table = [
+    ({"directory": "forcing"}, "FORCE_NEW_CLUSTER"),
+    # A member
+    ({"directory": "single", "mode": "plain new"}, "RESUME"),
+    ({"directory": MEMBERS, "answer": "successor"}, "has gone on alone"),
+    ({"mode": "alone", "answer": "starting leaderless ours"}, "this machine is not alone"),
+    ({"directory": "old", "option": "none", "answer": "incompatible"}, "the other machines of this store use TLS"),
+    ({"mode": "alone"}, "FORCE_NEW_CLUSTER"),
+    ({"directory": "joined old", "mode": "join", "option": "none insecure"}, "RESUME"),
+    ({"directory": MEMBERS, "mode": JOIN, "answer": "foreign incompatible"}, "belongs to cluster ours"),
+    ({"directory": MEMBERS, "option": "invitation", "answer": "silent empty other-list starting"}, "WAIT"),
+    ({"directory": MEMBERS}, "RESUME"),
+    # A machine without a complete store
+    ({"mode": PEERS, "own": "silent ours"}, "WAIT"),
+    ({"directory": "empty", "mode": "plain new", "expected": "yes"}, "cluster ours has a machine at this address"),
+    ({"directory": "empty", "mode": "plain new"}, "BOOTSTRAP"),
+    ({"directory": "joining", "answer": "foreign successor"}, "belongs to cluster ours"),
+    ({"answer": "ours foreign successor"}, "JOIN"),
+    ({"directory": "empty", "mode": "first-peer", "answer": "empty", "expected": "yes"}, "has a machine at this"),
+    ({"directory": "empty", "mode": "first-peer", "answer": "empty"}, "BOOTSTRAP"),
+    ({"mode": f"plain new {JOIN}", "answer": "incompatible"}, "cannot join"),
+    ({}, "WAIT"),
+]
+
+
+def inputs_of(case: Case) -> tuple[Request, Local]:
+    address = OWN if case["address"] == "exposed" else LOOPBACK
+    request = Request(address, OWN, **MODES[case["mode"]], **OPTIONS[case["option"]])  # type: ignore[arg-type]
+    local = DIRECTORIES[case["directory"]]
+    record = local.record and attrs.evolve(local.record, tls=TLSMode(case["had"]))
+    return request, attrs.evolve(local, record=record, authority=b"our CA" if case["ca"] == "yes" else None)
+
+
+def cases(**dimensions: object) -> list[Case]:
+    """Return all combinations that can exist: an invitation needs --join, and an empty directory has no past."""
+    values = [each.split() if isinstance(each, str) else each for each in dimensions.values()]
+    every = (dict(zip(dimensions, each, strict=True)) for each in product(*values))  # type: ignore[call-overload]
+    return [
+        case
+        for case in every
+        if (case["mode"] in JOIN.split() or case["option"] not in INVITATIONS.split())
+        and (case["directory"] != "empty" or case["had"] == "off")
+    ]
+
+
+def check(table: Table, every: list[Case], outcome_of: Callable[[Case], str]) -> None:
+    rows = [({name: set(values.split()) for name, values in row.items()}, outcome) for row, outcome in table]
+    unused = set(range(len(rows)))
+    for case in every:
+        number = next(at for at, (row, _) in enumerate(rows) if all(case[name] in row[name] for name in row))
+        unused.discard(number)
+        expected = rows[number][1]
+        try:
+            assert outcome_of(case) == expected, case
+        except Rejected as refusal:
+            assert not expected.isupper() and expected in str(refusal), case
+    assert [table[number] for number in unused] == []
+
+
+def test_the_certificate_source_of_every_start() -> None:
+    every = cases(
+        directory=DIRECTORIES,
+        had="off managed provided",
+        ca="yes no",
+        address="loopback exposed",
+        mode=MODES,
+        option=OPTIONS,
+    )
+    check(PLANS, every, lambda case: plan(*inputs_of(case)).source.name)
+
+
+def test_the_action_of_every_start() -> None:
+    def action_of(case: Case) -> str:
+        request, local = inputs_of(case)
+        answer = attrs.evolve(ANSWERS[case["answer"]], peers=ANSWERS[case["answer"]].peers or request.peers)
+        own = ANSWERS.get(case["own"], Answer(Peer.SELF))
+        answers = dict.fromkeys(plan(request, local).queried, answer)
+        if OWN in answers:
+            answers[OWN] = own if local.phase is not Phase.MEMBER else Answer(Peer.SILENT)
+        return decide(request, local, answers, "ours" if case["expected"] == "yes" else "").action.name
+
+    every = cases(
+        directory=DIRECTORIES,
+        had="off",
+        ca="no",
+        address="loopback",
+        mode=MODES,
+        option="none insecure invitation",
+        answer=ANSWERS,
+        own="self silent ours",
+        expected="yes no",
+    )
+    planned = [case for case in every if case["mode"] != "alone" or case["directory"] not in f"{NEWCOMERS} single"]
+    check(DECISIONS, planned, action_of)
+
+
+@pytest.mark.parametrize("own", [EARLIER, OWN, PEER])
+def test_only_the_first_peer_bootstraps_and_only_if_all_others_are_empty(own: Address) -> None:
+    peers = EARLIER, OWN, PEER
+    request, others = Request(own, own, peers=peers, insecure=True), [peer for peer in peers if peer != own]
+    kinds = ANSWERS | {"empty": Answer(Peer.EMPTY, peers=peers)}
+    for names in product(kinds, repeat=2):
+        answers = {own: Answer(Peer.SELF)} | {peer: kinds[name] for peer, name in zip(others, names, strict=True)}
+        action = decide(request, DIRECTORIES["empty"], answers).action
+        clusters = {answer.cluster for answer in answers.values()} - {""}
+        assert (action is Action.BOOTSTRAP) == (own == EARLIER and names == ("empty", "empty")), names
+        assert (action is Action.JOIN) == (len(clusters) == 1 and any(each.leader for each in answers.values())), names
