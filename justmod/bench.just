@@ -60,6 +60,12 @@ counting *options:
 across *options:
     @exec {{ python }} -m tools.bench.across "$@"
 
+# measure snapshots and writes while 48 threads transact on the same keys
+[no-exit-message]
+[positional-arguments]
+contention *options:
+    @exec {{ python }} -m tools.bench.contention "$@"
+
 # measure 16 threads that share one blocking client, compared with 16 clients
 [no-exit-message]
 [positional-arguments]
