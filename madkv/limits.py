@@ -250,7 +250,7 @@ TURN_SECONDS_MAX = 0.25
 TURN_WAIT_SECONDS = 1.0
 """How long a server waits before responding that a turn has not started. The client retries, and keeps its place."""
 TURN_RENEWED_SECONDS_MAX = 10.0
-"""How long a client may keep renewing a turn while it waits for its turns in other groups."""
+"""How long a client may keep renewing or extending a turn while it waits for other groups."""
 TURN_STREAK_SECONDS = 0.1
 """After back-to-back turns for this long, their keys are left open for a quarter of the streak's duration."""
 TURNS_MAX = 1024

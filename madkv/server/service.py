@@ -162,16 +162,18 @@ class ServerProtocol(WritingProtocol):
             if is_follower or (level is not None and level.level < level_of(TRANSACT)):
                 # Do not queue a transaction on a follower: it would wait for locks, and only a leader checks the level.
                 reply(True)
-            elif box.get(b"renew") == b"True":
+            elif box.get(b"renew") != b"True":
+                self._service.turn_queue.request(owner, ranges, reply)
+            elif tag:
                 self._service.turn_queue.renew(owner, reply)
             else:
-                self._service.turn_queue.request(owner, ranges, reply)
+                self._service.turn_queue.extend(owner)
         else:
             self._service.turn_queue.release(owner)
             self._respond(tag, codec.answer(tag, b""))
 
     def _answer_turn(self, tag: bytes, keys: list[bytes], may_try: bool) -> None:
-        if may_try and tag and not self._unread_by_peer:  # the responses to many turns could buffer a gigabyte
+        if may_try and not self._unread_by_peer:  # otherwise the responses to many turns could buffer a gigabyte
             self._service.replica.peek(keys[0], partial(self._peeked, tag, keys, self._seconds()))
         else:
             self._respond(tag, codec.answer(tag, b""))

@@ -229,7 +229,8 @@ class Turn(amp.Command):
     reading.
 
     With `renew`, the server executes the writes that it has deferred, and then restarts the turn ahead of those queued
-    behind it. It renews a turn for up to 10 s. The response has no `outcomes` if the turn was not renewed in time.
+    behind it. The response has no `outcomes` if the turn was not renewed in time. As a one-way request, `renew` only
+    extends the turn to 0.25 s from now, and deferred writes still pass after 0.25 s. No turn is extended beyond 10 s.
 
     Otherwise, a response without `outcomes` means that the turn has not started within a second: repeat the request.
     The values may be stale, or come from writes that later fail, so the transaction must validate them. A server

@@ -11,7 +11,7 @@ from madkv.client.coordination.blocking import BlockingTransaction
 from madkv.client.coordination.operations import compare_and_swap
 from madkv.client.coordination.transactions import AsyncTransaction, transact
 from madkv.errors import InvalidArgument, LockLost, Rejected, TimedOut
-from madkv.limits import CONTENDED_SECONDS, READ_KEYS_MAX, TRANSACTION_BYTES_MAX, VALUE_BYTES_MAX
+from madkv.limits import CONTENDED_SECONDS, PREPARE_RANGES_MAX, READ_KEYS_MAX, TRANSACTION_BYTES_MAX, VALUE_BYTES_MAX
 from madkv.wire.pages import PageRange
 from madkv.wire.turns import key_range
 from tests.client.coroutines import finished
@@ -302,6 +302,21 @@ def test_a_function_that_fails_has_written_nothing_anywhere(steps: Played) -> No
     with pytest.raises(KeyError):
         run(steps, fail)
     assert (steps.shares, steps.writes, steps.group.pairs) == ([], 1, {})
+
+
+def test_a_group_with_more_ranges_than_it_could_lock_coordinates() -> None:
+    steps = Played(Group(), split=b"m")
+
+    def scan_below(txn: BlockingTransaction, *prefixes: bytes) -> None:
+        txn.put(b"a", b"1")
+        for key in [b"%b%04d" % (prefix, number) for prefix in prefixes for number in range(PREPARE_RANGES_MAX + 1)]:
+            txn.scan(key, key)
+
+    run(steps, lambda txn: scan_below(txn, b"z"))
+    assert [list(each) for each in steps.shares] == [[1, 0]]
+    with pytest.raises(InvalidArgument, match="may scan 1,000 ranges in each partition but its coordinator"):
+        run(steps, lambda txn: scan_below(txn, b"b", b"z"))
+    assert len(steps.shares) == 1
 
 
 def test_a_turn_for_keys_of_several_groups(steps: Played) -> None:

@@ -343,3 +343,27 @@ async def test_many_clients_move_money_between_two_accounts() -> None:
         await settled(cluster)
         for client in clients:
             await client.__aexit__(None)
+
+
+@FACES
+@pytest_twisted.ensureDeferred
+async def test_the_first_call_of_a_client_with_one_address_may_only_write(face: str) -> None:
+    """The client does not know yet that its address belongs to a cluster."""
+
+    def write(txn: Any) -> None:
+        for key in ACCOUNTS:
+            txn.put(key, b"1")
+
+    async with Cluster(*THREE) as cluster, ClientOf(face, server=cluster.managers_text.split(",")[0]) as store:
+        await store.transact(write)
+        await settled(cluster)
+        assert await store.get_many(ACCOUNTS) == dict.fromkeys(ACCOUNTS, b"1")
+
+
+@pytest_twisted.ensureDeferred
+async def test_get_many_does_not_wait_for_a_lock_between_its_keys() -> None:
+    async with Cluster(*THREE) as cluster, ClientOf("deferred", managers=cluster.managers_text) as store:
+        txn = PreparedTransaction(TransactionId(2, 1, 1), 1, Checks(), [Change(b"b", b"1")])
+        cluster.groups[0].replica.propose(single(PREPARE, b"b", encode_prepare(txn)), lambda outcome: None)
+        assert await store.get_many([b"a", b"c", b"q"]) == dict.fromkeys([b"a", b"c", b"q"])
+        assert cluster.groups[0].machine.prepared.writer_of(b"b")

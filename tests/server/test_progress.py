@@ -225,6 +225,19 @@ class ProgressTest(SynchronousTestCase):
         self.clock.advance(TURN_SECONDS_MAX / 2)
         self.assertEqual(self.store.get(b"k"), b"1")
 
+    def test_an_extended_turn_delays_transactions_but_not_writes(self) -> None:
+        request = read_request(codec.TURN_VERSION, [b"k"], 1, {key_range(b"k"): False})
+        assert request is not None
+        self.one.take_turn(b"k", writes=False)
+        self.others.write((PUT, b"k", b"1"))
+        self.clock.advance(TURN_SECONDS_MAX / 2)
+        self.one.protocol.dataReceived(codec.unanswered(request[0], request[1] + field(b"renew", b"True")))
+        self.assertEqual(self.others.outcomes(), [])
+        self.clock.advance(TURN_SECONDS_MAX / 2)
+        self.assertEqual((self.others.outcomes(), self.prepare(1, Checks(), b"k")), ([False], b"k"))
+        self.clock.advance(TURN_SECONDS_MAX / 2)
+        self.assertIsNone(self.prepare(2, Checks(), b"k"))
+
     def test_a_renewed_turn_keeps_its_place_but_lets_writes_pass(self) -> None:
         self.one.take_turn(b"k")
         self.two.take_turn(b"k")

@@ -26,7 +26,7 @@ class Calls:
         self._here = prefixes[0]
         self._hot = self._here + HOT
         self._own = self._rng.choice(prefixes[1:]) + b"own%d" % number
-        self._lock = self._here + LOCK + b"%d" % number
+        self._lock = self._here + LOCK + b"%d@%d" % (number, host.world.now_ns)  # a killed client keeps its lock
         self._many = [self._hot + b"%d" % each for each in range(MANY)]
 
     def _value(self) -> bytes:

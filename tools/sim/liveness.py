@@ -114,6 +114,7 @@ class Competitor:
         if self._deadline is not None:
             self._world.note("liveness: client killed", lambda: self._host.host)
             self._host.kill()
+            self._calls = Calls(self._host, self._number, self._simulation.prefixes)
             self._continue()
 
 

@@ -115,6 +115,7 @@ class StoreOps:
 
     async def execute_two_phase(self, rw_sets: dict[int, ReadWriteSet], recovery_seconds: int) -> Verdict:
         """Execute a cross-partition transaction. See `madkv.client.coordination.two_phase`."""
+        self._turns.keep_alive()
         try:
             return await execute_two_phase(self._calls, rw_sets, recovery_seconds, self._turns.numbers)
         finally:

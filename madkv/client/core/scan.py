@@ -331,6 +331,7 @@ async def read_atomically(groups: Groups, reads: list[GroupRead]) -> list[GroupR
 
                 turns = turns or Turns(groups)
                 await turns.take(_turns_for(reads))
+                turns.keep_alive()
     finally:
         if turns is not None:
             turns.release()

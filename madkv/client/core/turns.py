@@ -11,8 +11,8 @@ from madkv.wire.boxes import field
 from madkv.wire.pending_calls import Caller
 from madkv.wire.turns import Footprint, read_request, take_values
 
-RENEW_SECONDS = TURN_SECONDS_MAX / 4
-"""The interval at which turns are renewed while the client waits in another group."""
+EXTEND_SECONDS = TURN_SECONDS_MAX / 4
+"""The interval at which turns are extended while the client waits for other groups."""
 FRESH_SECONDS = TURN_SECONDS_MAX / 8
 """How much of the first turn may have elapsed when the last one is granted. Otherwise all are renewed."""
 _RENEW = field(b"renew", b"True")
@@ -29,48 +29,54 @@ class Turns:
         self._groups = groups
         self.numbers: dict[int, int] = {}
         """Per group: the number that this client assigned to the turn."""
-        self._heard_at = 0.0  # when a group last responded
+        self._held: list[Wanted] = []  # the turns that the last `take` has obtained
+        self._heard_at = 0.0  # when a group last responded to a request of `values`
+        self._cancel_timer: Callable[[], object] = lambda: None
 
     async def take(self, wanted: dict[int, Wanted]) -> list[Values]:
         """Take a turn in each of these groups, so that all start at about the same time. Return the values read.
 
         All clients use the same group order, which prevents deadlock.
         """
+        self._cancel_timer()
         if len(self.numbers) > 1:
             self.release()
         driver = self._groups.driver
         first, *later = [wanted[group] for group in sorted(wanted)]
-        held, found = [first], [await self.values(*first)]
+        self._held = []
+        found = [await self.values(*first)]
+        self._held.append(first)
         if not later:
             return found
         granted_at = driver.now()
-        stop: Callable[[], object]
-
-        def keep_alive() -> None:
-            nonlocal stop
-            stop = driver.call_later(RENEW_SECONDS, keep_alive)
-            # A group that is down must not block the keys of the others.
-            if driver.now() - self._heard_at < TURN_WAIT_SECONDS + TURN_SECONDS_MAX:
-                for keys, ranges in held:
-                    self._send_renewal(keys[0], ranges)
-
-        stop = driver.call_later(RENEW_SECONDS, keep_alive)
+        self.keep_alive()
         try:
             for each in later:
                 found.append(await self.values(*each))
-                held.append(each)
+                self._held.append(each)
+            if driver.now() - granted_at <= FRESH_SECONDS:
+                return found
+            return await driver.gather([self.values(*each, renews=True) for each in self._held])
         finally:
-            stop()
-        if driver.now() - granted_at <= FRESH_SECONDS:
-            return found
-        return await driver.gather([self.values(*each, renews=True) for each in held])
+            self._cancel_timer()
 
-    def _send_renewal(self, key: bytes, ranges: Footprint) -> None:
-        group = self._groups.router.group_of(key)
-        caller = self._groups.ready_connection(group)
-        if caller is not None and caller.takes_writes >= codec.TURN_VERSION and group in self.numbers:
-            request: Any = read_request(caller.takes_writes, [key], self.numbers[group], ranges)
-            caller.send(codec.unanswered(codec.TURN, request[1] + _RENEW))
+    def keep_alive(self) -> None:
+        """Extend the turns until their release, but only briefly: a group that is down must not block the others."""
+        if self.numbers:
+            driver = self._groups.driver
+            seconds = max(0.0, self._heard_at + EXTEND_SECONDS - driver.now())
+            self._cancel_timer = driver.call_later(seconds, self._extend)
+
+    def _extend(self) -> None:
+        groups = self._groups
+        for keys, ranges in self._held:
+            group = groups.router.group_of(keys[0])
+            caller = groups.ready_connection(group)
+            if caller is not None and caller.takes_writes >= codec.TURN_VERSION and group in self.numbers:
+                request: Any = read_request(caller.takes_writes, keys[:1], self.numbers[group], ranges)
+                caller.send(codec.unanswered(codec.TURN, request[1] + _RENEW))
+        if groups.driver.now() - self._heard_at < TURN_WAIT_SECONDS + TURN_SECONDS_MAX:
+            self._cancel_timer = groups.driver.call_later(EXTEND_SECONDS, self._extend)
 
     async def values(self, keys: list[bytes], ranges: Footprint, renews: bool = False) -> Values:
         """Read keys atomically, and take or renew a turn for `ranges`, if any.
@@ -100,6 +106,7 @@ class Turns:
 
     def release(self, but: int | None = None) -> None:
         """Release all turns, except the one in group `but`."""
+        self._cancel_timer()
         for group in [group for group in self.numbers if group != but]:
             turn = self.numbers.pop(group)
             caller = self._groups.ready_connection(group)

@@ -9,9 +9,9 @@ transaction arrives, when its connection closes, or TURN_SECONDS_MAX after the g
 before the next turn. After a long streak of turns, their keys are left open briefly, so that transactions without a
 turn can succeed.
 
-A cross-partition transaction takes a turn in each group, in partition order. While it waits in one group, it renews its
-turns in the earlier ones. The client releases them all after the COMMIT. Meanwhile, conflicting PREPAREs and COMMITs of
-other transactions fail: if they waited, they would keep their keys in other groups locked.
+A cross-partition transaction takes a turn in each group, in partition order, and extends its turns while it waits for
+other groups. The client releases them all after the COMMIT. Meanwhile, conflicting PREPAREs and COMMITs of other
+transactions fail: if they waited, they would keep their keys in other groups locked.
 """
 
 from collections.abc import Callable, Hashable
@@ -63,6 +63,8 @@ class Turn:
     began: float | None = None
     """When it started deferring writes, or last let them pass."""
     renewable_until: float = 0.0
+    extended_until: float = 0.0
+    """Until when its client has asked to keep it."""
     may_try: bool = False
     """Whether the client may run its transaction, because everything that it needs to read is applied."""
     streak_since: float = 0.0
@@ -139,6 +141,12 @@ class TurnQueue:
             self._wait(turn, TURN_WAIT_SECONDS)
             self._flush(turn)
             self._drain(turn, False)
+
+    def extend(self, owner: Owner) -> None:
+        """Keep a turn for TURN_SECONDS_MAX from now. This delays other transactions, but no deferred write."""
+        turn = self.turns.get(owner)
+        if turn is not None:
+            turn.extended_until = min(self._clock.seconds() + TURN_SECONDS_MAX, turn.renewable_until)
 
     def use(self, owner: Owner) -> None:
         """Record that a PREPARE or COMMIT has arrived in this turn. The turn continues."""
@@ -276,7 +284,10 @@ class TurnQueue:
 
     def _timed_out(self, turn: Turn) -> None:
         turn.timer = None
-        if turn.may_try or turn.is_over or turn.reply is None:
+        if turn.may_try and not turn.is_over and (seconds := turn.extended_until - self._clock.seconds()) > 0:
+            self._wait(turn, seconds)
+            self._flush(turn)
+        elif turn.may_try or turn.is_over or turn.reply is None:
             self.release(turn.owner)  # the client is idle, or has not repeated its request
         else:
             self._wait(turn, TURN_WAIT_SECONDS)
