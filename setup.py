@@ -13,6 +13,8 @@ HTTP = ["prometheus-client>=0.20,<1"]
 TEST = [
     *HTTP,
     "coverage>=7.10,<8",
+    "gevent>=24.2,<28; platform_python_implementation == 'CPython'",
+    "gunicorn>=23,<29; sys_platform != 'win32'",
     "hypothesis>=6.100,<7",
     "mypy-zope>=1.0.11,<2",
     "pytest>=8.3,<10",

@@ -324,6 +324,11 @@ BUSY_ATTEMPTS_MAX = 4
 """After this many Busy responses, a request tries another replica, which names the leader if the busy one is not it."""
 OUT_OF_FILES_SECONDS = 5.0
 """How long a request waits for a free file descriptor for its connection before it fails."""
+POOL_IDLE_MIN = 2
+POOL_IDLE_SECONDS = 2.0
+"""A blocking client keeps the connections for this many concurrent calls. It closes further ones once they have been
+unused for between one and two times this long.
+"""
 CLOSE_SECONDS_MAX = 1.0
 """How long a closing client tries to close its sessions."""
 LINE_BYTES_MAX = 2 * MIB

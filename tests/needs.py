@@ -52,6 +52,7 @@ def _allows_many_open_files() -> bool:
 REQUIREMENTS = {
     "compiler": Requirement(compiler, "no C compiler (on Debian, install gcc and libc6-dev)"),
     "chromium": _program(*CHROMIUM, package="chromium"),
+    "gevent": Requirement(lambda: find_spec("gevent") and find_spec("gunicorn"), "no gevent and gunicorn modules"),
     "git": _program("git", package="git"),
     "logrotate": _program("logrotate", package="logrotate"),
     "promtool": _program("promtool", package="prometheus"),

@@ -8,8 +8,7 @@ import sys
 EXIT_INTERRUPTED = 130
 try:
     from madkv.client.blocking import BlockingClient, plain
-    from madkv.client.io.event_loop import Unreachable
-    from madkv.client.io.fast_path import FastPath
+    from madkv.client.io.event_loop import Loop, Unreachable
     from madkv.client.io.system import check_files, reports_reader_loss
     from madkv.client.line import EXIT_FAILED, STDIN, LineInterface, StdoutGone
     from madkv.errors import Abandoned, MadKVError, OutOfFiles
@@ -33,7 +32,6 @@ if TYPE_CHECKING:
 
     from madkv.addresses import Address
     from madkv.client.io.connection import Connection
-    from madkv.client.io.event_loop import Loop
 
     Answer = TypeVar("Answer")
 
@@ -44,20 +42,25 @@ class _Client(BlockingClient):
     It waits indefinitely for free file descriptors, because the line interface promises to retry forever.
     """
 
-    def _new_calls(self) -> FastPath:
-        if self._connect is plain:
-            self._connect = _connected
-        calls = super()._new_calls()
-        calls.loop.check_files = _check_files
-        return calls
+    def _loop_factory(self) -> Callable[[], Loop]:
+        connect, abandon_fd = _connected if self._connect is plain else self._connect, self._abandon_fd
+
+        def new_loop() -> Loop:
+            loop = Loop(connect, abandon_fd)
+            loop.check_files = _check_files
+            return loop
+
+        return new_loop
 
     def _call(self, operation: Callable[..., Answer], *arguments: Any, user: object = None) -> Answer:
         """Run an operation like `BlockingClient._call`, without the bookkeeping for threads and forks."""
-        calls = self._idle[0]
+        idle = self._shared.pool.idle
+        if not idle:
+            idle.append(self._shared.new_path())
         try:
-            return operation(calls, *arguments)
+            return operation(idle[0], *arguments)
         except KeyboardInterrupt:
-            self._idle[0] = calls.rebuilt()
+            idle.pop().discard()
             raise
 
 

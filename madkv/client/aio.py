@@ -11,13 +11,17 @@ import asyncio
 import logging
 import os
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable
+from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar
 
 from madkv.addresses import Address
 from madkv.client.base import InFlightClient
 from madkv.client.certificates import default_tls_files
 from madkv.client.core.driver import Driver
+from madkv.client.core.groups import call_back
 from madkv.client.core.inflight import CallsInFlight
+from madkv.client.core.topology import Topology
 from madkv.client.io.aio_connection import AsyncConnection, connect, fail, succeed
 from madkv.client.io.system import check_files, is_quiet, monotonic_seconds, new_client_id, process_mark
 from madkv.errors import InUse
@@ -69,7 +73,8 @@ class AsyncClient(InFlightClient):
         self._begin()
 
     def _begin(self) -> None:
-        self._calls = CallsInFlight(self._driver, self._server, self._managers, self._notice)
+        notice = partial(call_back, self._driver, self._notice)
+        self._calls = CallsInFlight(self._driver, Topology(self._addresses), None, notice)
         self._loop: asyncio.AbstractEventLoop | None = None
         self._dropping: AsyncGenerator[None] | None = None
 
@@ -257,14 +262,21 @@ class AsyncClient(InFlightClient):
 
 
 async def _drop_on_shutdown(calls: CallsInFlight) -> AsyncGenerator[None]:
-    """Close the connections of an unclosed client when it is garbage-collected or its event loop shuts down.
+    """Release an unclosed client's locks and connections when it is garbage-collected or its event loop shuts down.
 
     In both cases, the event loop finalises this asynchronous generator in its own thread.
     """
     try:
         yield
     finally:
-        await calls.drop()
+        try:
+            while calls.at_close and not calls.is_dropped and not calls.is_forked():
+                # `asyncio.run` cancels all tasks before it exits, which may include this one.
+                with suppress(asyncio.CancelledError):
+                    await calls.release_locks()
+                    break
+        finally:
+            await calls.drop()
 
 
 class AsyncioDriver(Driver):

@@ -9,6 +9,7 @@ await each call before making the next.
 
 import os
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from functools import partial
 from typing import Any, TypeVar
 
 from twisted.internet import error
@@ -23,8 +24,9 @@ from madkv.client.coordination.locks import lock_holder
 from madkv.client.coordination.operations import add, compare_and_swap, delete_range, put_for
 from madkv.client.coordination.transactions import TransactionAdapter, transact
 from madkv.client.core.driver import Driver
-from madkv.client.core.groups import FORKED
+from madkv.client.core.groups import FORKED, call_back
 from madkv.client.core.inflight import CallsInFlight, ReplicaRef
+from madkv.client.core.topology import Topology
 from madkv.client.io.system import check_files, is_quiet, monotonic_seconds, new_client_id, process_mark
 from madkv.errors import Abandoned, InvalidArgument, TLSError
 from madkv.limits import CONNECT_SECONDS_MAX
@@ -72,7 +74,8 @@ class TwistedClient(InFlightClient):
         self._begin()
 
     def _begin(self) -> None:
-        self._calls = CallsInFlight(self._driver, self._server, self._managers, self._notice)
+        notice = partial(call_back, self._driver, self._notice)
+        self._calls = CallsInFlight(self._driver, Topology(self._addresses), None, notice)
 
     def _current_calls(self) -> CallsInFlight:
         if self._calls.is_forked() and not self._calls.closed:
@@ -89,7 +92,7 @@ class TwistedClient(InFlightClient):
     def __del__(self) -> None:
         calls: CallsInFlight | None = self.__dict__.get("_calls")
         if calls is not None and calls.is_connected and not calls.is_forked():
-            self._driver.run_from_any_thread(calls.drop)
+            self._driver.run_from_any_thread(calls.close if calls.at_close else calls.drop)
 
     # --- Operations ---------------------------------------------------------------------------------------------------
 

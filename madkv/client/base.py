@@ -6,6 +6,8 @@ Each client defines its public methods as plain functions with their own docstri
 
 from __future__ import annotations
 
+from madkv.client.core.topology import KnownAddresses
+
 TYPE_CHECKING = False
 if TYPE_CHECKING:  # importing `typing` would double the line client's start-up time
     from collections.abc import Callable, Iterable
@@ -39,6 +41,7 @@ class BaseClient:
         self._server = server
         self._managers = managers if managers is None or isinstance(managers, str) else list(managers)
         self._notice = notice
+        self._addresses = KnownAddresses(server, self._managers)
 
     def _begin(self) -> None:
         """Initialise fresh per-instance state, without closing or modifying anything that another copy uses."""
@@ -49,6 +52,8 @@ class BaseClient:
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         self.__dict__.update(state)
+        if "_addresses" not in state:  # pickled by an earlier release
+            self._addresses = KnownAddresses(self._server, self._managers)
         self._begin()
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Self:

@@ -9,37 +9,29 @@ Imports are kept light, so that programs that use it start quickly.
 from __future__ import annotations
 
 import os
-import sys
-import time
-from _thread import get_ident
 from functools import partial
+from types import CoroutineType
 
 from madkv.arguments import check_key, check_scan, check_value
 from madkv.client.base import BaseClient
 from madkv.client.certificates import VARIABLES, default_tls_files
-from madkv.client.core.inflight import CallsInFlight
 from madkv.client.io.connection import Connection
 from madkv.client.io.event_loop import Loop
 from madkv.client.io.fast_path import FastPath
 from madkv.client.io.system import process_mark
-from madkv.errors import InUse, InvalidArgument, MadKVError
-from madkv.limits import CLOSE_SECONDS_MAX
+from madkv.client.shared import SharedState
+from madkv.errors import InUse, InvalidArgument
 from madkv.wire.codec import Pair
 from madkv.wire.writes import DELETE, PUT, SWAP
-
-CLOSE_POLL_SECONDS = 0.01
-"""The interval at which `close` polls for other threads' calls to finish."""
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:  # importing typing would take as long as all other imports here
     import socket
     from collections.abc import Callable, Coroutine, Iterable
-    from types import FrameType
     from typing import Any, Self, TypeVar
 
     from madkv.addresses import Address
     from madkv.client.coordination.blocking import (
-        Background,
         BlockingLease,
         BlockingLiveCopy,
         BlockingLock,
@@ -49,8 +41,11 @@ if TYPE_CHECKING:  # importing typing would take as long as all other imports he
     )
     from madkv.client.coordination.store_ops import StoreOps
     from madkv.client.coordination.watches import Change
+    from madkv.client.core.inflight import CallsInFlight
     from madkv.client.core.pairs import PairsIterator
+    from madkv.client.io.background import Background
     from madkv.client.io.event_loop import Connector
+    from madkv.client.io.pool import WatchPool
     from madkv.tls import TLSFiles
 
     Result = TypeVar("Result")
@@ -71,10 +66,14 @@ class BlockingClient(BaseClient):
     * `timeout`: the number of seconds after which a call raises TimedOut; None for no limit.
 
     The client is thread-safe but not reentrant: a call from a signal handler that has interrupted another call raises
-    InUse. After a fork, or when copied (`copy`, `deepcopy`, `pickle`), it becomes a new client with the same settings.
+    InUse. After a fork, or when copied (`copy`, `deepcopy`, `pickle`), it becomes a new client with the same settings
+    and the addresses that it has discovered.
+
+    Leaving `with client:` closes it. If the client was in use before the block, whatever it had open then stays open,
+    and so does any lock or lease of an unfinished `with` statement.
     """
 
-    _own = ("_background", "_idle", "_abandoned_sessions", "_process", "_taken")
+    _own = ("_shared",)
 
     def __init__(
         self,
@@ -92,93 +91,35 @@ class BlockingClient(BaseClient):
         self._abandon_fd = abandon_fd
         self._timeout = timeout if timeout is None else _seconds(timeout)
         self._begin()
-        self._idle.append(self._new_calls())
 
     def _begin(self) -> None:
-        self._idle: list[FastPath] = []
-        """The pool of unused FastPaths, most recently used last."""
-        self._taken: dict[object, tuple[FrameType, FastPath, list[None]]] = {}
-        """Per user (usually a thread): the frame of its running call, its FastPath, and a one-item list with which
-        another thread can claim the FastPath once a signal handler's exception has unwound that frame.
-        """
-        self._abandoned_sessions: dict[tuple[int, int], bytes | None] = {}
-        """See `madkv.client.core.groups.Groups.abandoned_sessions`."""
-        self._background: Background | None = None
-        self._process = process_mark()  # last, so that the next call repeats this method if Ctrl-C interrupts it
+        self._shared = SharedState(self._addresses, self._loop_factory(), partial(_notify, self._notice))
 
-    def _new_calls(self) -> FastPath:
-        loop = Loop(self._connect, self._abandon_fd)
-        calls = CallsInFlight(loop, self._server, self._managers, self._notice)
-        calls.abandoned_sessions = self._abandoned_sessions
-        return FastPath(loop, calls)
+    def _loop_factory(self) -> Callable[[], Loop]:
+        return partial(Loop, self._connect, self._abandon_fd)
+
+    def _state(self) -> SharedState:
+        """Return the shared state of this process."""
+        shared = self._shared = self._shared.in_this_process()
+        return shared
 
     def __enter__(self) -> Self:
+        self._state().enter_block()
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         try:
-            self.close()
+            self._state().exit_block()
         except InUse:
             if error is None:
                 raise  # otherwise the block's own exception takes precedence
 
-    # --- Threads ------------------------------------------------------------------------------------------------------
-
     def _call(self, operation: Callable[..., Result], *arguments: Any, user: object = None) -> Result:
-        """Return `operation(calls, *arguments)` within the timeout, with exclusive use of a FastPath.
-
-        Each `user`, by default the thread, can have one call at a time. A signal handler's exception can abort this
-        method at any line, which leaves the FastPath in `_taken`.
-        """
-        if self._process != process_mark():
-            self._reset_after_fork()
-        thread, frame, idle, taken = get_ident(), sys._getframe(), self._idle, self._taken
-        if user is None:
-            user = thread
-        calls = idle.pop() if idle and thread not in taken and user not in taken else self._free_calls(thread, user)
-        taken[user] = frame, calls, [None]
-        try:
-            calls.loop.deadline = None if self._timeout is None else time.monotonic() + self._timeout
-            answer = operation(calls, *arguments)
-        except MadKVError:
-            taken.pop(user, None)
-            idle.append(calls)
-            raise
-        except BaseException:  # raised by a signal handler
-            taken[thread] = taken.pop(user)  # this thread's next call rebuilds it
-            raise
-        finally:
-            del frame  # this variable forms a cycle with the frame, which would keep the client alive
-        taken.pop(user, None)
-        idle.append(calls)
-        return answer
-
-    def _free_calls(self, thread: int, user: object) -> FastPath:
-        """Return the FastPath that this thread or user left behind, or else any available one, or a new one.
-
-        Raises InUse if this thread or user already has a call running.
-        """
-        taken = self._taken
-        own = [(each, taken[each]) for each in (thread, user) if each in taken]
-        for each, (frame, calls, claim) in own or list(taken.items()):
-            if _is_running(frame):
-                if own and each == thread:
-                    raise InUse("a signal handler has interrupted a call on this client, and cannot make another one")
-                if own:
-                    raise InUse("another thread is waiting for the next item of this iterator")
-                continue
-            try:
-                claim.pop()
-            except IndexError:
-                continue  # another thread has claimed it
-            return calls.rebuilt()
-        return self._idle.pop() if self._idle else self._new_calls()
-
-    def _reset_after_fork(self) -> None:
-        """Start afresh after a fork. This closes only the child's copies of the sockets."""
-        for calls in [*self._idle, *(calls for _, calls, _ in self._taken.values())]:
-            calls.loop.close()
-        self._begin()
+        """Return `operation(path, *arguments)`, with exclusive use of a FastPath. See `Pool.call`."""
+        shared = self._shared
+        if shared.process != process_mark():
+            shared = self._state()
+        return shared.pool.call(self._timeout, operation, arguments, user)
 
     def _run(self, work: Callable[[CallsInFlight], Coroutine[Any, Any, Result]]) -> Result:
         """Run the coroutine `work(calls)` as one call, and return its result."""
@@ -314,14 +255,10 @@ class BlockingClient(BaseClient):
         Raises InvalidArgument immediately, and the same errors as `get` during iteration. The client's `timeout` limits
         the wait for a server, not the wait for a change.
         """
-        from copy import copy
-
         from madkv.client.coordination.blocking import BlockingWatch
         from madkv.client.coordination.watches import SingleChanges
 
-        own = copy(self)
-        own._timeout = None  # the timeout limits the wait for a server, not the wait for a change
-        return BlockingWatch(SingleChanges(start, end, prefix), self._timeout, own._call, own.close)
+        return BlockingWatch(SingleChanges(start, end, prefix), self._timeout, self._watch_pool)
 
     def live_copy(
         self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None
@@ -387,7 +324,7 @@ class BlockingClient(BaseClient):
         * `wait`: how many seconds to wait for the lock; None for no limit. Entering the block then raises LockTaken, or
           its subclass LockTimedOut if the store did not respond. One attempt may take a few seconds, even with
           `wait=0`.
-        * `on_lost`: called in a separate thread if the lock is lost.
+        * `on_lost`: a function or coroutine function that is run in a separate thread if the lock is lost.
 
         `lock.token` is a fencing token, which increases with each new holder. A resource that rejects lower tokens is
         safe from a holder that has lost the lock without noticing.
@@ -430,38 +367,27 @@ class BlockingClient(BaseClient):
 
         return BlockingLease(self._in_background, seconds, on_lost)
 
+    def _watch_pool(self, key: object) -> WatchPool:
+        return self._state().watch_pool(key)
+
     def _in_background(self) -> Background:
         """Return the thread that renews locks and leases, starting it on first use."""
-        from madkv.client.coordination.blocking import Background
-
-        if self._process != process_mark():
-            self._reset_after_fork()
-        if self._background is None or not self._background.is_alive:
-            self._background = Background(self._new_calls(), self._timeout)
-        return self._background
+        return self._state().background(self._timeout)
 
     def close(self) -> None:
-        """Release all locks and leases, and close all sessions and connections.
+        """Release all locks and leases, stop all watches and live copies, and close all sessions and connections.
 
-        Calls made earlier are still sent, and have one second to complete before they raise Abandoned.
+        Other threads' calls have one second to complete before they raise Abandoned. A later call reconnects.
         """
-        thread = get_ident()
-        if thread in self._taken:
-            self._idle.append(self._free_calls(thread, thread))  # raises InUse in a signal handler
-        running = list(self._taken.values())  # first, because running calls return their FastPaths to the old list
-        idle, self._idle = self._idle, []
-        background, self._background = self._background, None
-        if background is not None:
-            background.close()
-        deadline = time.monotonic() + CLOSE_SECONDS_MAX
-        for frame, calls, _ in running:
-            while _is_running(frame) and time.monotonic() < deadline:
-                time.sleep(CLOSE_POLL_SECONDS)
-            if calls not in idle:
-                calls.loop.abandon()
-        began = time.monotonic()
-        while idle:
-            idle.pop().close(time.monotonic() - began)
+        self._state().close()
+
+
+def _notify(notice: Callable[[str], object], line: str) -> None:
+    """Call `notice`. If it returns a coroutine, run that in a thread, since this one may have its own event loop."""
+    if isinstance(work := notice(line), CoroutineType):
+        from madkv.client.coordination.blocking import call_in_thread
+
+        call_in_thread(lambda: work, "madkv notice")
 
 
 def _log(text: str) -> None:
@@ -478,15 +404,6 @@ def _seconds(timeout: float) -> float:
     except (TypeError, ValueError, OverflowError):
         pass
     raise InvalidArgument(f"timeout must be a number of seconds above 0, or None for no limit; it is {timeout!r}")
-
-
-def _is_running(frame: FrameType) -> bool:
-    """Return whether a thread or greenlet is still executing this frame."""
-    try:
-        frame.clear()
-    except RuntimeError:
-        return True
-    return False
 
 
 async def plain(loop: Loop, sock: socket.socket, address: Address, try_seconds: float) -> Connection:

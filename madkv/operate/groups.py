@@ -138,7 +138,7 @@ class Groups:
     def run(self, work: Callable[[CallsInFlight], Coroutine[Any, Any, T]]) -> T:
         """Run `work` on a new set of connections to all groups, and return its result."""
         loop = _Loop(connector(self._files))
-        calls = CallsInFlight(loop, *self._router.store, tell)
+        calls = CallsInFlight(loop, self._router.topology, None, tell)
         calls.router = self._router
         calls.wait_timeout = LEADERLESS_SECONDS_MAX
         try:

@@ -205,7 +205,7 @@ def test_the_client_backs_off_when_new_sessions_are_lost() -> None:
             connection.sendall(answer)
 
     with port_that(behave) as address, BlockingClient(address, notice=waits.append) as client:
-        client._idle[0].calls.router.jitter = 1.0  # normally randomised per client
+        client._call(lambda path: setattr(path.calls.router, "jitter", 1.0))  # normally randomised per client
         begun = time.monotonic()
         assert client.put(b"k", b"v") is False
         assert time.monotonic() - begun > 2 * RETRY_SECONDS_MIN

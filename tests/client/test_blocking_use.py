@@ -18,13 +18,12 @@ from typing import Any
 import pytest
 
 from madkv.addresses import parse_address
-from madkv.client import blocking
+from madkv.client import blocking, shared
 from madkv.client.__main__ import _Client
 from madkv.client.blocking import BlockingClient
-from madkv.client.coordination import blocking as coordination
 from madkv.client.coordination.blocking import BlockingTransaction
 from madkv.client.core import inflight, retry
-from madkv.client.io import event_loop
+from madkv.client.io import background, event_loop
 from madkv.errors import (
     Abandoned,
     InUse,
@@ -124,7 +123,7 @@ def test_an_abandoned_write_has_no_effect_after_another_threads_write(server: Se
         given_up = proxy.requests[-1]
         proxy.decide = always_pass
         client._timeout = None
-        client._idle.reverse()
+        client._shared.pool.idle.reverse()
         assert client.swap(b"use.late", b"later") == b"0"
         assert late_duplicates(server, [given_up]) == [b"UNKNOWN_SESSION"]
         assert client.get(b"use.late") == b"later"
@@ -262,17 +261,17 @@ def test_closing_waits_for_the_calls_of_other_threads(server: ServerProcess, pro
     """A write that was already in flight receives its response."""
     client = BlockingClient(proxy.address)
     client.put(b"use.closing", b"1")
-    idle = client._idle
+    idle = client._shared.pool.idle
 
     def hold_until_closing(direction: str, box: Box) -> Fate:
-        while client._idle is idle and direction == "reply":
+        while client._shared.pool.idle is idle and direction == "reply":
             time.sleep(0.001)
         return Fate.PASS
 
     with ThreadPoolExecutor(1) as pool:
         proxy.decide = hold_until_closing
         waiting = pool.submit(client.put, b"use.closing", b"2")
-        while not client._taken:
+        while not client._shared.pool.taken:
             assert not waiting.done()
         client.close()
         assert waiting.result(20) is True
@@ -285,11 +284,11 @@ def test_a_call_that_begins_while_another_thread_closes_the_client(
     monkeypatch.setattr(inflight, "CLOSE_SECONDS_MAX", SECONDS)
     client = BlockingClient(proxy.address)
     client.put(b"use.closing", b"1")
-    idle = client._idle
+    idle = client._shared.pool.idle
     with ThreadPoolExecutor(2) as pool:
         proxy.decide = hold_requests
         closing = pool.submit(client.close)
-        while client._idle is idle:
+        while client._shared.pool.idle is idle:
             assert not closing.done()
         waiting = pool.submit(client.get, b"use.closing")
         closing.result(20)
@@ -313,7 +312,8 @@ def test_close_waits_once_for_the_connections_of_all_threads(proxy: Proxy, monke
     waits, call_later = [], event_loop.Loop.call_later
 
     def noting(loop: event_loop.Loop, seconds: float, do: Callable[[], object]) -> Callable[[], object]:
-        waits.append(seconds)
+        if threading.current_thread() is threading.main_thread():
+            waits.append(seconds)
         return call_later(loop, seconds, do)
 
     proxy.decide = hold_requests
@@ -419,12 +419,19 @@ def interrupt(*_: object) -> None:
 
 def test_ctrl_c_while_an_exit_stack_waits_for_a_lock(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
     """The lock would never be released, because its block is never entered."""
+    submit = background.Waker.submit
+
+    def submit_and_interrupt(waker: background.Waker, do: Callable[[], object]) -> None:
+        patched.undo()
+        submit(waker, do)
+        interrupt()
+
     with BlockingClient(server.address) as client, BlockingClient(server.address) as other:
         lock = client.lock(b"use.stack", seconds=60)
         with lock:
             pass  # this starts the background thread
         with monkeypatch.context() as patched, pytest.raises(KeyboardInterrupt), ExitStack() as stack:
-            patched.setattr(threading.Event, "wait", interrupt)
+            patched.setattr(background.Waker, "submit", submit_and_interrupt)
             stack.enter_context(lock)
         with other.lock(b"use.stack", wait=10):
             pass
@@ -438,7 +445,7 @@ def test_ctrl_c_at_the_end_of_a_lock(server: ServerProcess, monkeypatch: pytest.
             pytest.raises(KeyboardInterrupt),
             client.lock(b"use.ending", seconds=60),
         ):
-            patched.setattr(coordination.Background, "run", interrupt)
+            patched.setattr(background.Background, "run", interrupt)
         with other.lock(b"use.ending", wait=10):
             pass
 
@@ -448,12 +455,12 @@ def test_threads_that_enter_a_lock_at_the_same_moment(server: ServerProcess, mon
     with BlockingClient(server.address) as client, ThreadPoolExecutor(1) as pool:
         lock = client.lock(b"use.moment", seconds=60)
 
-        def enter_before(self: coordination.Background, work: Any) -> Any:
+        def enter_before(self: background.Background, work: Any) -> Any:
             monkeypatch.undo()
             pool.submit(lock.__enter__).result(20)
             return self.run(work)
 
-        monkeypatch.setattr(coordination.Background, "run", enter_before)
+        monkeypatch.setattr(background.Background, "run", enter_before)
         with pytest.raises(InUse), lock:
             pass
         lock.put(b"use.bound", b"1")
@@ -466,7 +473,7 @@ def test_ctrl_c_in_the_thread_that_renews_locks(server: ServerProcess, monkeypat
     greenlet.
     """
     passed_on: list[Any] = []
-    monkeypatch.setattr(coordination, "start_new_thread", lambda _, errors: passed_on.extend(errors))
+    monkeypatch.setattr("_thread.start_new_thread", lambda _, errors: passed_on.extend(errors))
     with BlockingClient(server.address) as client, client.lock(b"use.greenlet", seconds=60) as lock:
         lock._background.soon(interrupt)
         lock.put(b"use.bound", b"1")
@@ -590,7 +597,7 @@ def test_an_error_does_not_stop_other_timers(is_from_outside: bool) -> None:
     """The renewal thread survives an error, such as one raised by the user's notice callback."""
     loop = event_loop.Loop(blocking.plain)
     waiter = loop.waiter()
-    soon = coordination._Waker(loop).submit if is_from_outside else loop.soon
+    soon = background.Waker(loop).submit if is_from_outside else loop.soon
 
     def fail() -> None:
         raise ZeroDivisionError
@@ -605,7 +612,7 @@ def test_an_error_does_not_stop_other_timers(is_from_outside: bool) -> None:
 
 
 def test_closing_takes_no_time_after_a_lock(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(coordination, "RELEASE_SECONDS_MAX", 1000.0)
+    monkeypatch.setattr(background, "RELEASE_SECONDS_MAX", 1000.0)
     with BlockingClient(server.address) as client, client.lock(b"use.lock"):
         pass
 
@@ -728,7 +735,8 @@ def test_a_child_forked_in_a_transaction_cannot_commit_it(server: ServerProcess)
 @pytest.mark.filterwarnings("ignore:.*fork")
 def test_resumed_images_elect_one_leader(server: ServerProcess, proxy: Proxy, monkeypatch: pytest.MonkeyPatch) -> None:
     """A restored image can detect that it is a copy only from its idle connection being closed."""
-    monkeypatch.setattr(blocking, "process_mark", lambda: (1, 0))
+    for module in (blocking, shared):
+        monkeypatch.setattr(module, "process_mark", lambda: (1, 0))
     monkeypatch.setattr(event_loop.Loop, "process_mark", lambda _: (1, 0))
     with BlockingClient(proxy.address) as client:
         client.put(b"use.image", b"before")
@@ -826,7 +834,7 @@ def test_a_client_that_is_not_closed_leaves_no_socket(server: ServerProcess, pro
     proxy.decide = always_pass
     client._timeout = None
     assert client.get(b"use.left") is not None
-    (left,) = client._idle[-1].loop.files.values()
+    (left,) = client._shared.pool.idle[-1].loop.files.values()
     fd = left.socket.fileno()
     del left
     gc.disable()

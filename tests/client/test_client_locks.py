@@ -213,14 +213,33 @@ def test_the_loss_of_a_lock_is_reported_once(steps: Played) -> None:
     assert steps.timers == []
 
 
+@pytest.mark.parametrize("after", ["execute", "page"])
+def test_a_permit_that_is_closed_in_mid_acquisition_is_abandoned(steps: Played, after: str) -> None:
+    """Closing the client releases it while a response is on its way."""
+    permit = AsyncSemaphore(lambda: steps, b"permits", 1, 10, b"", 0)
+    page = steps.page
+
+    async def page_and_close(*arguments: Any) -> Any:
+        found = await page(*arguments)
+        await permit._release()
+        return found
+
+    if after == "page":
+        steps.page = page_and_close  # type: ignore[method-assign]
+    else:
+        steps.after_write = lambda kind: kind == TRANSACT and finished(permit._release())
+    with pytest.raises(Abandoned):
+        enter(permit)
+    assert steps.group.pairs == steps.group.leases == {}
+
+
 def test_a_lock_that_is_dropped_is_revoked_at_its_next_renewal(steps: Played) -> None:
     lock = enter(AsyncLock(lambda: steps, b"lock", 10, b"", 0, lambda: 1 / 0))
     del lock
-    assert steps.at_close == {}
     steps.group.pass_time(3)
     assert steps.group.pairs
     renew(steps, 1)
-    assert steps.group.pairs == steps.group.leases == {}
+    assert steps.group.pairs == steps.group.leases == steps.at_close == {}
     steps.group.pass_time(20)
     steps.run_timers()
 

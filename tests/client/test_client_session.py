@@ -296,15 +296,6 @@ class CopiesTests(SynchronousTestCase):
         session.connected(b"", b"later")
         self.assertEqual(session.to_close, 7)
 
-    def test_after_an_interruption_the_session_is_closed(self) -> None:
-        """A write may already have been sent in the session, and could take effect after later ones."""
-        session = opened_session(7, b"boot")
-        self.assertEqual(session.next_fast_sequence(), 1)
-        renewed = session.rebuilt().rebuilt()
-        self.assertEqual((renewed.index, renewed.to_close), (None, 7))
-        renewed.connected(b"another boot", b"next")
-        self.assertEqual(renewed.to_close, None)
-
 
 class RouterTests(SynchronousTestCase):
     """The router for a single server, and retry backoff."""

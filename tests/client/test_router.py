@@ -407,10 +407,27 @@ class HelloTests(SynchronousTestCase):
             refusal = self.assertRaises(WrongPartition, router.check_hello, 0, 0, self.hello(role, node, b"c0ffee"))
             self.assertTrue(router.needs_newer_map(refusal.epoch), "it needs a map")
             self.assertEqual(router.addresses(MANAGERS), [("s", 1)])
-            self.assertEqual(router.store, (None, [("s", 1)]))
+            self.assertFalse(router.is_single)
         hello = {**self.hello(b"server", b"s1.0", b"c0ffee"), b"managers": b"m0:1,m1:1"}
         self.assertRaises(ProtocolError, router.check_hello, MANAGERS, 0, hello)
         self.assertEqual(router.addresses(MANAGERS), [("s", 1), ("m0", 1), ("m1", 1)])
+
+    def test_the_placeholder_map_never_blames_the_configuration(self) -> None:
+        """A second handshake can complete while the first one's map is being fetched."""
+        router = Router("s:1", None)
+        for _ in range(2):
+            self.assertRaises(WrongPartition, router.check_hello, 0, 0, self.hello(b"server", b"s0.1", b"c0ffee"))
+
+    def test_routers_of_one_client_share_the_map_and_the_leaders(self) -> None:
+        first = Router("s:1", None)
+        early = Router(first.topology, None)
+        self.assertRaises(WrongPartition, first.check_hello, 0, 0, self.hello(b"server", b"s0.1", b"c0ffee"))
+        first.update_map(map_answer(2))
+        first.fail_over(1, 0, 2)
+        late = Router(first.topology, None)
+        self.assertEqual((late.map, late.is_single, late.preferred(1)), (first.map, False, 2))
+        self.assertEqual([early.catch_up(), early.catch_up()], [True, False])
+        self.assertEqual((early.map, early.is_single), (first.map, False))
 
     def test_an_only_server_stays_where_it_was_found(self) -> None:
         """A server in a container may not know the address that its clients use."""

@@ -44,7 +44,7 @@ def server(certificates: Certificates) -> Iterator[ServerProcess]:
 
 
 def _connections(store: BlockingClient) -> list[object]:
-    (own,) = store._idle
+    (own,) = store._shared.pool.idle
     return [link.connection for link in own.calls._links.values()]
 
 

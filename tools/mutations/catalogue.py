@@ -1,6 +1,7 @@
 """All mutations, grouped by the class of bug, and the checks that must catch them."""
 
 from tools.mutations.lists.addresses import MUTATIONS as ADDRESSES
+from tools.mutations.lists.clients import MUTATIONS as CLIENTS
 from tools.mutations.lists.coordination import MUTATIONS as COORDINATION
 from tools.mutations.lists.invitations import MUTATIONS as INVITATIONS
 from tools.mutations.lists.membership import MUTATIONS as MEMBERSHIP
@@ -108,6 +109,12 @@ LISTS = (
         "madkv",
         INVITATIONS,
         (tests("tests/machine/test_decision.py"), tests("tests/machine/test_invitations.py")),
+    ),
+    MutationSuite(
+        "clients",
+        "madkv/client",
+        CLIENTS,
+        (tests("tests/client/test_stress.py", "-m", "not full"), tests("tests/client/test_shared_client.py")),
     ),
 )
 
@@ -353,6 +360,19 @@ REQUIRED: dict[str, tuple[str, ...]] = {
     "a status or a probe that misleads the operator": (
         "monitoring: a new cluster advised although the survivor follows a leader",
         "monitoring: a machine is ready without one of its partitions",
+    ),
+    "threads that do not share a client's state": (
+        "clients: each thread of a child creates its own state",
+        "clients: each thread starts its own background thread",
+    ),
+    "closing a client too much or too little": (
+        "clients: a watch survives close",
+        "clients: an inner with block releases locks",
+        "clients: a TLS socket cannot be shut down",
+    ),
+    "an exception that a transaction loses": (
+        "clients: a transaction is retried after a signal handler's exception",
+        "clients: StopIteration becomes RuntimeError",
     ),
     "LMDB opened with sync=False": ("storage: LMDB with sync off",),
     "LMDB opened with metasync=False": ("storage: LMDB with metasync off",),

@@ -3,16 +3,13 @@
 A background thread acquires and renews locks and leases, so that they stay alive while the program is busy.
 """
 
-import signal
-import socket
+import _thread
 import threading
 import time
 import weakref
-from _thread import get_ident, start_new_thread
-from collections import deque
 from collections.abc import Callable, Coroutine, Mapping
 from functools import partial
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Generic, Self
 
 from madkv.client.coordination.live_copy import LiveCopy
 from madkv.client.coordination.locks import Lease, Lock
@@ -20,15 +17,18 @@ from madkv.client.coordination.semaphores import Semaphore
 from madkv.client.coordination.store_ops import StoreOps
 from madkv.client.coordination.transactions import AsyncTransaction, TransactionAdapter, transact
 from madkv.client.coordination.watches import Change, Item, Watch, WatchedRange
-from madkv.client.core.groups import CLOSED, SingleFlight, ignore_result
-from madkv.client.io.event_loop import ABANDON_POLL_SECONDS, READ_BYTES, Loop, Waiter
+from madkv.client.core.groups import FORKED, SingleFlight
+from madkv.client.core.inflight import CallsInFlight
+from madkv.client.io.background import Background
 from madkv.client.io.fast_path import FastPath
-from madkv.client.io.system import READABLE
+from madkv.client.io.pool import WatchPool
 from madkv.errors import Abandoned, InUse, InvalidArgument, MadKVError, TimedOut
 from madkv.limits import RELEASE_SECONDS_MAX
 from madkv.wire.codec import Pair
 
-T = TypeVar("T")
+
+class _PoolKey:
+    """Identifies the connections that a watch shares with the results of its `together`."""
 
 
 class BlockingWatch(Generic[Item]):
@@ -38,36 +38,50 @@ class BlockingWatch(Generic[Item]):
         self,
         watched: WatchedRange[Item],
         wait_timeout: float | None,
-        call: Callable[..., None],
-        close: Callable[[], None],
+        pool_of: Callable[[object], WatchPool],
+        key: _PoolKey | None = None,
     ) -> None:
-        """`call` and `close` belong to a client dedicated to this watch. `wait_timeout` limits waits for servers."""
+        """`pool_of(key)` returns the watch's pool in this process. `wait_timeout` limits waits for servers."""
         self._watched = watched
-        self._patience = wait_timeout
-        self._call = call
-        self.close = close
-        """Close this watch's connections. Reading another change reopens them."""
-        self._calls: FastPath | None = None
-        self._watch = Watch(lambda: self._calls.calls, watched)  # type: ignore[union-attr]
+        self._wait_timeout = wait_timeout
+        self._pool_of = pool_of
+        self._key = key or _PoolKey()
+        self._calls = calls = list[CallsInFlight]()  # the one in use; a cycle would keep a dropped watch's sockets
+        self._watch = Watch(lambda: calls[0], watched)
+        pool_of(self._key)  # the watch counts as open from now on
 
     def together(self) -> "BlockingWatch[list[Change]]":
         """Return an iterator over lists of changes that were applied atomically. See `Watch.together`."""
-        return BlockingWatch(self._watched.together(), self._patience, self._call, self.close)
+        return BlockingWatch(self._watched.together(), self._wait_timeout, self._pool_of, self._key)
 
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> Item:
-        """Wait for the next change, and return it."""
-        changes = self._watched.changes
-        if not changes:
-            self._call(self._wait_for_change, user=self)
-        return changes.popleft()
+        """Wait for the next change, and return it. Raises Abandoned if another thread closes the client."""
+        pool, changes = self._pool_of(self._key), self._watched.changes
+        pool.reader = _thread.get_ident()
+        try:
+            while True:
+                pool.check_not_stopped()
+                try:
+                    return changes.popleft()
+                except IndexError:
+                    pass
+                pool.call(None, self._wait_for_change, (pool,), self)
+        except Abandoned:
+            pool.stopped_reader = None  # the next read reconnects
+            raise
 
-    def _wait_for_change(self, calls: FastPath) -> None:
-        self._calls, watching = calls, calls.calls.for_watches
-        watching.wait_timeout, watching.wait_started_at = self._patience, calls.loop.now()
-        calls.run(self._watch.ready())
+    def _wait_for_change(self, path: FastPath, pool: WatchPool) -> None:
+        pool.check_not_stopped()  # again: from here on, `close` finds this call in the pool
+        self._calls[:], watching = [path.calls], path.calls.for_watches
+        watching.wait_timeout, watching.wait_started_at = self._wait_timeout, path.loop.now()
+        path.run(self._watch.ready())
+
+    def close(self) -> None:
+        """Close this watch's connections. A waiting reader gets Abandoned; reading another change reopens them."""
+        self._pool_of(self._key).close(0.0)
 
 
 class BlockingTransaction(TransactionAdapter):
@@ -88,55 +102,92 @@ class BlockingTransaction(TransactionAdapter):
         return pairs
 
 
-def transact_blocking(calls: FastPath, function: Callable[[BlockingTransaction], Any]) -> tuple[Any, Exception | None]:
+class _Stopped(Exception):
+    """Carries a function's StopIteration through coroutines, which would turn it into RuntimeError."""
+
+
+def transact_blocking(path: FastPath, function: Callable[[BlockingTransaction], Any]) -> tuple[Any, Exception | None]:
     """Run a blocking client's transaction. Return its result, or the exception that the function raised.
 
-    A signal handler's exception during a call to the store is raised instead, because `calls` must then be rebuilt.
+    A signal handler's exception during a read is raised instead, even if the function catches it, because `path` must
+    then be discarded.
     """
-    free = [None]  # empty while a call is in flight, and after it was interrupted
+    free = [None]  # empty while a read is in flight, and after it was interrupted
+    interruptions: list[BaseException] = []
     failures: list[Exception] = []
 
-    def run(work: Coroutine[Any, Any, Any]) -> Any:
+    def check_usable() -> None:
+        if path.calls.is_forked():
+            path.loop.close()  # nothing may be sent on the parent's connections
+            raise Abandoned(FORKED)
+        if interruptions:
+            raise interruptions[0]
+
+    def read(work: Coroutine[Any, Any, Any]) -> Any:
         try:
+            check_usable()
             free.pop()
-        except IndexError:
+        except BaseException as error:
             work.close()
-            raise InUse("another thread is waiting for a call of this transaction") from None
+            if isinstance(error, IndexError):
+                raise InUse("another thread is waiting for a call of this transaction") from None
+            raise
         try:
-            result = calls.run(work)
+            result = path.run(work)
         except MadKVError:
             free.append(None)
+            raise
+        except BaseException as error:
+            interruptions.append(error)
             raise
         free.append(None)
         return result
 
     def called(transaction: AsyncTransaction) -> Any:
         try:
-            result = function(BlockingTransaction(transaction, run))
-        except Exception as error:
-            if free:
+            result = function(BlockingTransaction(transaction, read))
+            check_usable()
+        except BaseException as error:
+            if interruptions or path.calls.is_forked():
+                transaction.failures.append(error)  # prevents any further requests
+            elif isinstance(error, StopIteration):
+                failures.append(_Stopped(error))
+                raise failures[-1] from error
+            elif free and isinstance(error, Exception):
                 failures.append(error)
             raise
         if hasattr(result, "__await__"):
             if isinstance(result, Coroutine):
                 result.close()
             raise InvalidArgument("pass a plain function to a blocking client, not a coroutine function")
-        if calls.loop.deadline is not None and time.monotonic() >= calls.loop.deadline:
-            timeout = TimedOut("the function of the transaction took too long")
-            transaction.failures.append(timeout)  # prevents any further requests
-            raise timeout
+        if path.loop.deadline is not None and time.monotonic() >= path.loop.deadline:
+            transaction.failures.append(TimedOut("the function of the transaction took too long"))
+            raise transaction.failures[-1]
         return result
 
     try:
-        return calls.run(transact(StoreOps(calls.calls), called)), None
-    except MadKVError:
-        raise
+        return path.run(transact(StoreOps(path.calls), called)), None
     except Exception as error:
-        if not any(error is each for each in failures):
+        if isinstance(error, MadKVError) or not any(error is each for each in failures):
             raise
-        return None, error
+        return None, error.args[0] if isinstance(error, _Stopped) else error
     finally:
+        if interruptions:
+            path.loop.abandon()  # even if the function replaced the exception with a MadKVError
         failures.clear()  # their tracebacks reference this frame
+        interruptions.clear()
+
+
+def call_in_thread(callback: Callable[[], object], name: str) -> None:
+    """Call a program's callback in a new thread. If it returns a coroutine, run that in a new event loop."""
+
+    def call() -> None:
+        if isinstance(work := callback(), Coroutine):
+            import asyncio
+
+            asyncio.run(work)
+
+    threading.Thread(target=call, name=name, daemon=True).start()
 
 
 class _Exit:
@@ -150,7 +201,7 @@ class _Exit:
         if lease is None:
             return _leave
         leaving = partial(_leave, lease)
-        lease._leaving = get_ident(), weakref.ref(leaving)
+        lease._leaving = _thread.get_ident(), weakref.ref(leaving)
         return leaving
 
 
@@ -162,12 +213,12 @@ class BlockingLease(Lease):
     """A lease as a context manager. The client's background thread acquires and renews it."""
 
     __exit__ = _Exit()
+    _block_thread: threading.Thread | None = None
 
     def __init__(self, new_background: "Callable[[], Background]", *options: Any) -> None:
         """`new_background` returns the client's thread in this process. See Lease and Lock for the options."""
         super().__init__(*options)
-        if (on_lost := self._on_lost) is not None:  # run it in its own thread, so that it may release this lock
-            self._on_lost = lambda: threading.Thread(target=on_lost, name="madkv on_lost", daemon=True).start()
+        self._callback = self._on_lost
         self._new_background = new_background
         self._background: Background
         self._entering: SingleFlight | None = None
@@ -175,26 +226,36 @@ class BlockingLease(Lease):
         self._block: object = None
 
     def __enter__(self) -> Self:
-        return self.acquire()
+        return self._open(threading.current_thread())
 
     def acquire(self) -> Self:
         """Acquire the lock or lease without a `with` block, and return it. Call `release` when done.
 
-        Keep a reference until then: if the object is garbage-collected, it is released at the next renewal.
+        Keep a reference until then: if the object is garbage-collected, it is released at the next renewal. It is also
+        released when the process exits normally.
         """
+        return self._open(None)
+
+    def _open(self, block_thread: threading.Thread | None) -> Self:
         self._check_free()
-        background = self._background = self._new_background()
-        self._new_ops = partial(StoreOps, background.calls, is_for_locks=True)
+        while not self._open_in(self._new_background(), block_thread):
+            pass
+        return self
+
+    def _open_in(self, background: Background, block_thread: threading.Thread | None) -> bool:
+        """Acquire it in this background thread. Return False if that was closed before the attempt started."""
         own = weakref.proxy(self)  # a reference cycle would keep a dropped lock alive
-        entering = SingleFlight(background.calls.driver, lambda: own._enter(entering))
+        entering = SingleFlight(background.calls.driver, lambda: own._enter(background, entering, block_thread))
         thread, leaving_of = self._leaving
-        if thread == get_ident() and (leaving := leaving_of()) is not None:
+        if thread == _thread.get_ident() and (leaving := leaving_of()) is not None:
             self._block = weakref.ref(leaving, lambda _: background.start(self._give_up(entering)))
             del leaving
         try:
             background.run(entering.wait())
         except Abandoned:
-            if background.calls.closed:
+            if self._entering is not entering and background.is_closed:
+                return False
+            if background.is_closed or background.calls.is_forked():
                 raise
             raise self.lost(f"{self.shown} was released by another thread") from None
         except MadKVError:
@@ -202,12 +263,25 @@ class BlockingLease(Lease):
         except BaseException:  # raised by a signal handler; `self._block` covers only `with` statements
             background.start(self._give_up(entering))
             raise
-        return self
+        return True
 
-    async def _enter(self, entering: SingleFlight) -> None:
+    async def _enter(
+        self, background: Background, entering: SingleFlight, block_thread: threading.Thread | None
+    ) -> None:
         self._check_free()  # two threads may try to enter simultaneously
-        self._entering = entering
+        background.add(self)
+        self._background, self._entering, self._block_thread = background, entering, block_thread
+        self._new_ops = partial(StoreOps, background.calls, is_for_locks=True)
+        if self._callback is not None:  # in its own thread, so that it may release this lock
+            self._on_lost = partial(background.call_user, call_in_thread, self._callback, "madkv on_lost")
         await self._begin()
+
+    async def _release(self, seconds_max: float | None = None) -> None:
+        self._background.users.pop(self, None)
+        await super()._release(seconds_max)
+
+    async def _shut_down(self) -> None:
+        await self._give_up(self._entering)
 
     async def _give_up(self, entering: SingleFlight | None) -> None:
         """Release this lease if `entering` acquired it, and cancel `entering` if it is still in progress."""
@@ -279,6 +353,8 @@ class BlockingSemaphore(BlockingLock, Semaphore):
 class BlockingLiveCopy(LiveCopy):
     """A live copy as a context manager. The client's background thread applies the changes."""
 
+    _block_thread: threading.Thread | None = None
+
     def __init__(self, new_background: "Callable[[], Background]", watched: WatchedRange[Any]) -> None:
         """`new_background` returns the client's thread in this process."""
         super().__init__(lambda: self._background.calls, watched)
@@ -293,15 +369,26 @@ class BlockingLiveCopy(LiveCopy):
 
     def start(self) -> Self:
         """Load the range and start following it without a `with` block. Return this object; call `close` when done."""
-        self._background = self._new_background()
+        self._background = background = self._new_background()
         try:
-            self._background.run(self._start(), self._background.calls.wait_timeout)
+            background.run(self._start_in(background), background.calls.wait_timeout)
         except InUse:
             raise
         except BaseException:
             self.close()
             raise
         return self
+
+    async def _start_in(self, background: Background) -> None:
+        background.add(self)
+        await self._start()
+
+    def _close(self, why: Exception | None = None) -> None:
+        self._background.users.pop(self, None)
+        super()._close(why)
+
+    async def _shut_down(self) -> None:
+        self._close()
 
     def close(self) -> None:
         """Stop following changes. Closing the client also does this."""
@@ -319,128 +406,3 @@ class BlockingLiveCopy(LiveCopy):
         """
         newest = self.pairs
         return self._background.run(self._newer(pairs, timeout)) if newest is pairs else newest
-
-
-class Background:
-    """The background thread and its event loop. The thread stops when this object is closed or garbage-collected."""
-
-    def __init__(self, calls: FastPath, wait_timeout: float | None) -> None:
-        """Start the thread, which takes over `calls`. `wait_timeout` is the client's timeout."""
-        self.calls = calls.calls
-        self.calls.wait_timeout = wait_timeout
-        self._loop = loop = calls.loop
-        self._waker = _Waker(loop)
-        self._stopped = Waiter()
-        own = threading.get_native_id()
-        self._thread = threading.Thread(target=_serve, args=(calls, self._stopped, own), name="madkv", daemon=True)
-        self._thread.start()
-
-    def run(self, work: Coroutine[Any, Any, T], seconds: float | None = None) -> T:
-        """Run a coroutine in the thread and return its result. After `seconds`, raise TimedOut but leave it running.
-
-        Raises Abandoned if the thread has stopped.
-        """
-        outcome: deque[tuple[T, BaseException | None]] = deque()
-        finished = threading.Event()
-
-        def on_done(result: Any, error: BaseException | None) -> None:
-            outcome.append((result, error))
-            finished.set()
-
-        if not self.is_alive:
-            work.close()
-            raise Abandoned(CLOSED)
-        self.soon(partial(self._loop.start, work, on_done))
-        while not finished.wait(ABANDON_POLL_SECONDS if seconds is None else seconds):
-            if seconds is not None:
-                raise TimedOut("no answer in time")
-            if not self.is_alive:
-                raise Abandoned(CLOSED)
-        result, error = outcome.popleft()
-        if error is not None:
-            raise error
-        return result
-
-    @property
-    def is_alive(self) -> bool:
-        """Whether the thread is running."""
-        return self._thread.is_alive()
-
-    def start(self, work: Coroutine[Any, Any, None]) -> None:
-        """Run a coroutine in the thread without waiting for it."""
-        self.soon(partial(self._loop.start, work, ignore_result))
-
-    def soon(self, do: Callable[[], object]) -> None:
-        """Call a function in the thread."""
-        self._waker.submit(do)
-
-    def close(self) -> None:
-        """Release all locks and leases, and stop the thread."""
-        try:
-            self.run(self.calls.close(), RELEASE_SECONDS_MAX)
-        except (TimedOut, Abandoned):
-            pass  # the thread keeps trying, or has stopped
-        finally:
-            self.soon(partial(self._loop.succeed, self._stopped, None))
-
-    def __del__(self) -> None:
-        if self.calls.is_forked():
-            return
-        self.soon(partial(self._loop.succeed, self._stopped, None))
-
-
-class _Waker:
-    """Passes callbacks from other threads to a loop, and wakes it through a socket pair."""
-
-    wants = READABLE
-
-    def __init__(self, loop: Loop) -> None:
-        self._loop = loop
-        self.socket, self._wake_socket = socket.socketpair()
-        self.socket.setblocking(False)
-        self._wake_socket.setblocking(False)
-        self._waiting: deque[Callable[[], object]] = deque()
-        loop.files[self.socket.fileno()] = self
-
-    def submit(self, do: Callable[[], object]) -> None:
-        """Schedule a callback on the loop. Safe to call from any thread."""
-        self._waiting.append(do)
-        try:
-            self._wake_socket.send(b"\0")
-        except OSError:
-            pass  # a wake-up is already pending, or the loop has stopped
-
-    def on_events(self, events: int) -> None:
-        """Move the queued callbacks to the loop, where an error in one does not stop the others."""
-        self.socket.recv(READ_BYTES)
-        while self._waiting:
-            self._loop.soon(self._waiting.popleft())
-
-    def __del__(self) -> None:
-        if (sock := self.__dict__.get("_wake_socket")) is not None:
-            sock.close()  # the loop closes only the other end
-
-
-def _serve(calls: FastPath, stopped: Waiter, creator: int) -> None:
-    """Run the loop until `stopped` completes."""
-    if threading.get_native_id() != creator:  # under gevent, this runs in the creating thread
-        block_signals()
-    while not stopped.is_done:
-        try:
-            calls.loop.wait(stopped)
-        except Exception:  # the thread that waits for the coroutine also receives this error
-            pass
-        except (KeyboardInterrupt, SystemExit) as error:  # gevent runs signal handlers in any greenlet
-            start_new_thread(_raise, (error,))  # gevent forwards it to the main greenlet
-
-
-def _raise(error: BaseException) -> None:
-    raise error
-
-
-def block_signals() -> None:
-    """Block signals in this thread, so that they go to the main thread, which runs the handlers and might otherwise not
-    wake up.
-    """
-    if hasattr(signal, "pthread_sigmask"):  # not on Windows
-        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())

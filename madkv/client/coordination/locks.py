@@ -9,11 +9,12 @@ that lease, provided that it is still absent. The group prefixes the value with 
 the lock's fencing token. The lease number cannot serve as the token, because a client with an older lease can acquire
 the lock later.
 
-Renewals hold only a weak reference, so a lease or lock that the program drops is revoked at the next renewal.
+Renewals hold only a weak reference, so a lease or lock that the program drops is revoked at the next renewal, or
+when the client is closed.
 """
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, Self
 from weakref import WeakMethod, ref
@@ -22,7 +23,7 @@ from madkv.arguments import check_key, check_seconds, check_value
 from madkv.client.coordination.store_ops import StoreOps
 from madkv.client.coordination.transactions import execute
 from madkv.client.coordination.waiters import Waiters
-from madkv.client.core.groups import CLOSED
+from madkv.client.core.groups import CLOSED, call_back
 from madkv.errors import (
     Abandoned,
     InUse,
@@ -60,6 +61,8 @@ class Grant:
         self.number = number
         self.expires_at = expires_at
         """The time, by `StoreOps.now`, until which the lease is guaranteed to exist."""
+        self.at_close: Any = None
+        """Its entry in `CallsInFlight.at_close`, from its first renewal until it is revoked or lost."""
 
 
 class Lease:
@@ -213,10 +216,19 @@ class Lease:
         return Grant(key, number, sent + self.seconds)
 
     def _renew(self, grant: Grant) -> None:
-        """Start renewing a grant in the background."""
-        assert self._ops is not None
+        """Start renewing a grant in the background. Raises Abandoned if closing the client has released the lease."""
+        if self._ops is None:
+            raise Abandoned(CLOSED)
         if grant not in self._renewals:
+            grant.at_close = grant.at_close or partial(_revoker_of_orphan, ref(self), grant, self._ops)
+            self._ops.at_close[grant.at_close] = None
             self._renewals[grant] = self._ops.begin(partial(_keep_alive, ref(self), self.seconds, grant))
+
+    def _first_grant(self) -> Grant:
+        """Return the grant of a lock's own key. Raises Abandoned if closing the client has released it."""
+        if not self._grants:
+            raise Abandoned(CLOSED)
+        return self._grants[0]
 
     async def _discard(self, grant: Grant, ops: StoreOps) -> None:
         """Revoke a grant that is no longer needed."""
@@ -252,6 +264,8 @@ class Lease:
     def _lose(self, grant: Grant) -> None:
         """Record that a grant has expired or was revoked."""
         grant.expires_at = 0.0
+        if self._ops is not None:
+            self._ops.at_close.pop(grant.at_close, None)
         self._check_loss()
 
     def _check_loss(self) -> None:
@@ -270,7 +284,7 @@ class Lease:
         """Notify the program that the lease is no longer held."""
         self._cancel_check()
         if self._must_notify and self._on_lost is not None:
-            ops.driver.call_later(0, self._on_lost)
+            ops.driver.call_later(0, partial(call_back, ops.driver, self._on_lost))
         self._must_notify = False
         self._waiters.wake_all(ops.driver)
 
@@ -476,6 +490,15 @@ class AsyncLock(AsyncLease, Lock):
 
 async def _revoke(grant: Grant, ops: StoreOps) -> None:
     await ops.write(REVOKE, grant.key, encode_number(grant.number))
+    ops.at_close.pop(grant.at_close, None)
+
+
+def _revoker_of_orphan(
+    owner: Callable[[], Lease | None], grant: Grant, ops: StoreOps
+) -> Callable[[float], Coroutine[Any, Any, None]] | None:
+    """Return a function that revokes a grant when the client closes, unless its owner is going to do that."""
+    lease = owner()
+    return None if lease is not None and grant in lease._grants else partial(ops.finish, [partial(_revoke, grant)])
 
 
 async def lock_holder(ops: StoreOps, name: bytes) -> tuple[int, bytes] | None:

@@ -54,10 +54,10 @@ class Semaphore(Lock):
                     keys = [self.name, *(key for _, key in earlier[-self._count :])]
                     self._watched = min(keys), max(keys) + b"\0"
                     return False
-                if await self._ensure_valid(self._grants[0], ops):
+                if await self._ensure_valid(self._first_grant(), ops):
                     return True
             # The store was unreachable for too long, or an operator deleted the key.
-            await self._discard(self._grants[0], ops)
+            await self._discard(self._first_grant(), ops)
             if deadline is not None and ops.now() > deadline:
                 return False
 

@@ -22,6 +22,7 @@ from typing import Any, Protocol, TypeVar, runtime_checkable
 from madkv.arguments import check_key, check_scan, check_value
 from madkv.client.coordination.store_ops import Prefetched, StoreOps, Turn
 from madkv.client.coordination.two_phase import ReadWriteSet
+from madkv.client.io.system import is_from_signal_handler
 from madkv.errors import InvalidArgument, LeaseLost, Rejected, shown
 from madkv.limits import (
     CONFLICT_SECONDS_MAX,
@@ -125,7 +126,7 @@ class AsyncTransaction(Transaction):
         self._written_bytes = 0  # the size of `_written`
         self._read_bytes = 0  # the cost of validating the reads; see Checks.read_bytes
         self._is_finished = False
-        self.failures: list[Exception] = []
+        self.failures: list[BaseException] = []
         """The errors raised by requests to the store, as opposed to the function."""
         self.reads = 0
         """The number of outstanding reads."""
@@ -382,6 +383,7 @@ async def transact(ops: StoreOps, function: Callable[[AsyncTransaction], Awaitab
                 result = await _call(function, transaction)
             except (Exception, SystemExit) as error:
                 is_final = isinstance(error, ops.cancelled) or any(error is each for each in transaction.failures)
+                is_final = is_final or is_from_signal_handler(error)  # a retry would swallow it
                 deadline = ops.now() + recovery_seconds
                 if is_final or (conflict := await transaction.end(is_failed=True)) is None:
                     raise

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import math
 from itertools import count
+from types import CoroutineType
 
 from madkv.client.core.retry import RETRYABLE, RetryState
 from madkv.client.core.router import Router
-from madkv.errors import Abandoned, Busy, TimedOut, WrongPartition
+from madkv.errors import Abandoned, Busy, MadKVError, TimedOut, WrongPartition
 from madkv.limits import ATTEMPT_SECONDS_MAX, FIRST_ATTEMPT_SECONDS, NOTICE_THROTTLE_SECONDS
 from madkv.partitions import MANAGERS, group_name
 from madkv.wire import codec
@@ -33,6 +34,13 @@ if TYPE_CHECKING:  # importing `typing` would double the line client's start-up 
 
 CLOSED = "the client was closed before this call completed"
 FORKED = "this call was made before a fork, by the parent process"
+
+_callbacks: dict[object, TaskHandle | None] = {}
+"""The running callbacks and their tasks, to which asyncio holds only weak references."""
+
+
+class StaleAddress(MadKVError):
+    """The map changed during a handshake, and now has another address for the replica."""
 
 
 class SingleFlight:
@@ -276,6 +284,8 @@ class Groups:
                 self._waited_for.pop(group, None)
                 self.router.abandoned_since.pop(group, None)
                 return result
+            except StaleAddress:
+                pass
             except WrongPartition as refusal:
                 if self.router.needs_newer_map(refusal.epoch):
                     await self.await_newer_map()
@@ -289,6 +299,7 @@ class Groups:
                 seconds = self._failed(tries, why)
                 if seconds:
                     await self._wait(tries, why, seconds, note_pause)
+                self.router.catch_up()
                 if key_of() is None:
                     tries.note_abandoned(self.driver.now())
         raise self._abandoned()
@@ -445,6 +456,8 @@ class Groups:
             def on_hello(hello: Box) -> None:
                 if self._is_over() or self.is_forked():
                     raise self._abandoned()
+                if self.router.addresses(group)[replica] != address:
+                    raise StaleAddress
                 boot = self.router.check_hello(group, replica, hello)
                 if group != MANAGERS:
                     others = [each.connection for (of, _, _), each in self._links.items() if of == group]
@@ -458,6 +471,23 @@ class Groups:
                 self.driver, address, to, first_try_seconds, on_hello, self.router.learn_managers
             )
         return link
+
+
+def call_back(driver: Driver, function: Callable[..., object], *arguments: object) -> None:
+    """Call a program's callback. If it returns a coroutine, run that in the background."""
+    work = function(*arguments)
+    if not isinstance(work, CoroutineType):
+        return
+
+    def on_done(_: object, error: BaseException | None) -> None:
+        _callbacks.pop(work, None)
+        if error is not None and not isinstance(error, driver.cancelled):
+            raise error  # the event loop logs it
+
+    _callbacks[work] = None
+    task = driver.start(work, on_done)
+    if work in _callbacks:
+        _callbacks[work] = task
 
 
 def ignore_result(result: object, error: BaseException | None) -> None:

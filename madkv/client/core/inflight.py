@@ -31,6 +31,7 @@ if TYPE_CHECKING:  # importing `typing` would double the line client's start-up 
     from madkv.client.core.driver import Driver
     from madkv.client.core.groups import Failed
     from madkv.client.core.session import Session
+    from madkv.client.core.topology import Topology
     from madkv.wire.pages import PageRange
     from madkv.wire.pending_calls import Caller
     from madkv.wire.turns import Footprint, Range
@@ -110,11 +111,11 @@ class CallsInFlight(Groups):
     def __init__(
         self,
         driver: Driver,
-        server: str | Address | None,
+        server: str | Address | Topology | None,
         managers: str | Iterable[str | Address] | None,
         notice: Callable[[str], object],
     ) -> None:
-        """`notice` receives one line whenever calls start waiting for a group."""
+        """See Router for `server` and `managers`, and Groups for `notice`."""
         super().__init__(driver, Router(server, managers), notice)
         self.router.jitter = jitter_of(driver.new_client_id())
         self._errors: tuple[type[Exception], ...] = (MadKVError, *driver.unreachable)
@@ -123,20 +124,11 @@ class CallsInFlight(Groups):
         self._unrouted: dict[Write, None] = {}  # writes waiting for the partition map
         self._dedicated: dict[str, CallsInFlight] = {}
         self.at_close: dict[Callable[[], Callable[[float], Coroutine[Any, Any, None]] | None], None] = {}
-        """Weak references to coroutine functions that release the locks when the user closes the client."""
+        """Weak references, or functions like them, to the coroutine functions that release the locks on `close`."""
         self.contended: dict[Range, tuple[float, Footprint]] = {}
         """Recently contended ranges; see `madkv.client.coordination.store_ops.Turn`."""
         self.two_phase: Any = None
         """State shared by cross-partition transactions; see `madkv.client.coordination.two_phase`."""
-
-    def rebuilt(self, driver: Driver) -> CallsInFlight:
-        """Return a replacement for this object, after an asynchronous exception has left it inconsistent."""
-        new = CallsInFlight(driver, *self.router.store, self.notice)
-        new.router = self.router
-        new.wait_timeout, new.abandoned_sessions = self.wait_timeout, self.abandoned_sessions
-        for group, writer in list(self._writers.items()):
-            new.writer(group).session = writer.session.rebuilt()
-        return new
 
     # --- Operations ---------------------------------------------------------------------------------------------------
 
@@ -301,11 +293,10 @@ class CallsInFlight(Groups):
     def _dedicated_calls(self, purpose: str) -> CallsInFlight:
         calls = self._dedicated.get(purpose)
         if calls is None:
-            calls = self._dedicated[purpose] = CallsInFlight(self.driver, *self.router.store, self.notice)
+            calls = self._dedicated[purpose] = CallsInFlight(self.driver, self.router.topology, None, self.notice)
             calls.closed = calls.is_dropped = self.closed
             calls.on_unreachable = self.on_unreachable
             calls.wait_timeout = self.wait_timeout
-            calls.router.map, calls.router.sole_address = self.router.map, self.router.sole_address
         return calls
 
     def _check_open(self) -> None:
@@ -333,6 +324,10 @@ class CallsInFlight(Groups):
     def session(self, group: int) -> Session:
         return self.writer(group).session
 
+    def sessions(self) -> list[tuple[int, Session]]:
+        """Return the session with each group that has been contacted."""
+        return [(group, writer.session) for group, writer in self._writers.copy().items()]
+
     async def close(self, waited_seconds: float = 0.0) -> None:
         """Release all locks, wait for outstanding calls, and close all sessions and connections.
 
@@ -344,7 +339,7 @@ class CallsInFlight(Groups):
             return
         stop = self.driver.call_later(max(0.0, CLOSE_SECONDS_MAX - waited_seconds), self._abort)
         try:
-            coroutines = [self._release_locks(), self._drain()]
+            coroutines = [self.release_locks(), self._drain()]
             if (watches := self._dedicated.get("watches")) is not None:
                 coroutines.append(watches.drop())
             await self.driver.gather(coroutines)
@@ -353,7 +348,8 @@ class CallsInFlight(Groups):
             self._give_up()
             await self.drop()
 
-    async def _release_locks(self) -> None:
+    async def release_locks(self) -> None:
+        """Release all locks and leases, and close their connections."""
         if (calls := self._dedicated.get("locks")) is not None:
             calls.closed = True  # revocations are still accepted
             for writer in calls._writers.values():

@@ -10,9 +10,9 @@ refreshes the map periodically while a call waits for a group, because the repli
 
 from collections.abc import Iterable
 
-from madkv.addresses import Address, parse_address, parse_addresses, show_address
+from madkv.addresses import Address, show_address
+from madkv.client.core.topology import KnownAddresses, Topology
 from madkv.errors import (
-    InvalidArgument,
     NotLeader,
     ProtocolError,
     Rejected,
@@ -38,42 +38,38 @@ class Router:
     query.
     """
 
-    def __init__(self, server: str | Address | None, managers: str | Iterable[str | Address] | None) -> None:
-        """Take the address of a server or the managers' addresses (a list or a comma-separated string).
-
-        A comma-separated `server` implies a cluster, and is treated as `managers`. Raises InvalidArgument.
-        """
-        if (server is None) == (managers is None):
-            raise InvalidArgument("give the client either a server or the managers")
-        if isinstance(server, str) and "," in server:
-            server, managers = None, server
-        self.is_single = managers is None
+    def __init__(self, server: str | Address | Topology | None, managers: str | Iterable[str | Address] | None) -> None:
+        """Take the arguments of KnownAddresses, or the Topology of the client's other routers and None."""
+        self.topology = server if isinstance(server, Topology) else Topology(KnownAddresses(server, managers))
+        self._known = known = self.topology.addresses
+        self._managers = known.managers
+        self.is_single = False
         self.map: PartitionMap | None = None
         """The partition map; None until a manager has sent it."""
-        self.sole_address: Address | None = None
-        """The address at which this client reached a server that may be the cluster's only one."""
+        if known.server is not None and len(known.managers) < 2:
+            self.is_single, self.map = True, PartitionMap(0, "", [b""], [0], [[known.server]])
         self.jitter = 1.0
         """The factor applied to all backoff delays; see `retry.jitter_of`."""
         self.abandoned_since: dict[int, float] = {}
         """Per group: when a caller first abandoned a call since the group or a manager last responded."""
         self._epoch_needed = 0
         self._suspects: set[str] = set()  # see `_is_suspect`
-        self._managers: list[Address] = []
         self._preferred: dict[int, int] = {}  # per group: the replica to try first
         self._wrong_nodes: dict[tuple[int, int], str] = {}  # per replica: the last wrong-node error
-        if server is not None:
-            self.map = PartitionMap(0, "", [b""], [0], [[parse_address(_format_address(server))]])
-        elif managers is not None:
-            if not isinstance(managers, str):
-                managers = ",".join(map(_format_address, managers))
-            self._managers = parse_addresses(managers)
-
-    @property
-    def store(self) -> tuple[Address | None, list[Address] | None]:
-        """The arguments for constructing another Router for this store."""
-        return (self.addresses(0)[0], None) if self.is_single else (None, self._managers)
+        if self.catch_up():
+            leaders = self.topology.leaders.copy()
+            self._preferred = {group: to for group, to in leaders.items() if to < len(self.addresses(group))}
 
     # --- The map ------------------------------------------------------------------------------------------------------
+
+    def catch_up(self) -> bool:
+        """Adopt the map of another router if it is newer, and return whether it was."""
+        newest = self.topology.map
+        if newest is None or (self.map is not None and newest.epoch <= self.map.epoch):
+            return False
+        self.is_single, self.map = False, newest
+        self._epoch_needed = max(self._epoch_needed, newest.epoch)
+        return True
 
     def group_of(self, key: bytes) -> int:
         """Return the partition that owns `key`. The map must be known."""
@@ -129,10 +125,12 @@ class Router:
             self._suspects.add(partitions.cluster)
             raise ProtocolError("it is a new store on one machine, so the other addresses are tried first")
         self._epoch_needed = partitions.epoch
-        if self.sole_address is not None and [len(each) for each in partitions.replicas] == [1]:
+        if self._known.sole_address is not None and [len(each) for each in partitions.replicas] == [1]:
             # A server in a container, for example, may not know this address.
-            partitions.replicas[0][0] = self.sole_address
+            partitions.replicas[0][0] = self._known.sole_address
         self.map = partitions
+        if self.topology.map is None or self.topology.map.epoch <= partitions.epoch:
+            self.topology.map = partitions
 
     def _is_suspect(self, partitions: PartitionMap) -> bool:
         """Return whether a first map may be that of a machine that lost its disk, and bootstrapped an empty store.
@@ -160,13 +158,13 @@ class Router:
     def learn_managers(self, box: Box) -> list[Address]:
         """Record and return the managers that a node reports. Raises ProtocolError."""
         known = codec.take_managers(box)
-        self._managers += [address for address in known if address not in self._managers]
+        self._known.add_managers(known)
         return known
 
     def fail_over(self, group: int, replica: int, to: int) -> None:
         """Redirect calls from the failed `replica` to replica `to`, unless they have been redirected already."""
         if self._preferred.get(group, 0) == replica:
-            self._preferred[group] = to
+            self._preferred[group] = self.topology.leaders[group] = to
 
     def is_new_wrong_node(self, group: int, replica: int, what: str) -> bool:
         """Record a wrong-node error for this replica, and return whether it has not been reported yet."""
@@ -205,11 +203,14 @@ class Router:
                 )
             if not is_manager:
                 raise ProtocolError(f"{where} is server {node}, which only knows the managers")
+        elif self.map is not None and not self.map.epoch and (is_manager or role == "server"):
+            # The placeholder map does not say which node belongs here, also while the real one is being fetched.
+            self.is_single = False
+            self._known.add_managers([at])
+            self._known.sole_address = None if is_manager else at
+            raise WrongPartition(f"{where} is {node} of a cluster, which has a map", FIRST_EPOCH)
         elif self.is_single:
-            if is_manager or role == "server":
-                self.is_single, self._managers = False, list(self.addresses(group))
-                self.sole_address = None if is_manager else self._managers[0]
-                raise WrongPartition(f"{where} is {node} of a cluster, which has a map", FIRST_EPOCH)
+            return boot
         elif role != "server":
             what = f"manager {node}" if is_manager else "a server without managers"
             raise Rejected(f"{where} is {what}, but the managers have it as a server of partition {group}")
@@ -223,13 +224,3 @@ class Router:
         if self.map is not None and cluster and self.map.cluster not in ("", cluster):
             raise Rejected(f"{where} is {node} of cluster {cluster}; the managers are of {self.map.cluster}")
         return boot
-
-
-def _format_address(address: str | Address) -> str:
-    """Format an address. Raises InvalidArgument unless it is a string or a (host, port) pair."""
-    if isinstance(address, str):
-        return address
-    try:
-        return show_address(address)
-    except (TypeError, ValueError):
-        raise InvalidArgument(f"{address!r} is not an address; write HOST:PORT as text") from None

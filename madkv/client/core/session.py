@@ -70,13 +70,6 @@ class Session:
         self._next_client_id: bytes | None = None  # replaces `client_id` once no call needs this session
         self._has_abandoned_write = False  # in the current session
 
-    def rebuilt(self) -> "Session":
-        """Return a replacement after an asynchronous exception. It closes this session before opening its own."""
-        new = Session()
-        new.boot = self.boot
-        new.to_close = self.to_close if self.index is None else self.index
-        return new
-
     @property
     def floor(self) -> int:
         """The lowest sequence number still awaiting a response."""

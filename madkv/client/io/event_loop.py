@@ -167,29 +167,26 @@ class Loop(Driver):
         """The connections and connecting sockets, by file descriptor."""
         self.deadline: float | None = None
         """The `time.monotonic` value at which `wait` raises TimedOut."""
-        self._is_abandoned = False
+        self.is_abandoned = False
         self._process = self.process_mark()
-
-    def rebuilt(self) -> Loop:
-        """Return a new loop with the same settings."""
-        new = Loop(self._connection_of, self._abandon_fd)
-        new.check_files = self.check_files
-        return new
 
     def close(self) -> None:
         """Close all files. The loop must not be used afterwards."""
-        for file in self.files.values():
+        for file in list(self.files.values()):
             file.socket.close()
         self.files.clear()
 
     def abandon(self) -> None:
         """Make `wait` raise Abandoned in the thread that runs this loop. Called from another thread."""
-        self._is_abandoned = True
+        self.is_abandoned = True
+        if self._process != self.process_mark():
+            return  # a shutdown would also affect the parent's connections
         for file in list(self.files.values()):
             try:
                 file.socket.shutdown(socket.SHUT_RDWR)
-            except OSError:
-                pass
+            except OSError as error:
+                if not is_from_system(error):
+                    raise
 
     # --- Running ------------------------------------------------------------------------------------------------------
 
@@ -226,7 +223,7 @@ class Loop(Driver):
 
     def _poll(self) -> None:
         """Block until a file has an event or a timer is due."""
-        if self._is_abandoned:
+        if self.is_abandoned:
             raise Abandoned(CLOSED)
         if self._process != self.process_mark():  # this process was forked in the middle of a call
             raise Abandoned(FORKED)
@@ -239,7 +236,10 @@ class Loop(Driver):
             until.append(self.deadline)
         for fd, file in self.files.items():
             poll.register(fd, file.wants)
-        for fd, events in poll.poll(1000 * max(0.0, min(until) - now)):
+        ready = poll.poll(1000 * max(0.0, min(until) - now))
+        if self._process != self.process_mark():  # by a signal handler or another greenlet; the data is the parent's
+            raise Abandoned(FORKED)
+        for fd, events in ready:
             if fd == self._abandon_fd:
                 raise Abandoned(READER_GONE)
             if fd in self.files:

@@ -39,6 +39,8 @@ class FastPath:
         self.calls = calls
         self._connections: dict[int, Connection] = {}
         """Per partition: an idle connection to its leader. Cleared whenever a call leaves the fast path."""
+        self.is_unused = False
+        """Whether no call has used this object since the last `Pool.trim`."""
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of a key."""
@@ -70,7 +72,8 @@ class FastPath:
             writer = calls.writer(group)
             session = writer.session
             index = session.index
-            if index is not None and session.is_free and not calls.abandoned_sessions and caller.is_quiet():
+            is_ordered = not calls.abandoned_sessions or not self._has_abandoned_session(group)
+            if index is not None and session.is_free and is_ordered and caller.is_quiet():
                 sequence = session.next_fast_sequence()
                 data = blob(b"writes", encode_write(index, kind, sequence, key, value))
                 outcome = caller.call_fast(codec.WRITE, data, b"outcomes")
@@ -90,6 +93,9 @@ class FastPath:
                 return self._outcome(write)
         self._connections.clear()
         return self._outcome(calls.write(kind, key, value))
+
+    def _has_abandoned_session(self, group: int) -> bool:
+        return any(of == group for of, _ in list(self.calls.abandoned_sessions or ()))
 
     def scan(self, start: bytes, end: bytes) -> list[codec.Pair]:
         """Return all pairs with start <= key <= end."""
@@ -137,11 +143,24 @@ class FastPath:
         finally:
             self.loop.close()
 
-    def rebuilt(self) -> FastPath:
-        """Return a replacement for this object, after a signal handler's exception has left it inconsistent."""
+    def retire(self) -> None:
+        """Close all sessions and connections of an idle FastPath without waiting for a response."""
+        for group, session in self.calls.sessions():
+            if session.index is not None:
+                self.calls.send_oneway(group, codec.CLOSE_SESSION, codec.integer(b"session", session.index))
         self.loop.close()
-        loop = self.loop.rebuilt()
-        return FastPath(loop, self.calls.rebuilt(loop))
+
+    def discard(self) -> None:
+        """Close the connections after a call was aborted at an arbitrary point.
+
+        A write may still be in flight, so the next write of any thread first closes these sessions.
+        """
+        abandoned = self.calls.abandoned_sessions
+        for group, session in self.calls.sessions():
+            for index in (session.index, session.to_close):
+                if index is not None and abandoned is not None:
+                    abandoned[group, index] = session.boot
+        self.loop.close()
 
     def __del__(self) -> None:
         if (loop := self.__dict__.get("loop")) is not None:

@@ -88,6 +88,26 @@ def process_mark() -> tuple[int, int]:
     return os.getpid(), _forks
 
 
+def is_from_signal_handler(error: BaseException) -> bool:
+    """Return whether a signal handler raised this exception.
+
+    Its traceback then contains either an installed handler, or a function that received its caller's frame as an
+    argument. The second test covers handlers that uninstall themselves.
+    """
+    import signal
+
+    handlers = [signal.getsignal(number) for number in signal.valid_signals()]
+    codes = [getattr(handler, "__code__", None) for handler in handlers]
+    trace = error.__traceback__
+    while trace is not None and trace.tb_next is not None:
+        interrupted, trace = trace.tb_frame, trace.tb_next
+        values = list(trace.tb_frame.f_locals.values())
+        values += [each[-1] for each in values if type(each) is tuple and each]  # `*arguments`
+        if trace.tb_frame.f_code in codes or any(each is interrupted for each in values):
+            return True
+    return False
+
+
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
 
 

@@ -109,6 +109,7 @@ class _Socket:
         self.tls = context.wrap_bio(self._incoming, self._outgoing, server_hostname=host.removesuffix("."))
         self.fileno = plain.fileno
         self.close = plain.close
+        self.shutdown = plain.shutdown
         self.send = plain.send
         """The raw `send`, which expects data from `encrypted`."""
 

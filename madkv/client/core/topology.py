@@ -1,0 +1,59 @@
+"""What a client has learnt about its store: the nodes' addresses, the partition map and the leaders. No I/O.
+
+Each thread, watch and set of lock connections has its own `Router`, so that the map never changes in the middle of a
+routing decision. The routers publish what they learn here, and catch up when they are created and after a failure.
+Every update is a single assignment or append, so threads need no lock, and a fork cannot copy a partial update.
+"""
+
+from collections.abc import Iterable
+
+from madkv.addresses import Address, parse_address, parse_addresses, show_address
+from madkv.errors import InvalidArgument
+from madkv.partitions import PartitionMap
+
+
+class KnownAddresses:
+    """The addresses that a client was given or has discovered. They survive `close`, forks and copies."""
+
+    def __init__(self, server: str | Address | None, managers: str | Iterable[str | Address] | None) -> None:
+        """Take the address of a server or the managers' addresses (a list or a comma-separated string).
+
+        A comma-separated `server` implies a cluster, and is treated as `managers`. Raises InvalidArgument.
+        """
+        if (server is None) == (managers is None):
+            raise InvalidArgument("give the client either a server or the managers")
+        if isinstance(server, str) and "," in server:
+            server, managers = None, server
+        if managers is not None and not isinstance(managers, str):
+            managers = ",".join(map(_format_address, managers))
+        self.server = None if server is None else parse_address(_format_address(server))
+        """The only address that the client was given, which may belong to a server without managers."""
+        self.managers: list[Address] = [] if managers is None else parse_addresses(managers)
+        """Append-only, because routers refer to a manager by its index."""
+        self.sole_address: Address | None = None
+        """The address at which the client reached a server that may be the cluster's only one."""
+
+    def add_managers(self, addresses: list[Address]) -> None:
+        """Record the addresses that are new."""
+        self.managers.extend([address for address in addresses if address not in self.managers])
+
+
+class Topology:
+    """The newest routing information of a client's routers. A closed, forked or copied client starts a new one."""
+
+    def __init__(self, addresses: KnownAddresses) -> None:
+        self.addresses = addresses
+        self.map: PartitionMap | None = None
+        """The newest map that a manager has sent."""
+        self.leaders: dict[int, int] = {}
+        """Per group: the replica to which a router last failed over."""
+
+
+def _format_address(address: str | Address) -> str:
+    """Format an address. Raises InvalidArgument unless it is a string or a (host, port) pair."""
+    if isinstance(address, str):
+        return address
+    try:
+        return show_address(address)
+    except (TypeError, ValueError):
+        raise InvalidArgument(f"{address!r} is not an address; write HOST:PORT as text") from None

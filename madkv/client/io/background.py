@@ -1,0 +1,280 @@
+"""The blocking client's background thread. It renews locks and leases, follows live copies, and trims the pool."""
+
+import _thread
+import signal
+import socket
+import sys
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Coroutine, Iterable
+from functools import partial
+from typing import Any, Protocol, TypeVar
+from weakref import WeakKeyDictionary
+
+from madkv.client.core.groups import CLOSED, ignore_result
+from madkv.client.io.event_loop import ABANDON_POLL_SECONDS, READ_BYTES, Loop, Waiter, is_from_system
+from madkv.client.io.fast_path import FastPath
+from madkv.client.io.pool import next_serial
+from madkv.client.io.system import READABLE, process_mark
+from madkv.errors import Abandoned, TimedOut
+from madkv.limits import POOL_IDLE_SECONDS, RELEASE_SECONDS_MAX
+
+T = TypeVar("T")
+Notice = Callable[[str], object]
+IsKept = Callable[[int, threading.Thread | None], bool]
+"""Takes a User's serial and its `_block_thread`, and returns whether it stays open."""
+
+_running: "set[Background]" = set()
+"""The threads that have not stopped yet, including those of garbage-collected clients."""
+_exit_hooks: set[object] = set()
+"""The processes in which `close_all` is registered with multiprocessing."""
+
+
+class User(Protocol):
+    """A lock, lease or live copy that depends on the thread."""
+
+    _block_thread: threading.Thread | None
+    """The thread that is running a `with` statement on a lock or lease."""
+
+    async def _shut_down(self) -> None:
+        """Release or stop it."""
+
+
+class Background:
+    """The thread and its event loop. Unless noted otherwise, the methods may be called from any thread."""
+
+    def __init__(self, new_path: Callable[[Notice], FastPath], notice: Notice, trim: Callable[[], None]) -> None:
+        """The thread calls `trim` every POOL_IDLE_SECONDS."""
+        self._path = new_path(partial(self.call_user, notice))
+        self.calls, self._loop = self._path.calls, self._path.loop
+        self.users: WeakKeyDictionary[User, int] = WeakKeyDictionary()
+        """The open locks, leases and live copies, with their serials. Only the thread itself uses this."""
+        self.is_closed = False
+        """Whether the thread accepts no more users."""
+        self.successor: dict[None, Background] = {}
+        """The thread that replaces this one once it is closed."""
+        self._trim = trim
+        self._waker = Waker(self._loop)
+        self._unclaimed = [None]  # emptied by the thread that runs the loop
+        self._thread: threading.Thread | None = None
+        self._mask: Iterable[int] | None = None  # the thread's inherited signal mask, while it blocks all signals
+        self._waiting: dict[threading.Lock, bool] = {}  # the callers of `run`
+        self._stop = Waiter()
+        self._is_stopped = False
+
+    def start_thread(self) -> None:
+        """Start the thread. If this is called twice, the second thread exits immediately."""
+        _register_with_multiprocessing()
+        threading.Thread(target=self._serve, args=(threading.get_native_id(),), name="madkv", daemon=True).start()
+
+    def run(self, work: Coroutine[Any, Any, T], seconds: float | None = None) -> T:
+        """Run a coroutine in the thread and return its result. After `seconds`, raise TimedOut but leave it running.
+
+        Raises Abandoned if the thread has stopped, or belongs to the parent process.
+        """
+        outcome: deque[tuple[T, BaseException | None]] = deque()
+        finished = threading.Lock()  # not an Event, whose own lock a signal handler's exception can leave held
+        finished.acquire()
+
+        def on_done(result: Any, error: BaseException | None) -> None:
+            outcome.append((result, error))
+            self._wake(finished)
+
+        deadline = None if seconds is None else time.monotonic() + seconds
+        self._waiting[finished] = True
+        try:
+            self.soon(partial(self._loop.start, work, on_done))
+            while not (outcome or self._is_stopped or self.calls.is_forked()):
+                left = ABANDON_POLL_SECONDS if deadline is None else deadline - time.monotonic()
+                if left <= 0:
+                    raise TimedOut("no answer in time")
+                if not finished.acquire(timeout=min(left, ABANDON_POLL_SECONDS)) and self._unclaimed:
+                    self.start_thread()  # its creator was interrupted, or had no thread left
+        finally:
+            self._waiting.pop(finished, None)
+        if not outcome:
+            if not getattr(work, "cr_suspended", True):
+                work.close()  # it never started
+            raise Abandoned(CLOSED)
+        result, error = outcome.popleft()
+        if error is None:
+            return result
+        try:
+            raise error
+        finally:
+            del error  # its traceback references this frame
+
+    def _wake(self, finished: "threading.Lock") -> None:
+        if self._waiting.pop(finished, False):
+            finished.release()
+
+    def start(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run a coroutine in the thread without waiting for it."""
+        if self._is_stopped or self.calls.is_forked():
+            work.close()
+        else:
+            self.soon(partial(self._loop.start, work, ignore_result))
+
+    def soon(self, do: Callable[[], object]) -> None:
+        """Call a function in the thread."""
+        if not self.calls.is_forked():
+            self._waker.submit(do)
+
+    def add(self, user: User) -> None:
+        """Register a user, from within the thread. Raises Abandoned if the thread is closed."""
+        if self.is_closed:
+            raise Abandoned(CLOSED)
+        self.users[user] = next_serial()
+
+    def call_user(self, function: Callable[..., object], *arguments: object) -> None:
+        """Call the program's code from the thread, with the signal mask that a new thread or process should inherit."""
+        if self._mask is not None:
+            signal.pthread_sigmask(signal.SIG_SETMASK, self._mask)
+        try:
+            function(*arguments)
+        finally:
+            if self._mask is not None:
+                block_signals()
+
+    # --- Closing ------------------------------------------------------------------------------------------------------
+
+    def close(self, is_kept: IsKept) -> None:
+        """Release the locks and leases and stop the live copies, except the kept ones. If none is, stop the thread."""
+        if threading.current_thread() is self._thread:  # called by `notice`
+            self.start(self._close(is_kept))
+            return
+        deadline = time.monotonic() + RELEASE_SECONDS_MAX
+        try:
+            self.run(self._close(is_kept), RELEASE_SECONDS_MAX)
+        except (TimedOut, Abandoned):
+            pass  # the thread keeps trying, or has stopped
+        if self.is_closed and self._thread is not None and not self.calls.is_forked():
+            self._thread.join(max(0.0, deadline - time.monotonic()))
+
+    def close_soon(self) -> None:
+        """Close everything without waiting."""
+        self.soon(lambda: self._loop.start(self._close(lambda *_: False), ignore_result))
+
+    async def _close(self, is_kept: IsKept) -> None:
+        if self.is_closed:
+            return
+        users = list(self.users.items())
+        closing = [user for user, serial in users if not is_kept(serial, user._block_thread)]
+        if len(closing) < len(users):
+            await self._loop.gather([user._shut_down() for user in closing])
+            return
+        self.is_closed = True
+        try:
+            await self.calls.close()
+        finally:
+            self._loop.call_later(0, partial(self._loop.succeed, self._stop, None))  # after the callers have resumed
+
+    def close_sockets(self) -> None:
+        """Close this process's sockets. The thread has stopped, never started, or belongs to the parent."""
+        self._loop.close()
+        self._waker.close()
+
+    # --- The thread ---------------------------------------------------------------------------------------------------
+
+    def _serve(self, creator: int) -> None:
+        try:
+            self._unclaimed.pop()
+        except IndexError:
+            return
+        try:
+            _running.add(self)
+            self._thread = threading.current_thread()
+            if threading.get_native_id() != creator:  # under gevent, this runs in the creating thread
+                self._mask = block_signals()
+            self._loop.call_later(POOL_IDLE_SECONDS, self._tick)
+            while not self._stop.is_done and not self.calls.is_forked():  # a greenlet survives a fork
+                try:
+                    self._loop.wait(self._stop)
+                except Exception:  # the thread that waits for the coroutine also receives this error
+                    pass
+                except (KeyboardInterrupt, SystemExit) as error:  # gevent runs signal handlers in any greenlet
+                    _thread.start_new_thread(_raise, (error,))  # gevent forwards it to the main greenlet
+        finally:
+            self.is_closed = self._is_stopped = True
+            self.close_sockets()
+            del self._trim  # it would keep a dropped client's pool, and its sockets
+            _running.discard(self)
+            for finished in list(self._waiting):
+                self._wake(finished)
+
+    def _tick(self) -> None:
+        self._loop.call_later(POOL_IDLE_SECONDS, self._tick)
+        self._trim()
+
+
+class Waker:
+    """Passes callbacks from other threads to a loop, and wakes it through a socket pair."""
+
+    wants = READABLE
+
+    def __init__(self, loop: Loop) -> None:
+        self._loop = loop
+        self.socket, self._wake_socket = socket.socketpair()
+        self.socket.setblocking(False)
+        self._wake_socket.setblocking(False)
+        self._waiting: deque[Callable[[], object]] = deque()
+        loop.files[self.socket.fileno()] = self
+
+    def submit(self, do: Callable[[], object]) -> None:
+        """Schedule a callback on the loop. Safe to call from any thread."""
+        self._waiting.append(do)
+        try:
+            self._wake_socket.send(b"\0")
+        except OSError as error:  # a wake-up is already pending, or the loop has stopped
+            if not is_from_system(error):
+                raise
+
+    def on_events(self, events: int) -> None:
+        """Move the queued callbacks to the loop, where an error in one does not stop the others."""
+        self.socket.recv(READ_BYTES)
+        while self._waiting:
+            self._loop.soon(self._waiting.popleft())
+
+    def close(self) -> None:
+        """Close the sending socket. The loop closes the other."""
+        self._wake_socket.close()
+
+
+def close_all() -> None:
+    """Release the locks and leases of all clients, because the process is exiting.
+
+    A lock whose block is still running in a daemon thread is left to expire, so that the block stays exclusive.
+    """
+    others = [each for each in threading.enumerate() if each is not threading.current_thread() and each.is_alive()]
+    for background in list(_running):
+        background.close(lambda _, block_thread: block_thread in others)
+
+
+def _register_with_multiprocessing() -> None:
+    """Run `close_all` when a `multiprocessing` child exits, which skips the `atexit` handlers."""
+    module = sys.modules.get("multiprocessing")
+    if module is not None and module.parent_process() is not None and process_mark() not in _exit_hooks:
+        from multiprocessing.util import Finalize
+
+        _exit_hooks.add(process_mark())
+        Finalize(None, _close_all_if_last_thread, exitpriority=0)
+
+
+def _close_all_if_last_thread() -> None:
+    if all(each.daemon or each is threading.current_thread() for each in threading.enumerate()):
+        close_all()
+
+
+def _raise(error: BaseException) -> None:
+    raise error
+
+
+def block_signals() -> Iterable[int] | None:
+    """Block all signals in this thread, and return its previous mask; None on Windows.
+
+    They then go to the main thread, which runs the handlers and might otherwise not wake up.
+    """
+    if not hasattr(signal, "pthread_sigmask"):
+        return None
+    return signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())

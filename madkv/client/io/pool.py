@@ -1,0 +1,177 @@
+"""The blocking client's connection pool: each concurrent call has exclusive use of one FastPath.
+
+The pool takes no lock, because a signal handler could deadlock on it, a fork could copy it while it is held, and gevent
+may patch the process after it was created. It relies on atomic deque and dict operations instead. A signal handler's
+exception can abort a call at any line, so each call records its frame, which shows whether it is still running.
+"""
+
+from __future__ import annotations
+
+import _thread  # not `from _thread import`: gevent replaces the module's attributes
+import sys
+import time
+from collections import deque
+from itertools import count
+
+from madkv.client.core.groups import CLOSED
+from madkv.errors import Abandoned, InUse, MadKVError
+from madkv.limits import POOL_IDLE_MIN
+
+POLL_SECONDS = 0.01
+"""The interval at which `close` polls for other threads' calls to finish."""
+next_serial = count().__next__
+"""Orders the opening of locks and watches relative to the start of `with client:` blocks."""
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:  # importing `typing` would double the line client's start-up time
+    from collections.abc import Callable, Container
+    from types import FrameType
+    from typing import Any, TypeVar
+
+    from madkv.client.io.fast_path import FastPath
+
+    T = TypeVar("T")
+
+
+class Pool:
+    """A pool of FastPaths that grows on demand. It stays usable after `close`."""
+
+    def __init__(self, new_path: Callable[[], FastPath]) -> None:
+        self._new_path = new_path
+        self.idle: deque[FastPath] = deque()
+        """The unused FastPaths, most recently used last."""
+        self.taken: dict[object, tuple[FrameType, FastPath]] = {}
+        """Per user: the frame of its call, and its FastPath."""
+
+    def call(self, timeout: float | None, operation: Callable[..., T], arguments: tuple[Any, ...], user: object) -> T:
+        """Return `operation(path, *arguments)` within the timeout.
+
+        Each `user` can have one call at a time; None stands for the current thread. Raises InUse otherwise.
+        """
+        idle, taken, thread = self.idle, self.taken, _thread.get_ident()
+        if thread in taken:
+            self.check_not_interrupted()
+        if user is None:
+            user = object() if thread in taken else thread  # greenlets may share a thread id
+        else:
+            self._reclaim(user)
+        try:
+            path = idle.pop()
+        except IndexError:
+            path = None
+        if path is None:
+            path = self._grow()
+        if taken.setdefault(user, (sys._getframe(), path))[1] is not path:
+            idle.append(path)
+            raise InUse("another thread is waiting for the next item of this iterator")
+        try:
+            path.is_unused = False
+            path.loop.deadline = None if timeout is None else time.monotonic() + timeout
+            result = operation(path, *arguments)
+        except BaseException as error:
+            # Any other exception came from a signal handler, and may have left the FastPath inconsistent.
+            if not isinstance(error, MadKVError) or path.loop.is_abandoned:
+                path.discard()
+                taken.pop(user, None)
+            else:
+                taken.pop(user, None)
+                idle.append(path)
+            raise
+        taken.pop(user, None)
+        idle.append(path)
+        return result
+
+    def _grow(self) -> FastPath:
+        for user in list(self.taken):
+            self._reclaim(user)
+        return self._new_path()
+
+    def _reclaim(self, user: object) -> None:
+        """Clean up after this user's last call if a signal handler's exception kept it from doing so itself."""
+        entry = self.taken.get(user)
+        # Look the entry up again, because the call may just have completed and returned its FastPath to the pool.
+        if entry is not None and not _is_running(entry[0]) and self.taken.get(user) is entry:
+            entry[1].discard()
+            self.taken.pop(user, None)
+
+    def check_not_interrupted(self) -> None:
+        """Raise InUse if the caller is a signal handler that has interrupted a call."""
+        thread = _thread.get_ident()
+        self._reclaim(thread)
+        if (entry := self.taken.get(thread)) is not None and _is_caller(entry[0]):
+            raise InUse("a signal handler has interrupted a call on this client, and cannot make another one")
+
+    def in_use(self) -> list[FastPath]:
+        """Return the FastPaths of the running calls."""
+        return [path for _, path in self.taken.copy().values()]
+
+    def trim(self) -> None:
+        """Close the FastPaths that have not been used since the last `trim`, down to POOL_IDLE_MIN. Does not block."""
+        idle = self.idle
+        try:
+            while len(idle) > POOL_IDLE_MIN and idle[0].is_unused:
+                idle.popleft().retire()
+        except IndexError:
+            pass  # other threads have taken the rest
+        for path in list(idle):
+            path.is_unused = True
+
+    def close(self, grace_seconds: float, keep: Container[FastPath] = ()) -> None:
+        """Close all FastPaths except `keep`. Running calls raise Abandoned unless they finish in `grace_seconds`."""
+        # In this order: these calls return their FastPaths to the old deque, so no later call gets an abandoned one.
+        running = self.taken.copy()
+        idle, self.idle = self.idle, deque()
+        deadline = time.monotonic() + grace_seconds
+        for user, (frame, path) in running.items():
+            if path not in keep:
+                while _is_running(frame) and not _is_caller(frame) and time.monotonic() < deadline:
+                    time.sleep(POLL_SECONDS)
+                if _is_running(frame):
+                    path.loop.abandon()
+                self._reclaim(user)
+        began = time.monotonic()
+        while True:
+            try:
+                path = idle.pop()
+            except IndexError:
+                return
+            path.close(time.monotonic() - began)
+
+    def close_inherited(self) -> None:
+        """Close a forked child's copies of the sockets, which does not affect the parent's connections."""
+        for path in [*self.idle, *self.in_use()]:
+            path.loop.close()
+
+
+class WatchPool(Pool):
+    """The connections of one watch. They are not shared, because its long polls outlast its calls."""
+
+    def __init__(self, new_path: Callable[[], FastPath]) -> None:
+        super().__init__(new_path)
+        self.serial = next_serial()
+        self.reader: int | None = None
+        """The thread that last read from the watch."""
+        self.stopped_reader: int | None = None
+        """The thread whose next read raises Abandoned, because another thread has closed the client."""
+
+    def check_not_stopped(self) -> None:
+        """Raise Abandoned if the current thread is the `stopped_reader`."""
+        if self.stopped_reader is not None and self.stopped_reader == _thread.get_ident():
+            raise Abandoned(CLOSED)
+
+
+def _is_running(frame: FrameType) -> bool:
+    """Return whether a thread or greenlet is still executing this frame."""
+    try:
+        frame.clear()
+    except RuntimeError:
+        return True
+    return False
+
+
+def _is_caller(frame: FrameType) -> bool:
+    """Return whether a frame is on the current stack."""
+    each = sys._getframe().f_back
+    while each is not None and each is not frame:
+        each = each.f_back
+    return each is frame

@@ -1,0 +1,30 @@
+"""Runs the stress test in stress.py, with and without TLS."""
+
+import os
+import subprocess
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from madkv.client.certificates import VARIABLES
+from tests.certified import Certificates
+from tests.processes import ROOT, ServerProcess
+
+
+@pytest.mark.parametrize("tls", [False, True], ids=["plain", "tls"])
+@pytest.mark.parametrize("seeds", [1, pytest.param(30, marks=pytest.mark.full)])
+def test_threads_forks_signals_and_close(server: ServerProcess, tmp_path: Path, tls: bool, seeds: int) -> None:
+    env = dict(os.environ)
+    env.pop("COVERAGE_PROCESS_CONFIG", None)  # its locks do not survive a signal handler's exception
+    with ExitStack() as stack:
+        if tls:
+            certificates = Certificates(tmp_path, ["s0"])
+            server = stack.enter_context(ServerProcess(*certificates.words("s0")))
+            files = certificates.of("client")
+            env.update(zip(VARIABLES, (files.ca, files.certificate, files.key), strict=True))
+        command = [sys.executable, "-m", "tests.client.stress", server.address, str(int(tls)), str(seeds)]
+        done = subprocess.run(command, cwd=ROOT, env=env, stdin=subprocess.DEVNULL, capture_output=True, text=True)
+    assert (done.returncode, done.stderr) == (0, ""), done.stdout + done.stderr
+    assert done.stdout.count("ok") == seeds

@@ -1,0 +1,48 @@
+"""Mutations of the state that a blocking client shares among threads, forks and signal handlers."""
+
+from tools.mutations.mutation import Mutation
+
+MUTATIONS: list[Mutation] = [
+    (
+        "each thread of a child creates its own state",
+        "shared.py",
+        [
+            ("child = self._children.setdefault(new.process, new)", "child = new"),
+        ],
+    ),
+    (
+        "each thread starts its own background thread",
+        "shared.py",
+        [
+            (
+                "(background := slot.setdefault(None, new)) is new:",
+                "(background := new) and not slot.update({None: new}):",
+            )
+        ],
+    ),
+    (
+        "a watch survives close",
+        "shared.py",
+        [("            if not is_kept(pool.serial, None):\n", "            if False:\n")],
+    ),
+    (
+        "an inner with block releases locks",
+        "shared.py",
+        [("        elif self._is_used:\n", "        elif False:\n")],
+    ),
+    (
+        "a TLS socket cannot be shut down",
+        "io/tls.py",
+        [("        self.shutdown = plain.shutdown\n", "")],
+    ),
+    (
+        "a transaction is retried after a signal handler's exception",
+        "coordination/transactions.py",
+        [("is_final or is_from_signal_handler(error)", "is_final")],
+    ),
+    (
+        "StopIteration becomes RuntimeError",
+        "coordination/blocking.py",
+        [("elif isinstance(error, StopIteration):", "elif False:")],
+    ),
+]
