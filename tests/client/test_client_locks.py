@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 
 from madkv.client.coordination.locks import AsyncLease, AsyncLock, lock_holder
-from madkv.errors import InUse, InvalidArgument, LeaseLost, LockLost, LockTaken, TimedOut
+from madkv.client.coordination.semaphores import AsyncSemaphore
+from madkv.errors import Abandoned, InUse, InvalidArgument, LeaseLost, LockLost, LockTaken, TimedOut
 from madkv.wire.writes import GRANT, PUT, RENEW, TRANSACT
 from tests.client.coroutines import finished
 from tests.client.played_group import Group, Played
