@@ -1,8 +1,11 @@
 """The tour's pages, and their layout in a real browser if one is installed."""
 
+import json
 import os
+import re
 from pathlib import Path
 
+import attrs
 import pytest
 
 from tests.monitor.browser import START_SECONDS_MAX, Browser
@@ -20,6 +23,62 @@ OVERFLOWING = """
 }).length
 """
 """Counts the event rows that overlap the next row or overflow the page."""
+CLAIMS = {
+    "1-scene": {
+        "candidates in the same term": "r0 becomes a candidate in term 2 .* r2 becomes a candidate in term 2",
+        "refuses the second candidate": "r1 votes for r0 in term 2 .* r1 loses power.* r1 refuses to vote for r2",
+    },
+    "1-mistake": {"two leaders of that term": r"r0 (is the leader of term \d).* r2 loses power.* r1 \1"},
+    "2-scene": {
+        "Both leaders now have an entry 3": "r1 appends entry 3.* r2 appends entry 3",
+        "steps down, and truncates its entry": "healed .* r2 steps down.* r2 removes entry 3",
+        "the outcome is unknown": "PUT k lost and never learns the outcome",
+    },
+    "2-mistake": {"its commit index before their logs": "r2 learns that entry 4 is committed, but its log ends at"},
+    "3-scene": {
+        "the client have to wait": "PUT k new and never learns the outcome .* r0 appends entry 3, PUT k new",
+        "has indeed lost the entry": "r1 loses power.* r1 starts; its disk holds term 1 and a log up to entry 2 ",
+    },
+    "3-mistake": {
+        "the client gets its response": "PUT k new → found .* r1 loses power",
+        "the next leader does not have the entry": "is the leader of term 2.* does not have the committed entry 3",
+    },
+    "4-scene": {
+        "it refuses to vote for the other": "r1 would not vote for r0 in term 4: its own log is more up-to-date",
+        "first PreVote is rejected": "r0 would not vote for r1 in term 2.* r1 is the leader of term 4",
+    },
+    "4-mistake": {"campaigning for the stale term": "healed (.* r1 PreVote[^|]* term 2){2}.* no leader is"},
+    "5-scene": {
+        "its own entry 2 in term 2": "r1 is the leader of term 2.* r1 appends entry 2.* r1 loses power",
+        "re-elected in term 3": "r2 is the leader of term 3.* r2 does not commit entry 2, although 2 of 3",
+        "overwrite the other one": "r1 is the leader of term 4.* r0 removes entry 2",
+    },
+    "5-mistake": {"commits it by counting": "r2 commits entry 2[^|]* ALTHOUGH entry 2 is from term 1"},
+    "6-scene": {"the client fails over": r"r1 is the leader of term 2.* r2 steps down.* GET k → old \(from r1"},
+    "6-mistake": {"never gets a response": "GET k and never learns the outcome (?!.* steps down)"},
+    "7-scene": {"addressed to the lost member": "r1 votes for r0.* r1 has its disk replaced.* r1 ignores RequestVote"},
+    "7-mistake": {"votes twice in term 2": "r1 votes for r0 in term 2 .* r1 votes for r2 in term 2"},
+    "8-scene": {"once that is committed": "does not serve a read yet.* r1 commits entries 3 to 4.* GET k → new"},
+    "8-mistake": {"responds immediately, with a stale value": "PUT k new → (?!.* does not serve).* GET k → old"},
+    "9-scene": {"the read is never served": "PUT k new → .* GET k and never learns.* r2 does not serve a read"},
+    "9-mistake": {"accepts the replies to an earlier heartbeat": r"PUT k new → .* GET k → old \(from r2"},
+    "10-scene": {"reject the duplicate": "entry 6, PUT k first.* does not execute entry 6.* GET k → second"},
+    "10-mistake": {"they execute it": "entry 6, PUT k first(?!.* does not execute).* GET k → first"},
+}
+"""For each page: quotations from its stop, and a pattern for the events that each one describes."""
+
+
+def check_claims(directory, kind):
+    """Check the pages of one kind against the text of their stops."""
+    for number, stop in enumerate(stops(), 1):
+        page = (directory / f"{number}-{kind}.html").read_text()
+        data = json.loads(re.findall('id="trace">(.*?)</script>', page)[0])
+        lanes = [*(name for name, _ in data["lanes"]), ""]
+        lines = [f"{lanes[lane]} {data['texts'][text]}" for _, lane, _, text, source in data["events"] if source < 0]
+        events = " | ".join(lines + (data["violation"]["reasons"] if kind == "mistake" else []))
+        for quotation, pattern in CLAIMS[f"{number}-{kind}"].items():
+            assert quotation in " ".join(f"{stop.text} {stop.question} {stop.answer}".split())
+            assert re.search(pattern, events), f"{number}-{kind}.html does not show: {quotation}"
 
 
 @pytest.fixture(scope="module")
@@ -53,10 +112,16 @@ def test_a_file_is_rejected_as_the_output_directory(tmp_path, capsys):
     assert "tour is a file, not a directory" in capsys.readouterr().err
 
 
+def test_the_scenes_show_what_the_text_claims(tmp_path):
+    write_tour(tmp_path, [attrs.evolve(stop, runs=stop.runs[:1]) for stop in stops()])
+    check_claims(tmp_path, "scene")
+
+
 @pytest.mark.full
-def test_all_pages_are_written(tmp_path):
+def test_all_pages_are_written_and_the_mutations_show_what_the_text_claims(tmp_path):
     assert main([str(tmp_path)]) == 0
     assert len(list(tmp_path.iterdir())) == 21
+    check_claims(tmp_path, "mistake")
 
 
 @pytest.mark.ci

@@ -102,6 +102,44 @@ def test_the_quorum_follows_membership_changes():
     assert student.response(0) == "done"
 
 
+def test_an_unacknowledged_entry_is_not_reported_as_missing():
+    student = led_by_s1(3)
+    student.links("cut", 1, 2)
+    student.do("write", 1)
+    student.run_until(lambda: student.core(3).log.stable_index == 2)
+    student.links("cut", 1, 3)
+    assert [replica["stable"] for replica in student.view["replicas"]] == [2, 1, 2]
+    assert "only 1 of 3 voters (S1) acknowledged entry 2 in this term" in student.blockers
+
+
+@pytest.mark.parametrize("why", ["was down", "crashed before it responded"])
+def test_a_request_is_not_pending_at_a_leader_that_has_restarted(why):
+    student = led_by_s1(1)
+    student.do("hang disk", 1)
+    student.do("write", 1)
+    if why != "was down":
+        student.run_until(lambda: student.response(0) == "pending")
+    student.do("lose power", 1)
+    student.run_until(lambda: student.response(0) != "in flight")
+    student.do("restart", 1)
+    student.do("free disk", 1)
+    student.converge(1)
+    assert student.response(0) == f"no response: S1 {why}"
+
+
+@pytest.mark.parametrize(("lost", "end"), [("request", "from"), ("response", "to")])
+def test_a_request_is_not_pending_after_a_message_was_dropped(lost, end):
+    def client_messages():
+        return [message["number"] for message in student.view["messages"] if message[end] == 0]
+
+    student = led_by_s1(3)
+    student.do("write", 1)
+    student.run_until(client_messages)
+    student.do("drop", *client_messages())
+    student.run_until(lambda: not client_messages())
+    assert student.response(0) == f"no response: the {lost} was lost"
+
+
 def test_a_bug_in_the_replicas_stops_the_run_and_is_named(monkeypatch):
     """Replicas vote for a candidate whose log lacks a committed entry."""
     monkeypatch.setattr(RaftLog, "is_up_to_date", lambda *_: True)
@@ -111,7 +149,9 @@ def test_a_bug_in_the_replicas_stops_the_run_and_is_named(monkeypatch):
     student.do("lose power", 1)
     student.do("mend", 2, 3)
     student.run_until(lambda: student.lab.failure)
-    assert "The run stopped on a bug" in student.blockers
+    assert "The run stopped on a bug in the replicas. Violated guarantee: Leader Completeness" in student.blockers
+    assert "Entry 2 of term 1, PUT x 1, was committed" in student.blockers
+    assert "S2 is the leader of term 2" in student.blockers and "Entry(" not in student.blockers
     student.do("read", 2)
     assert "Leader Completeness" in trace_page(student.lab.session)
 

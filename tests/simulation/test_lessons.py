@@ -62,7 +62,7 @@ def test_correct_code_passes_each_scene(script):
 
 
 def test_a_mutation_is_traced_up_to_the_violation():
-    done = replay("mistake=follower acks before its fsync")
+    done = replay("7", "mistake=follower acks before its fsync")
     assert done.returncode == 0, done.stderr
     assert "on my disk up to entry 3, ALTHOUGH entry 3 is not on its disk" in done.stdout
     *_, last = done.stdout.splitlines()

@@ -10,8 +10,12 @@ from tools.sim.trace.waits import waits_of
 
 def blockers(lab: Lab) -> list[str]:
     """Return one line for each condition that currently blocks progress."""
-    if lab.failure is not None:
-        return [f"The run stopped on a bug in the replicas: {lab.failure}. Press Trace to see the violated property"]
+    if (violation := lab.trace.violation) is not None:
+        return [
+            f"The run stopped on a bug in the replicas. Violated guarantee: {violation.guarantee}",
+            *(reason.removesuffix(".") for reason in violation.reasons),
+            "Press Trace to see the events that led to it",
+        ]
     running = [(machine, core) for machine in lab.group.machines if (core := core_of(machine)) is not None]
     voters = lab.configuration.voters
     voters_up, quorum = sum(machine.member in voters for machine, _ in running), len(voters) // 2 + 1
@@ -32,11 +36,17 @@ def blockers(lab: Lab) -> list[str]:
 
 def why_pending(lab: Lab, request: ClientRequest) -> str:
     """Return why a request has no response."""
-    address, core = -1 - request.operation.client, core_of(request.machine)
+    address = -1 - request.operation.client
     if any(address in (flight.sender, flight.to) for flight in lab.network.flights.values()):
         return "in flight"
-    if core is None or core.role is not Role.LEADER:
-        return f"no response: {request.machine} was down, or crashed before it responded"
+    if not request.has_arrived:
+        return "no response: the request was lost"
+    if request.replica is None:
+        return f"no response: {request.machine} was down"
+    if request.is_response_sent:
+        return "no response: the response was lost"
+    if request.replica is not request.machine.replica:
+        return f"no response: {request.machine} crashed before it responded"
     return "pending"
 
 

@@ -55,6 +55,10 @@ class ClientRequest:
     machine: Machine
     response: str = ""
     is_refused: bool = False
+    has_arrived: bool = False
+    replica: Replica | None = None
+    """The process that received the request, or None if the machine was down. A restart creates another one."""
+    is_response_sent: bool = False
 
     def __str__(self) -> str:
         return f"{call_text(self.operation)} at {self.machine}"
@@ -88,7 +92,7 @@ class Lab:
     def advance(self, session: Session) -> None:
         """Replay the rest of a session that extends this run. Raises BadSession for an impossible step.
 
-        If a bug in the replicas violates an invariant, the run stops there and `failure` is set.
+        If a bug in the replicas violates an invariant, the run stops there and `failure` and `trace.violation` are set.
         """
         assert session.continues(self.session)
         try:
@@ -98,6 +102,7 @@ class Lab:
             raise
         except Exception as error:
             self.failure = error
+            judge(self._end_trace(), error, self.history)
         self.session = session
 
     def seek(self, session: Session, *, milestones_only: bool) -> None:
@@ -115,11 +120,11 @@ class Lab:
 
     def finish(self) -> Trace:
         """Return the trace of the session. The run cannot be extended afterwards."""
+        return self._end_trace() if self.failure is None else self.trace
+
+    def _end_trace(self) -> Trace:
         self.history += [request.operation for request in self.requests if not request.is_refused]
-        trace = self._recorder.end()
-        if self.failure is not None:
-            judge(trace, self.failure, self.history)
-        return trace
+        return self._recorder.end()
 
     def _replay(self, session: Session) -> None:
         for number, step in enumerate(session.steps[len(self.session.steps) :], len(self.session.steps) + 1):
@@ -238,10 +243,12 @@ class Lab:
         self.journal.add(f"Client sends {request}")
 
         def respond(result: Any) -> None:
+            request.is_response_sent = True
             self.network.send(machine.number, -1 - number, lambda: self._responded(request, result))
 
         def handle() -> None:
             machine.touch()
+            request.has_arrived, request.replica = True, machine.replica
             if machine.replica is None:
                 return
             if value is None:

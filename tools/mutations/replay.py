@@ -11,6 +11,7 @@ With neither option, `sim::replay` is the same as `python -m tools.sim replay`.
 
 import os
 import re
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -24,7 +25,7 @@ from tools.common.options import Parser, whole
 from tools.common.preload import NoCompiler
 from tools.mutations.catalogue import entries
 from tools.mutations.lessons import LESSONS, SANDBOX_SCRIPTS, Lesson
-from tools.mutations.mutation import copy_project, mutated
+from tools.mutations.mutation import ROOT, copy_project, mutated
 from tools.scenes import rules
 from tools.scenes.sandbox import LEGEND as SANDBOX_LEGEND
 from tools.scenes.sandbox import SandboxScript, record_in_sandbox
@@ -71,15 +72,26 @@ def list_mutations() -> None:
         print(f"    Scene: {name_of(lesson.shown_by)}")
 
 
-def copy_mutated(name: str, copy: Path) -> None:
-    """Create a mutated copy of the project."""
-    copy_project(copy)
+def run_mutated(name: str, argv: Sequence[str], copy: Path) -> int:
+    """Run the command in a mutated copy of the project, and return its exit status.
+
+    The directory `copy` is filled on first use. It keeps its bytecode, so later runs compile only the mutated file.
+    """
+    if not any(copy.iterdir()):
+        copy_project(copy)
     suite, (_, file, changes) = entries()[name]
-    path = copy / suite.package / file
-    text = mutated(path.read_text(), changes)
+    path = Path(suite.package, file)
+    text = mutated((copy / path).read_text(), changes)
     if text is None:
         raise LookupError(f"{name!r} no longer applies to the code")
-    path.write_text(text)
+    (copy / path).write_text(text)
+    env = {**os.environ, "PYTHONPATH": str(copy), "PYTHONDONTWRITEBYTECODE": "", APPLIED_MUTATION: name}
+    # -P: import from the copy rather than the working directory, where the page is written.
+    command = [sys.executable, "-P", "-m", "tools.mutations.replay", *argv]
+    done = subprocess.run(command, env=env, stdout=subprocess.PIPE, text=True, check=False)
+    shutil.copy2(ROOT / path, copy / path)
+    print(done.stdout, end="")
+    return done.returncode
 
 
 def attempt(script: Script | SandboxScript, seed: int) -> tuple[Trace, Exception | None]:
@@ -109,7 +121,6 @@ def find(script: Script | SandboxScript, seeds: Iterable[int]) -> tuple[int, Tra
 
 def replay_mutated(name: str, lesson: Lesson, options: Any) -> int:
     """Print the trace for a mutation already applied to this copy of the code. Return 0 if it was exposed."""
-    silence_logs()
     seeds = range(1, SEEDS_TRIED + 1) if options.seed is None else [options.seed]
     seed, trace = find(lesson.shown_by, seeds)
     if trace is None:
@@ -126,7 +137,6 @@ def replay_scene(name: str, options: Any) -> int:
     """Print the trace of a scene on the unmodified code. Return 0 if there is no violation."""
     if name not in SCENES:
         raise LookupError(f"{name!r} is not a scene; there are: {', '.join(sorted(SCENES))}")
-    silence_logs()
     seed = 1 if options.seed is None else options.seed
     scene = SCENES[name]
     trace, failure = attempt(scene, seed)
@@ -135,8 +145,8 @@ def replay_scene(name: str, options: Any) -> int:
     return 0 if failure is None else 1
 
 
-def main(argv: Sequence[str]) -> int:
-    """Run the command and return its exit status."""
+def main(argv: Sequence[str], copy: Path | None = None) -> int:
+    """Run the command and return its exit status. Several calls can share a directory `copy`; see `run_mutated`."""
     parser = Parser(prog="./justw sim::replay", description=__doc__.splitlines()[0])
     parser.add_argument(
         "seed", type=whole, nargs="?", help="a seed reported by `sim::run`; optional for a mutation or scene"
@@ -156,12 +166,11 @@ def main(argv: Sequence[str]) -> int:
         lesson = LESSONS[name]
         if os.environ.get(APPLIED_MUTATION) == name:
             return replay_mutated(name, lesson, options)
+        if copy is not None:
+            return run_mutated(name, argv, copy)
         interrupt_on_terminate()
         with tempfile.TemporaryDirectory(prefix="madkv-mistake-") as directory:
-            copy_mutated(name, Path(directory))
-            # -P: import from the copy rather than the working directory, where the page is written.
-            env = {**os.environ, "PYTHONPATH": directory, "PYTHONDONTWRITEBYTECODE": "1", APPLIED_MUTATION: name}
-            return subprocess.run([sys.executable, "-P", "-m", "tools.mutations.replay", *argv], env=env).returncode
+            return run_mutated(name, argv, Path(directory))
     except LookupError as error:
         parser.error(error.args[0])
     except NoCompiler as error:
@@ -175,4 +184,5 @@ APPLIED_MUTATION = "MADKV_PLANTED_MISTAKE"
 if __name__ == "__main__":
     if sys.argv[1:] == ["--list"]:
         run_tool("madkv sim::mistakes", list_mutations)
+    silence_logs()
     run_tool("madkv sim::replay", lambda: main(sys.argv[1:]))

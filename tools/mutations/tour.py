@@ -4,13 +4,13 @@ The two commands of each stop are run verbatim, and the index reuses the tour's 
 """
 
 import html
-import os
+import io
 import re
 import shlex
-import subprocess
 import sys
 import tempfile
 from collections.abc import Sequence
+from contextlib import chdir, redirect_stdout
 from pathlib import Path
 
 import attrs
@@ -19,7 +19,9 @@ from madkv.local.interrupts import interrupt_on_terminate
 from tools.common.entry_point import run_tool
 from tools.common.options import Parser
 from tools.common.transcript import Progress
+from tools.mutations import replay
 from tools.mutations.mutation import ROOT
+from tools.sim.seeds import silence_logs
 
 COMMAND = "    ./justw sim::replay "
 STOP = re.compile(
@@ -62,21 +64,21 @@ def write_tour(directory: Path, chosen: Sequence[Stop]) -> None:
     directory.mkdir(parents=True, exist_ok=True)
     pages = [(stop, run, name) for stop in chosen for run, name in zip(stop.runs, stop.pages, strict=True)]
     progress = Progress()
-    for done, (stop, run, name) in enumerate(pages):
-        progress.show(f"{done} of {len(pages)} pages; now {stop.title}")
-        (directory / name).write_bytes(page_of_run(run))
+    with tempfile.TemporaryDirectory(prefix="madkv-mistake-") as copy:
+        for done, (stop, run, name) in enumerate(pages):
+            progress.show(f"{done} of {len(pages)} pages; now {stop.title}")
+            (directory / name).write_bytes(page_of_run(run, Path(copy)))
     progress.clear()
     (directory / "index.html").write_text(index_of(chosen), encoding="utf-8")
 
 
-def page_of_run(arguments: Sequence[str]) -> bytes:
+def page_of_run(arguments: Sequence[str], copy: Path) -> bytes:
     """Run `./justw sim::replay` with these arguments, and return the page that it writes."""
     with tempfile.TemporaryDirectory(prefix="madkv-tour-") as name:
-        command = [sys.executable, "-P", "-m", "tools.mutations.replay", *arguments]
-        env = {**os.environ, "PYTHONPATH": str(ROOT)}
-        done = subprocess.run(command, cwd=name, env=env, capture_output=True, text=True, check=False)
-        if done.returncode:
-            raise RuntimeError(f"./justw sim::replay {shlex.join(arguments)} failed:\n{done.stdout}{done.stderr}")
+        with chdir(name), redirect_stdout(io.StringIO()) as output:
+            status = replay.main(arguments, copy)
+        if status:
+            raise RuntimeError(f"./justw sim::replay {shlex.join(arguments)} failed:\n{output.getvalue()}")
         (page,) = Path(name).glob("*.html")
         return page.read_bytes()
 
@@ -114,4 +116,5 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 if __name__ == "__main__":
+    silence_logs()
     run_tool("madkv sim::tour", main)

@@ -64,6 +64,7 @@ def _lose_a_write(scene: Scene, leader: Machine, slow: Machine, other: Machine, 
     scene.cut(third)
     scene.hang(slow, 60.0)
     scene.run_for(SOON_SECONDS, scene.write(b"new", leader))
+    scene.run_for(0.01)  # so that the trace shows a response before the power loss, not at the same instant
     scene.lose_power(slow, other)
     scene.heal()
     slow.disk.resume()
@@ -308,7 +309,7 @@ def new_leader_is_read(scene: Scene) -> None:
     assert scene.run_for(ELECTION_SECONDS_MAX, lambda: core_of(successor).role is Role.LEADER), (
         "clients make no progress"
     )
-    scene.hang(third, 0.2)
+    scene.hang(third, 0.4)  # long enough for the trace to report the blocked read
     scene.run_for(SOON_SECONDS, scene.read(successor))
 
 

@@ -168,9 +168,11 @@ class Scene:
         self.world.note("network mended", lambda: "")
 
     def lose_power(self, *machines: Machine) -> None:
-        """Crash machines, losing all state that is not on disk."""
+        """Crash machines, losing all state that is not on disk, including the write that a stalled disk has started."""
         for machine in machines:
             self.world.note("crash", lambda machine=machine: str(machine))  # type: ignore[misc]
+            if machine.disk.hangs:
+                machine.disk.end_work(is_done=False)
             machine.crash()
         self.group.check()
 

@@ -110,7 +110,7 @@ def judge(trace: Trace, failure: Exception, history: Sequence[Operation]) -> Non
     else:
         about = found.groupdict() if found is not None else {}
         entry, term = int(about.get("entry") or 0), int(about.get("term") or 0)
-        reasons = _whereabouts(trace, entry) + _outcomes(words) or _leaders_of(trace, term)
+        reasons = _whereabouts(trace, entry) + _outcomes(words) + _leaders_of(trace, term, entry)
         if not reasons:
             entry, reasons = _missing(trace)
         reasons += [guarantee.shown] if guarantee.shown else []
@@ -184,10 +184,11 @@ def _state_of(trace: Trace, lane: Lane) -> State:
     return next(state for state in reversed(trace.states) if state.lane is lane)
 
 
-def _leaders_of(trace: Trace, term: int) -> list[str]:
-    """Return lines that name the replicas that were elected in a term."""
+def _leaders_of(trace: Trace, term: int, missing: int) -> list[str]:
+    """Return lines that name the replicas that were elected in a term, and the committed entry they lack, if any."""
     won = [event for event in trace.events if event.term == term > 0 and event.text.startswith("is the leader")]
-    return [f"{event.lane.name} {event.text}." for event in won if event.lane is not None]
+    lacks = f" It does not have the committed entry {missing}." if missing else ""
+    return [f"{event.lane.name} {event.text}.{lacks}" for event in won if event.lane is not None]
 
 
 def explain_rule_violation(trace: Trace) -> None:

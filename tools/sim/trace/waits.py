@@ -61,7 +61,9 @@ def _to_commit(core: RaftCore, name: NameOf) -> Iterator[Wait]:
     term = log.term_of(counted)
     if counted < first:
         holders = [voter for voter, index in on_disk.items() if index >= first]
-        text = f"cannot commit {span(first, log.last_index)}: only {_of(holders, voters, name)} stored entry {first}"
+        # Other voters may have the entry too: a leader counts only the replies that it has received in its term.
+        why = f"only {_of(holders, voters, name)} acknowledged entry {first} in this term"
+        text = f"cannot commit {span(first, log.last_index)}: {why}"
         yield Wait(f"commit {first}", text, range(first, log.last_index + 1))
     elif term != core.term:
         holders = [voter for voter, index in on_disk.items() if index >= counted]
@@ -87,7 +89,7 @@ def _to_tell_followers(core: RaftCore, leading: Leadership, name: NameOf) -> Ite
 def _to_answer_reads(core: RaftCore, leading: Leadership) -> Iterator[Wait]:
     if leading.reads.waiting and core.log.term_of(core.commit_index) != core.term:
         why = f"it has committed no entry in its current term, {core.term}, so it cannot know what else is committed"
-        yield Wait(f"first entry of {core.term}", f"does not serve a read yet: {why} (8)", is_usual=False)
+        yield Wait(f"first entry of {core.term}", f"does not serve a read yet: {why} (8)")
     elif leading.reads.rounds:
         why = "no majority has confirmed its leadership since the read arrived"
         yield Wait(f"read {leading.reads.rounds[0][0]}", f"does not serve a read: {why} (8)")
@@ -97,9 +99,9 @@ def _for_votes(core: RaftCore, name: NameOf) -> Wait:
     voters = core.configuration.voters
     if core.role is Role.CANDIDATE:
         granted = [member for member, is_granted in core._votes.items() if is_granted]
-        return Wait(f"lead {core.term}", f"is not elected: only {_of(granted, voters, name)} voted for it")
+        return Wait(f"lead {core.term}", f"is not elected: it has the votes of only {_of(granted, voters, name)}")
     willing = _of(core._pre_votes, voters, name)
-    return Wait(f"stand {core.term}", f"does not start an election: only {willing} would vote for it")
+    return Wait(f"stand {core.term}", f"does not start an election: it has the PreVotes of only {willing}")
 
 
 def _of(members: Collection[Member], voters: Collection[Member], name: NameOf) -> str:
