@@ -14,7 +14,7 @@ from madkv.node_id import NodeId, parse_node
 from madkv.operate.groups import LEADERLESS_SECONDS_MAX, POLL_SECONDS, Groups
 from madkv.partitions import MANAGERS
 from madkv.status.health import Statuses, group_of, leader_of, slot_state, slots_of, spare_machines, why_needed
-from madkv.status.machines import outages
+from madkv.status.machines import with_outages
 from madkv.status.survey import ClusterStatus, survey_cluster
 from madkv.wire import codec
 from madkv.wire.boxes import field
@@ -57,7 +57,7 @@ def remove(address: str, managers: str) -> int:
 
 def _way_out(statuses: Statuses) -> str:
     """Return the advice for a group without a leader. Only an election is worth waiting for."""
-    return "; ".join(line for line in outages(statuses) if "no majority" in line) or "try again"
+    return "; ".join(line for line in with_outages(statuses, []) if "no majority" in line) or "try again"
 
 
 def _await_reconfiguration(others: str, disks: Mapping[NodeId, str]) -> ClusterStatus | None:

@@ -73,14 +73,14 @@ def survival(statuses: Statuses) -> list[str]:
     return [*lines, f"survives no loss of a machine{': add one' * (len(machines) == 2)}"]
 
 
-def outages(statuses: Statuses) -> list[str]:
-    """Return the problem lines that name the missing machines or voters, the consequence, and the remedy."""
+def with_outages(statuses: Statuses, ailments: list[str]) -> list[str]:
+    """Return the nodes' problems, preceded by the machines that are down, and followed by any other missing voters."""
     machines = machines_of(statuses)
     down = [machine for machine in machines if not machine.answers]
     lost = [group for group in _groups(statuses) if _has_lost_quorum(statuses, group)]
     of_machines = {node for machine in down for node in machine.nodes}
     by_nodes = [group for group in lost if not of_machines.issuperset(_silent_voters(statuses, group))]
-    lines = [_missing_voters(statuses, group) for group in by_nodes]
+    lines = [*ailments, *(_missing_voters(statuses, group) for group in by_nodes)]
     if not down:
         return lines
     faults = statuses.faults if isinstance(statuses, StatusMap) else {}

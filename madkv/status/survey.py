@@ -156,7 +156,7 @@ class Survey:
             if status and node.partition is None and (self._map is None or status.get("epoch", 0) > self._map.epoch):
                 self._map = ask_map(self._addresses[node.place], self._files) or self._map
         pages = {node: page_at(status, self._addresses[node.place]) for node, status in results.items() if status}
-        ailments = [*machines.outages(results), *health.ailments(results, self._map)]
+        ailments = machines.with_outages(results, health.ailments(results, self._map))
         return ClusterStatus(time.monotonic(), results, self._map, ailments, health.warnings(results), pages)
 
 

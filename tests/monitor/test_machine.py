@@ -9,6 +9,7 @@ import pytest
 
 from madkv.client.blocking import BlockingClient
 from madkv.errors import TimedOut
+from madkv.storage.machine_record import read_record
 from tests.monitor.daemons import get_json, samples, value
 from tests.monitor.test_alerts import RULES
 from tests.monitor.test_daemons import wait_until
@@ -25,6 +26,7 @@ def test_metrics_status_and_notices_of_machines(tmp_path: Path) -> None:
         assert ([each["address"] for each in found["machines"]], found["survives"]) == ([first.address], 0)
 
         second = stack.enter_context(StoreProcess(tmp_path / "1", "--join", first.address, "--http", http))
+        assert second.wait_for(r"status page at (\S+)")[1] == url
         wait_until(lambda: samples(url).get("madkv_disks", {}).get((("state", "standby"),)) == 2)
         metrics = samples(url)
         assert len(metrics["madkv_info"]) == 1, "alerts join with it by instance"
@@ -39,10 +41,11 @@ def test_metrics_status_and_notices_of_machines(tmp_path: Path) -> None:
 
         third = stack.enter_context(StoreProcess(tmp_path / "2", "--join", first.address))
         wait_until_it_survives(first.address)
+        wait_until(lambda: (record := read_record(tmp_path / "2")) is not None and bool(record.peers))
         third.end()
         line = f"{third.address} is down; the store survives no further loss"
         wait_until(lambda: line in get_json(url, "/cluster.json")[1]["ailments"])
-        wait_until(lambda: f"unwell: {line}" in status(first.address))
+        wait_until(lambda: f"unwell: {line}" in madkv("status", "--dir", tmp_path / "2").stdout)  # a peer responds
 
         first.end()
         second.end()

@@ -117,7 +117,7 @@ def test_separate_servers_without_a_majority_are_named_with_their_addresses() ->
     store.responses["s0@kv0:2"] = store.responses["s0@kv0:1"]
     store.change("s0@kv0:2", role="candidate", leader=None)
     cluster = store.poll()
-    assert cluster.ailments[0].startswith("group s0 has no majority: start s0.1 at kv1:2 or s0.2 at kv2:2. After a ")
+    assert cluster.ailments[-1].startswith("group s0 has no majority: start s0.1 at kv1:2 or s0.2 at kv2:2. After a ")
     assert facts(cluster)["machines"] == []
 
 
