@@ -1,6 +1,7 @@
 """Cross-partition transactions in every client, against real state machines."""
 
 import asyncio
+import math
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -10,12 +11,15 @@ import pytest_twisted  # type: ignore[import-untyped]
 from twisted.internet.defer import Deferred, gatherResults
 
 from madkv.client.aio import AsyncioDriver
+from madkv.client.api import TwistedClient
 from madkv.client.coordination.two_phase import TwoPhaseState
+from madkv.client.core.turns import Turns
 from madkv.errors import Abandoned, Busy, InvalidArgument, LockLost, NotLeader, Rejected
 from madkv.limits import SESSION_CALLS_MAX
 from madkv.server.txn import lock_waits
 from madkv.state.operations import Settle
 from madkv.wire.transactions import Change, Checks
+from madkv.wire.turns import key_range
 from madkv.wire.two_phase import RESOLVE_COMMIT, PreparedTransaction, TransactionId, encode_prepare
 from madkv.wire.writes import COMMIT, PREPARE, PUT, Writes, single
 from tests.client.cluster_in_process import (
@@ -367,3 +371,29 @@ async def test_get_many_does_not_wait_for_a_lock_between_its_keys() -> None:
         cluster.groups[0].replica.propose(single(PREPARE, b"b", encode_prepare(txn)), lambda outcome: None)
         assert await store.get_many([b"a", b"c", b"q"]) == dict.fromkeys([b"a", b"c", b"q"])
         assert cluster.groups[0].machine.prepared.writer_of(b"b")
+
+
+@pytest_twisted.ensureDeferred
+async def test_concurrent_reads_share_one_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+    """If each read took turns, the transaction could hold one in a later group while it waits in an earlier one."""
+    taken: list[list[int]] = []
+    take = Turns.take
+
+    def recording(turns: Turns, wanted: dict[int, Any]) -> Any:
+        taken.append(sorted(wanted))
+        return take(turns, wanted)
+
+    async def read(txn: Any) -> Any:
+        return await gatherResults([txn.get(key) for key in ACCOUNTS])
+
+    monkeypatch.setattr(Turns, "take", recording)
+    async with Cluster(*THREE) as cluster:
+        client = TwistedClient(network, managers=cluster.managers_text)
+        ranges = dict.fromkeys(map(key_range, ACCOUNTS), True)
+        client._calls.contended.update(dict.fromkeys(ranges, (math.inf, ranges)))
+        assert await client.transact(read) == [None, None]
+        await client.close()
+        while any(group.servers[0].factory.turn_queue.turns for group in cluster.groups):
+            await turn()
+        await settled(cluster)
+    assert taken == [[0, 2]]

@@ -10,7 +10,7 @@ from tools.sim.liveness import LivenessSimulation
     ("victim", "adversary", "seed"),
     [
         pytest.param(Calls.put, Calls.read_at_participant, 1, marks=pytest.mark.ci),
-        pytest.param(Calls.long_function, Calls.write_at_coordinator, 1, marks=pytest.mark.ci),
+        pytest.param(Calls.long_function, Calls.write_at_coordinator, 4, marks=pytest.mark.ci),
         *[
             pytest.param(victim, adversary, seed, marks=pytest.mark.full)
             for victim, adversary in (

@@ -219,14 +219,28 @@ class Turn:
     def __init__(self, ops: StoreOps) -> None:
         self._ops = ops
         self._ranges: Footprint = {}
+        self._followers: list[Any] | None = None  # while `expect` takes a turn: the waiters of concurrent reads
 
     async def expect(self, first: Range) -> Prefetched:
-        """Take a turn up front if the range that an attempt reads first was recently contended."""
+        """Take a turn up front if the range that an attempt reads first was recently contended.
+
+        Concurrent reads share that turn. Taking one each would break the group order, and could deadlock.
+        """
+        if self._followers is not None:
+            self._followers.append(waiter := self._ops.driver.waiter())
+            shared: Prefetched = await waiter
+            return shared
         until, ranges = self._ops.contended.get(first, (0.0, {}))
         if until <= self._ops.now():
             return {}
-        self._ranges = ranges
-        prefetched = await self._read([start or b"\0" for start, _ in ranges], ranges)
+        self._ranges, self._followers = ranges, []
+        prefetched: Prefetched = {}
+        try:
+            prefetched = await self._read([start or b"\0" for start, _ in ranges], ranges)
+        finally:
+            followers, self._followers = self._followers, None
+            for waiter in followers:
+                self._ops.driver.succeed(waiter, prefetched)
         if until <= self._ops.now():  # the turn was slow to arrive, so the keys are still contended
             self._remember(ranges)
         return prefetched
