@@ -1,6 +1,7 @@
 """MadKV packaging: `pip install .` provides the twistd plugins and the `madkv` command."""
 
 import re
+import tempfile
 from pathlib import Path
 
 from setuptools import find_packages, setup
@@ -42,6 +43,10 @@ DEV = [*RECIPES, *REPORT, *TEST]
 # Available only on some platforms.
 FUZZ = ["atheris>=3,<4"]
 
+# setuptools never cleans `build/`. If it were kept, an upgrade or rollback from the same checkout would also install
+# the other version's modules.
+BUILD = tempfile.TemporaryDirectory(prefix="madkv-build-")
+
 setup(
     name="madkv",
     version=VERSION,
@@ -77,5 +82,6 @@ setup(
         "fuzz": FUZZ,
     },
     entry_points={"console_scripts": ["madkv = madkv.cli:main"], "pytest11": ["madkv = madkv.pytest_plugin"]},
+    options={"build": {"build_base": BUILD.name}},
     zip_safe=False,
 )

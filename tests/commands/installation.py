@@ -39,3 +39,4 @@ def pip_install(prefix: Path, requirement: str = ".") -> None:
         run(sys.executable, "-m", "venv", "--without-pip", prefix, cwd=source)
     pip = [sys.executable, "-m", "pip", "--python", prefix / "bin/python"]
     run(*pip, "install", "--disable-pip-version-check", requirement, cwd=source)
+    assert not (source / "build").exists(), "the next installation from this checkout would include these modules"
