@@ -140,7 +140,7 @@ def identify(path: Path) -> Report:
         try:
             report.identity = Identity.from_json(_text(path / IDENTITY_FILE) or "")
         except WrongDirectory as error:
-            report.damaged(f"{IDENTITY_FILE}: {error}")
+            raise WrongDirectory(f"{path} has {error}: check it with the version that wrote it") from None
         except ValueError:
             report.damaged(f"{IDENTITY_FILE} cannot be read")
     if CREATING_FILE in names:

@@ -300,7 +300,8 @@ def test_another_directorys_data_is_reported(path: Path) -> None:
         (path / IDENTITY_FILE).write_text(wrong)
         assert damage(path) == ["IDENTITY cannot be read"]
     (path / IDENTITY_FILE).write_text(json.dumps(facts | {"layout": LATEST + 1}))
-    assert damage(path) == [f"IDENTITY: layout {LATEST + 1}; this version of MadKV knows layouts up to {LATEST}"]
+    with pytest.raises(WrongDirectory, match=f"layout {LATEST + 1}; .* check it with the version that wrote it"):
+        report_of(path)
     (path / IDENTITY_FILE).unlink()
     report = report_of(path)
     assert list(report.damage) == ["IDENTITY is missing"]
