@@ -9,7 +9,7 @@ from typing import Any
 
 from madkv.addresses import show_address
 from madkv.manager.placement import ClusterFSM
-from madkv.node.node import ReplicaHost
+from madkv.node.replica_host import ReplicaHost
 from madkv.partitions import MANAGERS
 from madkv.raft.messages import EntryKind
 from madkv.state.operations import decode

@@ -28,9 +28,10 @@ from madkv.manager.placement import ClusterFSM
 from madkv.manager.registrar import Registrar, new_cluster_advice
 from madkv.manager.service import ManagerFactory
 from madkv.node.daemon import daemon
-from madkv.node.node import Node, ReplicaHost
+from madkv.node.node import Node
 from madkv.node.options import COMMON_OPTIONS, NodeOptions, Setup, usage_errors
 from madkv.node.reactor import installed_reactor
+from madkv.node.replica_host import ReplicaHost
 from madkv.node_id import parse_node
 from madkv.partitions import MANAGERS
 from madkv.raft.configuration import Configuration, Member

@@ -13,39 +13,33 @@ from typing import TYPE_CHECKING, Any
 
 import attrs
 from twisted.application.service import Service
-from twisted.internet.defer import Deferred, maybeDeferred, succeed
+from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.internet.error import CannotListenError
 from twisted.internet.interfaces import IListeningPort, IReactorSocket
 from twisted.internet.threads import deferToThread
 from twisted.logger import Logger
 
-from madkv.addresses import WILDCARDS, Address, is_loopback, parse_address, show_address
-from madkv.errors import MadKVError, Rejected
+from madkv.addresses import Address, is_loopback, show_address
+from madkv.errors import MadKVError
 from madkv.levels import JOINT_CONSENSUS_LEVEL
 from madkv.limits import TRANSFER_LAG_ENTRIES_MAX
 from madkv.monitor.daemon import NodeInternals
 from madkv.node.address_cache import AddressCache
-from madkv.node.clones import CloneGuard, Incarnation
-from madkv.node.discovery import Discovery
+from madkv.node.clones import CloneGuard
 from madkv.node.options import Setup
 from madkv.node.peer_port import Introduce, PeerFactory
-from madkv.node.peers import PeerLinks
 from madkv.node.process import STOP_SECONDS_MAX, Process, is_in_background
+from madkv.node.replica_host import Dependencies, ReplicaHost
 from madkv.os_errors import holder_of_port
 from madkv.partitions import MANAGERS
-from madkv.raft.bounds import IDLE_HEARTBEAT_TICKS, STALLED_TICKS
+from madkv.raft.bounds import IDLE_HEARTBEAT_TICKS
 from madkv.raft.configuration import Configuration, Member
 from madkv.raft.core import RaftCore
-from madkv.raft.messages import Message
-from madkv.raft.progress import Flow
 from madkv.raft.replacement import next_step
-from madkv.replica.disk import Disk, DiskThread
-from madkv.replica.group_level import GroupLevel
-from madkv.replica.interfaces import FSM, TICK_SECONDS, Tuning
-from madkv.replica.replica import Replica
-from madkv.rpc.log_throttle import RepeatingWarning, ThrottledLog
+from madkv.replica.disk import DiskThread
+from madkv.replica.interfaces import FSM, Tuning
 from madkv.rpc.server import RPCServerFactory
-from madkv.storage.directory import Directory, Identity, new_disk_id
+from madkv.storage.directory import Directory, new_disk_id
 from madkv.storage.durable import DurableStorage
 from madkv.storage.overlay import OverlaidPairs
 from madkv.tls import ROLES, name_of, roles_of
@@ -61,24 +55,6 @@ NO_MEMBERS = Configuration(frozenset())
 """A placeholder for the first configuration when the store already has one."""
 SILENT_TICKS = 2 * IDLE_HEARTBEAT_TICKS
 """A learner that has been unresponsive for this long is not promoted: every later write would need a second voter."""
-LEADER_TRANSFER_SECONDS_MAX = 1.5
-"""How long a leader waits for a leadership transfer to complete."""
-
-
-@attrs.frozen
-class Dependencies:
-    """A replica's I/O and other injected dependencies."""
-
-    storage: Any
-    """A DurableStorage, or its in-memory equivalent."""
-    pairs: Any
-    """OverlaidPairs on top of it, or the MemoryStore."""
-    disk: Disk
-    draw: Callable[[int], int]
-    tuning: Tuning
-    links: Callable[..., Any] = PeerLinks
-    """The PeerLinks factory."""
-    close_disk: Callable[[], Deferred[None]] = lambda: succeed(None)
 
 
 def _jittered_tuning(draw: Callable[[int], int]) -> Tuning:
@@ -96,197 +72,6 @@ def _jittered_tuning(draw: Callable[[int], int]) -> Tuning:
         flush_rows=default.flush_rows * percent // 100,
         replay_bytes=default.replay_bytes * percent // 100,
     )
-
-
-class ReplicaHost:
-    """A node's running replica. Its store stays open until `stop`."""
-
-    log = Logger()
-
-    def __init__(self, node: "Node", identity: Identity, dependencies: Dependencies) -> None:
-        """Prepare the replica for this disk identity. Raises MadKVError."""
-        setup, failed = node.setup, node.process.fail
-        reactor = self._reactor = node.reactor
-        group = self.group = setup.group
-        self._cluster = identity.cluster
-        self._on_leader_change = node.leadership_changed
-        self._waiting_for_change: list[Deferred[None]] = []
-        self._leader_changed = reactor.seconds()
-        line = "group {group} has had no leader for {seconds:.0f} s, as far as this replica knows"
-        self._leaderless_warning = RepeatingWarning(reactor, self.log, line, group=group)
-        self._transfers = ThrottledLog(reactor, self.log)
-        self.member = Member(setup.number, identity.disk)
-        self.storage = dependencies.storage
-        self.pairs = dependencies.pairs
-        self.fsm = node.create_fsm(dependencies.pairs)
-        self._close_disk = dependencies.close_disk
-        self._guard = node.clone_guard
-        self._discovery: Discovery | None = None
-        self.links = dependencies.links(
-            reactor,
-            identity.cluster,
-            group,
-            self.member,
-            setup.p2p_port or 0,
-            setup.peers,
-            self._receive,
-            lambda why: failed(Rejected(why)),
-            node.tls,
-            lambda: self.fsm.level,
-            node.address_cache,
-        )
-        self.replica: Replica = Replica(
-            self.member,
-            self.storage,
-            self.pairs,
-            dependencies.disk,
-            reactor,
-            self.links.send,
-            dependencies.draw,
-            failed,
-            dependencies.tuning,
-            machine=self.fsm,
-            leadership_changed=self._leadership_changed,
-            members_changed=node.members_changed,
-        )
-        self.level = GroupLevel(self.replica, group, self.links.known_level, reactor)
-        self.links.on_event = lambda what, replica: self.replica.events.add(what, peer=replica)
-        self.links.on_removed = lambda why: node.process.leave(why)
-        self.links.is_former = lambda *peer: any(each.recognise_former(*peer) for each in node.process.nodes)
-        if setup.address is not None:
-            address, self._discovery = parse_address(setup.address), Discovery(reactor, setup, self.links, node.tls)
-            self.links.advertised = None if address[0] in WILDCARDS else address
-            self.links.incarnation = Incarnation(b"%016x" % dependencies.draw(1 << 64), reactor.seconds())
-            self.links.on_unreachable, self.links.on_rival = self._discovery.search, self._guard.rival_found
-
-    def _receive(self, message: Message) -> None:
-        self.replica.receive(message)
-        if self._guard.is_suspect and self.replica.core.lost_index:
-            self._guard.exit("it lacks writes that the original has acknowledged")
-
-    def start(self, peer_service: PeerFactory) -> None:
-        """Connect to the peers, accept their connections, and start the replica."""
-
-        def connect() -> None:
-            peer_service.attach(self.links)
-            self.links.start()
-
-        for member in self.replica.core.configuration.members:
-            self.links.expect(member.replica)
-        if self._discovery is None:
-            connect()
-        else:
-            self._discovery.check_previous_address(self._guard, connect)
-        self._leaderless_warning.start()
-        self.replica.start()
-
-    async def stop(self) -> None:
-        """Transfer leadership if possible, then stop the replica and close its connections and store."""
-        if self.replica.transfer_leadership():
-            await self._until(lambda: not self.leads)
-        self.replica.stop()
-        self._leaderless_warning.stop()
-        if self._discovery is not None:
-            self._discovery.stop()
-        await self.links.stop()
-        await self._close_disk()
-        self.storage.close()
-
-    async def _until(self, predicate: Callable[[], bool]) -> None:
-        """Wait until `predicate` holds after a leader change, for at most LEADER_TRANSFER_SECONDS_MAX."""
-        deadline = self._reactor.seconds() + LEADER_TRANSFER_SECONDS_MAX
-        while not predicate() and (seconds_left := deadline - self._reactor.seconds()) > 0:
-            change: Deferred[None] = Deferred()
-            self._waiting_for_change.append(change)
-            change.addTimeout(seconds_left, self._reactor, lambda result, seconds: None)
-            await change
-
-    async def transfer_leader(self, number: int) -> int:
-        """Transfer leadership to the given replica, and return its term.
-
-        Raises NotLeader if this replica is not the leader. Raises Rejected if the target is not a voter, is
-        unresponsive, lags by more than TRANSFER_LAG_ENTRIES_MAX, or does not take over in time.
-        """
-        replica, group, core = self.replica, self.group, self.replica.core
-        if not self.leads:
-            raise replica.not_leader()
-        to = next((member for member in sorted(core.configuration.members) if member.replica == number), None)
-        if to is None:
-            numbers = ", ".join(str(member.replica) for member in sorted(core.configuration.members))
-            raise Rejected(f"group {group} has no replica {number}: its replicas are {numbers}")
-        if to == self.member:
-            return core.term
-        if to not in core.configuration.voters:
-            raise Rejected(f"replica {number} of group {group} is not a voter yet: it is catching up on a new disk")
-        progress = core.progress[to]
-        lag = core.log.last_index - progress.match_index
-        if progress.flow is Flow.SNAPSHOT or lag > TRANSFER_LAG_ENTRIES_MAX:
-            raise Rejected(f"replica {number} of group {group} is {lag:,} entries behind: wait until it has caught up")
-        if not replica.transfer_leadership(to):
-            raise Rejected(f"replica {number} of group {group} does not respond to its leader")
-        self._transfers.emit(f"transferring leadership of group {group} to replica {number}")
-        await self._until(lambda: core.leader not in (None, self.member))
-        if replica.leads:
-            raise Rejected(
-                f"replica {number} of group {group} has not taken over in time: this replica is still the leader"
-            )
-        if core.leader != to:
-            raise replica.not_leader()
-        return core.term
-
-    @property
-    def leads(self) -> bool:
-        """Return whether this replica believes that it is the leader."""
-        return self.replica.leads
-
-    def status(self) -> dict[str, Any]:
-        """Return the replica's state for the Status response. Numbers are log indexes, bytes or seconds."""
-        core = self.replica.core
-        return {
-            "group": self.group,
-            "replica": self.member.replica,
-            "disk": self.member.disk.hex(),
-            **({} if self._discovery is None else {"incarnation": self.links.incarnation.id.decode()}),
-            "role": core.role.value,
-            "term": core.term,
-            "level": self.fsm.level,
-            "leader": None if core.leader is None else core.leader.replica,
-            "leaderless_seconds": 0 if core.leader else int(self._reactor.seconds() - self._leader_changed),
-            "commit": core.commit_index,
-            "applied": self.fsm.last_applied,
-            "last": core.log.last_index,
-            "first": core.log.first_index,
-            "durable_applied": self.storage.applied_index,
-            "forgotten": core.lost_index,
-            "voters": sorted(str(member) for member in core.configuration.voters),
-            "learners": sorted(str(member) for member in core.configuration.learners),
-            "match": {str(member): progress.match_index for member, progress in core.progress.items()},
-            "data_bytes": self.storage.file.used_bytes,
-            "log_bytes": self.storage.log_bytes,
-            "stalled_seconds": int(core.stalled_ticks * TICK_SECONDS) if core.stalled_ticks >= STALLED_TICKS else 0,
-            "events": self.replica.events.recent(),
-        }
-
-    def _leadership_changed(self) -> None:
-        core = self.replica.core
-        self._leader_changed = self._reactor.seconds()
-        if core.leader is None:
-            self._leaderless_warning.start()
-        else:
-            self._leaderless_warning.stop()
-        if core.leader is not None and self._cluster:  # an in-memory server is always the leader
-            self.log.info(
-                "replica {leader} leads group {group} in term {term}{here}",
-                leader=core.leader.replica,
-                group=self.group,
-                term=core.term,
-                here=" (this one)" if core.leader == self.member else "",
-            )
-        waiting, self._waiting_for_change = self._waiting_for_change, []
-        for change in waiting:
-            if not change.called:  # its timeout may already have fired it
-                change.callback(None)
-        self._on_leader_change()
 
 
 class Node(Service):

@@ -16,7 +16,7 @@ from twisted.logger import Logger
 
 from madkv.errors import Busy, InternalError, ScanExpired
 from madkv.limits import BACKUP_GROWTH_BYTES, BACKUP_IDLE_SECONDS_MAX, BACKUP_SECONDS_MAX, BACKUPS_MAX
-from madkv.node.node import ReplicaHost
+from madkv.node.replica_host import ReplicaHost
 from madkv.ranges import Ownership
 from madkv.replica.proposals import result_of
 from madkv.rpc.log_throttle import ThrottledLog

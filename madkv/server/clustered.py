@@ -16,8 +16,9 @@ from twisted.internet.threads import deferToThread
 from madkv.addresses import Address, show_address
 from madkv.client.api import ReactorDriver
 from madkv.errors import Interrupted, NotLeader, ProtocolError, Rejected, Removed
-from madkv.node.node import NO_MEMBERS, Node, ReplicaHost
+from madkv.node.node import NO_MEMBERS, Node
 from madkv.node.options import Setup
+from madkv.node.replica_host import ReplicaHost
 from madkv.partitions import group_name
 from madkv.raft.configuration import Configuration, Member
 from madkv.ranges import NOTHING, Ownership

@@ -8,8 +8,9 @@ from typing import Any
 from madkv.addresses import Address, show_address
 from madkv.limits import KIB
 from madkv.monitor.daemon import NodeInternals
-from madkv.node.node import Dependencies, Node, ReplicaHost
+from madkv.node.node import Node
 from madkv.node.options import Setup
+from madkv.node.replica_host import Dependencies, ReplicaHost
 from madkv.raft.bounds import Bounds
 from madkv.raft.configuration import DISK_ID_BYTES, Configuration, Member
 from madkv.replica.disk import InlineDisk

@@ -14,8 +14,9 @@ from madkv.addresses import Address, show_address
 from madkv.errors import Rejected
 from madkv.limits import CONNECTIONS_MAX
 from madkv.manager.tap import Manager
-from madkv.node.node import Dependencies, Node
+from madkv.node.node import Node
 from madkv.node.options import Setup
+from madkv.node.replica_host import Dependencies
 from madkv.partitions import MANAGERS, group_name
 from madkv.raft.configuration import Configuration
 from madkv.replica.disk import InlineDisk

@@ -18,6 +18,7 @@ from madkv.manager import tap as manager
 from madkv.manager.placement import ClusterFSM
 from madkv.node import node
 from madkv.node.options import Setup
+from madkv.node.replica_host import Dependencies, ReplicaHost
 from madkv.partitions import MANAGERS
 from madkv.raft.configuration import Configuration, Member
 from madkv.raft.messages import Message
@@ -98,7 +99,7 @@ class Node(Machine):
         self.group.retired.append(self.process)
         reactor.run(self.process.startService)
 
-    def begun(self, host: node.ReplicaHost) -> None:
+    def begun(self, host: ReplicaHost) -> None:
         """Instrument a replica that is about to start."""
         self.pairs = host.pairs
         self._begin(host.replica, host.storage)
@@ -281,7 +282,7 @@ class _Simulated(node.Node):
         """Return the machine's directory."""
         return SimulatedDirectory(self.place)
 
-    def open_dependencies(self, first: Configuration) -> node.Dependencies:
+    def open_dependencies(self, first: Configuration) -> Dependencies:
         """Return simulated dependencies."""
         place, group = self.place, self.place.group
         if self._directory.is_new:
@@ -289,11 +290,11 @@ class _Simulated(node.Node):
         storage = FakeStorage(place.disk_image, first)
         self._directory.made()
         disk = _Disk(place, self.reactor)
-        return node.Dependencies(
+        return Dependencies(
             storage, OverlaidPairs(storage), disk, group.world.rng.randrange, group.tuning, lambda *_: _Links(place)
         )
 
-    def attach(self, host: node.ReplicaHost) -> None:
+    def attach(self, host: ReplicaHost) -> None:
         """Instrument the replica."""
         if self.place.known_level < LATEST:
             host.level.is_initialised = lambda then: True  # type: ignore[method-assign]

@@ -12,7 +12,7 @@ JOINED = """        self.learn(assignment.addresses, assignment.left)
 MUTATIONS: list[Mutation] = [
     (
         "a replica that fails only closes its port",
-        "node/node.py",
+        "node/replica_host.py",
         [
             (
                 "failed = node.setup, node.process.fail",
