@@ -271,7 +271,9 @@ class Registrar:
         """
         state = self._fsm
         before = state.addresses[place]
-        if await self._probe(address) != place or await self._is_at(place, before):
+        # A machine that listens on all interfaces still responds at an address that no other machine can use.
+        is_local = before[0] in WILDCARDS or (is_loopback(before[0]) and not is_loopback(address[0]))
+        if await self._probe(address) != place or (not is_local and await self._is_at(place, before)):
             return
         if state.addresses.get(place) == before:  # otherwise it was removed or moved in the meantime
             swap = {before: address, address: before}

@@ -23,6 +23,7 @@ from tests.processes import ROOT
 NOT_RUN = {
     r"^\w+[$#] ": "needs several hosts: tests/e2e/test_deployment.py runs it, with the plain installation",
     r"--join|^export MADKV_CERTIFICATES|^madkv remove": "needs several hosts, like its twin in test_deployment.py",
+    r"^madkv start --peers": "needs several hosts; tests/machine/test_fail_closed.py runs it on loopback",
     r"^(python3 -m venv /opt/|ln -s |useradd |cp contrib/|systemctl )": "changes the system's configuration",
     r"^pip install (\.|'\.\[http\]')$": "this is how the `plain` and `http` sets are installed for these tests",
     r"^git checkout ": "not a command of MadKV",
