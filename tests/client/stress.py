@@ -271,6 +271,9 @@ def stress(address: str, seed: int, is_secure: bool) -> None:
     sys.unraisablehook = main.unraisable
     shared.CLOSE_SECONDS_MAX = rng.choice([0, PATIENCE_SECONDS])  # with 0, `close` aborts other threads' calls
 
+    for _ in range(8):  # each `close` makes the threads race for a new background thread
+        acquire_together(run)
+        run.close()
     held, started = acquire_together(run), threading.Event()
     watchers = in_threads(partial(follow, run, started))
     assert started.wait(PATIENCE_SECONDS)

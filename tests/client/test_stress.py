@@ -13,7 +13,7 @@ from tests.certified import Certificates
 from tests.processes import ROOT, ServerProcess
 
 
-@pytest.mark.parametrize("tls", [False, True], ids=["plain", "tls"])
+@pytest.mark.parametrize("tls", [False, pytest.param(True, marks=pytest.mark.ci)], ids=["plain", "tls"])
 @pytest.mark.parametrize("seeds", [1, pytest.param(30, marks=pytest.mark.full)])
 def test_threads_forks_signals_and_close(server: ServerProcess, tmp_path: Path, tls: bool, seeds: int) -> None:
     env = dict(os.environ)
