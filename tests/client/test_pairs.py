@@ -14,7 +14,7 @@ from twisted.internet.threads import deferToThread
 from madkv.client.aio import AsyncClient
 from madkv.client.api import TwistedClient
 from madkv.client.blocking import BlockingClient
-from madkv.client.coordination import transactions
+from madkv.client.coordination import operations
 from madkv.client.core.pairs import AsyncPairs, Pages
 from madkv.errors import Busy, InUse, InvalidArgument, Rejected, TimedOut
 from madkv.levels import LATEST
@@ -233,7 +233,7 @@ def delete_range(store: Any, *bounds: Any, **given: Any) -> Awaitable[int]:
 @pytest.fixture
 def short_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     """Limit each write to deleting three pairs."""
-    monkeypatch.setattr(transactions, "encode_range_delete", lambda before: encode_range_delete(before, 3))
+    monkeypatch.setattr(operations, "encode_range_delete", lambda before: encode_range_delete(before, 3))
 
 
 def raise_level(cluster: Cluster) -> None:
@@ -314,7 +314,7 @@ def test_a_timeout_in_the_middle_says_that_pairs_were_deleted() -> None:
     steps: Any = StoreOps()
     for _ in range(2):  # the second time, nothing is deleted
         with pytest.raises(asyncio.CancelledError):
-            finished(transactions.delete_range(steps, None, None, b"k"))
+            finished(operations.delete_range(steps, None, None, b"k"))
         assert steps.notes == ["2,000 pairs of the range were deleted"]
 
 

@@ -227,7 +227,7 @@ async def test_a_wait_can_be_cancelled(face: str) -> None:
 @FACES
 @pytest_twisted.ensureDeferred
 async def test_when_the_client_is_closed(face: str) -> None:
-    """The blocking client's watch uses its own copy of the client, so it keeps running."""
+    """The reader gets Abandoned. A blocking client's watch reconnects if it is read again."""
     async with Cluster(*THREE) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         watcher = Watcher(store)
         assert (await watcher.next()).is_start
@@ -235,11 +235,11 @@ async def test_when_the_client_is_closed(face: str) -> None:
         while not all(group.watches.waiting for group in cluster.groups):
             await turn()
         await store.close()
+        assert isinstance(await failure_of(waiting), Abandoned)
         if face == "blocking":
             await store.put(b"a", b"1")
-            assert await waiting == (b"a", b"1")
+            assert await watcher.next() == (b"a", b"1")
         else:
-            assert isinstance(await failure_of(waiting), Abandoned)
             assert isinstance(await failure_of(watcher.next()), Abandoned)
 
 
