@@ -8,6 +8,7 @@ A poll never stops a machine. A copy of a directory that is forced into a new cl
 shut down the original.
 """
 
+from collections.abc import Callable
 from typing import Any
 
 import attrs
@@ -15,8 +16,8 @@ from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.interfaces import IDelayedCall
 from twisted.logger import Logger
 
+from madkv.addresses import Address
 from madkv.limits import REPLICAS_MAX
-from madkv.manager.address_order import Probe
 from madkv.manager.cluster_state import ClusterState
 
 POLL_SECONDS = 10.0
@@ -32,8 +33,8 @@ class FormerClusters:
 
     _reactor: Any
     _state: ClusterState
-    _probe: Probe
-    """Must pass the cluster id in each response to `recognise`."""
+    _probe: Callable[[Address], Deferred[Any]]
+    """Sends Hello to an address, and passes the cluster id in the response to `recognise`."""
     _seen_at: dict[str, float] = attrs.field(init=False, factory=dict)
     _next_poll: IDelayedCall | None = attrs.field(init=False, default=None)
     _probes: list[Deferred[Any]] = attrs.field(init=False, factory=list)

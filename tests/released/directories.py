@@ -24,6 +24,7 @@ from madkv.levels import LATEST
 from madkv.limits import EXPIRY_SECONDS_MAX, LEASE_SECONDS_MAX
 from madkv.operate.backup import backup
 from madkv.storage.directory import DATA_FILE, IDENTITY_FILE
+from madkv.storage.machine_record import RECORD_FILE
 from madkv.wire.transactions import (
     KEPT,
     Change,
@@ -35,7 +36,7 @@ from madkv.wire.transactions import (
 )
 from madkv.wire.two_phase import PreparedTransaction, TransactionId, encode_commit, encode_prepare
 from madkv.wire.writes import COMMIT, GRANT, PREPARE, TRANSACT
-from tests.processes import StoreProcess, madkv
+from tests.processes import StoreProcess, madkv, wait_until_it_survives
 from tools.harness import released
 from tools.harness.cluster import Cluster
 
@@ -44,6 +45,8 @@ JOINED = HERE / "level4-joined.tar.xz"
 """The directories of a machine after a second machine joined it."""
 LEFT = HERE / "level4-left.tar.xz"
 """The directories of a machine after a second machine joined and left. Covers every feature added in level 4."""
+FORCED = HERE / "level5-forced.tar.xz"
+"""The directory of a machine whose store grew to three voters by joint consensus, and which then went on alone."""
 NODES = ("m", "s0")
 PAIRS = {b"%d" % number: b"value %d" % number for number in range(0, 90, 3)} | {b"long": b"v" * 5000, b"\xff\0": b""}
 
@@ -148,6 +151,29 @@ def leave(level: int, scratch: Path) -> None:
                 add_file(archive, scratch / "0" / f"{name}.0" / file, scratch / "0")
 
 
+def force(level: int, scratch: Path) -> None:
+    """Grow a store to three machines and kill them. Force a new cluster on the first, and pack its directory."""
+    root = scratch / "0"
+    with ExitStack() as stack:
+        first = stack.enter_context(StoreProcess(root))
+        others = [stack.enter_context(StoreProcess(scratch / each, "--join", first.address)) for each in "12"]
+        wait_until_it_survives(first.address)
+        with BlockingClient(first.address) as client:
+            for key, value in PAIRS.items():
+                client.put(key, value)
+        for process in (*others, first):
+            process.signal(signal.SIGKILL)
+            process.wait()
+    with StoreProcess(root, "--alone") as alone:
+        alone.signal(signal.SIGKILL)
+        alone.wait()
+    with tarfile.open(FORCED, "w:xz") as archive:
+        add_file(archive, root / RECORD_FILE, root)
+        for name in NODES:
+            for file in (IDENTITY_FILE, DATA_FILE):
+                add_file(archive, root / f"{name}.0" / file, root)
+
+
 async def _use_all(store: StoreProcess) -> None:
     """Write keys with a TTL, keys attached to a lease, and a prepared transaction that will attach more."""
 
@@ -190,7 +216,7 @@ def main() -> None:
     """Generate the missing archives."""
     missing = [(make, level, archive_of(level)) for level in range(1, LATEST + 1)]
     missing += [(continue_with_second_release, level, archive_of(level, SECOND)) for level in (1, 2, 3)]
-    missing += [(join, 4, JOINED), (leave, 4, LEFT)]
+    missing += [(join, 4, JOINED), (leave, 4, LEFT), (force, 5, FORCED)]
     for how, level, archive in missing:
         if not archive.exists():
             with tempfile.TemporaryDirectory(prefix="madkv-directories-") as scratch:

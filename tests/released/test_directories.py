@@ -21,12 +21,25 @@ from madkv.state.state_machine import StateMachine
 from madkv.storage.batch import Batch
 from madkv.storage.directory import IDENTITY_FILE, Directory
 from madkv.storage.durable import DurableStorage
+from madkv.storage.machine_record import read_record
 from madkv.storage.overlay import OverlaidPairs
 from madkv.wire.transactions import encode_number
 from madkv.wire.two_phase import RESOLVE_COMMIT, TransactionId
 from tests.needs import need
 from tests.processes import madkv
-from tests.released.directories import CONTINUED, JOINED, LEFT, LOCKED, NODES, OPEN, PAIRS, SECOND, TOGETHER, archive_of
+from tests.released.directories import (
+    CONTINUED,
+    FORCED,
+    JOINED,
+    LEFT,
+    LOCKED,
+    NODES,
+    OPEN,
+    PAIRS,
+    SECOND,
+    TOGETHER,
+    archive_of,
+)
 
 
 @pytest.fixture(params=range(1, LATEST + 1))
@@ -127,6 +140,21 @@ def test_a_directory_opens_after_a_machine_left(tmp_path: Path) -> None:
     assert dict(pairs.pairs(b"", b"\xff" * 9)) == OPEN | {b"bound": b"1", b"expiring": b"2"}
     assert machine.leases.attached.keys() == {b"bound", b"counter", b"expiring", b"leased"}
     store.close()
+
+
+def test_a_machine_that_grew_and_went_on_alone(tmp_path: Path) -> None:
+    record = read_record(unpack(FORCED, tmp_path))
+    for name in NODES:
+        for _ in range(2):
+            store, machine, pairs = opened(tmp_path / f"{name}.0")
+            sizes = [[*map(len, each.voter_sets)] for _, each in store.configurations]
+            assert (sizes[-3:], machine.level) == ([[1, 3], [3], [1]], 5)
+            if isinstance(machine, ClusterFSM):
+                assert record is not None and record.cluster == machine.cluster
+                assert (len(machine.former), len(machine.former_addresses)) == (1, 2)
+            else:
+                assert dict(pairs.pairs(b"", b"\xff" * 9)) == PAIRS
+            flushed(store, machine, pairs)
 
 
 def test_a_manager(directories: Path, level: int) -> None:

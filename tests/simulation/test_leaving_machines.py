@@ -151,6 +151,8 @@ class DyingNewcomerTest(MachinesTestCase):
         self.grow(3)
         counts = self.simulation.world.counts
         self.assertEqual((counts["growth: 1 to 3 votes"], counts["growth: 2 to 3 votes"]), (0, 2))
+        self.remove(2)
+        self.assertEqual((counts["growth: 3 to 1 votes"], counts["growth: 2 to 1 votes"]), (0, 2))
 
     def check_death_at_its_vote(self, victim: int, group: int) -> None:
         """The victim dies when a group's leader has appended the entry that makes it a voter."""
