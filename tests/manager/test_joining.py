@@ -218,6 +218,22 @@ class JoinRequestTest(SynchronousTestCase):
             self.manager.apply(Move(((0, 0, (host, 3777)),)))
             self.assertIn(f"other machines cannot find s0 at {host}:3777: start it there", self.refusal(1))
 
+    def test_a_machine_leaves_a_local_address_at_which_it_still_answers(self) -> None:
+        for host in ("127.0.0.1", "0.0.0.0"):
+            self.manager.apply(Move(((0, 0, (host, 3777)),)))
+            self.manager.answering[host, 3777] = 0, 0
+            self.manager.register(0, 0, address="10.0.0.0:3777")
+            self.assertEqual(self.manager.machine.addresses[0, 0], at(0))
+
+    def test_a_disk_replaces_another_only_if_no_node_answers_at_the_address(self) -> None:
+        self.join(1)
+        fields = codec.fields(disk=disk("new"), address="10.0.0.1:3777", replaces=True)
+        for found, holder in (((0, 1), "kv1"), ("nobody is there", "kv1"), (SLOW, "new"), (SLOW, "new")):
+            self.manager.answering[at(1)] = found
+            self.manager.client.call(codec.JOIN, fields)
+            slots = [self.manager.machine.slots[group, 1] for group in (0, MANAGERS)]
+            self.assertEqual([(slot.disk, slot.is_vacant) for slot in slots], [(disk(holder), False)] * 2)
+
     def test_standbys_are_promoted_once_the_leader_reports_them_ready(self) -> None:
         self.join(1)
         self.join(2)
