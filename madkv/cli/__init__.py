@@ -13,7 +13,7 @@ from importlib import import_module
 from madkv import __version__
 from madkv.cli import client_commands, operator_commands, store_commands
 from madkv.cli.local_store import locate
-from madkv.cli.options import add_tls
+from madkv.cli.options import Default, add_tls
 from madkv.errors import MadKVError
 from madkv.tls import OPTIONS, VARIABLES, tls_files
 
@@ -54,8 +54,9 @@ def main(argv: Sequence[str] | None = None) -> int:
 def _locate_store(options: argparse.Namespace) -> None:
     """Fill in the store's address and TLS files where the options leave them open."""
     name = "server" if options.command in CLIENTS and options.managers is None else "managers"
+    given = getattr(options, name)
     try:
-        address, files = locate(options.dir, getattr(options, name))
+        address, files = locate(options.dir, None if isinstance(given, Default) else given)
     except MadKVError as error:
         options.parser.error(str(error))
     setattr(options, name, address)

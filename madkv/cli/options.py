@@ -11,6 +11,11 @@ from madkv.tls import OPTIONS, VARIABLES
 
 DEFAULT_SERVER = "127.0.0.1:3777"
 
+
+class Default(str):
+    """An option's default, which differs from the same value given on the command line."""
+
+
 Commands: TypeAlias = "argparse._SubParsersAction[argparse.ArgumentParser]"
 
 
@@ -37,6 +42,7 @@ def add_managers(command: argparse.ArgumentParser, note: str = "") -> None:
     command.add_argument(
         "--managers",
         type=_normalise,
+        default=Default(DEFAULT_SERVER),
         metavar="A,B,C",
         help=f"HOST:PORT of each manager{note}; default: {DEFAULT_SERVER}, or the store on this machine",
     )
@@ -65,6 +71,8 @@ def add_tls(command: argparse.ArgumentParser, *, is_operator: bool) -> None:
 
 def _normalise(addresses: str) -> str:
     """Strip spaces and a trailing comma. An invalid list is passed on, so that the command reports it."""
+    if isinstance(addresses, Default):
+        return addresses
     try:
         return ",".join(map(show_address, parse_addresses(addresses)))
     except MadKVError:

@@ -357,6 +357,11 @@ REQUIRED: dict[str, tuple[str, ...]] = {
         "coordination: a place in a semaphore while earlier clients wait",
         "coordination: a client that waits for a semaphore does not renew its lease",
     ),
+    "a semaphore that counts or wakes the wrong clients": (
+        "coordination: a semaphore counts a key whose token is not above its lease number",
+        "coordination: a semaphore's waiter watches only its nearest predecessor",
+        "coordination: a semaphore's release wakes all waiters",
+    ),
     "a status or a probe that misleads the operator": (
         "monitoring: a new cluster advised although the survivor follows a leader",
         "monitoring: a machine is ready without one of its partitions",
