@@ -139,7 +139,7 @@ class ReplicaHost:
             peer_service.attach(self.links)
             self.links.start()
 
-        for member in self.replica.core.configuration.members:
+        for member in sorted(self.replica.core.configuration.members):
             self.links.expect(member.replica)
         if self._discovery is None:
             connect()
