@@ -83,6 +83,7 @@ class Discovery:
         if now < self._next_round or self._is_stopped:
             return
         self._next_round = now + ROUND_SECONDS_MIN
+        links.ping()  # Another machine or cluster may have taken over an address that only appears connected.
         cache = links.address_cache
         known = [*setup.seeds, setup.moved_from, *(each for name in cache for each in cache.candidates(name))]
         skipped = {links.advertised, *links.connected_addresses, *self._probes}

@@ -78,7 +78,7 @@ class OutgoingProtocol(RPCClientProtocol):
             why = f"its host has acknowledged nothing for {seconds:g} seconds"
             self.detector = DeadPeerDetector(self._clock, handle, seconds, partial(self.drop, why))
 
-    def challenge(self, newcomer: Incarnation) -> None:
+    def challenge(self, newcomer: Incarnation | None) -> None:
         """Find out whether the peer is still running: either `outlived` is set, or the connection closes."""
 
         def responded(_: Box) -> None:

@@ -270,6 +270,12 @@ class PeerLinks:
             link.start()
         return None if link is None else link.protocol
 
+    def ping(self) -> None:
+        """Send a request on each connection. Followers send each other nothing, so theirs may be half-open."""
+        for link in self._links.values():
+            if link.protocol is not None:
+                link.protocol.challenge(link.protocol.outlived)
+
     def known_level(self, replica: int) -> Deferred[int]:
         """Query a peer's highest supported format level. Fails with a MadKVError if the peer does not respond."""
         return Deferred.fromCoroutine(self._links[replica].known_level())

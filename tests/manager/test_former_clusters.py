@@ -22,21 +22,21 @@ from tools.sim.fake_storage import FakeStorage
 ME = Member(0, b"the new disk id.")
 
 
-def go_alone(machine: Machine) -> None:
+def go_alone(machine: Machine, me: Member = ME) -> None:
     """Do to a stopped machine's fake stores what `force_new_cluster` does to real ones."""
-    alone = Configuration(frozenset((ME,)))
+    alone = Configuration(frozenset((me,)))
     for partition, directory in machine.directories.items():
         store = FakeStorage(directory.disk, alone)
         index, term = store.last_index, store.hard_state.term + 1
-        operation = encode(0, GoAlone(*ME) if partition == MANAGERS else Tick())
+        operation = encode(0, GoAlone(*me) if partition == MANAGERS else Tick())
         entries = (
             Entry(index + 1, term, EntryKind.CONFIGURATION, alone.encode()),
             Entry(index + 2, term, EntryKind.OPERATION, operation),
         )
-        batch = Batch(HardState(term, ME), entries)
+        batch = Batch(HardState(term, me), entries)
         store.write(batch)
         store.written(batch)
-        directory.identity = _identity_of(ME, directory.identity)
+        directory.identity = _identity_of(me, directory.identity)
         (directory.path / ADDRESSES_FILE).unlink(missing_ok=True)
     machine.previous = None
 
@@ -56,6 +56,21 @@ def test_a_former_majority_exits_when_it_reaches_the_new_store(tmp_path: Path) -
     assert "running at 10.0.0.2:3777, 10.0.0.3:3777" in problems(first)
     store.run(REPORT_SECONDS + 1)
     assert "--alone" not in problems(first)
+
+
+def test_a_former_member_exits_although_its_link_to_the_survivor_is_idle(tmp_path: Path) -> None:
+    """Only leaders send to a standby, so no other replica notices that its connection to one is half-open."""
+    store = Store(tmp_path, 3)
+    standby = Machine(store, 3, "10.0.0.4")
+    store._join(standby, store.machines[0])
+    store.until(lambda: all(host.links.connected.get(3) for each in store.machines for host in each.hosts))
+    store.run(1)
+    store.internet.dark.add(standby.ip)
+    standby.kill()
+    go_alone(standby, Member(3, ME.disk))
+    standby.start()
+    store.until(lambda: all(each.exit_message for each in store.machines), seconds=10)
+    assert all("has gone on alone" in each.exit_message for each in store.machines)
 
 
 def test_a_server_alone_is_stopped_too(tmp_path: Path) -> None:
