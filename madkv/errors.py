@@ -144,7 +144,7 @@ class InUse(MadKVError):
 
 
 class LockTaken(MadKVError):
-    """Another client held the lock for the whole of the `wait` period."""
+    """Another client held the lock for the entire `wait` period."""
 
 
 class LockTimedOut(LockTaken, TimedOut):
@@ -160,7 +160,7 @@ class LockLost(LeaseLost):
 
 
 class Abandoned(MadKVError):
-    """The client was closed, or nothing reads its output any more. The call may or may not have taken effect."""
+    """The client was closed, or the reader of its output has gone away. The call may or may not have taken effect."""
 
 
 WIRE_ERRORS: tuple[type[MadKVError], ...] = (

@@ -44,36 +44,37 @@ class SessionLimits:
     """
 
     sessions_max: int = 100_000
-    """The number of sessions. At the limit, a new session evicts one that never had a write and is older than
-    `first_write_ms`, or else one that has been idle for `unused_ms`. If there is neither, the request fails with Busy.
+    """The maximum number of sessions. At the limit, a new session evicts one that has never written and is older than
+    `first_write_ms`, or else one that has been idle for `unused_ms`. If no session qualifies, the request fails with
+    Busy.
     """
     calls_max: int = 1024
-    """The window of a session's sequence numbers, starting at its floor."""
+    """The size of a session's window of sequence numbers, which starts at its floor."""
     record_bytes_max: int = 256 * MIB
-    """The total size of all session records. Beyond this, sessions that have been idle for `unused_ms` are closed,
-    largest first. If there are none, only sessions with few recorded bytes can continue. Beyond twice this size, the
-    largest sessions are closed, idle or not.
+    """The limit on the total size of all session records. Beyond this, sessions that have been idle for `unused_ms` are
+    closed, largest first. If none is idle, only sessions whose records are small may continue to write. Beyond twice
+    this size, the largest sessions are closed, idle or not.
     """
     own_record_bytes_max: int = 8 * MIB
     own_record_bytes_min: int = 64 * KIB
-    """The size of one session's records: normally at most `own_record_bytes_max`, but only `own_record_bytes_min` while
-    the total exceeds `record_bytes_max`. Beyond this, only the session's oldest request executes, and the others fail
-    with Busy.
+    """The limit on the size of one session's records: normally `own_record_bytes_max`, but only `own_record_bytes_min`
+    while the total exceeds `record_bytes_max`. Beyond the limit, only the session's oldest request executes, and the
+    others fail with Busy.
     """
     rows_expired_max: int = 1000
-    """Sessions and records expired by one entry, plus any whose last write was in the same millisecond as the last of
-    them. When a machine resumes from sleep, all sessions may have expired, and requests must not wait for their
-    removal.
+    """The maximum number of sessions and records that one entry expires. Sessions whose last writes fell in the same
+    millisecond expire together, even if that exceeds the limit. When a machine resumes from sleep, all sessions may
+    have expired at once, and requests must not wait for their removal.
     """
     life_ms: int = 3_600_000
     """A session's TTL after its last write, in group time."""
     unused_ms: int = 60_000
-    """The TTL of a session that never had a write. While there are too many sessions or records, it applies to all
-    sessions. A client that is disconnected for this long at such a time may not learn the outcome of its last request.
+    """The TTL of a session that has never written. While there are too many sessions or records, it applies to all
+    sessions, so a client that is disconnected for this long may not learn the outcome of its last request.
     """
     first_write_ms: int = 1000
-    """The TTL of a session without a write while there are too many sessions. Its client is about to write. If waiting
-    clients could evict each other's new sessions immediately, they could livelock.
+    """The grace period in which a new session cannot be evicted, so that its client has time to send the first write.
+    Without it, clients at the session limit could livelock by evicting each other's new sessions.
     """
 
     def __attrs_post_init__(self) -> None:
@@ -91,11 +92,11 @@ class LeaseLimits:
 
     leases_max: int = 100_000
     bound_keys_max: int = 100_000
-    """Leases, and keys attached to them. Beyond either limit, requests fail with Busy. Since level 4, a transaction
-    that modifies only keys that are already attached is exempt.
+    """The maximum numbers of leases and of keys attached to them. Beyond either limit, requests fail with Busy. Since
+    level 4, a transaction is exempt if it modifies only keys that are already attached.
     """
     expiring_keys_max: int = 200_000
-    """Keys with a TTL, introduced in level 4. Beyond this, requests fail with Busy."""
+    """The maximum number of keys with a TTL, introduced in level 4. Beyond this, requests fail with Busy."""
     pairs_deleted_max: int = 1000
     bytes_deleted_max: int = 16 * MIB
     """One entry's budget for range deletes and lease expiry: the number of pairs and leases, and the size of the
@@ -116,9 +117,9 @@ class PrepareLimits:
 
     transactions_max: int = 1000
     ranges_max: int = 1000
-    """Ranges in the read sets of all prepared transactions."""
+    """The maximum number of ranges in the read sets of all prepared transactions."""
     bytes_max: int = 64 * MIB
-    """The total size of all prepared transactions. The last one may exceed it."""
+    """The limit on the total size of all prepared transactions. The last transaction admitted may overshoot it."""
 
 
 PREPARE_LIMITS = PrepareLimits()

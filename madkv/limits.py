@@ -15,7 +15,7 @@ AMP_NAME_BYTES_MAX = 255
 AMP_VALUE_BYTES_MAX = 65_535
 """AMP's limit for one value. Longer byte strings are split over several fields (`madkv.wire.boxes`)."""
 BOX_BYTES_MAX = 2 * MIB
-"""The size of one box, including names and lengths. A larger box closes its connection."""
+"""The maximum size of one box, including names and lengths. A larger box closes its connection."""
 BOX_FIELDS_MAX = 128
 """Without this limit, a box of tiny fields would take much longer to parse than one of large fields."""
 BOX_SECONDS_MAX = 30.0
@@ -23,16 +23,16 @@ BOX_SECONDS_MAX = 30.0
 
 # --- Connections ------------------------------------------------------------------------------------------------------
 CONNECTIONS_MAX = 12_000
-"""Connections to a node's client port. Further ones are closed immediately. The limit is lower if the process cannot
-open that many files.
+"""The maximum number of connections to a node's client port. Further ones are closed immediately. The limit is lower if
+the process cannot open that many files.
 """
 TLS_CONNECTIONS_MAX = 6_000
-"""The same with TLS, where an idle connection takes ten times the memory."""
+"""The connection limit with TLS, where an idle connection uses ten times as much memory."""
 TLS_CONNECTION_BYTES = 44 * KIB
 """The measured memory of an idle TLS connection: OpenSSL's buffers and the peer's certificate."""
 NODE_MEMORY_BYTES = 512 * MIB
-"""The most memory that a node needs, whatever its connections do. This excludes mapped file pages, and session and scan
-data, which have their own limits.
+"""An upper bound on a node's memory usage, regardless of how its connections behave. This excludes mapped file pages,
+and session and scan data, which have their own limits.
 """
 FILES_RESERVED = 576
 """File descriptors reserved for everything but client connections: the store, the log, libraries, listening ports, peer
@@ -41,11 +41,11 @@ connections, unverified TLS connections and HTTP connections.
 CONNECTIONS_MIN = 64
 """A node refuses to start if its open file limit allows fewer connections than this."""
 BUFFERED_BYTES_MAX = 128 * MIB
-"""Buffered bytes across all connections to a port: partial boxes, queued boxes and unread responses. Beyond this,
-connections are closed, starting with the one that has been stalled longest.
+"""The limit on buffered bytes across all connections to a port: partial boxes, queued boxes and unread responses.
+Beyond this, connections are closed, starting with the one that has been stalled longest.
 """
 UNSENT_BYTES_MAX = 16 * MIB
-"""Buffered responses that one client has not read yet. Beyond this, its connection is closed."""
+"""The limit on buffered responses that one client has not read yet. Beyond this, its connection is closed."""
 UNTHROTTLED_CONNECTIONS_MAX = 8
 LONG_BOX_BYTES_PER_SECOND = 32 * MIB
 LONG_BOX_BURST_SECONDS = 0.01
@@ -62,9 +62,9 @@ IDLE_SECONDS_MAX = 3600.0
 UNREAD_SECONDS_MAX = 60.0
 """How long a client may leave pending responses unread."""
 EVICT_IDLE_SECONDS = 10.0
-"""At the connection limit, an idle connection may be evicted for a new one. It must have been idle for this long, and
-belong to the host with the most connections. If the new one comes from another host, that host must have fewer than
-half as many.
+"""At the connection limit, an idle connection may be evicted to make room for a new one. The victim must have been idle
+for this long, and must belong to the host with the most connections. If the new connection comes from another host,
+that host must have fewer than half as many connections.
 """
 EVICT_BATCH_MAX = 16
 EVICT_SCAN_SECONDS = 1.0
@@ -82,11 +82,11 @@ LOG_THROTTLE_SECONDS = 1.0
 
 # --- Peers ------------------------------------------------------------------------------------------------------------
 PEER_BOX_BYTES_MAX = 4 * MIB
-"""The size of one box between replicas. It carries 1 MiB of entries or snapshot data, plus a last entry or pair that
-may exceed that.
+"""The maximum size of a box between replicas. A box carries 1 MiB of entries or snapshot data, and its last entry or
+pair may overshoot that size.
 """
 PEER_BUFFER_BYTES_MAX = 16 * MIB
-"""The send buffer for one peer. Beyond this, messages are dropped."""
+"""The size of the send buffer for one peer. When it is full, messages are dropped."""
 PEER_CONNECT_SECONDS_MAX = 1.0
 PEER_HELLO_SECONDS_MAX = 2.0
 """Timeouts for connecting to a peer, and then for the response to PeerHello."""
@@ -97,23 +97,31 @@ PEER_REFUSALS_KEPT = 16
 UNIDENTIFIED_SECONDS_MAX = 10.0
 """How long a connection to a replica may take to identify itself."""
 UNIDENTIFIED_MAX = 64
-"""Connections to a replica that have not identified themselves yet. A further one evicts the oldest."""
+"""The maximum number of connections to a replica that have not identified themselves yet. At the limit, a new
+connection evicts the oldest.
+"""
 UNIDENTIFIED_BOX_BYTES_MAX = 256 * KIB
-"""The size of one box on such a connection. It fits an Introduce with the maximum number of servers and split keys."""
+"""The maximum size of a box on an unidentified connection. It is large enough for an Introduce with the maximum number
+of servers and split keys.
+"""
 MEMBER_CONNECTIONS_MAX = 4
-"""Connections that claim to be the same replica, each with a different disk id. A further one evicts the oldest."""
+"""The maximum number of connections that claim to be the same replica, each with a different disk id. At the limit, a
+new connection evicts the oldest.
+"""
 
 # --- TLS --------------------------------------------------------------------------------------------------------------
 TLS_HANDSHAKE_SECONDS_MAX = 5.0
 """The timeout for verifying the peer's certificate."""
 TLS_UNVERIFIED_MAX = 128
-"""Connections to one port whose certificate is not verified yet. A further one evicts the oldest."""
+"""The maximum number of connections to one port whose certificates are not verified yet. At the limit, a new connection
+evicts the oldest.
+"""
 TLS_REFUSALS_KEPT = 64
 """The number of rejections that a port remembers, so that each is logged only once per host."""
 CERTIFICATE_DAYS_MIN = 30
 CERTIFICATE_FRACTION_MIN = 0.1
-"""A node warns when its certificate has fewer than this many days, and less than this fraction of its lifetime,
-left.
+"""A node warns when its certificate's remaining validity is below both this many days and this fraction of its
+lifetime.
 """
 
 # --- Scans ------------------------------------------------------------------------------------------------------------
@@ -122,21 +130,27 @@ SCAN_PAGE_BYTES = 256 * KIB
 SCAN_PAGE_PAIRS = 4096
 """A page also ends after this many pairs. Otherwise a page of tiny pairs would block the server for too long."""
 SCAN_PAGE_KEYS_WALKED = 16_384
-"""Keys examined for one page, including keys created after the read view was opened. A page that reaches this limit may
-be empty.
+"""The maximum number of keys examined for one page, including keys created after the read view was opened. A page that
+reaches this limit may be empty.
 """
 SCAN_CURSORS_PER_CONNECTION_MAX = 64
 SCAN_CURSORS_MAX = 1024
 SCAN_CURSOR_SECONDS_MAX = 60.0
 """How long a read view is kept for a client that does not request the next page."""
 SCAN_CURSOR_SECONDS_MIN = 10.0
-"""The minimum time that a read view is kept, even if another scan needs its slot. A busy client may take this long."""
+"""The minimum time that a read view is kept, even if another scan needs its slot. A busy client may need this long to
+request the next page.
+"""
 SCAN_UNDO_BYTES_MAX = 64 * MIB
-"""Old values retained for all open read views. Beyond this, the oldest view is closed and its scan restarts."""
+"""The limit on the size of the old values retained for all open read views. Beyond this, the oldest view is closed and
+its scan restarts.
+"""
 
 # --- Backups ----------------------------------------------------------------------------------------------------------
 BACKUPS_MAX = 2
-"""Concurrent backups on one server. Each holds a read view of the store, which pins all pages in use at that time."""
+"""The maximum number of concurrent backups on one server. Each holds a read view of the store, which pins all pages in
+use at that time.
+"""
 BACKUP_SECONDS_MAX = 1800.0
 BACKUP_IDLE_SECONDS_MAX = 30.0
 """How long reading a partition may take, and how long the client may pause between requests."""
@@ -148,11 +162,14 @@ this and more than doubled.
 # --- Backpressure -----------------------------------------------------------------------------------------------------
 CALLS_MAX = 16_384
 CALL_BYTES_MAX = 48 * MIB
-"""In-flight requests across all connections, and their total size. Beyond either limit, a request fails with Busy."""
+"""The limits on the number of in-flight requests across all connections, and on their total size. Beyond either limit,
+a request fails with Busy.
+"""
 CALLS_PER_CONNECTION_MAX = 1024
 CALL_BYTES_PER_CONNECTION_MAX = 8 * MIB
-"""The same for one connection. At the limit, the node stops reading from it. The limit shrinks when many connections
-have requests in flight: each may use only a share of the remaining capacity, so an idle connection can always send one.
+"""The corresponding limits for one connection. At either limit, the node stops reading from the connection. The limits
+shrink when many connections have requests in flight: each may use only a share of the remaining capacity, so an idle
+connection can always send a request.
 """
 CALLS_SHARE = CALLS_MAX // CALLS_PER_CONNECTION_MAX - 1
 CALL_BYTES_SHARE = CALL_BYTES_MAX // CALL_BYTES_PER_CONNECTION_MAX - 1
@@ -161,7 +178,7 @@ single active connection, this works out to the limits above.
 """
 
 READ_KEYS_MAX = 64
-"""Keys in one Read. A server reads them in less than a millisecond if they are in memory."""
+"""The maximum number of keys in one Read. A server reads that many in under a millisecond if they are in memory."""
 LARGE_CALL_BYTES = 64 * KIB
 LARGE_PAUSE_FACTOR_MAX = 4
 LARGE_PAUSE_SECONDS_MAX = 0.5
@@ -181,16 +198,16 @@ METRICS_SECONDS = 0.25
 
 # --- Cluster ----------------------------------------------------------------------------------------------------------
 REPLICAS_MAX = 9
-"""Replicas of one group, whether managers or servers."""
+"""The maximum number of replicas in a group, whether of managers or of servers."""
 PARTITIONS_MAX = 50
 HOST_CHARACTERS_MAX = 253
-"""The length of the host in an address, as limited by DNS."""
+"""The maximum length of the host in an address, as set by DNS."""
 
 READY_LAG_ENTRIES_MAX = 10_000
-"""A replica that lags further is not ready. Load alone never causes such a lag."""
+"""A replica that lags by more entries than this is not ready. Load alone never causes such a lag."""
 TRANSFER_LAG_ENTRIES_MAX = 1000
-"""A replica that lags further makes its cluster unhealthy, and is not eligible for a leadership transfer: it would
-reject requests until it caught up.
+"""A replica that lags by more entries than this makes its cluster unhealthy, and is not eligible for a leadership
+transfer: it would reject requests until it caught up.
 """
 
 # --- The replica ------------------------------------------------------------------------------------------------------
@@ -198,12 +215,13 @@ ENTRY_BYTES_MAX = 1 * MIB
 ENTRY_WRITES_MAX = 256
 ENTRY_LONG_WRITES_MAX = 64
 ENTRY_READS_MAX = 32
-"""Writes batched into one log entry. Applying them blocks the replica. ENTRY_LONG_WRITES_MAX applies if the store has
-values over about 2 KB, where each key lookup may need a disk read. ENTRY_READS_MAX applies to transactions and range
-deletes, and to swaps in such a store: each may read an old value of 1 MiB.
+"""The maximum number of writes batched into one log entry, which is limited because applying an entry blocks the
+replica. ENTRY_LONG_WRITES_MAX applies if the store has values over about 2 KB, where each key lookup may need a disk
+read. ENTRY_READS_MAX applies to transactions and range deletes, and to swaps in such a store: each may read an old
+value of 1 MiB.
 """
 UNCOMMITTED_BYTES_MAX = 64 * MIB
-"""A leader's uncommitted proposals. Beyond this, requests fail with Busy."""
+"""The limit on the size of a leader's uncommitted proposals. Beyond this, requests fail with Busy."""
 FLUSH_BYTES = 16 * MIB
 FLUSH_ROWS = 16_384
 """Applied writes are flushed to the on-disk tables when they reach this many bytes of pairs or session records, or this
@@ -211,70 +229,84 @@ many rows of pairs or sessions. A key written a hundred times counts as one row.
 """
 REPLAY_BYTES = 64 * MIB
 FLUSH_WRITES = 65_536
-"""They are also flushed when they reach this many bytes or writes in the log, even if all go to the same keys, because
-a restart has to replay them.
+"""Applied writes are also flushed when they reach this many bytes or writes in the log, even if they all go to the same
+keys, because a restart has to replay them.
 """
 LOG_BYTES_KEPT = 64 * MIB
 LOG_ENTRIES_KEPT = 100_000
 """Log compaction retains about this much for lagging followers."""
 LOG_BYTES_HELD_MAX = 1024 * MIB
-"""The most log retained for followers that need older entries, or a quarter of the data size if that is more. A
-snapshot transfer that needs more is aborted: it would pin old pages of the store for as long, and its receiver probably
-cannot keep up with the write rate.
+"""The maximum amount of log retained for followers that need older entries, or a quarter of the data size if that is
+larger. A snapshot transfer that needs more is aborted, because it pins old pages of the store while it runs, and its
+receiver probably cannot keep up with the write rate.
 """
 
 # --- Watches ----------------------------------------------------------------------------------------------------------
 CHANGES_BYTES_MAX = 32 * MIB
 CHANGE_OVERHEAD_BYTES = 200
-"""The memory for a replica's watch history: keys, values, and this overhead per change."""
+"""The memory budget of a replica's watch history. Each change is charged its key, its value and this overhead."""
 CHANGES_SCANNED_MAX = 4096
-"""Changes scanned for one response. This takes a few hundred microseconds."""
+"""The maximum number of changes scanned for one response. Scanning them takes a few hundred microseconds."""
 WATCH_SECONDS_MAX = 10
 """How long a server waits for a change before it responds that there was none."""
 WATCHES_MAX = 16_384
-"""Waiting watches on one server. For one connection, the limit is CALLS_PER_CONNECTION_MAX."""
+"""The maximum number of waiting watches on one server. For one connection, the limit is CALLS_PER_CONNECTION_MAX."""
 
 # --- Sessions ---------------------------------------------------------------------------------------------------------
 SESSION_CALLS_MAX = 1024
-"""In-flight requests in one session. Limits that affect replicated outcomes are in `levels.py`."""
+"""The maximum number of in-flight requests in one session. Limits that affect replicated outcomes are in
+`levels.py`.
+"""
 SESSIONS_PER_CONNECTION_MAX = 64
-"""Clients for which one connection may open a session. Each client has one session at a time."""
+"""The maximum number of clients for which one connection may open a session. Each client has one session at a time."""
 
 # --- Transactions, leases and range deletes. Limits that affect replicated outcomes are in `levels.py`. ---------------
 TRANSACTION_BYTES_MAX = VALUE_BYTES_MAX
-"""The size of an encoded transaction: its write set, plus the key and 29 bytes for each read."""
+"""The maximum size of an encoded transaction: its write set, plus the key and 29 bytes for each read."""
 TRANSACTION_READ_BYTES_MAX = 8 * MIB
-"""The size of a transaction's read set. Every replica rereads it during validation."""
+"""The maximum size of a transaction's read set, which every replica rereads during validation."""
 TURN_SECONDS_MAX = 0.25
 """How long a transaction's turn may defer other writes to its keys."""
 TURN_WAIT_SECONDS = 1.0
-"""How long a server waits before responding that a turn has not started. The client retries, and keeps its place."""
+"""How long a server waits before responding that a turn has not started. The client retries, and keeps its place in the
+queue.
+"""
 TURN_RENEWED_SECONDS_MAX = 10.0
 """How long a client may keep renewing or extending a turn while it waits for other groups."""
 TURN_STREAK_SECONDS = 0.1
-"""After back-to-back turns for this long, their keys are left open for a quarter of the streak's duration."""
+"""Once back-to-back turns have lasted this long, their keys are opened to other writes for a quarter of the streak's
+duration.
+"""
 TURNS_MAX = 1024
 TURN_RANGE_KEYS = 16
-"""Keys across all turns on one server, including queued ones. A range counts as TURN_RANGE_KEYS, because every write is
-compared with it. Further transactions run without a turn.
+"""The maximum number of keys across all turns on one server, including queued ones. A range counts as TURN_RANGE_KEYS,
+because every write is compared with it. Further transactions run without a turn.
 """
 TURN_RANGES_MAX = 16
-"""Keys and ranges covered by one turn."""
+"""The maximum number of keys and ranges that one turn covers."""
 PREPARE_RANGES_MAX = 1000
-"""Ranges in one participant's read set. More never fit into a group's `levels.PrepareLimits`."""
+"""The maximum number of ranges in one participant's read set. More would never fit within a group's
+`levels.PrepareLimits`.
+"""
 WATCH_KEYS_BYTES_MAX = 1 * MIB
 WATCH_KEYS_MAX = 65_535
-"""The keys that a Watch lists to validate a `get_many`. A larger one validates the range that spans its keys."""
+"""The limits on the keys that a Watch lists to validate a `get_many`. A larger `get_many` validates the range that
+spans its keys instead.
+"""
 RANGE_DELETE_PAIRS_MAX = 1000
-"""Pairs that one log entry deletes from a range. The client sends further range deletes for the rest."""
+"""The maximum number of pairs that one log entry deletes from a range. The client sends further range deletes for the
+rest.
+"""
 SETTLE_STEPS_MAX = 1000
-"""Steps in one Settle, the request that resolves cross-partition transactions."""
+"""The maximum number of steps in one Settle, the request that resolves cross-partition transactions."""
 LEASE_SECONDS_MIN = 1
 LEASE_SECONDS_MAX = 86_400
 EXPIRY_SECONDS_MAX = 31 * 86_400
 """The longest TTL of a key. The shortest is LEASE_SECONDS_MIN."""
 TOKEN_MAX = 2**62
-"""The highest value to which a client may raise the fencing token counter. From there, it can never overflow."""
+"""The highest value to which a client may raise the fencing token counter. It leaves enough headroom that the counter
+can never overflow.
+"""
 
 # --- Client -----------------------------------------------------------------------------------------------------------
 CONNECT_SECONDS_MAX = 2.0
@@ -285,8 +317,8 @@ ATTEMPT_SECONDS_MAX = 5.0
 request may take longer; see SLOWEST_BYTES_PER_SECOND.
 """
 FIRST_ATTEMPT_SECONDS = 1.5
-"""The same for the first attempt in a cluster, where another replica may respond. It doubles after each timeout, up to
-ATTEMPT_SECONDS_MAX, so that a server that is merely slow can eventually respond in time.
+"""The timeout of the first attempt in a cluster, where another replica may respond. It doubles after each timeout, up
+to ATTEMPT_SECONDS_MAX, so that a server that is merely slow can eventually respond in time.
 """
 SLOWEST_BYTES_PER_SECOND = 64 * KIB
 """The slowest link that the timeouts of large requests allow for. On a slower one, they may be retried indefinitely."""
@@ -309,8 +341,8 @@ transaction that backs off for longer may starve.
 NOTICE_THROTTLE_SECONDS = 60.0
 """The minimum interval between identical notices about a busy group."""
 LOCK_ATTEMPT_SECONDS = 5.0
-"""The time allowed for one attempt to acquire a lock, even a non-blocking one. A replica on a failed machine costs
-CONNECT_SECONDS_MAX.
+"""The time allowed for one attempt to acquire a lock, even a non-blocking one. Trying a replica on a failed machine
+alone takes CONNECT_SECONDS_MAX.
 """
 CONTENDED_SECONDS = 1.0
 """How long after a conflict the client's transactions on the same keys take a turn up front."""
@@ -321,25 +353,29 @@ LOCK_POLL_SECONDS = 0.5
 RELEASE_SECONDS_MAX = 3.0
 """How long a client tries to release a lock or a lease. After that, it lets the lease expire."""
 BUSY_ATTEMPTS_MAX = 4
-"""After this many Busy responses, a request tries another replica, which names the leader if the busy one is not it."""
+"""After this many Busy responses, a request tries another replica. If the busy replica is no longer the leader, the
+other one redirects the request.
+"""
 OUT_OF_FILES_SECONDS = 5.0
 """How long a request waits for a free file descriptor for its connection before it fails."""
 POOL_IDLE_MIN = 2
 POOL_IDLE_SECONDS = 2.0
-"""A blocking client keeps the connections for this many concurrent calls. It closes further ones once they have been
-unused for between one and two times this long.
+"""A blocking client keeps enough connections open for POOL_IDLE_MIN concurrent calls. It closes any others after they
+have been idle for between one and two times POOL_IDLE_SECONDS.
 """
 CLOSE_SECONDS_MAX = 1.0
 """How long a closing client tries to close its sessions."""
 LINE_BYTES_MAX = 2 * MIB
-"""The length of one line of the line interface."""
+"""The maximum length of a line in the line interface."""
 
 PAIR_OVERHEAD_BYTES = 6
 PAGE_BYTES_MAX = SCAN_PAGE_BYTES + SCAN_PAGE_PAIRS * PAIR_OVERHEAD_BYTES + KEY_BYTES_MAX + VALUE_BYTES_MAX
-"""The size of an encoded page: SCAN_PAGE_BYTES, plus the pair that reaches this size."""
+"""The maximum size of an encoded page: SCAN_PAGE_BYTES, plus the pair that reaches this size."""
 BOX_OVERHEAD_BYTES = 4 * KIB
 CHANGES_RESPONSE_BYTES_MAX = BOX_BYTES_MAX - BOX_OVERHEAD_BYTES
-"""The size of the changes in one watch response. If a single log entry exceeds it, watchers must reread all pairs."""
+"""The maximum size of the changes in one watch response. If a single log entry exceeds it, watchers must reread all
+pairs.
+"""
 CALL_OVERHEAD_BYTES = KIB
 """A generous estimate of a request's size in the log, excluding its key and value."""
 assert PAGE_BYTES_MAX + BOX_OVERHEAD_BYTES <= BOX_BYTES_MAX

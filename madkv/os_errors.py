@@ -84,5 +84,5 @@ def _rows(table: str) -> Iterator[list[str]]:
 def _shown(process: str) -> str:
     try:
         return f"process {process} ({(_PROC / process / 'comm').read_text().strip()})"
-    except OSError:  # it is in another container, for example
+    except OSError:  # for example, if the process is in another container
         return UNKNOWN

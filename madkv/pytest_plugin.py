@@ -25,7 +25,9 @@ def exit_with_parent():
 threading.Thread(target=exit_with_parent, daemon=True).start()
 run()
 """
-"""Runs `twistd` until the test run exits, even if that is killed. A pipe would be kept open by forked processes."""
+"""A script that runs `twistd` until the test run exits or is killed. It polls its parent instead of waiting on a pipe,
+which forked processes would keep open.
+"""
 
 
 @contextmanager

@@ -152,7 +152,9 @@ def check_operator(names: frozenset[str] | None, command: str) -> None:
 
 
 def check_joining(names: frozenset[str] | None, manager: str) -> None:
-    """Raise Rejected unless a machine may join with this certificate: an operator's, or that of its own `manager`."""
+    """Raise Rejected unless a machine may join with this certificate, which must belong to an operator or to the
+    machine's own `manager`.
+    """
     if names is not None and OPERATOR not in roles_of(names) and name_of(manager) not in names:
         raise Rejected(
             f"this machine would have the nodes {manager}, s0{manager[1:]} and so on, but its certificate belongs to "

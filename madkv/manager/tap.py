@@ -55,7 +55,7 @@ waits for the probe.
 
 
 class Options(NodeOptions):
-    """The command line."""
+    """The manager's command-line options."""
 
     program = "madkv-manager"
 
@@ -105,9 +105,10 @@ class Manager(Node):
     _service: ManagerFactory
 
     def __init__(self, setup: Setup, settings: Settings | None, reactor: Any, joins: bytes | None = None) -> None:
-        """Prepare the manager. `settings` is None on a machine that joined an existing cluster.
+        """Set up the manager. `settings` is None on a machine that joined an existing cluster.
 
-        If its directory is empty, it then joins the managers whose encoded first configuration is `joins`.
+        If the directory of such a machine is empty, the manager joins the group whose encoded initial configuration is
+        `joins`.
         """
         service = ManagerFactory(reactor, setup.node.encode(), self._status)
         super().__init__(setup, service, reactor, self._introduce)
@@ -153,7 +154,7 @@ class Manager(Node):
         await super().close()
 
     def recognise_former(self, cluster: str, where: str) -> bool:
-        """Extend Node: a manager knows the former clusters."""
+        """Return whether this is the id of a former cluster. Unlike other nodes, a manager keeps track of them."""
         return self._former.recognise(cluster, where)
 
     def known_addresses(self) -> tuple[tuple[str, ...], tuple[str, ...]]:
@@ -208,7 +209,7 @@ class Manager(Node):
         )
 
     async def _node_at(self, address: Address, accepted: list[Address]) -> Place | str:
-        """Probe without bounding the TLS handshake. Append the address to `accepted` once connected."""
+        """Probe an address, without a timeout on the TLS handshake. Append the address to `accepted` once connected."""
 
         def build() -> RPCClientProtocol:
             accepted.append(address)

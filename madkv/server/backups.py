@@ -94,7 +94,7 @@ class Backups:
         finally:
             self._starting -= 1
         self._check_wanted(owner)
-        # This runs in the same reactor iteration that released the read, or nothing has been applied since.
+        # Either this runs in the reactor iteration that released the read, or nothing has been applied since then.
         host, ownership = self._host, self._ownership()
         index = host.fsm.last_applied
         term = host.replica.core.log.term_of(index)
@@ -115,7 +115,7 @@ class Backups:
         await result_of(self._host.replica.read, ranges[0].start if ranges else b"")
 
     async def resume(self, cursor: int, owner: BoxProtocol, *, waits: bool) -> bytes:
-        """Return the response fields for the next page, or without pairs if the client keeps the backup parked.
+        """Return the response fields for the next page. They contain no pairs if the client keeps the backup parked.
 
         Raises ScanExpired if the view is no longer open.
         """

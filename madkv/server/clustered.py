@@ -37,7 +37,7 @@ from madkv.wire.transactions import encode_number, token_at
 from madkv.wire.writes import RAISE_TOKEN, Writes, level_of, single
 
 HANDOVER_SECONDS_MAX = 10.0
-"""How long a removed machine keeps running for its groups to change their voters."""
+"""How long a removed machine keeps running, so that its groups have time to replace it as a voter."""
 
 
 class _Starting:
@@ -139,10 +139,12 @@ class ClusteredServer(Node):
         return ReactorDriver(self.reactor, self.tls_files)
 
     def _skipped_tokens(self, level: int) -> Writes | None:
-        """Return the write that raises the fencing token counter above that of the cluster whose backup was restored.
+        """Return the write that raises the fencing token counter above any token issued by the cluster that the backup
+        came from.
 
-        A restore cannot do this in a group below the required level. Nor can the entry that raises the level, because
-        group time starts when the group is created, whereas the new token derives from Unix time.
+        The restore itself cannot do this if the group is below the required level. The entry that raises the level
+        cannot do it either, because group time starts when the group is created, whereas the new token derives from
+        Unix time.
         """
         owned = self._owned().ranges
         if level < level_of(RAISE_TOKEN) or not owned:  # The managers may not have assigned ranges to a new group yet.
@@ -203,8 +205,8 @@ class ClusteredServer(Node):
         elif not self._is_known:
             self.process.fail(Rejected(str(why)))
         elif self._host is not None and self._host.leads and not by_wrong_nodes:
-            # Its machine was removed, or its disk was declared lost while it was unreachable. Only a leader that the
-            # managers accept can replace it.
+            # This server's machine was removed, or its disk was declared lost while it was unreachable. Step down,
+            # because only a leader that the managers accept can replace this replica.
             self._reachability.step_down(tuple(sorted(self._host.links.replicas)))
 
     def _is_handing_over(self) -> bool:
@@ -236,8 +238,9 @@ class ClusteredServer(Node):
         if host is None or assignment is None or not host.leads or assignment.ownership.epoch <= self._owned().epoch:
             return
         if not self._owned().epoch and not is_current:
-            # A leader that has just restarted owns nothing until it has applied its log. Taken for a new group, it
-            # would raise its format level without `finish-upgrade`, and without raising its fencing tokens.
+            # A leader that has just restarted owns nothing until it has applied its log. If it mistook its group for a
+            # new one, it would raise the format level without `finish-upgrade`, and without raising the fencing token
+            # counter.
             def on_read(result: object) -> None:
                 if not isinstance(result, (NotLeader, Interrupted)):
                     self._update_ownership(is_current=True)
@@ -261,7 +264,7 @@ class ClusteredServer(Node):
         self._reachability.answered(assignment.missed, assignment.found)
         stepped = self._reconfigure_towards(assignment.wanted, assignment.left)
         # Poll frequently while a learner awaits promotion, or while the managers do not yet know that it has caught up
-        # or been promoted. It then falls only slightly behind between polls.
+        # or been promoted. The learner then falls only slightly behind between polls.
         is_known = host.replica.core.configuration == self._reported
         self._registration.hurry = bool(stepped or assignment.missed) or not is_known
 

@@ -66,8 +66,8 @@ class ServerContext(RPCServerFactory):
         self.epoch = 0
         """The epoch of the partition map; 0 until it is known, and always on a server without managers."""
         self.may_announce_map: Callable[[], bool] = lambda: False
-        """A function that returns whether to announce a new map: this server is the leader, and managers are
-        available.
+        """A function that returns whether a new map may be announced, which requires that this server is the leader and
+        that the managers are available.
         """
         self.managers: tuple[str, ...] = ()
         """The managers' addresses; empty on a server without managers."""

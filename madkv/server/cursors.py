@@ -68,7 +68,7 @@ class Cursors:
         return self._remove(cursor)
 
     def close_all_of(self, owner: object) -> None:
-        """Close the reads of a closed connection."""
+        """Close all reads that belong to a disconnected client."""
         for cursor in self._cursors_of(owner):
             self._close(cursor)
 

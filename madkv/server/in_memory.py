@@ -24,7 +24,9 @@ from madkv.wire.transactions import encode_number, token_at
 from madkv.wire.writes import RAISE_TOKEN, single
 
 TAIL_BYTES_KEPT = 64 * KIB
-"""Bytes of applied entries kept in memory. No peer needs them, but discarding them one by one would be slower."""
+"""The number of bytes of applied entries kept in memory. No peer needs them, but discarding them one by one would be
+slower.
+"""
 
 
 def parts_in_memory(member: Member, store: MemoryStore) -> Dependencies:

@@ -37,8 +37,8 @@ RETRY_SECONDS = 0.3
 CALL_SECONDS_MAX = 2.0
 """How long a manager may stay silent while a request is outstanding."""
 _ADDRESS_TAKEN = "cannot both be at"
-"""Part of the refusal with which a manager of 846bc90 responds to a machine at another's published address. The machine
-is still a member, and an upgraded leader will publish its address.
+"""A fragment of the error that a manager at version 846bc90 returns to a machine that registers at another machine's
+published address. The rejected machine is still a member, and an upgraded leader will publish its address.
 """
 
 
@@ -54,7 +54,7 @@ class Claim:
     peers: str
     """The other replicas' p2p addresses as configured, separated by commas; empty if the managers supply them."""
     rf: int
-    """The resulting replication factor."""
+    """The replication factor implied by `peers`."""
     address: str | None = None
     """The address of its machine, as passed to `madkv start`."""
 
@@ -83,7 +83,7 @@ class Assignment:
     missed: str = ""
     """The advertised address at which this server is unreachable. Empty if it is reachable, or was not probed."""
     found: tuple[int, ...] = ()
-    """With `missed`, the numbers of the other replicas that are reachable."""
+    """The numbers of the other replicas that are reachable. Only set together with `missed`."""
     addresses: Mapping[str, Address] = attrs.field(factory=dict)
     """The addresses of the group's other replicas, and of managers that have moved, by node name."""
 
@@ -132,7 +132,7 @@ class Registration:
         self._reactor = reactor
         self._router = Router(None, managers)
         self._tries = RetryState(self._router, MANAGERS)
-        """The attempts since a manager last accepted this server."""
+        """The retry state of the attempts since a manager last accepted this server."""
         self._claim = claim
         self.cluster = cluster
         self._has_vote = has_vote
@@ -150,7 +150,9 @@ class Registration:
         self.hurry = False
         """Whether to re-register soon, because a membership change is in progress."""
         self.heard_of: dict[Address, None] = {}
-        """Managers named by peers. They are tried if no known manager responds, since all of those may have left."""
+        """Manager addresses learnt from peers. They are tried if no known manager responds, since all the known ones
+        may have been removed.
+        """
         self._next: IDelayedCall | None = None
 
     def start(self) -> None:

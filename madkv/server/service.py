@@ -106,7 +106,7 @@ class ServerProtocol(WritingProtocol):
             blocked: list[bytes] = []
             get, resolver = pairs.get, self._service.lock_waits.resolver
             if resolver.prepared.transactions:
-                if needs_position:  # the values must match this position
+                if needs_position:  # the values must be consistent with the returned position
                     check_free(resolver.prepared, *map(key_range, keys))
                 blocked = [key for key in keys if resolver.undecided(key) is not None]
                 if len(blocked) == len(keys):
@@ -212,7 +212,7 @@ class ServerProtocol(WritingProtocol):
             self._read(tag, start, partial(self._first_page_answer, start, end), len(start) + len(end), times)
 
     def _stretch_answer(self, request: PageRange, tag: bytes, pairs: OverlaidPairs) -> bytes:
-        """Return a page from the contiguous keys that this group owns at its start. Each page is a separate read."""
+        """Return a page from the contiguous owned range in which the request starts. Each page is a separate read."""
         assert self._service.ownership is not None
         stretch = self._service.ownership().contiguous_range_of(request.start)
         assert stretch is not None, "the replica refuses to read what is not owned"
@@ -291,9 +291,10 @@ class ServerProtocol(WritingProtocol):
         calls: int = 1,
         is_checked: bool = True,
     ) -> None:
-        """Respond to a read once reading `key` is linearizable. It counts as `calls` requests towards the limits.
+        """Respond to a read once `key` can be read linearizably. The read counts as `calls` requests towards the
+        limits.
 
-        Its latency is added to `times`. Without `times`, `encode` must count it.
+        Its latency is added to `times`. If `times` is None, `encode` must record the latency itself.
         """
         if self._epoch != self._service.epoch:
             self.announce_new_map()
@@ -344,7 +345,9 @@ class ServerProtocol(WritingProtocol):
         self._finish_call(read.tag, answer, read.size_bytes, read.calls)
 
     def _retry_read(self, read: "_Read") -> None:
-        """Retry a read after a lock wait. It was already released, so the current pairs are recent enough."""
+        """Retry a read after a lock wait. The read has already passed its leadership check, so the current pairs are
+        recent enough.
+        """
         self._service.replica.peek(read.key, partial(self._released, read))
 
     # --- Backups ------------------------------------------------------------------------------------------------------

@@ -13,9 +13,11 @@ from madkv.errors import MadKVError, NotLeader, WrongPartition
 FIRST_EPOCH = 1
 """The epoch of the initial map, in which no node has moved yet."""
 BACK_SECONDS_MIN = 0.1
-"""A request that arrives sooner was pipelined with the previous one: the client has not come back from a redirect."""
+"""A request that arrives sooner than this after a redirect was pipelined with the previous one, so it does not mean
+that the client has come back.
+"""
 BACK_SECONDS_MAX = 10.0
-"""A request that arrives later is unrelated to the redirect."""
+"""A request that arrives later than this is unrelated to the redirect."""
 TELL_SECONDS = 0.3
 """How long a client is rejected with the newer epoch. One rejection is not enough: not every request triggers a
 refresh.

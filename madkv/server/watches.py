@@ -35,7 +35,9 @@ Name = TypeVar("Name")
 MARK_BYTES = 8
 INDEX_BYTES = 8
 JITTER_STEPS = 16
-"""Simultaneous watches are spread over this many different timeouts, starting at 3/4 of the requested time."""
+"""The number of distinct timeouts over which simultaneous watches are spread. They range from 3/4 of the requested time
+to all of it.
+"""
 BLOCK_RANGES_MAX = 64
 """The number of ranges in one block of the index."""
 
@@ -176,7 +178,9 @@ class Watches:
         waits.add(waiting)
 
     def _is_up_to_date(self, request: WatchRange) -> bool:
-        """Return whether this replica is the leader and knows of no change since the position. If so, advance it."""
+        """Return whether this replica is the leader and knows of no change since the request's position. If so, advance
+        the position.
+        """
         replica, machine = self._replica, self._machine
         if replica is None or machine is None or not replica.leads:
             return False
@@ -220,8 +224,8 @@ class Watches:
             self._clock.callLater(0, self._answer_ready)
 
     def _answer_ready(self) -> None:
-        """Answer watches for one time slice. Thousands may wait on one key, which would otherwise stall other
-        requests.
+        """Answer ready watches for one time slice. Thousands may be waiting on one key, and answering them all at once
+        would stall other requests.
         """
         self._is_due = False
         deadline = self._clock.seconds() + SLICE_SECONDS
@@ -255,7 +259,7 @@ class Watches:
         return codec.answer(tag, blob(b"changes", b"") + field(b"position", request.after))
 
     def answer(self, request: WatchRange, tag: bytes, pairs: Any) -> bytes:
-        """Encode the response to a watch. Call this only when reading its `first_key` is linearizable."""
+        """Encode the response to a watch. Call this only once its `first_key` can be read linearizably."""
         machine = self._machine
         assert machine is not None
         index, changes = self._index_of(request.after), machine.history

@@ -150,13 +150,14 @@ class WritingProtocol(RPCServerProtocol):
         self._propose_writes(tag, writes, answer_writes, turns, PREPARE in [write[0] for write in writes.writes])
 
     def _needs_higher_level(self, writes: Writes) -> bool:
-        """Validate writes, and return whether the group's format level may be too low for any of them."""
+        """Validate the writes, and return whether the group's format level may be too low for any of them."""
         newest = max(writes.writes)[0]
         if newest <= DELETE:
             return False
         check_values(writes)
         level, needed = self._service.level, level_of(newest)
-        # The newest kinds may be queued here until this replica becomes the leader, so its current role is not enough.
+        # Writes of the newest kinds may stay queued here until this replica becomes the leader, so it is not enough to
+        # check its current role.
         return level is not None and (level.is_missing(needed) or level.level < needed == TWO_PHASE_LEVEL)
 
     async def _refuse(self, kind: int, _: Box) -> bytes:
@@ -238,7 +239,8 @@ class WritingProtocol(RPCServerProtocol):
                 self._respond(tag, answer_writes(tag, [each.refusal or ASK_AGAIN for each in admitted]))
                 return
             if tag and not all(each.waits for each in admitted):
-                # Unblocked writes proceed now. The client resends the blocked ones, unless it wants no response.
+                # Unblocked writes proceed now, and the client resends the blocked ones. A client that requested no
+                # response cannot resend them, so its message is never split.
                 if any(each.waits for each in admitted):
                     encode = partial(_partial_response, [not each.waits for each in admitted])
                 admitted = [each for each in admitted if not each.waits]
@@ -260,7 +262,9 @@ class WritingProtocol(RPCServerProtocol):
     def _wait_for_locks(
         self, tag: bytes, writes: Writes, encode: WritesEncoder, began: float, turns: dict[int, int]
     ) -> bool:
-        """Queue writes if all are blocked by locks, or reject them after a timeout. Return whether either happened."""
+        """If locks block all the writes, queue them, or reject them once they have timed out. Return whether they were
+        queued or rejected.
+        """
         lock_waits = self._service.lock_waits
         if not self._service.replica.leads:
             return False
@@ -307,7 +311,8 @@ class WritingProtocol(RPCServerProtocol):
     ) -> None:
         """Respond to writes that were applied or rejected."""
         service = self._service
-        # A PREPARE that was still pending may have taken the lock first. A resent write could lose that race each time.
+        # A PREPARE that was still pending may have taken the lock first. Wait here, because a write that the client
+        # resent could lose the same race every time.
         is_waiting = (
             service.lock_waits.prepared.transactions
             and isinstance(result, list)

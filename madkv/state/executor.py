@@ -374,5 +374,5 @@ def _first_not_owned(checks: Checks, changes: list[Change], ownership: Ownership
 
 
 def _covers(stretch: KeyRange, before: bytes) -> bool:
-    """Return whether a range that starts in this stretch also ends in it. An empty `before` means unbounded."""
+    """Return whether a range that starts inside `stretch` also ends inside it. An empty `before` means unbounded."""
     return stretch.end is None or b"" < before <= stretch.end

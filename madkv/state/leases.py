@@ -40,7 +40,7 @@ class Lease:
     expiry_ms: int
     """The group time at which the lease expires."""
     keys: dict[bytes, Attachment] = attrs.Factory(dict)
-    """In attachment order."""
+    """The attached keys, in the order in which they were attached."""
 
 
 class Leases:
@@ -116,8 +116,8 @@ class Leases:
         """Detach the keys of expired leases, one per step, and then remove the leases.
 
         Yield the key to delete, or None after removing a lease. The order affects the replicated state: leases by
-        expiry and number, and each lease's keys in reverse attachment order. A key that `is_locked` stays, with its
-        lease, until `requeue_blocked`.
+        expiry and number, and each lease's keys in reverse attachment order. Locked keys are skipped, and their leases
+        are set aside until `requeue_blocked` is called.
         """
         while self._by_expiry and self._by_expiry[0][0] <= now_ms:
             number = self._by_expiry[0][1]

@@ -91,7 +91,9 @@ class Vacate:
 
 @attrs.frozen
 class FillManager:
-    """Record that a manager has started on this disk, replacing a lost one. `has_vote`: the disk is a voter."""
+    """Record that a manager has started on this disk, replacing a lost one. `has_vote` is true if the disk is a
+    voter.
+    """
 
     partition: ClassVar[int] = MANAGERS
     ports: ClassVar[tuple[int, ...]] = ()
@@ -154,7 +156,7 @@ class GoAlone:
 class RaiseLevel:
     """Raise the group to this format level (`madkv.levels`) from this entry on, unless its level is already higher.
 
-    The entry has a kind of its own, `EntryKind.LEVEL`. A replica that does not support the level rejects the entry on
+    The entry has its own kind, `EntryKind.LEVEL`. A replica that does not support the level rejects the entry on
     arrival (`wire/peer.py`), so no later entry reaches its log either.
     """
 
@@ -206,9 +208,9 @@ SINCE: dict[type[Operation], int] = {
 """The lowest format level at which an operation may appear in a log. Unlisted operations have level 1."""
 
 Outcome = bool | int | bytes | MadKVError | None
-"""Put and Delete: whether the key existed. Swap: the old value or None. OpenSession: the session's index. Settle: one
-byte per step. All others: None. A rejection is *returned* as an error, not raised, because every replica must arrive at
-the same one.
+"""The outcome of one write or operation. For Put and Delete, it is whether the key existed; for Swap, the old value or
+None; for OpenSession, the session's index; for Settle, one byte per step; and otherwise None. A rejection is *returned*
+as an error rather than raised, because every replica must arrive at the same one.
 """
 Result = Outcome | list[Outcome]
 """The result of an operation. For a WriteBatch, the outcomes of all its writes, in order."""
@@ -329,7 +331,7 @@ def _shorts(numbers: tuple[int, ...]) -> bytes:
 
 
 def _decode_rare(kind: int, rest: bytes) -> Operation:
-    """Invert `_encode_rare`. Raises ValueError or struct.error for most other data."""
+    """Decode the output of `_encode_rare`. Raises ValueError or struct.error for most malformed data."""
     if kind in _FIXED_BY_KIND:
         operation, layout = _FIXED_BY_KIND[kind]
         return operation(*layout.unpack(rest))

@@ -52,14 +52,16 @@ class PreparedTransactions:
         self.resolved: list[TransactionId] = []
         """The transactions resolved by the current entry."""
         self.on_resolved: Callable[[list[TransactionId]], None] = _ignore
-        """Called after an entry that resolved these transactions. A read that waited for one of them can be served
-        then, before the next entry locks the key again.
+        """Called with the transactions that an entry has resolved. Reads that were waiting for them can be served at
+        that point, before the next entry locks their keys again.
         """
 
     # --- Locks --------------------------------------------------------------------------------------------------------
 
     def writer_of(self, key: bytes) -> TransactionId | None:
-        """Return the transaction that will write a key. The key cannot be read until it is resolved."""
+        """Return the transaction that holds an exclusive lock on a key. The key cannot be read until that transaction
+        is resolved.
+        """
         found: TransactionId | None = self._writers.get(key)
         return found
 
@@ -69,7 +71,9 @@ class PreparedTransactions:
         return None if key is None else self._writers[key]
 
     def holder_of(self, key: bytes) -> TransactionId | None:
-        """Return a transaction that has read or will write a key. The key cannot be written until it is resolved."""
+        """Return a transaction that holds a shared or exclusive lock on a key. The key cannot be written until that
+        transaction is resolved.
+        """
         found = self.writer_of(key)
         if found is None and key in self._readers:
             found = self._readers[key][0]

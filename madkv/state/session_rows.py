@@ -44,12 +44,14 @@ def split_key(key: bytes) -> tuple[int, int | None]:
 
 
 def encode_session(client_id: bytes, floor: int, last_write_ms: int, is_used: bool) -> bytes:
-    """Encode a session's row. `is_used`: whether the session has ever had a write."""
+    """Encode a session's row. `is_used` is true if the session has ever written."""
     return _SESSION.pack(client_id, floor, last_write_ms, is_used)
 
 
 def decode_session(row: bytes) -> tuple[bytes, int, int, bool]:
-    """Return client id, floor, time of the last write, and whether there has been a write. Raises ValueError."""
+    """Return the client id, the floor, the time of the last write, and whether the session has ever written. Raises
+    ValueError.
+    """
     if len(row) != _SESSION.size or row[-1] > 1:
         raise ValueError("a session's row is invalid")
     client_id, floor, last_write_ms, is_used = _SESSION.unpack(row)
@@ -83,7 +85,7 @@ def encode_time(time_ms: int) -> bytes:
 
 
 def decode_time(row: bytes) -> int:
-    """Decode what `encode_time` returned. Raises ValueError."""
+    """Decode the output of `encode_time`. Raises ValueError."""
     if len(row) != _TIME.size:
         raise ValueError("the group time row has an invalid length")
     return int(_TIME.unpack(row)[0])

@@ -139,7 +139,7 @@ class Sessions:
         """
         existing = self._index_of.get(client_id)
         if existing is not None:
-            if existing in self._unused:  # for other sessions, only a write counts as activity; see `admit`
+            if existing in self._unused:  # once a session has written, only writes count as activity; see `admit`
                 self._touch(existing, self._unused[existing], now_ms)
             return existing
         # At the limit, evict idle sessions early. Otherwise dead clients would keep others from writing until their
@@ -166,7 +166,7 @@ class Sessions:
                 self._closed[index] = session.stored
 
     def admit(self, writes: Writes, now_ms: int) -> Session | UnknownSession:
-        """Return the session of writes that are about to execute, and raise its floor to theirs."""
+        """Return the session that these writes belong to, after raising its floor to the floor that they carry."""
         unused = self._unused.pop(writes.session, None)
         if unused is not None:
             self._by_index[writes.session] = unused
@@ -187,15 +187,17 @@ class Sessions:
         return session
 
     def refuse(self, session: Session, sequence: int, now_ms: int) -> MadKVError | None:
-        """Return why an unrecorded write cannot execute now. On None, the caller executes it and calls `record`."""
+        """Return the error that prevents an unrecorded write from executing now. If there is none, the caller must
+        execute the write and call `record`.
+        """
         limits = self.limits
         if sequence < session.floor:
             return StaleCall(f"call {sequence} is below the session's floor, {session.floor}")
         if sequence >= session.floor + limits.calls_max:
             return InvalidArgument(f"more than {limits.calls_max:,} calls in flight in one session")
-        # When record space is exhausted, sessions with few recorded bytes may continue. So may each session's oldest
-        # request, because the floor cannot rise until it completes. If it were rejected, a session that had filled the
-        # space with later requests could never free it.
+        # When record space is exhausted, sessions whose records are small may continue. Each session's oldest request
+        # may also execute, because the floor cannot rise until that request completes. If it were rejected, a session
+        # that had filled the space with later requests could never free it.
         bytes_max = limits.record_bytes_max
         is_full = self.record_bytes >= bytes_max and not self._close_largest(bytes_max, limits.unused_ms, now_ms)
         own_bytes_max = limits.own_record_bytes_min if is_full else limits.own_record_bytes_max
@@ -227,9 +229,10 @@ class Sessions:
         return outcomes
 
     def forbid(self, index: int, sequence: int, outcome: Outcome, now_ms: int) -> Outcome:
-        """Fence a request: unless it has executed, record `outcome` so that it never will. Return its recorded outcome.
+        """Fence a request and return its recorded outcome. If it has not executed yet, record `outcome` so that it
+        never will.
 
-        Return None if it cannot execute anyway, because its session does not exist or has a higher floor.
+        Return None if the request cannot execute anyway, because its session does not exist or has a higher floor.
         """
         session, is_used = self._find(index)
         if session is None or sequence < session.floor:
@@ -320,7 +323,9 @@ class Sessions:
         self._changed.add(index)
 
     def _add_record_bytes(self, index: int, session: Session, size_bytes: int) -> None:
-        """Account for added or removed records. `_touch` the session in the same entry, to preserve the order."""
+        """Account for added or removed records. The caller must `_touch` the session in the same entry, to keep
+        `_by_size` ordered.
+        """
         bits_before = session.record_bytes.bit_length()
         session.record_bytes += size_bytes
         self.record_bytes += size_bytes

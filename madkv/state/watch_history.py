@@ -22,11 +22,11 @@ class WatchHistory:
         self._first = 0
         self.bytes_max = CHANGES_BYTES_MAX
         self.scanned_max = CHANGES_SCANNED_MAX
-        """The most changes scanned for one response, unless a single entry has more."""
+        """The maximum number of changes scanned for one response, unless a single entry has more."""
         self.count = 0
         """The number of changes."""
         self.size_bytes = 0
-        """Their approximate memory usage."""
+        """The approximate memory usage of the changes."""
 
     def add(self, index: int, changed: list[Change]) -> None:
         """Add the changes of the entry at `index`. The list must not be modified afterwards."""

@@ -16,9 +16,9 @@ class Admission(NamedTuple):
     """The decision for one write."""
 
     write: Write
-    """What to propose."""
+    """The write to propose."""
     refusal: bytes | InvalidArgument | None = None
-    """The outcome of a write that must not be proposed. Its session does not record it."""
+    """The outcome of a write that must not be proposed. It is not recorded in the session."""
     waits: bool = False
     """Whether it is blocked by a lock or by `turn`."""
     turn: Turn | None = None
@@ -27,15 +27,16 @@ class Admission(NamedTuple):
 
 
 def admit(write: Write, owner: Owner, turns: TurnQueue, locks: LockWaits) -> Admission:
-    """Decide about a write. `owner` identifies its own turn, if it has one."""
+    """Decide whether to admit a write. `owner` identifies the write's own turn, if it has one."""
     footprint = locks.footprint(write)
     if write[0] == PREPARE:
         try:
             check_participant(decode_prepare(write[3]).checks)
         except InvalidArgument as error:  # the state machine would answer Busy forever
             return Admission(write, error)
-        # A PREPARE never waits, because others may be waiting for its locks elsewhere. Its own turn has waited for all
-        # earlier claims, and takes priority over later ones.
+        # A PREPARE never waits, because other requests may be waiting for its transaction's locks in other groups. Keys
+        # covered by its own turn are exempt from claims: the turn has already waited for earlier claims, and takes
+        # priority over later ones.
         uncovered = turns.uncovered(footprint, owner)
         found = turns.blocking(uncovered, owner)
         key = found[0] if found else locks.claimed(uncovered) or locks.overdue(footprint)
@@ -50,10 +51,11 @@ def admit(write: Write, owner: Owner, turns: TurnQueue, locks: LockWaits) -> Adm
 
 
 def _conflicting(commit: Write, key: bytes) -> Write:
-    """Return a COMMIT that fails with a conflict on `key`, in place of this one.
+    """Return a replacement for this COMMIT that fails with a conflict on `key`.
 
-    The leader cannot simply respond with a conflict. This may be the retry of a COMMIT that has taken effect, or still
-    will, and its client would then abort the participants. In the log, the session returns the first outcome.
+    The leader cannot simply respond with a conflict. The request may be a retry of a COMMIT that has already taken
+    effect or is about to, and the client would then wrongly abort the participants. Sending the replacement through the
+    log lets the session deduplicate it and return the original outcome.
     """
     kind, sequence, routed_by, value = commit
     impossible = Check(False, key, b"", 1, 0, bytes(DIGEST_BYTES))  # an empty value whose digest is zero

@@ -33,8 +33,9 @@ WAIT_SECONDS = 1.0
 POLL_SECONDS = 0.25
 """The interval at which waiting requests check their deadline."""
 STALLED_SECONDS = 3.0
-"""How long a transaction is waited for before it counts as stalled. Recovery resolves an abandoned one sooner, so its
-coordinator is probably down. The claims of its waiters then lapse, so that their other keys remain usable.
+"""How long requests wait for a transaction before it counts as stalled. Recovery resolves an abandoned transaction
+sooner than this, so the coordinator of a stalled one is probably down. The waiters' claims then lapse, so that their
+other keys remain usable.
 """
 STARVATION_WAITS = 1
 """The number of transactions that a read waits for before it claims its keys."""
@@ -75,8 +76,8 @@ class _Waiters:
     """The callbacks of turns. They run last, because a turn must see the effect of the requests ahead of it."""
     timer: IDelayedCall | None = None
     claims: dict[tuple[tuple[tuple[bytes, bytes], bool], ...], float] = attrs.Factory(dict)
-    """The items of each claimed footprint, and when its request arrived. A claim outlasts its request's timeout,
-    because the client will retry.
+    """The items of each claimed footprint, mapped to the arrival time of its request. A claim outlasts its request's
+    timeout, because the client will retry.
     """
 
 
@@ -186,8 +187,8 @@ class LockWaits:
         return next(self._holders(self.footprint(write)), None)
 
     def ahead_of(self, turn: Footprint, began: float) -> TransactionId | None:
-        """Return a transaction that a turn must wait for: it locks the turn's keys, or an earlier request for them is
-        waiting for it. Stalled transactions are ignored.
+        """Return a transaction that a turn must wait for, because it locks the turn's keys or blocks an earlier request
+        for them. Stalled transactions are ignored.
         """
         if not self.prepared.transactions:
             return None
@@ -205,7 +206,7 @@ class LockWaits:
         return next((key for _, claim, _ in self._claims() for key in conflicts(footprint, claim)), None)
 
     def overdue(self, footprint: Footprint) -> bytes | None:
-        """Return a key of a PREPARE's footprint that has expired, and is deleted as soon as it is unlocked."""
+        """Return a key of a PREPARE's footprint that has expired and will be deleted as soon as it is unlocked."""
         if self._machine is not None:
             for start, before in footprint:
                 for key in self._machine.leases.overdue_keys(start, before):
@@ -218,7 +219,7 @@ class LockWaits:
             yield from self.prepared.holders_in(start, before, is_written)
 
     def _claims(self) -> Iterator[tuple[TransactionId, Footprint, float]]:
-        """Yield the claims in force, each with the transaction that it waits for and the arrival of its request."""
+        """Yield each active claim, together with the blocking transaction and the arrival time of the request."""
         for transaction, waiters in self._waiters.items():
             if transaction in self.prepared.transactions and not self._is_stalled(transaction):
                 for items, arrived in waiters.claims.items():

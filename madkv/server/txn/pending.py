@@ -1,4 +1,4 @@
-"""The writes that a leader has proposed but not yet applied, and the values that they are expected to leave.
+"""The writes that a leader has proposed but not yet applied, and the values that they are expected to produce.
 
 The next turn does not wait for the previous transaction to become durable. Its client receives the values that the keys
 are expected to have, so many turns can share one log entry. If such a value turns out to be incorrect, the transaction
@@ -16,7 +16,7 @@ from madkv.wire.writes import DELETE, PUT_FOR, TRANSACT, Write, Writes
 UNKNOWN: Any = object()
 """A placeholder for a value that is not known until its write is applied."""
 ANY_KEY = b""
-"""Stands for all keys, while a write is pending whose keys are not recorded."""
+"""A wildcard for all keys, used while a write with untracked keys is pending."""
 
 Get = Callable[[bytes], bytes | None]
 """A function that returns the value of a key, or None."""
@@ -28,7 +28,9 @@ class PendingWrites:
     def __init__(self, footprint: Callable[[Write], Footprint]) -> None:
         self._footprint = footprint
         self.messages: dict[int, tuple[list[bytes], list[Callable[[], None]]]] = {}
-        """By `id`, in order: the keys that each message has in `_expected`, and callbacks for when it is applied."""
+        """The pending messages by `id`, in proposal order. Each has its keys in `_expected`, and the callbacks to run
+        once it is applied.
+        """
         self._expected: dict[bytes, tuple[int, Any]] = {}  # key -> `id` of the message that sets it, value
 
     def add(self, writes: Writes, in_turn: Callable[[int], bool] | None) -> None:
@@ -82,7 +84,9 @@ class PendingWrites:
             do()
 
     def is_predictable(self, each: Range) -> bool:
-        """Return whether `expected` knows what this range will hold. Scans do not show expected values."""
+        """Return whether `expected` can predict the contents of this range. Only single keys qualify, because scans do
+        not see expected values.
+        """
         return is_key(each) and ANY_KEY not in self._expected and self._expected.get(each[0], (0, 0))[1] is not UNKNOWN
 
     def expected(self, get: Get) -> Get:

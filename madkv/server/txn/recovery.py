@@ -104,7 +104,9 @@ class Recovery:
 
     @property
     def oldest_seconds(self) -> float:
-        """Return how long this leader has seen the oldest prepared transaction or commit record; 0 if there is none."""
+        """Return the age of the oldest prepared transaction or commit record, counted from when this leader first saw
+        it; 0 if there is none.
+        """
         now = self._clock.seconds()
         return max((now - self._seen.get(each, now) for each in self._unresolved), default=0.0)
 

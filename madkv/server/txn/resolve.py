@@ -35,8 +35,8 @@ class Resolver:
         self._timer: IDelayedCall | None = None
 
     def add(self, steps: Sequence[Step], propose: Propose) -> bool:
-        """Queue these steps for `propose`. Return False and do nothing unless each commits a transaction prepared
-        here.
+        """Queue these steps for `propose`, provided that each commits a transaction that is prepared here. Otherwise do
+        nothing and return False.
         """
         transactions = self.prepared.transactions
         if not all(action == RESOLVE_COMMIT and each in transactions for action, each in steps):
@@ -64,7 +64,9 @@ class Resolver:
             self._propose(Settle(steps), _ignore)
 
     def knows(self, transaction: TransactionId) -> bool:
-        """Return whether a transaction has committed, and `value_of` returns the values that it writes."""
+        """Return whether a transaction is known to have committed, so that `value_of` can return the values that it
+        writes.
+        """
         return transaction in self._values
 
     def undecided(self, key: bytes) -> TransactionId | None:

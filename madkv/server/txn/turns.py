@@ -40,7 +40,7 @@ Owner = tuple[Hashable, Hashable]
 
 
 class Deferral(NamedTuple):
-    """A message of writes that waits for a turn."""
+    """A batch of writes that is deferred by a turn."""
 
     footprint: Footprint
     """The keys and ranges that it modifies."""
@@ -50,7 +50,9 @@ class Deferral(NamedTuple):
 
 @attrs.define(eq=False)
 class Turn:
-    """A turn that is queued or active, or that was released and leaves its keys open briefly before the next one."""
+    """A turn that is queued, active, or released. A released turn may linger to keep its keys briefly open to other
+    writes before the next turn starts.
+    """
 
     owner: Owner
     ranges: Footprint
@@ -61,10 +63,10 @@ class Turn:
     later: list["Turn"] = attrs.field(factory=list)
     """The turns queued behind this one."""
     began: float | None = None
-    """When it started deferring writes, or last let them pass."""
+    """When the turn started deferring writes, or last flushed them."""
     renewable_until: float = 0.0
     extended_until: float = 0.0
-    """Until when its client has asked to keep it."""
+    """The time until which the client has asked to keep the turn."""
     may_try: bool = False
     """Whether the client may run its transaction, because everything that it needs to read is applied."""
     streak_since: float = 0.0
@@ -74,7 +76,7 @@ class Turn:
     """The callbacks of other turns that wait for the deferred writes."""
     is_over: bool = False
     is_used: bool = False
-    """Whether a PREPARE or COMMIT of its transaction has arrived."""
+    """Whether a PREPARE or COMMIT of the turn's transaction has arrived."""
     timer: IDelayedCall | None = None
 
     @property
@@ -256,7 +258,9 @@ class TurnQueue:
         return None
 
     def _flush(self, turn: Turn) -> None:
-        """Propose the writes that a turn has deferred, unless another turn that started before them covers them too."""
+        """Propose the writes that a turn has deferred. A write that is also covered by another turn stays deferred if
+        that turn started before the write arrived.
+        """
         deferred, waiting = turn.deferred, turn.behind_deferred
         turn.deferred, turn.behind_deferred, turn.began = [], [], self._clock.seconds()
         for write in deferred:
@@ -296,7 +300,7 @@ class TurnQueue:
     # --- Writes -------------------------------------------------------------------------------------------------------
 
     def blocking(self, footprint: Footprint, owner: Owner, began_before: float = inf) -> tuple[bytes, Turn] | None:
-        """Return a key of a write's footprint and an active turn that conflict; None if there are none.
+        """Return a key in a write's footprint and the active turn that it conflicts with; None if there is no conflict.
 
         `owner` identifies the write's own turn.
         """
