@@ -1,7 +1,7 @@
 """The `madkv` command: argument parsing and dispatch.
 
-Subcommands are declared in `store_commands`, `client_commands` and `operator_commands`. Each names the function that
-implements it, whose module is imported only when it runs.
+Subcommands are declared in `store_commands`, `client_commands` and `operator_commands`. Each declaration names a
+handler function, whose module is imported only when that subcommand runs.
 """
 
 import argparse
@@ -47,12 +47,12 @@ def main(argv: Sequence[str] | None = None) -> int:
         if options.command not in (*WITHOUT_TLS, "start"):
             _locate_store(options)
         return _run(options)
-    except KeyboardInterrupt:  # also during the imports, or while the client closes its session
+    except KeyboardInterrupt:  # Ctrl-C can also arrive during the imports, or while the client closes its session
         return 130
 
 
 def _locate_store(options: argparse.Namespace) -> None:
-    """Fill in the store's address and TLS files where the options leave them open."""
+    """Fill in the store's address and TLS files unless the options specify them."""
     name = "server" if options.command in CLIENTS and options.managers is None else "managers"
     given = getattr(options, name)
     try:
@@ -89,7 +89,7 @@ def _run(options: argparse.Namespace) -> int:
     path, *names = ("machine.enrol:run" if is_enrolment else options.handler).split()
     module, function = path.split(":")
     arguments = [getattr(options, name) for name in names] or [options]
-    gc.disable()  # imports create little garbage, and collecting it takes a tenth of their time
+    gc.disable()  # imports create little garbage, yet collection accounts for a tenth of the import time
     handler = getattr(import_module(f"madkv.{module}"), function)
     gc.enable()
     return int(handler(*arguments))

@@ -1,4 +1,4 @@
-"""Chooses the address and the certificate for a command that calls a store, from a data directory on this machine."""
+"""Finds the address and certificate of a store from a local data directory, for commands that connect to it."""
 
 import os
 import socket
@@ -17,10 +17,11 @@ CONNECT_SECONDS_MAX = 1.0
 
 
 def locate(directory: Path | None, given: str | None) -> tuple[str, TLSFiles | None]:
-    """Return the store's addresses, and its TLS files unless it has none or the environment names them.
+    """Return the store's addresses and TLS files. The files are None without TLS, or if the environment specifies them.
 
-    `directory` is --dir, and `given` is --server or --managers. With neither, a store at the default address takes
-    precedence over those in the documented directories. Raises MadKVError if `directory` holds no readable store.
+    `directory` is the value of --dir, and `given` the value of --server or --managers. If neither is set, a store at
+    the default address takes precedence over stores in the documented directories. Raises MadKVError if `directory`
+    holds no readable store.
     """
     if directory is not None:
         record = _record_in(directory)
@@ -33,14 +34,14 @@ def locate(directory: Path | None, given: str | None) -> tuple[str, TLSFiles | N
             try:
                 records.append(_record_in(Path(place)))
             except MadKVError:
-                continue  # no store, or another user's
+                continue  # there is no store here, or it belongs to another user
         is_default = all(show_address(record.address) == DEFAULT_SERVER and not record.peers for record in records)
         given = DEFAULT_SERVER if is_default or _accepts(parse_address(DEFAULT_SERVER)) else _choose(records, None)
     return given, default_tls_files(given, None)
 
 
 def _record_in(root: Path) -> MachineRecord:
-    """Return a directory's record. A directory of release 846bc90 has only an address to derive one from."""
+    """Return a directory's machine record. Release 846bc90 wrote none, so derive one from its address file."""
     if (record := read_record(root)) is not None:
         return record
     try:
@@ -61,7 +62,7 @@ def _files_in(root: Path, record: MachineRecord) -> TLSFiles | None:
 
 
 def _choose(records: list[MachineRecord], files: TLSFiles | None) -> str:
-    """Return the address of the first of these machines that runs, else of a peer of theirs, else of the first."""
+    """Return the address of the first running machine, falling back to a running peer and then to the first machine."""
     own = [_dialled(each) for record in records for each in (record.address, record.listen) if each is not None]
     if len(own) == 1 and not records[0].peers:
         return show_address(own[0])

@@ -1,4 +1,4 @@
-"""Declares a subcommand, and the options that several subcommands share."""
+"""Helpers for declaring subcommands and their shared options."""
 
 import argparse
 from pathlib import Path
@@ -13,7 +13,7 @@ DEFAULT_SERVER = "127.0.0.1:3777"
 
 
 class Default(str):
-    """An option's default, which differs from the same value given on the command line."""
+    """Marks a string as an option's default, to distinguish it from the same value passed explicitly."""
 
 
 Commands: TypeAlias = "argparse._SubParsersAction[argparse.ArgumentParser]"
@@ -24,8 +24,8 @@ def add_command(
 ) -> argparse.ArgumentParser:
     """Declare a subcommand.
 
-    `handler` is `module:function` within `madkv`, followed by the options that the function takes as arguments. If it
-    names none, the function receives the whole namespace. `statuses` explains the exit statuses.
+    `handler` is `module:function` within `madkv`, followed by the names of the options to pass as arguments. If no
+    options are listed, the function receives the whole namespace. `statuses` documents the exit statuses.
     """
     command = commands.add_parser(
         name,
@@ -38,7 +38,7 @@ def add_command(
 
 
 def add_managers(command: argparse.ArgumentParser, note: str = "") -> None:
-    """Add `--managers` and `--dir`; `note` extends the former's help text."""
+    """Add `--managers` and `--dir`. `note` is inserted into the help text of `--managers`."""
     command.add_argument(
         "--managers",
         type=_normalise,
@@ -50,7 +50,7 @@ def add_managers(command: argparse.ArgumentParser, note: str = "") -> None:
 
 
 def add_directory(command: argparse.ArgumentParser) -> None:
-    """Add `--dir` to a command that calls a store."""
+    """Add `--dir` to a command that connects to a store."""
     command.add_argument(
         "--dir",
         type=Path,
@@ -70,7 +70,7 @@ def add_tls(command: argparse.ArgumentParser, *, is_operator: bool) -> None:
 
 
 def _normalise(addresses: str) -> str:
-    """Strip spaces and a trailing comma. An invalid list is passed on, so that the command reports it."""
+    """Strip spaces and a trailing comma. An invalid list is returned unchanged, for the command to report."""
     if isinstance(addresses, Default):
         return addresses
     try:

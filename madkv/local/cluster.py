@@ -1,7 +1,7 @@
 """A cluster on this machine, with one process per node, each of which can be stopped, paused and restarted.
 
-Everything is in one directory: a node's data in `<root>/<node>`, its log in `<root>/<node>.log`, and the topology in
-`<root>/cluster.json`, from which another process can take over the cluster (`Cluster.load`).
+All files are in one directory: a node's data in `<root>/<node>`, its log in `<root>/<node>.log`, and the topology in
+`<root>/cluster.json`. The topology file lets another process take over the cluster with `Cluster.load`.
 """
 
 import json
@@ -35,7 +35,7 @@ from madkv.wire.boxes import field
 STATE = "cluster.json"
 LOOPBACK = "127.0.0.1"
 START_SECONDS_MAX = 180.0
-"""The time limit for start-up. With disks that need 2 s per commit, it takes over a minute."""
+"""The start-up timeout. Start-up takes over a minute on disks with a commit latency of 2 s."""
 STOP_SECONDS_MAX = 10.0
 """The grace period between SIGTERM and SIGKILL."""
 POLL_SECONDS = 0.1
@@ -48,9 +48,9 @@ class ClusterError(MadKVError):
 
 
 class Cluster:
-    """The nodes of a cluster.
+    """Manages the node processes of a cluster.
 
-    The TLS environment variables must be unset, or they would apply to a cluster without TLS.
+    The TLS environment variables must be unset, or they would also apply to a cluster that does not use TLS.
     """
 
     p2p = False
@@ -72,7 +72,10 @@ class Cluster:
     def local(
         cls, root: Path, partitions: int, rf: int | None, managers: int = 1, tls: bool = False, http: bool = False
     ) -> Self:
-        """Return a cluster on free ports; without `rf`, one of project 2. With `http`, each node has a status page."""
+        """Return a cluster on free ports.
+
+        If `rf` is None, it uses the unreplicated topology of project 2. With `http`, each node serves a status page.
+        """
         ports = free_ports(Topology.ports_needed(partitions, rf, managers, http=http, p2p=cls.p2p))
         return cls(Topology.local(ports, partitions, rf, managers, p2p=cls.p2p), root, tls=tls)
 
@@ -97,7 +100,7 @@ class Cluster:
 
     @property
     def address(self) -> str:
-        """Return the managers' addresses, which are what clients need."""
+        """Return the managers' addresses, which clients use to connect."""
         return ",".join(self.shape.managers)
 
     # --- One node ---------------------------------------------------------------------------------------------------
@@ -117,7 +120,7 @@ class Cluster:
         return authority.files(self.certificates, OPERATOR) if self.tls else None
 
     def prepare(self) -> None:
-        """Issue the certificates, and save the topology. Starting the first node calls this."""
+        """Issue the certificates and save the topology. Called automatically when the first node starts."""
         if self.tls and not self.certificates.exists():
             authority.make(self.certificates, authority.hosts_of(self.shape), [authority.DEFAULT_CLIENT])
         self._scratch.write_text(json.dumps({"shape": attrs.asdict(self.shape), "tls": self.tls}, indent=2) + "\n")
@@ -181,15 +184,15 @@ class Cluster:
         return self._stop_with(signal.SIGTERM, nodes)
 
     def wipe(self, node: NodeId) -> None:
-        """Remove a node's directory. Raises WrongDirectory if a process uses it."""
+        """Remove a node's directory. Raises WrongDirectory if it is in use."""
         self.check_unused(node)
         shutil.rmtree(self.directory(node), ignore_errors=True)
 
     def check_unused(self, *nodes: NodeId) -> None:
-        """Raise WrongDirectory if a process uses the directory of one of these nodes.
+        """Raise WrongDirectory if the directory of any of these nodes is in use by a process.
 
-        `is_running` can miss such a process, for example if the root was renamed while its nodes ran. This waits up to
-        STOP_SECONDS_MAX first, because the kernel may need seconds to tear down an exited process.
+        `is_running` can miss such a process, for example if the root was renamed while its nodes were running. Waits up
+        to STOP_SECONDS_MAX before raising, because the kernel may take seconds to tear down an exited process.
         """
         deadline = time.monotonic() + STOP_SECONDS_MAX
         for directory in filter(Path.is_dir, map(self.directory, nodes)):
@@ -200,10 +203,10 @@ class Cluster:
                 except WrongDirectory:
                     if time.monotonic() > deadline:
                         raise
-                time.sleep(EXIT_POLL_SECONDS)  # there is no event for the release of another process's lock
+                time.sleep(EXIT_POLL_SECONDS)  # there is no notification when another process releases its lock
 
     def replace_disk(self, node: NodeId) -> str | None:
-        """Tell the managers that a node's disk is lost. Return None if they recorded it, else the reason.
+        """Report a node's disk to the managers as lost. Return None on success, or the reason for the failure.
 
         The node must be stopped, so that a retried request cannot retire its new disk.
         """
@@ -229,10 +232,10 @@ class Cluster:
         return self.terminate(*list(self._processes))
 
     def remove_files(self) -> list[str]:
-        """Remove the files of a stopped cluster. Return the names of any other files, which are kept along with the
-        root.
+        """Remove the files of a stopped cluster, and return the names of any unrelated files.
 
-        Raises WrongDirectory, and removes nothing, if a node is still running.
+        Unrelated files are kept, and so is the root that contains them. If a node is still running, raises
+        WrongDirectory without removing anything.
         """
         self.check_unused(*self.shape.nodes())
         for node in self.shape.nodes():
@@ -248,7 +251,7 @@ class Cluster:
         return left
 
     def fallen(self) -> list[NodeId]:
-        """Return the nodes that exited without this object stopping them."""
+        """Return the nodes that exited unexpectedly, rather than being stopped by this object."""
         return [node for node in self._processes if not self.is_running(node)]
 
     def check(self, when: str) -> None:
@@ -268,7 +271,7 @@ class Cluster:
         return {node: each if isinstance(each, dict) else None for node, each in zip(addresses, said, strict=True)}
 
     def leader(self, group: str) -> NodeId | None:
-        """Return the leader of a group, if a replica claims to be it."""
+        """Return the leader of a group; None if no replica claims leadership."""
         return leader_of(self.statuses(self.shape.nodes(group)))
 
     def wait_until(self, holds: Callable[[], bool], what: str, seconds: float = START_SECONDS_MAX) -> None:
@@ -281,23 +284,23 @@ class Cluster:
             time.sleep(POLL_SECONDS)
 
     def wait_until_serving(self) -> None:
-        """Wait until each group has a leader that owns its keys, and a manager has the map."""
+        """Wait until each group has a leader that owns its keys, and a manager has the partition map."""
         self.wait_until(
             lambda: self._each_group_serves() and ask_map(self.address, self.operator) is not None, "the whole cluster"
         )
 
     def wait_until_caught_up(self, *nodes: NodeId) -> None:
-        """Wait until nodes have applied their leaders' commits, and all replicas of their groups are voters.
+        """Wait until these nodes have applied all committed entries, and all replicas in their groups are voters.
 
-        A replica on a new disk starts as a learner, and until its promotion the group depends on the others.
+        A replica on a new disk starts as a learner, so the group depends on the other replicas until it is promoted.
         """
         self.wait_until(self.catching_up(nodes), f"{listed(nodes)} to catch up")
 
     def catching_up(self, nodes: Iterable[NodeId]) -> Callable[[], bool]:
-        """Return a predicate that tells whether these nodes have caught up.
+        """Return a predicate that reports whether these nodes have caught up.
 
-        The target is the leader's commit index at the predicate's first call. Later entries are ignored, because under
-        load some node is always behind.
+        The target is the leader's commit index when the predicate is first called. Later entries are ignored, because
+        under load some node is always behind.
         """
         waiting = set(nodes)
         targets: dict[str, int] = {}

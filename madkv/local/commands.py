@@ -95,7 +95,7 @@ def _present(root: Path, options: argparse.Namespace) -> Cluster:
 
 @contextmanager
 def _exclusive(root: Path, create: bool) -> Iterator[None]:
-    """Lock the cluster in `root` against other commands. With `create`, create that directory if necessary."""
+    """Lock the cluster in `root` against concurrent commands. With `create`, create the directory if necessary."""
     created = False
     while True:
         if create:
@@ -107,7 +107,7 @@ def _exclusive(root: Path, create: bool) -> Iterator[None]:
         try:
             held = os.open(root, os.O_RDONLY | os.O_DIRECTORY)
         except OSError:
-            yield  # there is no cluster, which the command reports
+            yield  # there is no cluster; the command itself reports that
             return
         try:
             fcntl.flock(held, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -116,7 +116,7 @@ def _exclusive(root: Path, create: bool) -> Iterator[None]:
             fcntl.flock(held, fcntl.LOCK_EX)
         if root.exists() and os.path.samestat(os.fstat(held), root.stat()):
             break
-        os.close(held)  # `down` removed this directory, so its lock no longer excludes anyone
+        os.close(held)  # `down` has removed this directory, so locking it no longer excludes other commands
     try:
         yield
     finally:
@@ -126,9 +126,9 @@ def _exclusive(root: Path, create: bool) -> Iterator[None]:
 
 
 def up(options: argparse.Namespace) -> int:
-    """Start a cluster, or the stopped nodes of an existing one, and wait until it serves.
+    """Start a new cluster, or the stopped nodes of an existing one, and wait until it is serving.
 
-    On a failure or an interrupt, stop the nodes that were started.
+    On a failure or an interrupt, stop the nodes that this call started.
     """
     root: Path = options.root
     is_new = not (root / STATE).exists()
@@ -198,7 +198,7 @@ def start_node(options: argparse.Namespace) -> int:
 
 
 def rolling_restart(options: argparse.Namespace) -> int:
-    """Restart the nodes one at a time. No call fails, but calls to a single-replica group wait for it."""
+    """Restart the nodes one at a time. No client call fails, but calls to a single-replica group block meanwhile."""
     cluster = _load(options.root)
     if down := [node for node in cluster.shape.nodes() if not cluster.is_running(node)]:
         raise ClusterError(f"{listed(down)}: not running, so others may be needed; `up` starts all")
@@ -265,7 +265,9 @@ def report(
 
 
 def _madkv() -> str:
-    """Return how to invoke this installation's `madkv`: by name if it is on the PATH, else by path."""
+    """Return the command that invokes this installation's `madkv`: its name if it is on the PATH, otherwise its
+    path.
+    """
     command = Path(sys.executable).with_name("madkv")
     found = shutil.which("madkv")
     if not command.exists() or (found and os.path.samefile(found, command)):

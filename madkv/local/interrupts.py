@@ -9,7 +9,7 @@ def interrupt_on_terminate() -> None:
     """Make SIGTERM and SIGHUP raise KeyboardInterrupt, as Ctrl-C does."""
 
     def interrupt(number: int, frame: object) -> None:
-        # Ignore further signals: a recipe also forwards the signal that its process group has received.
+        # Ignore further signals. One can arrive twice: through the process group, and forwarded by a recipe.
         for each in handled:
             signal.signal(each, lambda number, frame: None)
         raise KeyboardInterrupt

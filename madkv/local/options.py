@@ -1,4 +1,4 @@
-"""The options of `madkv cluster` and `madkv certificates`, which the recipes of a checkout share."""
+"""The options of `madkv cluster` and `madkv certificates`, which are shared with the `just` recipes."""
 
 import argparse
 import re
@@ -67,7 +67,7 @@ def add_certificates(parser: argparse.ArgumentParser, directory: Path) -> None:
 
 
 def add_nodes(parser: argparse.ArgumentParser, server: str) -> None:
-    """Add the options that name the nodes to certify; by default a single `server`."""
+    """Add the options that select the nodes to issue certificates for. The default is a single `server`."""
     either = parser.add_mutually_exclusive_group()
     either.add_argument("--server", default=server, metavar="HOST:PORT", help="a single server; default: %(default)s")
     either.add_argument("--managers", metavar="A,B,C", help="a cluster: HOST:PORT of each manager")
@@ -83,7 +83,7 @@ def add_nodes(parser: argparse.ArgumentParser, server: str) -> None:
 
 
 def _add_switch(parser: argparse.ArgumentParser, name: str, what: str) -> None:
-    """Add a switch that accepts both `--name` and `--name=yes|no`, which recipes spell `name=no`."""
+    """Add a flag that accepts both `--name` and `--name=yes|no`. Recipes use the second form, as in `name=no`."""
     parser.add_argument(
         f"--{name}", nargs="?", const="yes", choices=("yes", "no"), metavar="yes|no", help=f"{what}; default: no"
     )

@@ -1,6 +1,6 @@
 """Finds node processes by the data directory on their command lines.
 
-There are no pid files that could go stale, and a node is found even if the command that started it was killed right
+This avoids pid files, which can go stale, and finds a node even if the command that started it was killed immediately
 afterwards.
 """
 
@@ -28,7 +28,9 @@ class FoundProcess:
         self._directory = directory
 
     def poll(self) -> int | None:
-        """Return None while the node runs, and -1 afterwards: only its parent knows the exit status."""
+        """Return None while the node is running, and -1 once it has exited. Only its parent knows the real exit
+        status.
+        """
         lines = dict(_command_lines(self.pid))
         if _directory(self.pid, lines.get(self.pid, "")) == self._directory:
             return None
@@ -54,7 +56,7 @@ def _directory(pid: int, line: str) -> str:
 
 
 def _sees(pid: int, path: str) -> bool:
-    """Return whether `path` is the same directory for that process. In a container it may not be."""
+    """Return whether `path` refers to the same directory in process `pid`, which may be in a container."""
     theirs = f"{PROC}/{pid}/root"
     try:
         return not os.path.lexists(theirs) or os.path.samefile(theirs + path, path)
@@ -63,7 +65,7 @@ def _sees(pid: int, path: str) -> bool:
 
 
 def _command_lines(*pids: int) -> Iterator[tuple[int, str]]:
-    """Yield the command lines of these processes, or of all. That of a zombie is empty.
+    """Yield the command lines of the given processes, or of all processes. A zombie's command line is empty.
 
     Arguments are separated by NUL, since they may contain spaces. Without /proc they are separated by spaces.
     """

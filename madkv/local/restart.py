@@ -12,7 +12,7 @@ from madkv.topology import NodeId
 
 Say = Callable[[str], object]
 Restarted = Callable[[NodeId, int, int], None]
-"""Called with a restarted node, the time it was stopped, and the time it had caught up, in nanoseconds."""
+"""A callback that receives a restarted node, and the times in nanoseconds at which it stopped and caught up."""
 
 
 def restart_all(
@@ -22,13 +22,13 @@ def restart_all(
     held: Callable[[], AbstractContextManager[None]] = nullcontext,
     only: Container[NodeId] | None = None,
 ) -> None:
-    """Restart every node, or `only` some, without failing any call.
+    """Restart every node, or just the nodes in `only`, without failing any client call.
 
     Each group's leader is restarted last, after transferring its leadership.
 
-    A node is restarted only when all nodes of its group respond, follow the same leader, and have applied its commits.
-    Raises ClusterError if that takes too long, or if a node ignores SIGTERM. Each restart runs inside the context
-    `held`.
+    A node is restarted only once all nodes in its group respond, follow the same leader, and have applied the committed
+    entries. Raises ClusterError if that takes too long, or if a node ignores SIGTERM. Each restart runs inside the
+    context manager `held`.
     """
     for group in cluster.shape.groups:
         nodes = cluster.shape.nodes(group)

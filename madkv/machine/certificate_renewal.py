@@ -9,7 +9,7 @@ from madkv.node.process import Process
 from madkv.tls import DAY_SECONDS
 
 POLL_SECONDS = 1.0
-"""The wall clock can be corrected at any time, without notification, and the certificate may then have expired."""
+"""The wall clock is polled because it can jump at any time, without notification, past the certificate's expiry."""
 
 
 class Renewal(TimerService):

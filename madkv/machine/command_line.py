@@ -1,4 +1,4 @@
-"""Turns the options of `madkv start` into a request: reads the secrets, and resolves the machine's own addresses."""
+"""Converts the options of `madkv start` into a `Request`, reading secrets and resolving the machine's addresses."""
 
 import argparse
 import os
@@ -19,11 +19,16 @@ from madkv.storage.machine_record import MachineRecord
 from madkv.tls import tls_files
 
 SECRET_CHARACTERS = range(32, 4097)
-"""The length of a shared secret. Anyone who can connect sees the CA's public key, and can test guesses against it."""
+"""The permitted length of a shared secret.
+
+A short one could be brute-forced, because anyone who can connect sees the CA public key that is derived from it.
+"""
 
 
 def request_of(options: argparse.Namespace, record: MachineRecord | None) -> Request:
-    """Return the request. Without an address, the record's addresses and names apply. Raises MadKVError and OSError."""
+    """Build the request. If no address is given, use the recorded addresses and names. Raises MadKVError and
+    OSError.
+    """
     files = tls_files(None, None, None, os.environ)
     peers = () if options.peers is None else tuple(sorted(parse_addresses(options.peers)))
     for is_wrong, why in (
@@ -61,7 +66,7 @@ def request_of(options: argparse.Namespace, record: MachineRecord | None) -> Req
 
 
 def _own_among(peers: tuple[Address, ...], record: MachineRecord | None) -> Address:
-    """Find this machine in --peers: by its host name, else by its IP addresses, else by its record."""
+    """Find this machine's entry in --peers by host name or, failing that, by IP address. Fall back to the record."""
     name = socket.gethostname().partition(".")[0].lower()
     found = [peer for peer in peers if peer[0].partition(".")[0].lower() == name]
     found = found or [peer for peer in peers if any(map(is_local, resolve(peer[0])))]
@@ -76,8 +81,9 @@ def _own_among(peers: tuple[Address, ...], record: MachineRecord | None) -> Addr
 def _bind(host: str, listen: Address | None, *, may_be_unpublished: bool) -> str:
     """Return the IP address to listen on, or an empty string for all interfaces.
 
-    A host name binds all interfaces, because a machine's own name often resolves to loopback. Raises Rejected for an
-    address of another machine. The name of a restarted pod, however, may be unknown or stale for a while.
+    Given a host name, the machine binds to all interfaces, because its own name often resolves to loopback. Raises
+    Rejected if the address belongs to another machine. `may_be_unpublished` skips that check for host names, since a
+    restarted pod's DNS record may be missing or stale for a while.
     """
     if listen is not None:
         host, may_be_unpublished = listen[0], False

@@ -1,10 +1,10 @@
-"""The data directory of `madkv start`: all of start-up's disk I/O, except for certificates.
+"""The data directory of `madkv start`. All disk I/O during start-up is in this module, except for certificates.
 
-    MACHINE      the record; see `madkv.storage.machine_record`
-    ADDRESSES    a copy of the record's address, for release 846bc90 and its clients
-    JOINING      the disk id of all nodes of a joining machine, until their stores exist. The managers assign the same
-                 number to the same disk, which makes joining idempotent across crashes
-    m.N, sP.N    the directories of its nodes
+    MACHINE      the machine record; see `madkv.storage.machine_record`
+    ADDRESSES    a copy of the recorded address, for compatibility with release 846bc90 and its clients
+    JOINING      the disk id shared by a joining machine's nodes, kept until their stores exist. The managers always
+                 assign the same replica number to the same disk id, so joining is idempotent across crashes
+    m.N, sP.N    the node directories
     tls          the store's CA; see `madkv.pki.machine_certificates`
 
 The lock is taken on the directory itself, and is held until the process exits.
@@ -71,7 +71,7 @@ class DataDirectory:
     # --- Lock -----------------------------------------------------------------------------------------------------
 
     def lock(self) -> None:
-        """Exclude other processes, creating the directory if necessary."""
+        """Lock the directory exclusively, creating it if necessary."""
         root = self.root
         try:
             if (root / IDENTITY_FILE).exists():
@@ -81,7 +81,8 @@ class DataDirectory:
             self._lock = os.open(root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             if not os.path.samestat(os.fstat(self._lock), root.stat()):
-                raise BlockingIOError  # A refused start has just removed it, and a third one has created it again.
+                # A process that failed to start has just removed the directory, and a third process has recreated it.
+                raise BlockingIOError
         except BlockingIOError:
             assert self._lock is not None
             raise Rejected(
@@ -92,12 +93,12 @@ class DataDirectory:
             why = "it is a file" if root.is_file() else reason(error, root)
             raise Rejected(f"cannot use the directory {root}: {why}") from None
         self._created = missing
-        for node in self._nodes():  # Release 846bc90 locks only these.
+        for node in self._nodes():  # Release 846bc90 locks only the node directories.
             with locked_for_reading(root / node):
                 pass
 
     def abandon(self) -> None:
-        """After a refusal, remove the directories that `lock` created if they are still empty, and unlock."""
+        """Clean up after a refused start: remove any empty directories that `lock` created, and release the lock."""
         with suppress(OSError):
             for path in self._created:
                 path.rmdir()
@@ -108,7 +109,7 @@ class DataDirectory:
     # --- Read -----------------------------------------------------------------------------------------------------
 
     def read(self) -> Local:
-        """Return the directory's state. Raises Rejected if it is incomplete, or holds something else."""
+        """Return the directory's state. Raises Rejected if the directory is incomplete or contains unrelated files."""
         root, nodes = self.root, self._nodes()
         stores = {node: read_identity(root / node) for node in nodes if self._has_store(node)}
         saved, is_joining = read_record(root), (root / JOINING).exists()
@@ -121,16 +122,18 @@ class DataDirectory:
             return local
         *servers, manager = names = node_names(record)
         missing = [node for node in names if node not in stores]
-        # The manager's store is created first. A cluster is recorded only once all stores exist.
+        # The manager's store is created first, and the cluster id is recorded only once all stores exist.
         is_unfinished = not record.cluster and (is_joining or (record.is_founder and servers[0] in nodes))
         if missing and (manager in missing or not is_unfinished):
             raise lost_node(root, missing[-1])
-        if record.cluster not in ("", stores[manager].cluster):  # --alone, interrupted or by release 846bc90
+        # The ids differ after an --alone start that was interrupted, or that release 846bc90 ran.
+        if record.cluster not in ("", stores[manager].cluster):
             record = attrs.evolve(record, is_founder=False, peers=self._cached_peers(record.number))
         if record.cluster:  # Release 846bc90 may have run here at another address since the record was written.
             record = attrs.evolve(record, address=self._copied_address() or record.address)
         record = attrs.evolve(record, cluster=stores[manager].cluster)
-        if saved is not None and not record.peers:  # Nodes may have cached a first peer just before a crash.
+        # The machine may have crashed after a node cached its first peer, but before that peer was recorded.
+        if saved is not None and not record.peers:
             record = attrs.evolve(record, peers=self._cached_peers(record.number, "m"))
         phase = Phase.JOINING if missing and is_joining else Phase.MEMBER
         return attrs.evolve(local, phase=phase, record=record, is_complete=not missing)
@@ -139,12 +142,12 @@ class DataDirectory:
         return sorted(name for name in os.listdir(self.root) if _NODE.fullmatch(name))
 
     def _has_store(self, node: str) -> bool:
-        """Return whether a node's directory is past its creation, even if it has lost files since."""
+        """Return whether a node's directory was fully initialised, even if it has lost files since."""
         names = set(os.listdir(self.root / node)) - {LOST_AND_FOUND}
         return IDENTITY_FILE in names or (bool(names) and CREATING_FILE not in names)
 
     def _infer_record(self, stores: dict[str, Identity]) -> MachineRecord | None:
-        """Reconstruct the record of a directory of release 846bc90. Return None if it has no trace of a store."""
+        """Reconstruct the record of a directory written by release 846bc90. Return None if it never held a store."""
         address = self._copied_address()
         if not stores and address is None:
             return None
@@ -156,7 +159,7 @@ class DataDirectory:
         return MachineRecord(
             address or DEFAULT_ADDRESS,
             TLSMode.MANAGED if (self.root / CERTIFICATES).exists() else TLSMode.OFF,
-            # The release wrote the address once the machine was serving.
+            # That release wrote the address file only once the machine was serving.
             cluster=next(iter(stores.values())).cluster if stores and address is not None else "",
             number=number,
             partitions=1 + max((int(match[1] or 0) for match in matches), default=0),
@@ -166,7 +169,9 @@ class DataDirectory:
         )
 
     def _cached_peers(self, number: int, *groups: str) -> dict[int, Address]:
-        """Return the other machines in the nodes' address caches. The server's has kept their host names."""
+        """Return the peers found in the nodes' address caches. The server's cache takes precedence: it has host
+        names.
+        """
         caches = [AddressCache(self.root / f"{group}.{number}") for group in groups or ("m", "s0")]
         found = {name[2:]: address for cache in caches for name, address in cache.items() if name.startswith("m.")}
         return {int(other): address for other, address in found.items() if other.isdigit() and int(other) != number}
@@ -190,12 +195,12 @@ class DataDirectory:
     # --- Act ------------------------------------------------------------------------------------------------------
 
     def joining_disk(self) -> bytes | None:
-        """Return the disk id with which an earlier attempt to join may have been admitted."""
+        """Return the disk id of an earlier join attempt, if any. The cluster may already have admitted it."""
         path = self.root / JOINING
         return parse_disk_id(path.read_text(errors="replace")) if path.exists() else None
 
     def begin_join(self) -> bytes:
-        """Return the durable disk id with which this machine joins."""
+        """Return the disk id to join with, generating and persisting one if necessary."""
         disk = self.joining_disk()
         if disk is None:
             disk = new_disk_id()
@@ -203,11 +208,11 @@ class DataDirectory:
         return disk
 
     def end_join(self) -> None:
-        """Forget that disk id, because the cluster has refused it or the nodes' stores now hold it."""
+        """Delete the saved disk id, once the cluster has rejected it or the nodes' stores contain it."""
         (self.root / JOINING).unlink(missing_ok=True)
 
     def clear(self) -> None:
-        """Remove the node directories of an interrupted first start. They have no data."""
+        """Remove the node directories left by an interrupted first start. They contain no data."""
         for node in self._nodes():
             assert not self._has_store(node)
             rmtree(self.root / node)
@@ -223,5 +228,5 @@ class DataDirectory:
         return file
 
     def copy_address(self, address: Address) -> None:
-        """Write the copy of the record's address."""
+        """Write the ADDRESSES file, which duplicates the recorded address."""
         write_durably(self.root / ADDRESSES_FILE, f"{show_address(address)}\n")

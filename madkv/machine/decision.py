@@ -1,7 +1,8 @@
-"""The start-up decision: a pure function of the options, the data directory and the peers' answers. No I/O.
+"""The start-up decision: a pure function of the options, the data directory and the peers' responses. No I/O.
 
-`plan` says which certificate to use and whom to query, and `decide` what to do given their answers. Both raise Rejected
-to refuse the start. They fail closed: a missing file or option never turns TLS off, or bootstraps a second store.
+`plan` chooses the certificate and the peers to query, and `decide` chooses an action based on their responses. Both
+raise Rejected to refuse the start. They fail closed: a missing file or option never disables TLS or bootstraps a second
+store.
 """
 
 from collections.abc import Mapping
@@ -15,7 +16,7 @@ from madkv.storage.machine_record import MachineRecord, TLSMode
 from madkv.tls import TLSFiles
 
 STARTING_SECONDS_MAX = 10.0
-"""How long --join waits for a store that may only just have been started."""
+"""How long --join waits for a store that may still be starting."""
 LEADERLESS_SECONDS_MAX = 30.0
 """How long --join waits for the store's managers to elect a leader."""
 
@@ -27,7 +28,7 @@ class Secret:
     text: str = attrs.field(repr=False)
     digest: str
     authority: bytes
-    """The fingerprint of the CA that it leads to."""
+    """The fingerprint of the CA that this secret belongs to."""
 
 
 @attrs.frozen
@@ -35,7 +36,7 @@ class Request:
     """The command line, with defaults from the record and the machine's own addresses resolved."""
 
     address: Address
-    """As the operator typed it; possibly a wildcard."""
+    """The address as given by the operator, which may be a wildcard."""
     advertised: Address
     bind: str = ""
     """The IP address to listen on; empty for all."""
@@ -44,7 +45,7 @@ class Request:
     new: bool = False
     join: tuple[Address, ...] = ()
     peers: tuple[Address, ...] = ()
-    """Sorted, so that all machines agree on the first."""
+    """The --peers list, sorted so that all machines agree on which entry is first."""
     alone: bool = False
     allow_partial: bool = False
     insecure: bool = False
@@ -61,7 +62,7 @@ class Request:
 
 
 class Phase(Enum):
-    """How far a data directory has come."""
+    """The initialisation state of a data directory."""
 
     EMPTY = auto()
     """No node has a store."""
@@ -75,10 +76,10 @@ class Local:
     """The state of a data directory."""
 
     root: str
-    """Its path, for messages."""
+    """The directory's path, for use in messages."""
     phase: Phase = Phase.EMPTY
     record: MachineRecord | None = None
-    """Always present unless the phase is EMPTY."""
+    """The machine record. It can be None only in the EMPTY phase."""
     is_inferred: bool = False
     """Whether the record was reconstructed, because release 846bc90 wrote the directory."""
     authority: bytes | None = None
@@ -86,11 +87,11 @@ class Local:
     is_going_alone: bool = False
     """Whether an earlier start with --alone was interrupted."""
     is_complete: bool = True
-    """False for a founder that was interrupted before its server had a store."""
+    """False if bootstrap was interrupted before the server's store was created."""
 
 
 class Source(Enum):
-    """Where this start gets its certificate."""
+    """The source of the machine's certificate."""
 
     NONE = auto()
     PROVIDED = auto()
@@ -107,21 +108,21 @@ class Source(Enum):
 
 @attrs.frozen
 class Plan:
-    """The preparation for a decision."""
+    """The certificate source to use and the addresses to query before deciding."""
 
     source: Source
     queried: tuple[Address, ...]
 
 
 class Peer(Enum):
-    """What was found at an address."""
+    """The kind of peer found at an address."""
 
     SILENT = auto()
     INCOMPATIBLE = auto()
-    """It has another CA, or only one side uses TLS."""
+    """The peer uses a different CA, or only one side uses TLS."""
     SELF = auto()
     EMPTY = auto()
-    """A machine that has no store, and waits for its --peers."""
+    """A machine that has no store yet and is waiting for its --peers."""
     NODE = auto()
 
 
@@ -135,9 +136,9 @@ class Answer:
     peers: tuple[Address, ...] = ()
     """The --peers of an EMPTY machine."""
     cluster: str = ""
-    """A NODE's cluster; empty while it is starting."""
+    """The cluster id of a NODE; empty while it is starting."""
     former: tuple[str, ...] = ()
-    """The clusters that this one was forced from."""
+    """The ids of the earlier clusters that this one replaced through --alone."""
     leader: Address | None = None
     """The address of the managers' leader, if the NODE knows one."""
     unrecorded: int = 0
@@ -148,7 +149,7 @@ Answers = Mapping[Address, Answer]
 
 
 class Action(Enum):
-    """What a start does next."""
+    """The next step of start-up."""
 
     BOOTSTRAP = auto()
     JOIN = auto()
@@ -163,13 +164,13 @@ class Decision:
 
     action: Action
     why: str = ""
-    """For WAIT, the reason. For RESUME, why --join is ignored, if it is."""
+    """For WAIT, the reason for waiting. For RESUME, a warning if --join is being ignored."""
     seconds_max: float = float("inf")
-    """For WAIT: the time since the start after which `why` becomes a refusal."""
+    """For WAIT, the timeout, measured from the first query. After it, start-up fails with `why` as the error."""
     leader: Address | None = None
     """For JOIN: the managers' leader."""
     is_join_confirmed: bool = False
-    """For RESUME: whether --join is known to have led to this store, so that later starts may ignore it."""
+    """For RESUME, whether --join is known to refer to this store, in which case later starts may ignore it."""
 
 
 def plan(request: Request, local: Local) -> Plan:
@@ -193,7 +194,10 @@ def plan(request: Request, local: Local) -> Plan:
 
 
 def seeds(request: Request, local: Local) -> tuple[Address, ...]:
-    """Return the addresses through which a machine joins. An interrupted join continues without its --join."""
+    """Return the seed addresses to join through.
+
+    If an earlier join was interrupted, its recorded seeds are reused, so --join need not be repeated.
+    """
     interrupted = None if local.record is None or (request.new and local.phase is Phase.EMPTY) else local.record.join
     return request.join or request.peers or interrupted or ()
 
@@ -237,7 +241,7 @@ def _source(request: Request, local: Local) -> Source:
         return Source.NEW_CA
     if is_member or request.peers:
         raise Rejected("other machines can reach this address: add a secret or --tls-ca for TLS, or --insecure")
-    return Source.NONE  # It can only join a store that was started with --insecure.
+    return Source.NONE  # Without credentials, the machine can only join a store that was started with --insecure.
 
 
 _TLS_CHOICES = (
@@ -247,9 +251,9 @@ _TLS_CHOICES = (
 
 
 def _is_leftover_join(request: Request, local: Local) -> bool:
-    """Return whether --join is the one with which this directory joined.
+    """Return whether --join has the same value as when this machine originally joined.
 
-    Release 846bc90 did not record that. For its directories, --join counts if it names one of the machine's peers.
+    Release 846bc90 did not record that value, so for its directories any --join that names a known peer matches.
     """
     if local.record is None or not request.join:
         return False
@@ -266,9 +270,9 @@ def _is_leftover_invitation(request: Request, local: Local) -> bool:
 
 
 def decide(request: Request, local: Local, answers: Answers, expected_by: str = "") -> Decision:
-    """Return what to do, given an answer for each address in the plan. Raises Rejected, or Removed.
+    """Choose an action, given a response from each address in the plan. Raises Rejected or Removed.
 
-    `expected_by` is a cluster whose replicas have connected to this machine's address while it was empty.
+    `expected_by` is the id of a cluster whose replicas connected to this machine while its directory was empty.
     """
     if local.phase is Phase.MEMBER:
         return _decide_for_member(request, local, answers)
@@ -296,7 +300,10 @@ def decide(request: Request, local: Local, answers: Answers, expected_by: str = 
 
 
 def _why_not_bootstrap(request: Request, local: Local, answers: Answers) -> str:
-    """Only the first of the --peers bootstraps, and only if all of them have the same list and no store."""
+    """Return why this machine must not bootstrap the store; empty if it may.
+
+    Only the first machine in --peers bootstraps, and only if all the peers have the same list and none has a store.
+    """
     if local.phase is Phase.JOINING:
         return "no machine of its store answers"
     for address in request.peers:
@@ -344,12 +351,12 @@ def _decide_for_member(request: Request, local: Local, answers: Answers) -> Deci
                 "start it without --alone, and `madkv remove` the lost ones. Otherwise stop the others first"
             )
     if local.is_inferred and source is Source.NONE and not request.insecure:
-        # The directory cannot tell a store without TLS from one whose certificates are missing, but its peers can.
+        # The directory alone does not show whether TLS was off or the certificates were lost, so check the peers.
         known = [answers[address].peer for address in local.record.peers.values()]
         if Peer.INCOMPATIBLE in known and Peer.NODE not in known:
             raise Rejected(f"the other machines of this store use TLS. {_TLS_CHOICES}")
     is_confirmed = any(answers[address].cluster == ours for address in request.join)
-    # An invitation that is redeemed now is never a leftover: its CA must not be installed in another store.
+    # Never treat --join as a leftover when redeeming an invitation, or its CA could be installed in another store.
     is_leftover = source is not Source.INVITATION and _is_leftover_join(request, local)
     warning = ""
     for address in request.join:

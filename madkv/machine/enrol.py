@@ -53,7 +53,7 @@ def redeem(staging: Path, address: Address, secret: str, *, is_machine: bool) ->
 
 
 def release(staging: Path, address: Address, secret: str) -> None:
-    """Return a machine's invitation, if `redeem` may have used it. Raises MadKVError and OSError."""
+    """Release a machine's invitation for reuse, if `redeem` may have consumed it. Raises MadKVError and OSError."""
     invitation, trusted = Secret.read(secret), staging / f"{CA}.pem"
     if trusted.exists() and fingerprint(x509.load_pem_x509_certificate(trusted.read_bytes())) == invitation.authority:
         write_self_signed(staging)
@@ -62,9 +62,9 @@ def release(staging: Path, address: Address, secret: str) -> None:
 
 
 def wait_for(address: Address) -> None:
-    """Wait until a machine accepts connections, since it may have only just been started.
+    """Wait until a machine accepts connections, since it may still be starting.
 
-    Raises Rejected, or OSError if it is not reachable at all.
+    Raises Rejected on a timeout, and OSError if the host is unreachable.
     """
     deadline = time.monotonic() + STARTING_SECONDS_MAX
     while True:
@@ -93,7 +93,7 @@ def run(options: argparse.Namespace) -> int:
 
 
 def write_self_signed(directory: Path) -> None:
-    """Write a temporary self-signed certificate for the enrolling side's key."""
+    """Write a temporary self-signed certificate for the key of the machine or program that is enrolling."""
     key, name = own_key(directory), x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "a newcomer")])
     builder = x509.CertificateBuilder(name, name, key.public_key(), x509.random_serial_number(), EPOCH, FOREVER)
     certificate = builder.sign(key, hashes.SHA256())
@@ -101,7 +101,7 @@ def write_self_signed(directory: Path) -> None:
 
 
 def _ask(address: Address, mine: TLSFiles, fields: bytes) -> Box:
-    """Send the request to the machine that created the invitation. Its certificate must be issued by the CA."""
+    """Send a request to the machine that issued the invitation, verifying its certificate against the CA."""
     loop = Loop(connector(mine))
     loop.deadline = time.monotonic() + 2 * ATTEMPT_SECONDS_MAX
 

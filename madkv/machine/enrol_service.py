@@ -1,6 +1,6 @@
-"""The enrolment service: it exchanges an invitation for a certificate.
+"""The enrolment service, which exchanges invitations for certificates.
 
-Its callers present self-signed certificates. They can redeem an invitation, and do nothing else.
+Its clients present self-signed certificates, and are only allowed to redeem or release an invitation.
 """
 
 from collections.abc import Callable
@@ -24,11 +24,11 @@ from madkv.wire import codec
 from madkv.wire.boxes import ASK, COMMAND, Box, field
 
 PROGRAM_DAYS = 3650
-"""The validity of a program's certificate, which is never renewed."""
+"""The validity period of a program's certificate, which is never renewed."""
 
 
 class _EnrolmentProtocol(BoxProtocol):
-    """One enrolment connection. Its transport closes it after a few seconds."""
+    """One enrolment connection. The transport times out after a few seconds."""
 
     box_bytes_max = 1024
 
@@ -72,7 +72,7 @@ class _EnrolmentProtocol(BoxProtocol):
 
 
 def serve_enrolment(process: Process, certificates: Path, sign: Callable[[], None]) -> None:
-    """Enable enrolment in a process, and the daily renewal of its certificate by `sign`."""
+    """Enable enrolment in a process, and renew the process's certificate daily by calling `sign`."""
     process.enrol_factory, process.sign = EnrolmentFactory(process.reactor, certificates), sign
     Renewal(process).setServiceParent(process)
 

@@ -1,8 +1,8 @@
 """`madkv start --alone`: forces a new cluster from one machine's data after the others are permanently lost.
 
-The machine gets a new disk id, and so the cluster gets a new id, because the old cluster may still be running
-somewhere. One commit per replica makes it the sole member of its group, which commits its whole log. After a crash, the
-next start resumes with the disk id in the ALONE file.
+The old cluster may still be running somewhere, so the machine takes a new disk id, from which a new cluster id is
+derived. A single storage commit makes each replica the sole member of its group, and its entire log then becomes
+committed. After a crash, the next start resumes the operation with the disk id saved in the ALONE file.
 """
 
 import time
@@ -38,10 +38,11 @@ ALONE = "ALONE"
 def force_new_cluster(root: Path, number: int, allow_partial: bool = False) -> None:
     """Turn the replicas in this directory into a new cluster. Safe to repeat after a crash.
 
-    Several partitions need `allow_partial`. Each copy ends at its own point in time, so one may have a transaction
-    that another lacks. That cannot be detected, because a resolved transaction leaves no record.
+    A store with several partitions requires `allow_partial`. Each replica's log ends at a different point in time, so
+    one partition may contain a transaction that another lacks. This cannot be detected, because a resolved transaction
+    leaves no record.
 
-    Raises MadKVError or OSError. After a refusal, nothing is changed.
+    Raises MadKVError or OSError. A rejected call changes nothing.
     """
     marker, manager, servers = root / ALONE, root / f"m.{number}", sorted(root.glob(f"s*.{number}"))
     if len(servers) > 1 and not allow_partial and not marker.exists():
@@ -64,7 +65,7 @@ def force_new_cluster(root: Path, number: int, allow_partial: bool = False) -> N
         token = encode_number(token_at(time.time()))
         for place, store in stores.items():
             operation: Operation = GoAlone(*me)
-            if place != manager:  # External resources have seen the old cluster's fencing tokens.
+            if place != manager:  # Skip past the old cluster's fencing tokens, which external resources have seen.
                 start = fsm.ownership_of(int(place.name[1:].partition(".")[0])).ranges[0].start
                 operation = WriteBatch((single(RAISE_TOKEN, start or b"\0", token),))
             _separate(store, me, operation)
@@ -73,7 +74,7 @@ def force_new_cluster(root: Path, number: int, allow_partial: bool = False) -> N
 
 
 def _opened(place: Path, me: Member, shares: int) -> DurableStorage:
-    """Open a replica's store, which an interrupted attempt may already have given its new identity."""
+    """Open a replica's store. It may already have its new identity, if an earlier attempt was interrupted."""
     directory = Directory(place, None, place.name, me.disk)
     before, empty = directory.identity, Configuration(frozenset())
     if directory.is_new:

@@ -26,7 +26,7 @@ class Joined:
 async def join(peers: Peers, leader: Address, disk: bytes, address: Address, *, replaces: bool) -> Joined:
     """Ask the managers' leader to admit this disk at this address. Idempotent. Raises MadKVError.
 
-    With `replaces`, the disk takes the place of the one that the cluster has at the address, if any.
+    With `replaces`, the disk replaces any disk that is already registered at that address.
     """
     fields = codec.fields(to="m", disk=disk, address=show_address(address), replaces=replaces or None)
     response = await peers.call(leader, codec.JOIN, fields, 2 * ATTEMPT_SECONDS_MAX)
@@ -39,13 +39,13 @@ async def join(peers: Peers, leader: Address, disk: bytes, address: Address, *, 
 
 
 async def publish_separate_managers(peers: Peers, leader: Address, addresses: Sequence[Address]) -> None:
-    """Record the addresses of those managers that run as separate daemons. Raises MadKVError.
+    """Register the addresses of managers that run as separate daemons. Raises MadKVError.
 
-    Their cluster may never have recorded these addresses, but a joining machine needs them to find the managers.
+    The cluster may never have recorded these addresses, but a joining machine needs them to find the managers.
     """
     managers: dict[str, Address] = {}
     for address in addresses:
-        try:  # On a machine's shared port, its server answers.
+        try:  # On a machine's shared port, the server responds rather than the manager.
             node = parse_node((await peers.status(address, "s0")).get("node", ""))
         except MadKVError:
             continue

@@ -1,4 +1,4 @@
-"""A running machine: one replica of every group, behind one port, and the record that describes it."""
+"""A running machine, which hosts one replica of every group on a single port and keeps its record up to date."""
 
 from typing import Any
 
@@ -27,7 +27,7 @@ from madkv.storage.machine_record import RecordFile
 from madkv.tls import TLSFiles
 
 POLL_SECONDS = 0.02
-"""The poll interval until the nodes are ready."""
+"""The poll interval while waiting for the nodes to become ready."""
 
 
 class Machine:
@@ -45,7 +45,7 @@ class Machine:
         files: TLSFiles | None,
         joined: Joined | None,
     ) -> None:
-        """Prepare the nodes, without opening any file or port. `action` is how this start came about."""
+        """Create the nodes, without opening any file or port. `action` is the outcome of the start-up decision."""
         self.file, self.request, self.action, self.files = file, request, action, files
         self._process = process
         self._directory = directory
@@ -60,7 +60,9 @@ class Machine:
         self.manager = self.create_manager(self._setup(MANAGERS), settings, None if joined is None else joined.first)
         self.manager.observe_state = self._state_observed
         self.nodes: list[Node] = [*self.servers, self.manager]
-        """In start order: the first server opens the port, without which no cluster must be bootstrapped."""
+        """The nodes in start order. A server comes first, because the port must be open before the manager
+        bootstraps.
+        """
         services: dict[bytes, Any] = {node.setup.group.encode(): node.client_factory for node in self.nodes}
         peers = {node.setup.group.encode(): node.peer_service for node in self.nodes}
         for node in self.nodes:
@@ -110,7 +112,7 @@ class Machine:
 
         Raises OSError.
         """
-        while self._process.running:  # Afterwards the stores may be closed.
+        while self._process.running:  # The stores may be closed once the process stops.
             if not process_not_ready([node.internals() for node in self.nodes]):
                 request = self.request
                 self._directory.copy_address(request.address)
@@ -123,7 +125,9 @@ class Machine:
         return False
 
     def _state_observed(self, state: ClusterState) -> None:
-        """Record the peers' addresses. They change rarely, so the write may block the reactor."""
+        """Record the peers' addresses. They change so rarely that a blocking write on the reactor thread is
+        acceptable.
+        """
         record = self.file.record
         peers = {number: at for (group, number), at in state.addresses.items() if group == MANAGERS}
         if peers.pop(record.number, None) is None:
@@ -132,5 +136,5 @@ class Machine:
             self.file.update(peers=peers, partitions=state.settings.partitions)
         except OSError as error:
             self._process.fail(Rejected(explain(error)))
-        if record.partitions < state.settings.partitions:  # Release 846bc90 did not record the count.
+        if record.partitions < state.settings.partitions:  # Release 846bc90 did not record the partition count.
             self._process.fail(lost_node(self._directory.root, f"s{record.partitions}.{record.number}"))

@@ -1,4 +1,4 @@
-"""How a starting machine talks to others before its nodes exist: one-shot requests, and the port that answers them."""
+"""Communication between machines before their nodes exist: one-shot requests, and a temporary port to serve them."""
 
 import errno
 import json
@@ -37,12 +37,12 @@ class NoResponse(MadKVError):
 
 @attrs.frozen
 class Peers:
-    """Sends each request on a connection of its own."""
+    """Sends requests to peers, using a new connection for each request."""
 
     reactor: Any
     tls: "Credentials | None"
     token: str
-    """A random id of this process, by which it recognises itself under any name."""
+    """A random id for this process, which lets it detect that an address leads back to itself."""
 
     def call(self, address: Address, command: bytes, fields: bytes, seconds_max: float) -> Deferred[Box]:
         """Return the response to a request. Fails with NoResponse, TLSError, or the error in the response."""
@@ -70,7 +70,9 @@ class Peers:
             raise (TLSError if TLS_REQUIRED in why or "certificate" in why else NoResponse)(why) from None
 
     async def status(self, address: Address, group: str) -> Status:
-        """Return the status of the node at an address; on a shared port, that of `group`. Raises MadKVError."""
+        """Return the status of the node at an address. On a shared port, `group` selects the node. Raises
+        MadKVError.
+        """
         response = await self.call(address, codec.STATUS, codec.fields(to=group, starting=True), QUERY_SECONDS_MAX)
         status = read_status(codec.take_answer_blob(response, b"status"))
         if status is None:
@@ -112,10 +114,10 @@ class Peers:
 
 
 class StartupPort(Factory):
-    """The port of a machine whose nodes do not exist yet.
+    """Listens on a machine's port until its nodes exist.
 
-    It answers only other starting machines. To the managers' leader, a port that accepts connections and stays silent
-    proves that a joining machine is reachable.
+    It responds only to other starting machines. That is enough for the managers' leader, which considers a joining
+    machine reachable as long as its port accepts connections.
     """
 
     noisy = False
@@ -124,16 +126,16 @@ class StartupPort(Factory):
         self.reactor = reactor
         self.token = token
         self.empty_among: Sequence[Address] = ()
-        """This machine's --peers, while it has no store and is not being admitted to one."""
+        """This machine's --peers list while it has no store and is not joining one; otherwise empty."""
         self.expected_by = ""
-        """The cluster of the last replica that connected in search of its peer."""
+        """The cluster id of the last replica that connected here expecting to find a peer."""
         self.connections: dict[BoxProtocol, None] = {}
         self._port: Any = None
 
     def listen(self, bind: str, port: int, tls: "Credentials | None") -> None:
-        """Listen on an IP address, or on all if `bind` is empty. Raises Rejected."""
+        """Listen on an IP address, or on all interfaces if `bind` is empty. Raises Rejected."""
         factory = self if tls is None else tls.listening(self, self.reactor, ALL_ROLES)
-        for interface in (bind,) if bind else (ANY_IPV6, ANY_IPV4):  # The first accepts IPv4 too.
+        for interface in (bind,) if bind else (ANY_IPV6, ANY_IPV4):  # The IPv6 wildcard accepts IPv4 too.
             try:
                 self._port = self.reactor.listenTCP(port, factory, interface=interface)
                 return

@@ -1,4 +1,4 @@
-"""The managed certificates of a starting machine, staged in `tls.new` until the start is certain."""
+"""The managed certificates of a starting machine, staged in `tls.new` until the start-up decision is final."""
 
 from collections.abc import Callable
 from contextlib import suppress
@@ -50,19 +50,20 @@ class StagedCertificates:
         else:
             make_authority(staging, request.shared_secret.text if request.shared_secret else None)
         temporary = MachineCertificates(staging, self._hosts)
-        temporary.certify(["m"])  # Peers accept only a node's certificate, but the machine may have no number yet.
+        # Peers accept only node certificates, but this machine may not have a replica number yet.
+        temporary.certify(["m"])
         return temporary.files
 
     async def discard(self) -> None:
         """Remove the staged files. If an invitation was redeemed for them, make it valid again."""
         request = self._request
         if self._source is Source.INVITATION and request.invitation is not None:
-            with suppress(MadKVError, OSError):  # The reason for the refusal matters more.
+            with suppress(MadKVError, OSError):  # Do not mask the error that caused the start to fail.
                 await self._in_thread(partial(release, self._staging, request.join[0], request.invitation.text))
         rmtree(self._staging)
 
     def install(self, process: Process, nodes: list[str]) -> TLSFiles:
-        """Keep the CA, and have the process issue and renew the certificate of these nodes. Return its files."""
+        """Install the CA, and have the process issue and renew a certificate for these nodes. Return the TLS files."""
         if self._source is Source.EXISTING_CA:
             rmtree(self._staging)
         else:

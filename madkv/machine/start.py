@@ -1,4 +1,4 @@
-"""The `madkv start` command: the reactor, log, output and exit status around `madkv.machine.startup`."""
+"""The `madkv start` command: runs `madkv.machine.startup`, and handles the reactor, logging, output and exit status."""
 
 import argparse
 import secrets

@@ -1,7 +1,8 @@
 """A machine's start-up: lock the directory, read it, decide, and act.
 
-Nothing durable changes until the decision is made. Certificates are staged, and a refusal discards them and returns the
-invitation. The reactor, the directory and the process are arguments, so that a simulation can run this code.
+No durable state changes until the decision is made. Certificates are staged, so a refused start can discard them and
+release the invitation. The reactor, the directory and the process are injected, so that this code can run in a
+simulation.
 """
 
 from collections.abc import Callable
@@ -30,7 +31,10 @@ if TYPE_CHECKING:  # at run time, OpenSSL and `cryptography` are imported only w
 POLL_SECONDS = 0.2
 """The pause between two rounds of queries."""
 GRACE_SECONDS = 1.5 * RETRY_SECONDS_MAX
-"""How long --new listens for a cluster that still has a machine at its address. Replicas reconnect more often."""
+"""How long --new waits for connections from an existing cluster that still has a member at this address.
+
+This is longer than the replicas' maximum reconnect interval.
+"""
 REPEAT_SECONDS = 30.0
 """The interval at which an unchanged reason for waiting is logged again."""
 
@@ -45,7 +49,7 @@ class Startup:
     _source: Source
 
     def __init__(self, reactor: Any, directory: DataDirectory, process: Process, token: str) -> None:
-        """`process` will host the nodes. `token` is a random id of this start."""
+        """Prepare to start the nodes in `process`. `token` is a random id for this attempt."""
         self._reactor = reactor
         self._directory = directory
         self._process = process
@@ -76,18 +80,19 @@ class Startup:
     # --- Decide ---------------------------------------------------------------------------------------------------
 
     async def _decide(self) -> Decision:
-        """Query the peers until the decision is final. A decision to join is final once the cluster has agreed."""
+        """Query the peers until the decision is final. JOIN is final only once the cluster has admitted the machine."""
         request, local, reactor, port = self._request, self._local, self._reactor, self._port
         planned = plan(request, local)
         self._source = planned.source
         for bind, number in ((request.bind, request.port), *filter(None, [request.http])):
-            port.listen(bind, number, None)  # Find out now that a port is taken.
+            port.listen(bind, number, None)  # Fail early if a port is in use.
             await port.close()
         peers = Peers(reactor, await self._credentials(), port.token)
         if local.phase is not Phase.MEMBER:
             port.listen(request.bind, request.port, peers.tls)
             if request.new and not planned.queried and self._source in (Source.NONE, Source.PROVIDED):
-                await deferLater(reactor, GRACE_SECONDS)  # With a new CA, no replica or client would trust this store.
+                # No wait is needed with a new CA, because no existing replica or client would trust this store.
+                await deferLater(reactor, GRACE_SECONDS)
         began, logged = reactor.seconds(), dict[str, float]()
         while True:
             port.empty_among = request.peers if local.phase is Phase.EMPTY else ()
@@ -120,7 +125,7 @@ class Startup:
         return Credentials(await self._staged.stage())
 
     async def _join(self, peers: Peers, decision: Decision, answers: Answers) -> Decision:
-        """Ask the cluster to admit this machine. Return WAIT if that may succeed later."""
+        """Ask the cluster to admit this machine. Return a WAIT decision if the request should be retried."""
         request, directory, leader = self._request, self._directory, decision.leader
         assert leader is not None
         self._port.empty_among = ()
@@ -134,7 +139,8 @@ class Startup:
             if isinstance(error, Removed):
                 if self._local.phase is not Phase.EMPTY:
                     raise
-                self._may_be_admitted = False  # It crashed while joining. Having no data, it may use a new id.
+                # This disk id was removed after an interrupted join. There is no data yet, so retry with a new id.
+                self._may_be_admitted = False
             elif not is_refused:
                 self._may_be_admitted |= is_sent
             if not self._may_be_admitted:
@@ -146,7 +152,7 @@ class Startup:
         return decision
 
     async def _undo(self) -> None:
-        """Leave the directory as it was, unless the cluster may have admitted it: a retry must then find its key."""
+        """Restore the directory, but keep the staged key for a retry if the cluster may have admitted the machine."""
         await self._port.close()
         if self._staged is not None and not (self._may_be_admitted and self._source is Source.INVITATION):
             with suppress(OSError):
@@ -156,7 +162,7 @@ class Startup:
     # --- Act ------------------------------------------------------------------------------------------------------
 
     def _act(self, decision: Decision) -> Machine:
-        """Make the decision durable, and return the machine, which is ready to start."""
+        """Persist the decision, and return a machine that is ready to start."""
         request, local, directory = self._request, self._local, self._directory
         record, files = self._record_after(decision), request.files
         if files is not None:
@@ -176,7 +182,10 @@ class Startup:
         return self.machine_type(self._process, directory, file, request, decision.action, files, self._joined)
 
     def _record_after(self, decision: Decision) -> MachineRecord:
-        """Return the record to write before the nodes start. `Machine` adds the cluster and address once they serve."""
+        """Return the record to write before the nodes start.
+
+        `Machine` adds the cluster id and the address once the nodes are serving.
+        """
         request, local, joined, mode = self._request, self._local, self._joined, self._source.mode
         digest = "" if request.invitation is None else request.invitation.digest
         if local.phase is not Phase.MEMBER:
@@ -204,7 +213,7 @@ class Startup:
 
 
 def _check_certificate(files: TLSFiles, nodes: list[str]) -> None:
-    """Raise InvalidArgument unless the operator's certificate is valid for these nodes."""
+    """Raise InvalidArgument unless the certificate provided by the operator is valid for these nodes."""
     from madkv.rpc.tls import Credentials
 
     Credentials(files, *nodes)

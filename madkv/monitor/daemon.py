@@ -16,9 +16,9 @@ class NodeInternals:
     replica: Replica | None = None
     """None until the node has registered and knows its group."""
     storage: Any = None
-    """The replica's DurableStorage; None in memory."""
+    """The replica's DurableStorage; None for an in-memory replica."""
     links: Any = None
-    """The replica's PeerLinks; None in a group of one."""
+    """The replica's PeerLinks; None in a single-replica group."""
     managers: tuple[str, ...] = ()
     """The managers' addresses, if known. Empty on a standalone server."""
     servers: tuple[str, ...] = ()

@@ -54,7 +54,10 @@ class Metrics:
     def __init__(
         self, node: str, internals: Callable[[], Sequence[NodeInternals]], seconds: Callable[[], float]
     ) -> None:
-        """Register all collectors. `internals` returns the process's nodes, `node` first; `seconds` is a clock."""
+        """Register all collectors.
+
+        `internals` returns the process's nodes, starting with `node`. `seconds` returns the current time.
+        """
         self._seconds = seconds
         self._text = b""
         self._generated_at = float("-inf")
@@ -149,10 +152,10 @@ def _of_node(internals: NodeInternals, status: Mapping[str, Any]) -> Iterator[Me
 
 
 def _of_colocated(nodes: Iterable[NodeInternals]) -> Iterator[Metric]:
-    """Yield the metrics of a machine's further nodes as `madkv_colocated_*`, with a `group` label.
+    """Yield the metrics of a machine's other nodes as `madkv_colocated_*`, with a `group` label.
 
-    Under the plain names they would break every query that expects one node per instance, such as a join with
-    `madkv_info`. Only `madkv_disks` keeps its name, because it describes the cluster.
+    Exporting them under the usual names would break queries that expect one node per instance, such as a join with
+    `madkv_info`. Only `madkv_disks` keeps its name, because it describes the whole cluster.
     """
     families: dict[str, Metric] = {}
     for node in nodes:

@@ -206,7 +206,7 @@ class Site(http.HTTPFactory):
                 return None
             oldest = next(iter(self.idle))
             del self.idle[oldest]
-            self.connections.discard(oldest)  # it closes in the reactor's next iteration
+            self.connections.discard(oldest)  # it is actually closed in the next reactor iteration
             oldest.evict()
         return super().buildProtocol(addr)
 

@@ -13,8 +13,8 @@ from madkv.replica.interfaces import TICK_SECONDS
 def unhealthy(internals: NodeInternals) -> list[str]:
     """Return the reasons why the process itself is unhealthy.
 
-    Responding at all proves that the reactor runs, and a process whose disk has failed has exited. A merely slow disk
-    is no reason for a restart.
+    Only a stalled disk needs checking: any response proves that the reactor is running, and a disk failure makes the
+    process exit. A disk that is merely slow does not justify a restart.
     """
     if internals.replica is None:
         return []
@@ -44,12 +44,12 @@ def not_ready(internals: NodeInternals) -> list[str]:
 
 
 def process_unhealthy(nodes: Sequence[NodeInternals]) -> list[str]:
-    """Return `unhealthy` for all nodes of a process."""
+    """Return the reasons why any node in a process is unhealthy."""
     return _of_each(nodes, unhealthy)
 
 
 def process_not_ready(nodes: Sequence[NodeInternals]) -> list[str]:
-    """Return the reasons why a process is not ready. A machine needs a ready server of every partition.
+    """Return the reasons why a process is not ready. A machine is ready once all of its servers are.
 
     Its manager only has to be healthy, because servers keep serving while the managers have no leader.
     """
@@ -70,7 +70,7 @@ def _id(node: NodeInternals) -> NodeId:
 
 
 def _of_each(nodes: Sequence[NodeInternals], reasons_of: Callable[[NodeInternals], list[str]]) -> list[str]:
-    """Collect the nodes' reasons. Those of all but the first, which the response names, start with the node's id."""
+    """Collect the nodes' reasons, each prefixed with its node id. The first node's id is already in the response."""
     first, *others = nodes
     return [*reasons_of(first), *(f"{_id(node)}: {reason}" for node in others for reason in reasons_of(node))]
 

@@ -35,7 +35,7 @@ FILES = {
 
 
 class MonitorService(Service):
-    """Listens on the HTTP port, and serves its routes for a node and for any others in its process."""
+    """Serves the HTTP routes for a node and any other nodes in the same process."""
 
     log = Logger()
 
@@ -71,7 +71,7 @@ class MonitorService(Service):
         self._poller.start()
 
     def _internals(self) -> list[NodeInternals]:
-        """Return the components of this node, and then those of the others in its process."""
+        """Return the components of every node in this process, starting with this node."""
         node = self._process
         return [node.internals(), *(other.internals() for other in node.process.nodes if other is not node)]
 

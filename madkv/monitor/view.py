@@ -23,7 +23,7 @@ GAP_SECONDS = 15.0
 """Rates are reset after a longer gap between polls, for example after the process was suspended."""
 EVENTS_SHOWN = 60
 EARLY_SECONDS = 0.5
-"""The tolerance for a poll that comes slightly less than a step after the previous one."""
+"""The timing tolerance: a poll that arrives this much early still adds a point to the history."""
 SAME_SECONDS = 4.0
 """Reports of an event within this time are treated as duplicates."""
 
@@ -44,7 +44,7 @@ class View:
         self._places = {parse_node(each).place for each in (node, *colocated)}  # `s0` and `s0.0` are the same node
         self._last: ClusterStatus | None = None
         self._marked: ClusterStatus | None = None
-        """The poll behind the latest history point."""
+        """The poll that produced the latest history point."""
         self._history: deque[Point] = deque(maxlen=HISTORY_POINTS)
         self._detected: deque[dict[str, Any]] = deque(maxlen=EVENTS_SHOWN)  # events detected by our own polls
 
@@ -121,7 +121,7 @@ class View:
     # --- Events -----------------------------------------------------------------------------------------------------
 
     def _note_changes(self, last: ClusterStatus, cluster: ClusterStatus, now: float) -> None:
-        """Record the nodes that stopped or resumed responding. There may be no peer left to report it."""
+        """Record which nodes stopped or resumed responding, since they may have no peer left to report that."""
         for node, status in cluster.statuses.items():
             before = health.node_at(last.statuses, node)
             if before in last.statuses and (status is None) != (last.statuses[before] is None):

@@ -1,5 +1,5 @@
 """The operator commands: `status`, `backup`, `restore`, `check`, `remove`, and the smaller ones in `admin`.
 
-Start with `groups`, through which they all reach a cluster's leaders. `madkv.cli.operator_commands` declares their
-options.
+Start with `groups`, which the commands use to reach a cluster's leaders. Their options are declared in
+`madkv.cli.operator_commands`.
 """

@@ -88,7 +88,7 @@ def transfer_to(node: NodeId, groups: Groups) -> int:
 
 
 def replace_disk(node: str, managers: str) -> int:
-    """Tell the managers that a node's disk is permanently lost. Return the exit status: 2 if the outcome is unknown."""
+    """Report a node's disk as permanently lost. Return the exit status, which is 2 if the outcome is unknown."""
 
     def work() -> str:
         groups = Groups(managers, require_majority=True)
@@ -103,10 +103,10 @@ def replace_disk(node: str, managers: str) -> int:
 
 
 def why_not(node: NodeId, cluster: ClusterStatus) -> str | None:
-    """Return why a node's disk must not be retired: its group needs it, or it is in use.
+    """Return why a node's disk must not be retired: either its group needs it, or it is in use.
 
-    Return None if it may be retired, and in the cases that the managers reject themselves: an unknown node, a group's
-    only replica, or incomplete registration. Raises ClusterUnreachable if the group's state is unknown.
+    Return None if it may be retired. Also return None for requests that the managers reject anyway: an unknown node, a
+    group's only replica, or incomplete registration. Raises ClusterUnreachable if the group's state is unknown.
     """
     if not any(status and "nodes" in status for status in cluster.statuses.values()):
         raise ClusterUnreachable("no manager has reported the cluster's nodes: try again")
@@ -131,7 +131,8 @@ def why_not(node: NodeId, cluster: ClusterStatus) -> str | None:
 def finish_upgrade(managers: str) -> int:
     """Raise every group's format level, provided that all nodes run the new version. Return the exit status.
 
-    Groups are raised one at a time. After an interruption, the remaining ones keep their level until the next run.
+    Groups are upgraded one at a time. If the command is interrupted, the remaining groups keep their level until it is
+    run again.
     """
 
     def work() -> str:
@@ -146,7 +147,7 @@ def finish_upgrade(managers: str) -> int:
         problems += [f"start {listed(unresponsive)}: every node has to answer"] if unresponsive else []
         if problems:
             raise MadKVError(f"nothing was changed: {'; '.join(problems)}")
-        # Managers last, so that all servers understand their responses
+        # Upgrade the managers last, so that all servers can understand their responses.
         for group in (*range(len(groups.map.replicas)), MANAGERS):
             try:
                 groups.call(group, codec.RAISE_LEVEL, codec.integer(b"level", LATEST))

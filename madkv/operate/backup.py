@@ -21,7 +21,7 @@ _RESTORING_END = RESTORING_PREFIX + b"\xff"
 def backup(path: Path, managers: str, force: bool = False) -> int:
     """Write a backup, and print its summary.
 
-    Return the exit status, as `run` does. Unless it is 0, no file is created.
+    Return the exit status, as `run` does. The file is created only on success.
     """
 
     def work() -> str:
@@ -60,7 +60,7 @@ def byte_progress(what: str) -> Callable[[int, int], None]:
 
 
 def check_backup(path: Path, as_json: bool = False) -> int:
-    """Verify a backup, and print its summary or the damage. Return SOUND, DAMAGED or NOT_CHECKED."""
+    """Verify a backup, and print its summary or describe the damage. Return SOUND, DAMAGED or NOT_CHECKED."""
     try:
         summary = verify(path, byte_progress("read"))
     except (NotABackup, OSError) as error:

@@ -80,7 +80,7 @@ class BackupPoint:
 
 @attrs.define
 class Summary:
-    """A summary of a backup. Each of `points` comes with the group's number of pairs and their size in bytes."""
+    """A summary of a backup. Each entry of `points` holds a group's backup point, pair count and size in bytes."""
 
     cluster: str = ""
     epoch: int = 0
@@ -141,7 +141,7 @@ class BackupWriter:
         """The summary of what has been written so far."""
         self._point: BackupPoint | None = None
         self.pairs = self.data_bytes = 0
-        """The current group's number of pairs, and their size in bytes."""
+        """The number of pairs written for the current group, and their size in bytes."""
         self._last_key = b""
         self._begin_file()
 
@@ -243,7 +243,9 @@ class BackupWriter:
 
 
 def _open_unnamed(directory: Path) -> int | None:
-    """Open an unnamed file, which vanishes with the process unless it is linked; None if O_TMPFILE is unsupported."""
+    """Open an unnamed file, which is deleted on exit unless it has been linked. Return None without O_TMPFILE
+    support.
+    """
     if not hasattr(os, "O_TMPFILE") or not os.path.isdir(_DESCRIPTORS):
         return None
     try:

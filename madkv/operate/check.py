@@ -33,20 +33,18 @@ REPORT_SECONDS = 0.1
 """How often the child process reports its findings. If a signal kills it, its last report is used."""
 
 EXIT_BY_DAMAGE = frozenset((signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGSEGV))
-"""The signals with which a corrupt page can kill its reader. Any other signal is external, such as the OOM killer's
-SIGKILL.
-"""
+"""The signals that reading a corrupt page can cause. Any other signal is external, such as the OOM killer's SIGKILL."""
 
 REPLICA_FIELDS = ("node", "cluster", "disk", "term", "vote", "snapshot", "log", "applied")
 
 Update = tuple[Report, str, int, int]
-"""The findings so far, the current table (empty after the last), the records read from it, and its record count."""
+"""The findings so far, the current table (empty when done), and its numbers of records read and records in total."""
 
 
 def check(directory: Path, as_json: bool = False) -> int:
-    """Print a directory's contents and any damage. Return SOUND, DAMAGED or NOT_CHECKED.
+    """Print a summary of a directory's contents and any damage. Return SOUND, DAMAGED or NOT_CHECKED.
 
-    A file is checked as a backup, and the directory of a machine of `madkv start` as its nodes.
+    If the path is a file, check it as a backup. If it is a `madkv start` data directory, check each of its nodes.
     """
     if os.path.isfile(directory):  # Path.is_file raises for an invalid file name
         return check_backup(directory, as_json)
@@ -74,7 +72,7 @@ def check(directory: Path, as_json: bool = False) -> int:
 
 
 def nodes_in(root: Path) -> tuple[list[Path], Report]:
-    """Return the node directories in `root`, managers first, and a report of those that a machine has lost."""
+    """Return the node directories in `root`, managers first, and a report that lists any missing nodes."""
     report, record = Report(), None
     found = {parse_node(path.name): path for path in root.glob("[ms]*.[0-9]/") if is_node(path.name)}
     try:
@@ -84,7 +82,7 @@ def nodes_in(root: Path) -> tuple[list[Path], Report]:
     if record is not None:
         has_served = record.cluster and not os.path.exists(root / "JOINING")
         number, partitions = record.number, record.partitions if has_served else 0
-    elif found and os.path.exists(root / ADDRESSES_FILE):  # a machine of release 846bc90
+    elif found and os.path.exists(root / ADDRESSES_FILE):  # a data directory written by release 846bc90
         number, partitions = max(node.place[1] for node in found), max(0, *(node.place[0] for node in found)) + 1
     else:
         number = partitions = 0
@@ -113,7 +111,7 @@ def _examine(directory: Path, progress: Callable[[str, int, int], None]) -> Repo
         report = identify(directory)
         if report.identity is None and not report.damage:
             return report
-        context = multiprocessing.get_context("fork")  # safe without threads, and starts immediately
+        context = multiprocessing.get_context("fork")  # forking is fast, and safe because there are no threads
         receiver, sender = context.Pipe(duplex=False)
         process = context.Process(target=_examine_in_child, args=(directory, report, sender), daemon=True)
         # An interrupt between the fork and the return of `start` would orphan the child, whose `pid` is not set yet.
@@ -213,7 +211,10 @@ def facts(directory: Path, report: Report) -> dict[str, Any]:
 
 
 def machine_facts(root: Path, own: Report, reports: dict[Path, Report]) -> dict[str, Any]:
-    """Return a machine's JSON object: its first node's, with the counts and findings of all, and `nodes`."""
+    """Return a machine's JSON object.
+
+    The replica fields come from its first node, counts and findings are aggregated, and `nodes` has each node's object.
+    """
     nodes = [facts(path, report) for path, report in reports.items()]
     whole = facts(root, own)
     for name in ("pairs", "sessions", "used_bytes", "file_bytes"):

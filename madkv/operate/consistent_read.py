@@ -1,11 +1,12 @@
 """Reads a consistent snapshot of a whole cluster, for a backup.
 
-Each group's leader opens a read view. Once all are open, the client asks every group whether anything has changed
-since, as a scan does (`madkv.client.core.scan`), and any group that has changed opens a new view. If none has, all
-views were current at the instant between the last open and the first validation. They can then be read sequentially,
-however long that takes.
+Each group's leader opens a read view. Once all views are open, the client validates them as a scan does (see
+`madkv.client.core.scan`): it asks every group whether its data has changed, and any group that has changed opens a new
+view. If no group has changed, all views were current at an instant between the last open and the first validation. They
+can then be read sequentially, however long that takes.
 
-Older servers do not report a view's log position. While there are any, each group is read at a different point in time.
+Older servers do not report a view's log position. If the cluster includes such a server, each group is read at a
+different point in time.
 """
 
 from collections.abc import Callable
@@ -29,7 +30,7 @@ from madkv.wire.codec import Pair
 from madkv.wire.pending_calls import Caller
 
 ATTEMPTS_MAX = 5
-"""The maximum number of attempts. The read restarts when a view is lost with its leader."""
+"""The maximum number of attempts. The read restarts whenever a leader fails and its view is lost."""
 MOVED = "ranges of keys moved meanwhile: make the backup again"
 _AFTER_ALL_KEYS = b"\xff" * KEY_BYTES_MAX + b"\0"
 _WAITS = field(b"waits", b"True")
@@ -83,7 +84,7 @@ class RemoteView(GroupRead):
         self.take(await connection.call(*self.request()))
 
     async def fetch(self, fields: bytes = b"") -> None:
-        """Request the next page or, with _WAITS, just keep the view alive. Raises ReadViewLost."""
+        """Request the next page, or only keep the view alive if `fields` is _WAITS. Raises ReadViewLost."""
         try:
             self.answer = await self.holder.call(codec.BACKUP, field(b"cursor", self.answer[b"cursor"]) + fields)
         except (Unreachable, *RETRYABLE) as why:

@@ -32,11 +32,12 @@ from madkv.wire.pending_calls import Caller
 LEADERLESS_SECONDS_MAX = 30.0
 """How long to wait for a group to have a leader."""
 POLL_SECONDS = 0.2
-"""The poll interval for managers that do not respond yet. They need about a second to start."""
+"""The poll interval while waiting for the managers to respond. They take about a second to start."""
 
 RESTORING_PREFIX = b"\0madkv.restore"
-"""The prefix of the marker key that each `madkv restore` writes first and deletes last. While one exists, a restore is
-incomplete.
+"""The prefix of the marker key that `madkv restore` writes first and deletes last.
+
+The presence of such a key means that a restore is incomplete.
 """
 _LAST_KEY = b"\xff" * KEY_BYTES_MAX
 
@@ -48,7 +49,7 @@ class ResponseLost(MadKVError):
 
 
 class _Router(Router):
-    """Accepts only nodes of one cluster. A node without a cluster is rejected, since it might still join another."""
+    """Routes only to nodes of one cluster. A node with no cluster id yet is rejected, since it might join another."""
 
     cluster: str
 
@@ -97,9 +98,10 @@ class Groups:
         return self.cluster_status.partition_map
 
     def call(self, group: int, command: bytes, fields: bytes, *, repeats: bool = True) -> Box:
-        """Send a request to the leader of a partition or of the MANAGERS, and return its response. Raises MadKVError.
+        """Send a request to a group's leader, and return the response. Raises MadKVError.
 
-        Unless `repeats` is set, raise ResponseLost instead of retrying a request that may have been executed.
+        `group` is a partition number or MANAGERS. Unless `repeats` is set, raise ResponseLost instead of retrying a
+        request that may have been executed.
         """
 
         async def ask(connection: Caller) -> Box:
@@ -162,7 +164,7 @@ async def at_leader(calls: CallsInFlight, group: int, work: Callable[[Caller], A
 def _poll_majority(managers: str, files: TLSFiles | None) -> ClusterStatus:
     """Wait until a majority of these managers report the same cluster, and return its status.
 
-    A single manager might belong to a different cluster than the intended one. Raises ClusterUnreachable.
+    One response is not enough, because that manager might belong to the wrong cluster. Raises ClusterUnreachable.
     """
     deadline, count, reported = time.monotonic() + LEADERLESS_SECONDS_MAX, managers.count(",") + 1, ""
     while True:

@@ -21,7 +21,7 @@ from madkv.wire.boxes import field
 
 
 def remove(address: str, managers: str) -> int:
-    """Remove the machine at this address. `managers` is any machine of its store. Return the exit status."""
+    """Remove the machine at `address`. `managers` may name any machine in the same store. Return the exit status."""
 
     def work() -> str:
         gone = show_address(parse_address(address))
@@ -56,12 +56,14 @@ def remove(address: str, managers: str) -> int:
 
 
 def _way_out(statuses: Statuses) -> str:
-    """Return the advice for a group without a leader. Only an election is worth waiting for."""
+    """Return advice for a leaderless group: how to restore its quorum, or to retry if it is only holding an
+    election.
+    """
     return "; ".join(line for line in with_outages(statuses, []) if "no majority" in line) or "try again"
 
 
 def _await_reconfiguration(others: str, disks: Mapping[NodeId, str]) -> ClusterStatus | None:
-    """Wait until all groups are reconfigured or the time is up, and return the remaining machines' status.
+    """Wait until all groups are reconfigured or the timeout expires, and return the remaining machines' status.
 
     Return None if they do not respond.
     """
@@ -81,10 +83,11 @@ def _await_reconfiguration(others: str, disks: Mapping[NodeId, str]) -> ClusterS
 
 
 def _is_reconfigured(cluster: ClusterStatus, gone: NodeId, disk: str) -> bool:
-    """Return whether a node's group is fully reconfigured without it, which leaves an odd number of voters.
+    """Return whether a node's group has finished removing it, and has an odd number of voters again.
 
-    If another machine died just before its promotion, the voters change only when that one is removed too. Until then
-    their number is even or, with joint consensus, they still include this node.
+    If another machine died just before its promotion, reconfiguration stalls until that machine is removed too, so this
+    case also counts as finished. The number of voters then stays even or, with joint consensus, the removed node
+    remains a voter.
     """
     group = group_of(cluster.statuses, gone.group)
     leader = leader_of(group)

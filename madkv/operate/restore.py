@@ -1,9 +1,9 @@
 """`madkv restore`: loads a backup into an empty running cluster, which may be partitioned differently.
 
-The pairs are written as ordinary Puts, so the target's own ranges apply. Each run first writes a marker key whose value
-identifies the backup, and deletes it last, so an interrupted restore can be detected and resumed with the same backup.
-Repeating a Put is harmless unless a client has written the key in between. A run therefore checks before each page that
-no other run has superseded it.
+The pairs are written as ordinary Puts, so they are routed by the target cluster's own ranges. Each run first writes a
+marker key that identifies the backup, and deletes the marker last. An interrupted restore can therefore be detected and
+resumed with the same backup. Repeating a Put is harmless unless a client has written the key in between, so before each
+page a run checks that no other run has superseded it.
 """
 
 import asyncio
@@ -37,7 +37,7 @@ T = TypeVar("T")
 
 
 class NotStarted(MadKVError):
-    """The restore cannot start in this cluster, which was not changed."""
+    """The restore could not start, and the cluster was not changed."""
 
 
 class _Superseded(MadKVError):
@@ -107,7 +107,10 @@ class _Marker:
     """The checksum of the backup."""
     began: str
     looks: bool
-    """Whether the run is still checking its preconditions, and has written nothing. The name is stored."""
+    """Whether the run is still checking its preconditions and has written no data.
+
+    The field name is part of the stored format.
+    """
 
     def encode(self) -> bytes:
         """Encode the marker as JSON."""
@@ -127,13 +130,13 @@ class _Marker:
 
 @attrs.frozen
 class _Run:
-    """This run of the command."""
+    """One run of the restore command."""
 
     client: AsyncClient
     marker: bytes
     """The marker key, which exists until another run supersedes this one."""
     before: Collection[bytes]
-    """The markers of the runs that this one supersedes. Deleting them stops any that are still running."""
+    """The markers of the runs that this one supersedes. Deleting a marker stops its run, if that is still active."""
 
     async def check(self) -> None:
         """Raise _Superseded if another run has superseded this one."""
@@ -157,16 +160,16 @@ async def _remove(client: AsyncClient, markers: Iterable[bytes]) -> None:
 async def _begin(client: AsyncClient, summary: Summary, resume: bool, groups: Groups, existing: str) -> _Run:
     """Write this run's marker. Raises NotStarted, leaving no marker, if the restore must not start.
 
-    Each run has its own marker, and checks for others both before and after writing it, so of two concurrent runs at
-    least one sees the other. Until the second check passes, the marker records that its run has written nothing. This
-    keeps a later run from resuming in a cluster that clients already use.
+    Each run has its own marker, and checks for other markers both before and after writing it. If two runs are
+    concurrent, at least one therefore sees the other. Until the second check passes, the marker records that its run
+    has written no data. This prevents a later run from resuming in a cluster that clients are already using.
     """
     before = await _markers(client)
     markers = [_Marker.decode(value) for value in before.values()]
     _check_markers(markers, summary, resume, existing)
     is_resuming = any(not marker.looks for marker in markers)
     if existing and not is_resuming:
-        await _remove(client, before)  # they are obsolete, and would block backups
+        await _remove(client, before)  # these markers are obsolete, and would block backups
         _check_empty(existing)
     run = _Run(client, b"%b.%b" % (RESTORING_PREFIX, os.urandom(8).hex().encode()), before)
     marker = _Marker(summary.sha256, now(), looks=True)
@@ -188,11 +191,11 @@ async def _begin(client: AsyncClient, summary: Summary, resume: bool, groups: Gr
 
 
 async def _skip_tokens(client: AsyncClient, last: int, starts: Sequence[bytes]) -> None:
-    """Raise each group's fencing tokens above those of the old cluster, whose backup ends at token `last`.
+    """Advance each group's fencing token past the old cluster's tokens. `last` is the highest token in the backup.
 
     External resources have seen the old cluster's tokens, including some issued after the backup. A group at a lower
-    format level rejects the request and issues no tokens; when its level is raised, it skips ahead based on the time.
-    Raises Rejected if that would not be enough.
+    format level rejects the request, but it issues no tokens either, and derives its first token from the clock when
+    its level is raised. Raises Rejected if that token would not be high enough.
     """
     by_time = token_at(time.time())
     raised = encode_number(max(last, by_time))
@@ -234,14 +237,14 @@ def _check_empty(existing: str) -> None:
 
 
 def _first_key(groups: Groups) -> str:
-    """Describe one key of the cluster and its group; empty if the cluster is empty."""
-    # Query all groups, since each needs a leader
+    """Describe the first key found and the group that holds it. Return an empty string if the cluster is empty."""
+    # Query every group, to verify that each has a leader.
     keys = [groups.first_key(group) for group in range(len(groups.map.replicas))]
     return next((f"s{group} holds {key[:40]!r}" for group, key in enumerate(keys) if key is not None), "")
 
 
 async def _put_pages(run: _Run, pages: Iterator[list[Pair]], count: _Count, report: Callable[[], None]) -> None:
-    """Write pages until the iterator, which several of these tasks share, is exhausted."""
+    """Write pages until the iterator is exhausted. Several concurrent tasks share the iterator."""
     for page in pages:
         await run.check()
         for found in await asyncio.gather(*(run.put(key, value) for key, value in page)):

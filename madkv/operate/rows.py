@@ -1,4 +1,4 @@
-"""Validates the rows of a node's session table, as its next start would decode them. No I/O."""
+"""Validates the rows of a node's session table by decoding them as the node would at start-up. No I/O."""
 
 from madkv.errors import MadKVError
 from madkv.levels import LEVEL_KEY, PREPARE_LIMITS, decode_level
@@ -14,7 +14,7 @@ from madkv.storage.check import RowChecker
 class ServerRows:
     """Validates a server's rows: sessions and their records, leases, group time and ownership.
 
-    It retains the rows of leases and prepared transactions, but only the ids of sessions.
+    Lease and prepared-transaction rows are kept in memory for cross-checking. For sessions, only the ids are kept.
     """
 
     def __init__(self) -> None:

@@ -37,7 +37,7 @@ CA = "ca"
 DEFAULT_CLIENT = "client"
 SOLO = "s0"
 STORE = "m.0", "s0.0"
-"""The nodes of `madkv start`. A standalone server's certificate is valid for them too."""
+"""The nodes that `madkv start` runs. A standalone server's certificate is also valid for them."""
 NAME_CHARACTERS_MAX = 50
 COMMON_NAME_MAX = 64
 """The X.509 limit on the length of a common name."""
@@ -91,8 +91,9 @@ class Authority:
         age_days: int = 1,
         also: Iterable[str] = (),
     ) -> None:
-        """Generate a key and issue its certificate, as `file`.key and `file`.pem. See `certify` for the other
-        arguments.
+        """Generate a key and issue a certificate for it, writing `file`.key and `file`.pem.
+
+        See `certify` for the other arguments.
         """
         key = ec.generate_private_key(ec.SECP256R1())
         certificate = self.certify(key.public_key(), [uri, *also], hosts, days, is_node=is_node, age_days=age_days)
@@ -111,8 +112,8 @@ class Authority:
     ) -> x509.Certificate:
         """Issue a certificate for a public key.
 
-        It is backdated by `age_days`, or to `since`, to tolerate clock skew, and expires `days` from now. With `days`
-        below 1 it has already expired.
+        To tolerate clock skew, the certificate is backdated by `age_days`, or to `since`. It expires `days` from now,
+        so a value below 1 yields an expired certificate.
         """
         uses = [ExtendedKeyUsageOID.CLIENT_AUTH]
         if is_node:
@@ -244,10 +245,10 @@ def make(
     days: int = DAYS,
     ca: Path | None = None,
 ) -> None:
-    """Create a directory with certificates for the nodes at their hosts, for the clients, and for an `operator`.
+    """Create a directory with certificates for the given nodes and their hosts, the clients, and an `operator`.
 
-    `ca` is the directory of an existing CA to use; its certificate is copied, but not its key. Raises CertificatesError
-    and OSError.
+    `ca` is the directory of an existing CA to use. Its certificate is copied, but its key is not. Raises
+    CertificatesError and OSError.
     """
     authority = None if ca is None else Authority(ca)
     if directory.exists():
@@ -297,7 +298,7 @@ def _hosts(options: argparse.Namespace) -> dict[str, list[str]]:
 
 
 def check_client_name(name: str) -> None:
-    """Raise CertificatesError unless a client's certificate can carry this name."""
+    """Raise CertificatesError unless this is a valid name for a client certificate."""
     if not (name.isascii() and name.isidentifier()) or len(name) > NAME_CHARACTERS_MAX:
         raise CertificatesError(
             f"{name[:NAME_CHARACTERS_MAX]!r} is not a name for a client: use up to {NAME_CHARACTERS_MAX} ASCII "

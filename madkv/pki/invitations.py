@@ -1,9 +1,9 @@
-"""Invitations: single-use tokens from `madkv invite`, with which a machine or program enrols within an hour.
+"""Invitations: single-use tokens from `madkv invite` that allow a machine or program to enrol within an hour.
 
-An invitation is redeemed at the machine that created it. Each is a file in that machine's `tls/invitations`, named by
-the hash of its password, so it needs no consensus and stays used after a crash. Redeeming is idempotent, because the
-response may be lost: the file records the hash of the redeemer's public key. A machine whose start is then refused
-returns the invitation.
+An invitation is redeemed at the machine that created it, where it is stored as a file in `tls/invitations`, named after
+the hash of its password. Redeeming it therefore needs no consensus, and survives a crash. Because the response may be
+lost, redeeming is idempotent: the file records the hash of the redeemer's public key. If the new machine's start is
+then refused, that machine releases the invitation for reuse.
 """
 
 import argparse
@@ -31,7 +31,7 @@ from madkv.storage.directory import ADDRESSES_FILE, write_durably
 SECONDS_MAX = 3600
 """How long an invitation is valid."""
 KEPT_SECONDS = 7 * 86_400
-"""How long an invitation's file is kept, so that a rejection can say why."""
+"""How long an invitation's file is retained, so that a rejection can give the precise reason."""
 INVITATIONS = "invitations"
 _PASSWORD_BYTES = 16
 _SECRET = re.compile(r"1([\w-]{64})", re.ASCII)
@@ -83,8 +83,9 @@ def fingerprint(authority: x509.Certificate) -> bytes:
 
 
 def invite(certificates: Path, program: str = "") -> Secret:
-    """Create an invitation for a program, or for a machine if `program` is empty. `certificates` is the `tls`
-    directory.
+    """Create an invitation for a program, or for a machine if `program` is empty.
+
+    `certificates` is the machine's `tls` directory.
     """
     authority = x509.load_pem_x509_certificate((certificates / f"{CA}.pem").read_bytes())
     directory, now = certificates / INVITATIONS, time.time()
@@ -117,7 +118,7 @@ def use(certificates: Path, password: bytes, key: bytes, *, is_machine: bool) ->
 
 
 def restore(certificates: Path, password: bytes, key: bytes) -> None:
-    """Make a machine's invitation unused again, for the key that redeemed it. Raises Rejected."""
+    """Mark a machine's invitation as unused again. Only the key that redeemed it may do so. Raises Rejected."""
     invitation = use(certificates, password, key, is_machine=True)
     attrs.evolve(invitation, key="").write(_path(certificates, password))
 

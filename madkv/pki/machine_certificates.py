@@ -1,13 +1,14 @@
 """The certificates that a `madkv start` machine issues for itself, in the `tls` subdirectory of its data directory.
 
     ca.pem, ca.key           the store's CA, identical on every machine
-    client.pem, client.key   this machine's certificate, for its nodes and for its user's programs
+    client.pem, client.key   this machine's certificate, used by its nodes and by programs running as the same user
     invitations/             see `madkv.pki.invitations`
 
-Every machine holds the CA key. It can therefore enrol others and renew its own certificate even if all other machines
-are lost. This grants no additional power, since a machine already has all the data and a vote.
+Every machine holds the CA key, so it can enrol new machines and renew its own certificate even if all other machines
+are lost. This grants no additional privileges, since a machine already has all the data and a vote.
 
-All of these certificates are valid from 1970, and the CA forever, so that a wrong clock at issuance does no harm later.
+All of these certificates are valid from 1970, and the CA never expires, so an incorrect clock at issuance cannot
+invalidate them later.
 """
 
 import datetime
@@ -44,10 +45,10 @@ _AUTHORITY_FILES = f"{CA}.key", f"{CA}.pem"
 
 
 class MachineCertificates:
-    """A machine's certificate directory, which holds a CA. Its files are usable after `certify`."""
+    """A machine's certificate directory, which contains a CA. Call `certify` before using its files."""
 
     def __init__(self, directory: Path, hosts: Sequence[str] = (LOOPBACK,)) -> None:
-        """`hosts` are the names and IP addresses to certify, starting with the advertised one."""
+        """Use the CA in `directory`. `hosts` are the names and IP addresses to certify, the advertised one first."""
         self.directory = directory
         self._hosts = hosts
 
@@ -60,7 +61,8 @@ class MachineCertificates:
         """Issue a new certificate for this machine and its nodes, with the existing key."""
         authority, key, hosts = Authority(self.directory), own_key(self.directory), self._hosts
         ca, now = authority.certificate, datetime.datetime.now(datetime.UTC)
-        if not ca.not_valid_before_utc <= now <= ca.not_valid_after_utc:  # Release 846bc90 dated it by its clock.
+        # Release 846bc90 took the CA's validity period from the local clock, which may have been wrong.
+        if not ca.not_valid_before_utc <= now <= ca.not_valid_after_utc:
             ca = authority_certificate(authority.key, EPOCH, FOREVER, ca.subject)
             write_durably(self.directory / f"{CA}.pem", ca.public_bytes(Encoding.PEM).decode())
         uris = [f"{SCHEME}{OPERATOR}/{ascii_host(hosts[0])}", *map(name_of, nodes)]
@@ -70,7 +72,9 @@ class MachineCertificates:
 
 
 def make_authority(directory: Path, secret: str | None = None) -> None:
-    """Create a store's CA in a staging directory: a random one, or that of a shared secret."""
+    """Create a store's CA in a staging directory. Its key is derived from `secret` if given, and is otherwise
+    random.
+    """
     for name in _AUTHORITY_FILES:  # left over from an interrupted attempt
         (directory / name).unlink(missing_ok=True)
     if secret is None:
@@ -83,7 +87,7 @@ def make_authority(directory: Path, secret: str | None = None) -> None:
 
 @cache
 def derive_authority(secret: str) -> tuple[x509.Certificate, AuthorityKey]:
-    """Return the CA of a shared secret. Every machine derives the same bytes, since Ed25519 signs deterministically."""
+    """Derive a CA from a shared secret. The result is identical on every machine, as Ed25519 is deterministic."""
     seed = Scrypt(b"MadKV CA 1", length=32, n=2**14, r=8, p=1).derive(secret.encode())
     key = ed25519.Ed25519PrivateKey.from_private_bytes(seed)
     return authority_certificate(key, EPOCH, FOREVER, serial=1), key
@@ -119,11 +123,13 @@ def own_key(directory: Path) -> ec.EllipticCurvePrivateKey:
 
 
 def hosts_of(host: str, bind: str, names: Iterable[str] = ()) -> list[str]:
-    """Return the names and IP addresses under which a machine is reachable. This may block for seconds.
+    """Return the names and IP addresses at which a machine is reachable. This may block for seconds.
 
-    `host` is its advertised host, `bind` its listen address (empty for all interfaces), and `names` are the operator's.
+    `host` is the advertised host, `bind` is the listen address (empty for all interfaces), and `names` are additional
+    names from the operator.
     """
     own = socket.gethostname()
-    is_valid = own.isascii() and all(0 < len(label) < 64 for label in own.split("."))  # The kernel accepts any bytes.
+    # The kernel allows arbitrary bytes in a host name.
+    is_valid = own.isascii() and all(0 < len(label) < 64 for label in own.split("."))
     local = [bind] if bind else [LOOPBACK, *interface_addresses(), *([own] if is_valid else [])]
     return list(dict.fromkeys([host, *names, *resolve(host), *local]))

@@ -26,10 +26,10 @@ def adopt_orphans() -> None:
 
 
 def terminate_tree(command: int, kill_at: float) -> list[int]:
-    """Terminate the process `command`, its process group, and all descendants of these and of this process.
+    """Terminate the process `command`, its process group, their descendants, and this process's descendants.
 
-    They receive SIGTERM, then SIGKILL if still running when `monotonic_seconds` reaches `kill_at`. Return the pids of
-    any survivors, which belong to another user.
+    Each process receives SIGTERM, and then SIGKILL if it is still running when `monotonic_seconds` reaches `kill_at`.
+    Return the pids of any survivors, which can only be processes of another user.
     """
     tree = _Tree(command)
     signalled: set[int] = set()
@@ -55,7 +55,9 @@ class _Tree:
         self._found = {command}
 
     def scan(self) -> list[int]:
-        """Return the live processes, parents first: a script whose child died first would start its next command."""
+        """Return the live processes, parents first, so that a script cannot start its next command when a child
+        dies.
+        """
         running = _running()
         own = os.getpid()
         self._found &= running.keys()

@@ -1,12 +1,12 @@
 """`madkv lock`: runs a command while holding a lock.
 
-Two processes cooperate, so that the command cannot outlive the lock if one of them is killed. The *front* is the
-process that the user started. Its child, the *keeper*, holds the lock and starts the command. Each terminates the
-command if the other dies.
+It runs as two processes, so that the command cannot outlive the lock if either is killed. The parent (`_Front`) is the
+process that the user started. It forks a lock holder (`Keeper`), which acquires the lock and starts the command. If
+either process dies, the other terminates the command.
 
-In a terminal, the command joins the front's process group, so it can read from the terminal and receives Ctrl-C and
-Ctrl-Z. The keeper moves to its own session when the command starts, so it keeps renewing the lock while the command is
-suspended, and survives if the whole group is killed.
+In a terminal, the command joins the parent's process group, so that it can read from the terminal and receive Ctrl-C
+and Ctrl-Z. The lock holder moves to its own session when the command starts, so it keeps renewing the lock while the
+command is suspended, and survives if the whole process group is killed.
 """
 
 import mmap
@@ -37,7 +37,7 @@ TOKEN = "MADKV_LOCK_TOKEN"
 FORWARDED = frozenset({signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGHUP})
 FROM_TERMINAL = signal.SIGINT, signal.SIGQUIT
 POLL_SECONDS = 0.5
-"""The interval for checking the other process, and the lock, which can be lost before its TTL elapses."""
+"""How often to check that the parent is alive and the lock is still held. A lock can be lost before its TTL elapses."""
 TERM_FRACTION, KILL_FRACTION = 1 / 3, 1 / 20
 """The fractions of the lock's TTL that remain when the command receives SIGTERM and SIGKILL."""
 _SENT_BY_KERNEL = 0x80
@@ -45,7 +45,10 @@ _SENT_BY_KERNEL = 0x80
 
 
 class CommandState:
-    """Shared memory in which the keeper publishes the running command and its kill deadline to the front."""
+    """The running command's pid and kill deadline, in shared memory.
+
+    The lock holder writes them, so that the parent can terminate the command if the lock holder dies.
+    """
 
     _FORMAT = struct.Struct("qd")
 
@@ -67,7 +70,8 @@ def run_with_lock(
 ) -> int:
     """Run a command while holding a lock. Return the exit status."""
     shared = CommandState()
-    forwarded = {number for number in FORWARDED if signal.getsignal(number) != signal.SIG_IGN}  # see `nohup`
+    # Signals that are ignored, as under `nohup`, stay ignored
+    forwarded = {number for number in FORWARDED if signal.getsignal(number) != signal.SIG_IGN}
     signal.signal(signal.SIGCHLD, lambda number, frame: None)  # macOS discards a signal that has no handler
     before = signal.pthread_sigmask(signal.SIG_BLOCK, {*forwarded, signal.SIGCHLD})
     adopt_orphans()
@@ -92,7 +96,7 @@ def run_with_lock(
     except BaseException:
         traceback.print_exc()
     finally:
-        os._exit(status)  # only the front runs the rest of the program
+        os._exit(status)  # only the parent process returns to the caller
 
 
 def _keep(
@@ -126,7 +130,7 @@ class Keeper:
     """Runs the command in the process that holds the lock."""
 
     def __init__(self, words: Sequence[str], front: int, forwarded: set[signal.Signals], shared: CommandState) -> None:
-        """Arrange for signals, or the front's exit, to interrupt the wait for the lock."""
+        """Arrange for a signal, or the parent's exit, to interrupt the wait for the lock."""
         self.words = words
         self.front = front
         self._forwarded = forwarded
@@ -154,7 +158,7 @@ class Keeper:
 
     @property
     def _is_orphaned(self) -> bool:
-        """Whether the front has exited."""
+        """Whether the parent process has exited."""
         return os.getppid() != self.front
 
     def run(self, lock: BlockingLock) -> int:
@@ -208,7 +212,7 @@ class Keeper:
             say(f"cannot send {signal.Signals(number).name} to the command: it runs as another user")
 
     def _guard(self, lock: BlockingLock, command: int, exited: threading.Event) -> None:
-        """Terminate the command before another client can acquire the lock, or when the front exits."""
+        """Terminate the command before another client can acquire the lock, or when the parent process exits."""
         block_signals()
         while not self._is_orphaned and (seconds := lock.seconds_left - TERM_FRACTION * lock.seconds) > 0:
             self._shared.write(command, _kill_at(lock))
@@ -221,17 +225,17 @@ class Keeper:
 
 
 class _Front:
-    """Forwards signals to the keeper, and returns its exit status."""
+    """The parent process, which forwards signals to the lock holder and returns its exit status."""
 
     def __init__(self, keeper: int, forwarded: set[signal.Signals], shared: CommandState) -> None:
-        """The forwarded signals and SIGCHLD must be blocked."""
+        """The caller must already have blocked the forwarded signals and SIGCHLD."""
         self._keeper = keeper
         self._forwarded = forwarded
         self._shared = shared
         self._is_interrupted = False
 
     def run(self) -> int:
-        """Wait for the keeper. Return its exit status, or die of the same signal."""
+        """Wait for the lock holder. Return its exit status, or re-raise the signal that interrupted it."""
         status = os.waitstatus_to_exitcode(self._wait())
         if status == EXIT_INTERRUPTED and self._is_interrupted:
             _die_of(signal.SIGINT)  # otherwise a shell would continue its script
@@ -241,7 +245,7 @@ class _Front:
         if command:
             say("the process that holds the lock has exited: terminating the command")
             _terminate(command, kill_at)
-        if -status in self._forwarded:  # before the command started
+        if -status in self._forwarded:  # the signal arrived before the command started
             _die_of(-status)
         return EXIT_FAILED
 
@@ -259,8 +263,8 @@ class _Front:
 
 
 def say(line: str) -> None:
-    """Write a line to stderr, ignoring errors, which must not keep the command alive."""
-    if sys.stderr is not None:  # otherwise another file may have taken fd 2
+    """Write a line to stderr. Errors are ignored, so that they cannot prevent the command's termination."""
+    if sys.stderr is not None:  # if stderr was closed, another file may have reused fd 2
         with suppress(OSError):
             os.write(sys.stderr.fileno(), f"madkv: {line}\n".encode(errors="backslashreplace"))
 

@@ -33,7 +33,7 @@ def show(data: bytes) -> str:
 
 
 def _escaped(text: str) -> str:
-    """Escape characters as their UTF-8 bytes, consistently with bytes that are not text."""
+    """Escape characters as their UTF-8 bytes, in the same notation as for undecodable bytes."""
     if text.isascii():
         return text.encode("unicode_escape").decode()
     return "".join(f"\\x{byte:02x}" for byte in text.encode("utf-8", "surrogateescape"))
@@ -71,7 +71,7 @@ class Shell(cmd.Cmd):
         self.intro = f"MadKV at {where}. Type help for the commands, Ctrl-D to leave."
 
     def _words(self, line: str, usage: str) -> list[bytes] | None:
-        """Split a line into unquoted arguments. If their number is wrong, print the usage and return None."""
+        """Split a line into unquoted arguments. If the argument count is wrong, print the usage and return None."""
         words = self._split(line, usage)
         if words is not None and len(words) != len(usage.split()) - 1:
             self._say(f"usage: {usage}")
@@ -264,7 +264,7 @@ def _line_editing() -> Iterator[None]:
     except ImportError:
         yield
         return
-    if "libedit" in (readline.__doc__ or ""):  # as on macOS; from Python 3.13 on, `cmd` does this itself
+    if "libedit" in (readline.__doc__ or ""):  # macOS uses libedit; `cmd` handles this itself from Python 3.13
         readline.parse_and_bind("bind ^I rl_complete")
     readline.set_history_length(HISTORY_LINES)
     readline.set_completer_delims(" \t\n")
@@ -327,7 +327,7 @@ def watch(prefix: str, server: str | None, managers: str | None) -> int:
         for change in client.watch(prefix=os.fsencode(prefix)):
             print(format_change(change), flush=True)
     except (Abandoned, BrokenPipeError):
-        os.dup2(os.open(os.devnull, os.O_WRONLY), STDOUT)  # Python flushes stdout when it exits
+        os.dup2(os.open(os.devnull, os.O_WRONLY), STDOUT)  # otherwise the flush of stdout at exit would fail too
         return 1
     except (MadKVError, OSError) as error:
         print(f"madkv: {error}", file=sys.stderr)

@@ -10,15 +10,15 @@ from madkv.status.query import Status, known_level
 from madkv.tls import DAY_SECONDS, span
 
 LEADERLESS_SECONDS = 3
-"""Longer than a normal election."""
+"""How long a node may be without a leader before that is reported. A normal election takes less time."""
 OPEN_SECONDS = 10
 """A cross-partition transaction stays open this long only if one of its partitions is unavailable."""
 COLUMNS = ("node", "role", "term", "leader", "commit", "applied", "lag", "size")
 AT_ADDRESSES_OF = "at_addresses_of"
-"""A key in a server's status: a tuple of the other nodes at whose addresses it responded."""
+"""A key that is added to a server's status if it responded at other nodes' addresses. Its value lists those nodes."""
 LEFT_ALIGNED = ("node", "role", "leader", "version")
 RANGES_SHOWN = 3
-"""A new cluster may have dozens of ranges; `madkv status --json` lists all."""
+"""The maximum number of ranges listed per partition. There may be dozens; `madkv status --json` lists them all."""
 
 Statuses = Mapping[NodeId, Status | None]
 """Each node's status, or None if it did not respond. Managers come first."""
@@ -30,8 +30,9 @@ class StatusMap(dict[NodeId, Status | None]):
     def __init__(self) -> None:
         super().__init__()
         self.faults: dict[NodeId, str] = {}
-        """Why a node's status is None, such as "its certificate has expired". Nodes that merely do not respond have no
-        entry.
+        """The reason why a node's status is None, such as "its certificate has expired".
+
+        Nodes that simply did not respond have no entry.
         """
 
     def add(self, node: NodeId, reported: Status | str | None) -> None:
@@ -101,8 +102,9 @@ def known_leader(node: NodeId, statuses: Statuses) -> NodeId | None:
 
 
 def node_at(statuses: Statuses, node: NodeId) -> NodeId:
-    """Return the id under which `statuses` lists a node. A node that began as `s0` keeps that id when its group grows,
-    although the managers then call it `s0.0`.
+    """Return the id under which `statuses` lists a node.
+
+    A node that started as `s0` keeps that id when its group grows, although the managers then call it `s0.0`.
     """
     return next((each for each in statuses if each.place == node.place), node)
 
@@ -246,7 +248,7 @@ def _expires_soon(status: Status) -> bool:
 
 
 def _node_problems(status: Status, group: Statuses) -> list[str]:
-    """Return the problems of a responding node, each phrased to follow its id."""
+    """Return the problems of a responding node, as phrases to append to the node's id."""
     faults = [
         f"answers at the address of {other}: see the order of the managers' --servers"
         for other in _other_addresses(status)
@@ -288,7 +290,7 @@ def why_needed(node: NodeId, group: Statuses) -> str | None:
     voters = voters_in(group[leader] or {})
     if voters == {node.replica or 0}:
         return "it has the only vote. Let a third machine join first"
-    # A member that knows no leader is isolated or has just started, and a learner cannot vote.
+    # Do not count learners, or members that know of no leader because they are isolated or have just started.
     live_voters = [
         each
         for each in others
@@ -308,10 +310,10 @@ def name_in(status: Status, cluster: str) -> NodeId | None:
 
 
 def statuses_by_node(places: Collection[tuple[NodeId, Status | str]], cluster: str) -> StatusMap:
-    """Attribute the responses from the expected node addresses to the nodes that sent them.
+    """Map each response to the node that actually sent it, rather than the node expected at that address.
 
-    The managers' --servers may have been in the wrong order since bootstrap. A server then responds at another one's
-    address, which is recorded in its status.
+    The two differ if the managers' --servers list was in the wrong order at bootstrap. A server then responds at
+    another server's address, and this is noted in its status.
     """
     nodes = {node.place: node for node, _ in places}
     answers: dict[tuple[int, int], Status | str] = {}
@@ -332,9 +334,10 @@ def statuses_by_node(places: Collection[tuple[NodeId, Status | str]], cluster: s
 
 
 def _other_addresses(status: Status) -> tuple[NodeId, ...]:
-    """Return the other servers at whose addresses this one responded."""
+    """Return the other servers whose addresses this server responded at."""
     others = status.get(AT_ADDRESSES_OF)
-    return others if isinstance(others, tuple) else ()  # only we add tuples; a list came from the node's JSON
+    # JSON has no tuples, so any other value came from the node rather than from `statuses_by_node`
+    return others if isinstance(others, tuple) else ()
 
 
 def leading_manager(statuses: Statuses) -> Status:
@@ -377,7 +380,7 @@ def level_lines(statuses: Statuses) -> list[str]:
     found = [f"format level {lines if len(groups) > 1 else next(iter(groups))}"]
     newest = max(map(known_level, answering.values()))
     is_leaderless = any(status.get("leader", 0) is None for status in answering.values())
-    if min(groups) < newest and not is_leaderless:  # an outage is no time for an upgrade
+    if min(groups) < newest and not is_leaderless:  # do not suggest an upgrade during an outage
         knowing = [node for node, status in answering.items() if known_level(status) >= newest]
         rest = [node for node in statuses if node not in knowing]
         found.append(

@@ -13,7 +13,7 @@ DISASTER = "see docs/operations.md#recover-from-a-disaster"
 
 @attrs.frozen
 class Machine:
-    """The nodes with one replica number, and their manager's address."""
+    """The nodes that share a replica number, and the address of the manager among them."""
 
     number: int
     address: str
@@ -25,7 +25,7 @@ class Machine:
 
 
 def machines_of(statuses: Statuses) -> list[Machine]:
-    """Return the machines of a store; none if all of its nodes are separate daemons."""
+    """Return the machines of a store; empty if all of its nodes run as separate daemons."""
     addresses = _addresses(statuses)
     managers = {number: address for (partition, number), address in addresses.items() if partition < 0 and address}
     for node, status in statuses.items():
@@ -52,7 +52,7 @@ def tolerance(statuses: Statuses) -> int | None:
 
 
 def facts(statuses: Statuses) -> dict[str, Any]:
-    """Return the fields about machines for JSON output and the status page."""
+    """Return the machine-related fields for JSON output and the status page."""
     machines = [
         attrs.asdict(each, recurse=False) | {"nodes": list(map(str, each.nodes))} for each in machines_of(statuses)
     ]
@@ -60,7 +60,7 @@ def facts(statuses: Statuses) -> dict[str, Any]:
 
 
 def survival(statuses: Statuses) -> list[str]:
-    """Return the lines that list the machines and the failure tolerance; none if no machine has ever joined."""
+    """Return the lines that list the machines and the fault tolerance; empty if no machine has ever joined."""
     addresses = _addresses(statuses).items()
     machines = [f"{number} at {address}" for (partition, number), address in addresses if address and partition < 0]
     if not machines:
@@ -74,7 +74,7 @@ def survival(statuses: Statuses) -> list[str]:
 
 
 def with_outages(statuses: Statuses, ailments: list[str]) -> list[str]:
-    """Return the nodes' problems, preceded by the machines that are down, and followed by any other missing voters."""
+    """Extend the list of node problems with outages: machines that are down first, and other missing voters last."""
     machines = machines_of(statuses)
     down = [machine for machine in machines if not machine.answers]
     lost = [group for group in _groups(statuses) if _has_lost_quorum(statuses, group)]
@@ -85,7 +85,8 @@ def with_outages(statuses: Statuses, ailments: list[str]) -> list[str]:
         return lines
     faults = statuses.faults if isinstance(statuses, StatusMap) else {}
     spare = tolerance(statuses)
-    # A machine may be running if its certificate is refused, or if the others still have a leader without it.
+    # An unresponsive machine may still be running: its certificate may have been rejected, or it may be part of a
+    # quorum that only we cannot reach.
     is_certain = of_machines.isdisjoint(faults) and (spare is not None or bool(lost))
     line = f"{_subject(each.address for each in down)} {'down' if is_certain else 'unreachable'}"
     if by_machines := [group for group in lost if group not in by_nodes]:
@@ -123,7 +124,7 @@ def _groups(statuses: Statuses) -> list[str]:
 
 
 def _slots(statuses: Statuses) -> dict[tuple[int, int], dict[str, str]]:
-    """Return the slots by place, from the manager that has applied the most. This needs no leader."""
+    """Return the slots, keyed by `NodeId.place`, from the manager with the highest applied index. Needs no leader."""
     managers = [status for status in group_of(statuses, "m").values() if status and status.get("nodes")]
     slots = max(managers, key=lambda status: int(status["applied"]))["nodes"] if managers else {}
     return {parse_node(name).place: slot for name, slot in slots.items()}
@@ -134,7 +135,10 @@ def _addresses(statuses: Statuses) -> dict[tuple[int, int], str]:
 
 
 def _voters(statuses: Statuses, group: str) -> set[int]:
-    """Return a group's voters according to its leader, else its longest log, else the managers."""
+    """Return a group's voters according to its leader.
+
+    Without a leader, use the replica with the longest log, and as a last resort the managers' slots.
+    """
     members = group_of(statuses, group)
     leader = leader_of(members)
     started = [status for status in members.values() if status and "voters" in status]
@@ -151,12 +155,15 @@ def _silent_voters(statuses: Statuses, group: str) -> list[NodeId]:
 
 
 def _spare_voters(statuses: Statuses, group: str) -> int:
-    """Return by how many the responding voters exceed a quorum; negative if they fall short of one."""
+    """Return the number of responding voters in excess of a quorum; negative if there is no quorum."""
     count = len(_voters(statuses, group))
     return count - len(_silent_voters(statuses, group)) - (count // 2 + 1)
 
 
 def _has_lost_quorum(statuses: Statuses, group: str) -> bool:
-    """Return whether too few voters respond. While a member knows a leader, they may only be unreachable from here."""
+    """Return whether a group has lost its quorum.
+
+    As long as any member knows of a leader, the missing voters may merely be unreachable from here.
+    """
     knows_leader = any(status and status.get("leader") is not None for status in group_of(statuses, group).values())
     return not knows_leader and bool(_silent_voters(statuses, group)) and _spare_voters(statuses, group) < 0

@@ -20,7 +20,7 @@ from madkv.wire import codec
 from madkv.wire.boxes import Box
 
 QUERY_TIMEOUT_SECONDS = 1.0
-"""The time limit for a response. A process under SIGSTOP never responds."""
+"""The response timeout. One is needed because a process suspended by SIGSTOP never responds."""
 PARALLEL_QUERIES_MAX = 64
 
 _UNREACHABLE = (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EHOSTDOWN, errno.ENETDOWN)
@@ -151,7 +151,7 @@ def _is_event(reported: Any) -> bool:
 
 
 def known_level(status: Status) -> int:
-    """Return the highest format level that a node supports. The first release supports 1, and does not report it."""
+    """Return the highest format level that a node supports. The first release omits the field, and supports level 1."""
     return int(status.get("known_level", 1))
 
 

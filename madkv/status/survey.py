@@ -28,12 +28,12 @@ class ClusterStatus:
     at: float
     """The time of the poll, in seconds on the monotonic clock."""
     statuses: dict[NodeId, Status | None]
-    """Managers come first."""
+    """Each node's status, managers first."""
     partition_map: PartitionMap | None
     ailments: list[str]
     warnings: list[str] = attrs.Factory(list)
     pages: dict[NodeId, str] = attrs.Factory(dict)
-    """The URLs of the status pages that are reachable: all if the cluster is local, else only non-loopback ones."""
+    """The URLs of the reachable status pages. Pages on loopback are included only if the cluster is local."""
     cluster: str = ""
     """The cluster id, if known."""
 
@@ -54,16 +54,16 @@ class Survey:
         self._files = files
         self._managers: tuple[str, ...] = ()
         self._registered: dict[NodeId, str] = {}
-        """The addresses of the registered nodes. A manager's is empty unless it has moved."""
+        """The addresses of the registered nodes. A manager's address is empty unless it has moved or joined."""
         self._addresses: dict[tuple[int, int], str] = {}
         """The addresses queried by the last poll, keyed by `NodeId.place`."""
         self._map: PartitionMap | None = None
 
     def poll_from(self, node: str, own: Status, managers: Sequence[str], servers: Sequence[str]) -> ClusterStatus:
-        """Poll the cluster of `node`, whose own status is `own`.
+        """Poll the cluster that `node` belongs to. `own` is that node's status.
 
-        `managers` are the managers' addresses. If the node does not know them, `servers` are the addresses of servers
-        that do. Without either, the node is not part of a cluster.
+        `managers` are the managers' addresses. If the node does not know them, they are fetched from the servers at the
+        addresses in `servers`. If both are empty, the node is not part of a cluster.
         """
         me = parse_node(node)
         if managers or servers:
@@ -79,15 +79,15 @@ class Survey:
         return ClusterStatus(time.monotonic(), {me: own}, None, why, health.warnings({me: own}))
 
     def poll(self, managers: Sequence[str], *, require_all: bool = True) -> ClusterStatus:
-        """Poll the cluster of these managers.
+        """Poll the cluster that these managers belong to.
 
-        Raises ClusterUnreachable if none of them responds. Raises InvalidArgument if they belong to several clusters
-        or, with `require_all`, unless every manager of the cluster is listed exactly once.
+        Raises ClusterUnreachable if none of them responds. Raises InvalidArgument if they belong to different clusters,
+        or if `require_all` is set and the list does not name every manager exactly once.
         """
         responses = self._query(managers)
         found = _managers_in(responses, "")
         places = {cluster: address for address, (_, status) in found.items() if (cluster := status.get("cluster"))}
-        if len(places) > 1:  # ambiguous
+        if len(places) > 1:  # it is unclear which cluster is meant
             named = ", ".join(f"{address} of {cluster}" for cluster, address in places.items())
             raise InvalidArgument(f"managers: name those of one cluster, and not of several: {named}")
         if not found:
@@ -141,7 +141,10 @@ class Survey:
         return statuses_by_node([(node, self._response(at, responses, cluster)) for node, at in places], cluster)
 
     def _response(self, address: str, responses: Responses, cluster: str) -> Status | str:
-        """Return the response from an address. A machine's first server also responds for any that it does not run."""
+        """Return the response from an address, or a failure reason if the machine there is missing the expected node.
+
+        A machine's first server responds to requests for groups that the machine does not host.
+        """
         response, (group, _, where) = responses.get(address, ""), address.rpartition("@")
         other = None if isinstance(response, str) else name_in(response, cluster)
         if other and group not in ("", other.group) and self._addresses.get(other.place) == f"{other.group}@{where}":
