@@ -4,9 +4,10 @@ If all servers use the same port, a wrong order can go unnoticed for a long time
 then reach replica 2, and cannot find the leader after a failover.
 
 Managers may see different addresses than clients do, for example behind NAT. So a server is not rejected merely because
-an address is unreachable, or because one server responds at every address. The order is only considered wrong if two
-servers respond at others' addresses: B at the address of the registering server A, and a server other than B at B's
-address. Servers may start in any order, since the last of the misordered ones finds the others running.
+an address is unreachable, or because one server responds at every address. The order is considered wrong only if two
+addresses lead to the wrong server: the address of the registering server A leads to some server B, and B's address
+leads to a server other than B. Servers may start in any order, since the last of the misordered ones finds the others
+running.
 """
 
 from collections.abc import Awaitable, Callable, Mapping

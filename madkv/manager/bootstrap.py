@@ -50,9 +50,9 @@ class IntroduceRequest:
 
     member: Member
     ports: tuple[int, ...]
-    """The configured p2p ports of all managers, by number; 0 for its own if it has none."""
+    """The configured p2p ports of all managers, by number. The sender's own port is 0 if it has none."""
     age_ms: int
-    """How long it has been bootstrapping."""
+    """How long the sender has been bootstrapping."""
     settings: Settings
 
     def fields(self) -> bytes:
@@ -96,9 +96,11 @@ class IntroduceResponse:
 
     member: Member
     seen: Configuration
-    """The empty managers that the responder has seen, including itself; no members if it is not empty."""
+    """The empty managers that the responder has seen, including itself. It has no members if the responder already has
+    a store.
+    """
     first: Configuration | None = None
-    """Its group's first configuration; None while it is empty."""
+    """The first configuration of the responder's group; None while the responder is empty."""
 
     def fields(self) -> bytes:
         """Encode the response."""
@@ -129,7 +131,7 @@ class Bootstrap:
     _me: Member
     _settings: Settings
     _ports: tuple[int, ...]
-    """As in IntroduceRequest."""
+    """The managers' p2p ports, as in IntroduceRequest."""
     _send: Callable[[int, IntroduceRequest], Deferred[IntroduceResponse]]
     """A function that sends Introduce to a manager, with a timeout."""
     _decided: Callable[[Configuration], None]

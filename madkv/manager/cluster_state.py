@@ -34,7 +34,9 @@ from madkv.state.operations import (
 
 NAMES_SHOWN = 8
 VOTERS_MAX = 5
-"""Standbys are not promoted beyond this: more voters slow down writes, and five tolerate the loss of two machines."""
+"""Standbys are not promoted beyond this many voters: more voters slow down writes, and five already tolerate the loss
+of two machines.
+"""
 
 
 def cluster_id(managers: Configuration) -> str:
@@ -59,9 +61,9 @@ class ClusterState:
         self.removed: set[bytes] = set()
         """The disk ids of all removed machines."""
         self.former: set[str] = set()
-        """The ids of the clusters that this one was forced from (`madkv start --alone`)."""
+        """The ids of the former clusters from which this one was created with `madkv start --alone`."""
         self.former_addresses: set[Address] = set()
-        """The addresses of their other nodes."""
+        """The addresses of the former clusters' other nodes."""
         self.epoch = 0
         """The partition map's epoch: 1 after bootstrap, incremented when a node moves or a machine joins or leaves."""
         self.level = 1
@@ -116,8 +118,8 @@ class ClusterState:
         """Return the promotion or demotion that a group needs now, if any.
 
         The group's leader reports which standbys are `ready` (caught up) and which are `silent` (possibly dead, so no
-        change waits for them). The lowest numbers remain voters in every group. With two machines, one therefore holds
-        all votes and the other can fail.
+        change waits for them). The lowest numbers remain voters in every group. With two machines, one of them is
+        therefore the sole voter of every group, and the other may fail without causing an outage.
         """
         slots = {replica: slot for (group, replica), slot in sorted(self.slots.items()) if group == partition}
         standbys = {number: Member(number, slot.disk) for number, slot in slots.items() if slot.is_standby}
@@ -134,7 +136,9 @@ class ClusterState:
         return Appoint(partition, tuple(caught_up[:2])) if len(caught_up) > 1 and votes + 2 <= VOTERS_MAX else None
 
     def numbers_left(self, partition: int) -> tuple[int, ...]:
-        """Return the unreused numbers of removed machines. Their replicas must not be members of the group."""
+        """Return the numbers of removed machines that have not been reused. Their replicas must not be members of the
+        group.
+        """
         return tuple(sorted(replica for group, replica in self.left if group == partition))
 
     def number_of(self, disk: bytes) -> int | None:
@@ -196,7 +200,7 @@ class ClusterState:
         if replica not in self.replicas(partition):
             raise Rejected(f"there is no replica {replica}: the managers' --server-rf is {size}")
         if self.level >= SINCE[Join] and partition in self.first_configurations:
-            return  # Since its replicas started, the group may have grown and they may have moved.
+            return  # The group may have grown since its replicas started, and they may have moved.
         self.check_peers(claim, size)
         for other in range(size):
             theirs = self.slots.get((partition, other))
@@ -212,8 +216,8 @@ class ClusterState:
     def slot_after(self, claim: Register | FillManager, *, has_data: bool = False) -> Slot:
         """Return the slot that would result from registering a disk. Raises Rejected.
 
-        `has_data` is whether the disk holds this cluster's data. Such a disk was registered before, and the error must
-        say that it was replaced, or the operator might retire its replacement.
+        `has_data` is true if the disk holds this cluster's data, which means that it was registered before. The error
+        must then say that the disk was replaced, or the operator might retire its replacement.
         """
         partition, replica = claim.partition, claim.replica
         if replica not in self.replicas(partition):
@@ -230,7 +234,7 @@ class ClusterState:
             )
         replaced = f"this disk of {name} was replaced by another one: start it on"
         if current.is_vacant:
-            if claim.has_vote or has_data:  # a voter according to its own log, which stops before its replacement
+            if claim.has_vote or has_data:  # a former voter, whose log ends before it was replaced
                 raise Rejected(f"{replaced} an empty directory")
             return attrs.evolve(claimed, is_catching_up=not current.is_standby, is_standby=current.is_standby)
         if self.votes(partition) == 1 and not current.is_standby:
@@ -269,10 +273,9 @@ class ClusterState:
             )
 
     def number_for(self, join: Join) -> int:
-        """Return a machine's current or prospective number: that of a lost machine at its address, or the lowest free
-        one.
+        """Return a machine's replica number. Raises Rejected.
 
-        Raises Rejected.
+        A new machine takes the number of a lost machine at the same address, or else the lowest free number.
         """
         if waiting := self.waiting_message():
             raise Rejected(waiting)
@@ -294,7 +297,7 @@ class ClusterState:
         return min([number for _, number in there] or free) if known is None else known
 
     def check_removal(self, places: Collection[tuple[int, int]]) -> None:
-        """Raise Rejected if a group needs one of these nodes, or Busy if that may be temporary."""
+        """Raise Rejected if a group cannot do without one of these nodes, or Busy if the obstacle may be temporary."""
         if not places:
             raise Rejected("this cluster has no such machine")
         for place in sorted(places):

@@ -1,10 +1,11 @@
 """Detects split brain after `madkv start --alone`: machines of the former cluster that are still running.
 
-Such a machine may be part of a majority that was only paused or partitioned, and accepts writes that this store never
-sees. It exits if it contacts this store, whose nodes respond to its PeerHello with Removed. But it may run an older
-version, or not know this store's address. So the managers also poll the former addresses, and report what they find.
+Such a machine may be part of a majority that was only paused or partitioned, and may accept writes that this store
+never sees. It exits if it contacts this store, whose nodes respond to its PeerHello with Removed. But it may run an
+older version, or not know this store's address. So the managers also poll the former addresses, and report what they
+find.
 
-A poll never stops a machine. A copy of a directory that is forced into a new cluster for a rehearsal could otherwise
+A poll never stops a machine. Otherwise, forcing a new cluster from a copy of a directory, as in a recovery drill, could
 shut down the original.
 """
 
@@ -34,13 +35,15 @@ class FormerClusters:
     _reactor: Any
     _state: ClusterState
     _probe: Callable[[Address], Deferred[Any]]
-    """Sends Hello to an address, and passes the cluster id in the response to `recognise`."""
+    """A function that sends Hello to an address, and passes the cluster id in the response to `recognise`."""
     _seen_at: dict[str, float] = attrs.field(init=False, factory=dict)
     _next_poll: IDelayedCall | None = attrs.field(init=False, default=None)
     _probes: list[Deferred[Any]] = attrs.field(init=False, factory=list)
 
     def recognise(self, cluster: str, where: str) -> bool:
-        """Return whether this store was forced from `cluster`. If so, record that it has a node running at `where`."""
+        """Return whether `cluster` is a former cluster of this store. If so, record that one of its nodes is running at
+        `where`.
+        """
         if cluster not in self._state.former:
             return False
         self._seen_at = {each: self._seen_at[each] for each in self.running[:REPLICAS_MAX]}

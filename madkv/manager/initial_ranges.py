@@ -63,7 +63,7 @@ FAMILIES = (
     # YCSB's numbers are hashes below 2 ** 63, so few start with a 9.
     _numbers(b"usertable_user", b"111122223333444455556666777788889"),
 )
-"""A family with a prefix is nested in one without, and must follow it in this list."""
+"""The key families. A family with a prefix is nested inside a family without one, and must follow it in this list."""
 
 
 def initial_ranges(partitions: int, splits: tuple[bytes, ...] = ()) -> tuple[tuple[bytes, int], ...]:

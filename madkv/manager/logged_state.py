@@ -32,25 +32,31 @@ def state_in(store: Any) -> ClusterFSM:
 
 
 class LoggedState:
-    """What a running manager knows beyond its applied state. It serves messages and status, never decisions."""
+    """A running manager's view of its log beyond the applied state. It is used for error messages and status, never for
+    decisions.
+    """
 
     def __init__(self, host: ReplicaHost, applied: ClusterFSM) -> None:
         self._host = host
         self._applied = self._replayed = applied
 
     def latest(self) -> ClusterFSM:
-        """Return the applied state, or that at the end of the log while this manager cannot catch up with its log."""
+        """Return the applied state or, while this manager cannot apply the rest of its log, the state at the end of the
+        log.
+        """
         host, applied = self._host, self._applied
         has_leader = host.replica.core.leader is not None
         if applied.last_applied >= host.storage.last_index or (has_leader and applied.founded is not None):
             return applied
         if self._replayed.last_applied != host.storage.last_index:
-            with suppress(Damaged):  # the replica reports that when it reads the entry
+            with suppress(Damaged):  # the replica reports the damage when it reads the entry
                 self._replayed = state_in(host.storage)
         return self._replayed
 
     def why_unavailable(self) -> str | None:
-        """Return what a manager of a bootstrapped cluster is waiting for if it has not applied the bootstrap yet."""
+        """Return why this manager is unavailable if the cluster is bootstrapped but it has not applied that entry yet;
+        otherwise None.
+        """
         if self._applied.founded is not None or (state := self.latest()).founded is None:
             return None
         host = self._host

@@ -263,7 +263,7 @@ class ClusterFSM(ClusterState):
             self._free(place)
 
     def _free(self, place: tuple[int, int]) -> None:
-        """Delete a slot, and ban its disk for good."""
+        """Delete a slot, and ban its disk permanently."""
         self._ban_disk(self.slots.pop(place).disk)
         self.addresses.pop(place, None)
         self.left.add(place)

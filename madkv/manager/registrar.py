@@ -51,9 +51,9 @@ class RegisterRequest:
     leads: bool = False
     """Whether the server is its group's leader."""
     ready: Configuration | None = None
-    """From a leader: its group's voters and, as learners, the standbys that have caught up."""
+    """The group's voters and, listed as learners, the standbys that have caught up. Only a leader reports this."""
     silent: Collection[Member] = ()
-    """From a leader: the unresponsive standbys."""
+    """The unresponsive standbys. Only a leader reports this."""
     address: Address | None = None
     """The machine's address, if all of its nodes share one."""
 
@@ -119,7 +119,9 @@ class Registrar:
     _fsm: ClusterState
     _member: Member
     _settings: Settings | None
-    """From the command line, like `_ports` and `_directory`; None on a machine that joined later."""
+    """The settings from the command line, where `_ports` and `_directory` also come from; None on a machine that joined
+    later.
+    """
     _ports: tuple[int, ...]
     """The managers' p2p ports by replica number."""
     _first: Callable[[], Configuration]
@@ -133,7 +135,9 @@ class Registrar:
     _own_address: Address | None = None
     """This manager's client address, if it shares one with the servers on its machine."""
     _found: dict[tuple[int, Place], Address] = attrs.field(init=False, factory=dict)
-    """By epoch: servers that respond at their --servers address, but not at their address in that epoch's map."""
+    """Servers that respond at their --servers address but not at their address in the map, keyed by the map's epoch and
+    the server's place.
+    """
     _p2p_ports: dict[Place, int] = attrs.field(init=False, factory=dict)
     """The p2p ports of the servers that have registered with this manager."""
 
@@ -190,7 +194,7 @@ class Registrar:
             if request.cluster:
                 raise
             if request.register.ports and state.group_size(partition) == state.settings.rf:
-                # If --peers is wrong, do not advise replacing a disk
+                # If --peers is wrong, report that instead of advising the operator to replace a disk.
                 state.check_peers(request.register, state.settings.rf)
             raise Rejected(f"{refusal}. {new_cluster_advice(self._directory)}") from None
         await self._propose_if_changed(slot, register)
@@ -246,7 +250,8 @@ class Registrar:
         return found
 
     async def _follow_options(self, place: Place, given: Address) -> None:
-        """Publish the address `given` for a server in this manager's --servers, if the server responds only there.
+        """Publish `given`, a server's address in this manager's --servers, if the server responds there but not at its
+        published address.
 
         This lets clients find a cluster that was restarted with new addresses for all machines.
         """
@@ -264,10 +269,12 @@ class Registrar:
             await self._propose(move)
 
     async def _follow_machine(self, place: Place, address: Address) -> None:
-        """Publish a machine's configured address for all of its nodes, if it responds only there.
+        """Publish a machine's configured address for all of its nodes, if it responds there but not at its published
+        address.
 
-        Two machines cannot share an address. If another one is still published there, it gets the vacated address until
-        it registers: it may have swapped with this one, but it may also be down for good.
+        Two machines cannot share an address. If another machine is still published at the new address, it is assigned
+        the vacated one until it registers. The two may have swapped addresses, or the other machine may be permanently
+        down.
         """
         state = self._fsm
         before = state.addresses[place]
@@ -285,9 +292,10 @@ class Registrar:
         return {place: address for (epoch, place), address in self._found.items() if epoch == self._fsm.epoch}
 
     async def _is_at(self, place: Place, address: Address) -> bool:
-        """Return whether a node responds at this address. A slow node counts, since a move would only add to its load.
+        """Return whether a node responds at this address.
 
-        At a machine's shared address, its first server responds.
+        A slow node counts as responding, since a move would only add to its load. If a machine's nodes share the
+        address, its first server responds on behalf of all of them.
         """
         found, known = await self._probe(address), self._fsm.addresses
         return found in (place, SLOW) or (found == (0, place[1]) and known.get((0, place[1])) == known.get(place))
@@ -335,10 +343,11 @@ class Registrar:
         return partition, node.replica or 0
 
     async def join(self, join: Join, check: Callable[[str], None], *, replaces: bool = False) -> bytes:
-        """Add a machine, and return the response fields. Its port must accept connections, but does not respond yet.
+        """Add a machine, and return the response fields. The machine's port must already accept connections, although
+        no node responds on it yet.
 
-        `check` receives the future name of its manager, and raises Rejected if the machine's certificate does not
-        match. With `replaces`, another disk at the same address is taken to be lost.
+        `check` receives the name that the machine's manager will have, and raises Rejected if the machine's certificate
+        does not match. With `replaces`, any other disk at the same address is assumed to be lost.
 
         Raises Rejected, NotLeader, Busy, Interrupted.
         """
@@ -373,9 +382,10 @@ class Registrar:
         )
 
     async def _retire_disks_at(self, join: Join, check: Callable[[str], None]) -> None:
-        """Retire the disks of the machine at a joining machine's address, unless a node still answers there.
+        """Retire the disks that are registered at a joining machine's address, unless a node still responds there.
 
-        The newcomer then takes over its number and its vote, so the groups never shrink to a single copy.
+        The joining machine then takes over the old machine's number and vote, so the groups never shrink to a single
+        copy.
         """
         state = self._fsm
         state.check_disk(join.disk)
@@ -433,7 +443,9 @@ class Registrar:
         return self._fsm
 
     async def _check_address(self, place: Place, port: int) -> None:
-        """Raise Rejected if --servers lists another port for a server or, on first registration, is misordered."""
+        """Raise Rejected if --servers lists a different port for this server. On its first registration, also check the
+        order of --servers.
+        """
         state = self._fsm
         addresses = (self._settings or state.settings).addresses  # they may have changed since bootstrap
         address = addresses[place]

@@ -102,7 +102,7 @@ class ManagerFactory(RPCServerFactory):
         self.registrar: Registrar | None = None
         """None until the managers have bootstrapped."""
         self.why_unavailable: Callable[[], str | None] = lambda: None
-        """Returns why a restarted manager has no partition map yet, if so."""
+        """A function that returns why a restarted manager has no partition map yet, or None."""
 
     def hello_fields(self) -> bytes:
         """Return the new addresses of moved managers, since servers and clients were configured with the old ones."""

@@ -22,7 +22,7 @@ class Slot:
     is_catching_up: bool = False
     """Whether the disk should be a voter but has not been promoted yet."""
     is_standby: bool = False
-    """Whether the replica should remain a learner. All other slots keep the level 1 row format."""
+    """Whether the replica should remain a learner. Slots that are not standbys keep the level 1 row format."""
 
     @property
     def state(self) -> str:

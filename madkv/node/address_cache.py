@@ -92,7 +92,7 @@ class AddressCache(dict[str, Address]):
             self.run(self._write)
 
     def _write(self) -> None:
-        """Write the latest text, since threads may run in any order."""
+        """Write the latest text rather than the text at scheduling time, since threads may run in any order."""
         assert self._path is not None
         with self._lock:
             try:

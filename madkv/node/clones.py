@@ -55,7 +55,7 @@ class CloneGuard:
     _identity: Identity
     _fail: Callable[[Exception], None]
     is_suspect: bool
-    """Whether lost entries would show that this node is a clone."""
+    """Whether the loss of acknowledged entries would prove that this node is a clone."""
 
     def refusal(self) -> str:
         """Return why an earlier run found this directory to be a copy, or an empty string.
@@ -70,7 +70,7 @@ class CloneGuard:
         return self._message("an earlier start found the original")
 
     def rival_found(self, where: str, is_older: bool) -> None:
-        """Handle another process with this disk id. The process that started later gives way."""
+        """Handle the discovery of another process with this disk id. The process that started later exits."""
         self.is_suspect = True
         if is_older:
             self.exit(f"the original was running at {where}")
@@ -78,7 +78,7 @@ class CloneGuard:
     def exit(self, why: str) -> None:
         """Mark the directory as a copy, and terminate the process."""
         if self._directory is not None:
-            with suppress(OSError):  # Exiting matters more.
+            with suppress(OSError):  # Exit even if the marker cannot be written.
                 write_durably(self._directory / COPY_FILE, f"{self._identity.disk.hex()} {why}\n")
         self._fail(Rejected(self._message(why)))
 

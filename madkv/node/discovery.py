@@ -1,7 +1,7 @@
 """Peer discovery for the nodes of a machine: finds peers whose addresses have changed. It needs no quorum.
 
-While a peer is unreachable, the node asks who responds at each address that it knows for any machine, or was given with
-`--join`. One reachable peer is enough: PeerHello tells it this machine's address, and its response lists the others.
+While a peer is unreachable, the node probes every known machine address, including those given with `--join`. One
+reachable peer is enough: PeerHello tells it this machine's address, and its response lists the others.
 """
 
 import json
@@ -48,9 +48,11 @@ class Discovery:
     _next_round: float = attrs.field(init=False, default=-inf)
 
     def check_previous_address(self, guard: CloneGuard, proceed: Callable[[], None]) -> None:
-        """Call `proceed`, unless this machine has a new address and its original still runs at the previous one.
+        """Call `proceed`, unless this machine has a new address and the original that it was copied from is still
+        running at the previous one.
 
-        A copy of a store's only machine has no peers to confuse, and may run as a separate store.
+        The check is skipped for a copy of a single-machine store, which has no peers to confuse and may run as a
+        separate store.
         """
         previous, links = self._setup.moved_from, self._links
         if previous is None or not links.replicas:
@@ -66,7 +68,9 @@ class Discovery:
         self._probe(previous, probed, codec.STATUS)
 
     def _is_rival(self, response: Box) -> bool:
-        """Return whether a status comes from another process with this disk. Both addresses may lead to this one."""
+        """Return whether a status response comes from another process with this disk id. The previous address may also
+        lead to this very process.
+        """
         try:
             status = json.loads(codec.take_answer_blob(response, b"status"))
         except (MadKVError, ValueError, RecursionError):
@@ -102,7 +106,9 @@ class Discovery:
             probe.cancel()
 
     def _probe(self, address: Address, probed: Callable[[Box | None], None], command: bytes = b"") -> None:
-        """Call `probed` with the response to `command`, or else to Hello; with None if no peer responds there."""
+        """Call `probed` with the response to `command` (by default, to Hello), or with None if no peer responds at the
+        address.
+        """
 
         def finished(response: Box | None) -> None:
             del self._probes[address]

@@ -69,7 +69,9 @@ class DaemonReactor(EPollReactor):
     def __init__(self) -> None:
         self._soon: deque[Callable[[], object]] = deque()
         self.soon = self._soon.append
-        """Schedule a call after the current socket events. Calls that it schedules run in the next iteration."""
+        """Schedule a call after the current socket events. Any calls that the callback schedules in turn run in the
+        next iteration.
+        """
         self._may_sleep = False
         """Whether the reactor may be blocked in poll, so that a call from another thread must wake it."""
         self._backlog: dict[
@@ -80,7 +82,7 @@ class DaemonReactor(EPollReactor):
     def _wakerFactory(self) -> Any:
         return Waker()
 
-    # Twisted uses the wall clock: if that is set back by an hour, no timer fires for an hour.
+    # Twisted uses the wall clock by default, so setting the clock back by an hour would stop all timers for an hour.
     seconds = staticmethod(time.monotonic)
 
     def callFromThread(self, f: Callable[..., object], *args: object, **kwargs: object) -> None:

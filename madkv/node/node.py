@@ -54,7 +54,9 @@ LISTEN_BACKLOG = 1024
 NO_MEMBERS = Configuration(frozenset())
 """A placeholder for the first configuration when the store already has one."""
 SILENT_TICKS = 2 * IDLE_HEARTBEAT_TICKS
-"""A learner that has been unresponsive for this long is not promoted: every later write would need a second voter."""
+"""A learner that has been unresponsive for this long is not promoted, because every later write would then depend on a
+second voter.
+"""
 
 
 def _jittered_tuning(draw: Callable[[int], int]) -> Tuning:
@@ -106,7 +108,7 @@ class Node(Service):
         self._targets: dict[Member, tuple[int, int]] = {}  # (term, index) per learner; see `_has_caught_up`
         self._wanted = NO_MEMBERS  # the latest target configuration
         self._left: Collection[int] = ()
-        self._wanted_term = 0  # the term in which both were received
+        self._wanted_term = 0  # the term in which `_wanted` and `_left` were received
 
     # --- For subclasses -----------------------------------------------------------------------------------------------
 
@@ -122,7 +124,7 @@ class Node(Service):
         """Handle a change or loss of the group's leader. This runs inside the replica's step."""
 
     def recognise_former(self, cluster: str, where: str) -> bool:
-        """Return whether this store was forced from `cluster`, which has a node running at `where`."""
+        """Return whether `cluster`, which has a node running at `where`, is a former cluster of this store."""
         return False
 
     def known_addresses(self) -> tuple[tuple[str, ...], tuple[str, ...]]:
@@ -135,7 +137,7 @@ class Node(Service):
             await self._host.stop()
         elif self._directory is not None:
             self._directory.close()
-        # In the same reactor iteration, or a Status request could read the closed store.
+        # Close the ports in the same reactor iteration, or a Status request could read the closed store.
         closing = [maybeDeferred(port.stopListening) for port in self._ports]
         self._service.close_connections()
         for port_closed in closing:
@@ -204,9 +206,9 @@ class Node(Service):
     def learn(self, addresses: Mapping[str, Address], left: Collection[int] = ()) -> None:
         """Record candidate addresses of other nodes, by name. Nodes of our own group are treated as peers from now on.
 
-        During start-up the addresses are durable on return, except for peers already cached at another address. Later a
-        thread writes them. `left` lists the numbers of removed machines, which are forgotten once they are no longer
-        members.
+        During start-up, the addresses are durable when this returns, except for peers that are already cached at
+        another address. After start-up, they are written in the background. `left` lists the numbers of removed
+        machines, which are forgotten once they are no longer members.
         """
         peers = {name: address for name, address in addresses.items() if name.startswith(f"{self.setup.group}.")}
         self.address_cache.record(
@@ -258,8 +260,8 @@ class Node(Service):
     def listen(self, address: Address, factory: Any, roles: frozenset[str] | None = ALL_ROLES) -> IListeningPort:
         """Listen at `address`, or exit with a one-line error.
 
-        With TLS, the port accepts only certificates with these `roles`. None marks a port that never uses TLS, which
-        the operator has opened knowingly.
+        With TLS, the port accepts only certificates with these `roles`. If `roles` is None, the port never uses TLS;
+        the operator has opted in to such a port explicitly.
         """
         host, port = address
         if roles is None:
@@ -344,7 +346,9 @@ class Node(Service):
 
     @property
     def is_outgoing_voter(self) -> bool:
-        """Whether this replica, if its machine is removed, still has a vote to give up in a joint transition."""
+        """Whether this replica is still a voter that a joint transition must remove. Only meaningful once its machine
+        has been removed.
+        """
         host = self._host
         return host is not None and host.fsm.level >= JOINT_CONSENSUS_LEVEL and host.replica.core.is_voter
 
@@ -374,7 +378,7 @@ class Node(Service):
             return False
         term, target = self._targets.get(learner, (0, 0))
         if term == core.term and progress.match_index >= target:
-            # It may have been down since then.
+            # The learner may have been down since that check.
             return core.commit_index - progress.match_index <= TRANSFER_LAG_ENTRIES_MAX
         self._targets[learner] = core.term, core.commit_index
         return progress.match_index >= core.commit_index

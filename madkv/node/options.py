@@ -30,7 +30,9 @@ COMMON_OPTIONS = [
     OPTION,
     *OPTIONS,
 ]  # fmt: skip
-"""Listed after each daemon's own options. The TLS options can also be set through MADKV_TLS_CA and so on."""
+"""The options that follow each daemon's own in its help. The TLS options can also be set through MADKV_TLS_CA and so
+on.
+"""
 
 
 @attrs.frozen
@@ -60,7 +62,7 @@ class Setup:
     moved_from: Address | None = None
     """The machine's previous address, if it differs from `address`."""
     listen: Address | None = None
-    """The local address of the machine's port, if `address` may not lead there from the machine itself."""
+    """The local address of the machine's port, for when `address` may not be reachable from the machine itself."""
 
     @property
     def group(self) -> str:

@@ -39,9 +39,9 @@ if TYPE_CHECKING:  # at run time, OpenSSL is imported only with TLS
     from madkv.rpc.tls import Credentials
 
 HINTS_MAX = 4
-"""How many second-hand addresses are tried per peer."""
+"""The maximum number of addresses reported by other nodes that are tried for one peer."""
 CHALLENGE_SECONDS_MAX = 30.0
-"""How long a stalled peer whose host is up keeps its place against another process with its disk id."""
+"""How long a stalled peer whose host is up keeps its connection when another process claims its disk id."""
 CONNECTION_ERRORS = (MadKVError, ConnectError, ConnectingCancelledError, ConnectionLost, DNSLookupError)
 
 
@@ -63,7 +63,9 @@ class OutgoingProtocol(RPCClientProtocol):
         """The peer's disk id."""
         self.incarnation = Incarnation()
         self.outlived: Incarnation | None = None
-        """Another process with that disk id. The peer has responded on this connection since that process started."""
+        """Another process with the same disk id, if the peer has responded on this connection since that process
+        started.
+        """
         self._is_challenged = False
         self.disconnected: Deferred[str] = Deferred()
         """Fires with the reason when the connection closes."""
@@ -133,16 +135,20 @@ class Link:
     """The peer's last confirmed address; initially the cached one."""
     _tls: "Credentials | None"
     _guest_disk: bytes | None = None
-    """A guest's disk id. The link stops if another disk responds, since it would displace the regular link there."""
+    """The disk id of a guest. The link stops if a different disk responds, because it would otherwise displace the
+    regular link to that disk.
+    """
 
     def __attrs_post_init__(self) -> None:
         self._name = self._links.name_of(self._replica)
         self._seen_at: Sequence[Address] = ()
-        """The peer's addresses according to its last incoming connection, unless one has been confirmed since."""
+        """The peer's addresses according to its last incoming connection. They are cleared once an address is
+        confirmed.
+        """
         self._tried: list[Address] = []
         """The addresses tried since the last backoff."""
         self._hints: list[Address] = []
-        """Addresses that other nodes have reported for it, oldest first."""
+        """Addresses that other nodes have reported for the peer, oldest first."""
         self._was_found = self._found is not None
         """Whether the peer was reached before the last restart, which shows that the options were once correct."""
         self._is_refused = False
@@ -172,9 +178,10 @@ class Link:
         return [] if self._guest_disk else self._links.address_cache.candidates(self._name)
 
     def rival_of(self, disk: bytes, newcomer: Incarnation) -> Incarnation | None:
-        """Return the process that this link is connected to, if it runs alongside `newcomer` with the same disk id.
+        """Return the process that this link is connected to, if it is running alongside `newcomer` with the same disk
+        id.
 
-        Raises Busy until that is known: after a power loss and a restart, the connection only appears to be open.
+        Raises Busy until this is known, because after a power loss and a restart the old connection may be half-open.
         """
         protocol = self.protocol
         if protocol is None or protocol.disk != disk or protocol.incarnation == newcomer:
@@ -227,9 +234,9 @@ class Link:
         await elapsed
 
     def reconnect_now(self, addresses: Sequence[Address]) -> None:
-        """Skip the remaining backoff: the peer is up.
+        """Skip the remaining backoff, because the peer is known to be up.
 
-        `addresses` has its advertised address, if any, and then the one that it has connected from.
+        `addresses` holds the peer's advertised address, if any, followed by the address that it connected from.
         """
         self._seen_at = addresses
         if self._next_attempt is not None and self._next_attempt.active():
@@ -262,8 +269,8 @@ class Link:
             raise MadKVError(str(error)) from None
 
     def _endpoint_to(self, address: Address) -> Any:
-        # RETRY_SECONDS_MIN staggers the attempts on a host name's addresses. It is short because it also delays the
-        # failure of the last one.
+        # RETRY_SECONDS_MIN staggers the connection attempts to a host name's addresses. It is short because it also
+        # delays the point at which the last attempt fails.
         source = self._links.source
         endpoint = endpoint_to(address, self._reactor, PEER_CONNECT_SECONDS_MAX, RETRY_SECONDS_MIN, source)
         if self._tls is None:

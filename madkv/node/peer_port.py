@@ -46,7 +46,9 @@ from madkv.wire.codec import take_bytes, take_integer, take_ports
 from madkv.wire.peer import decode
 
 Introduce = Callable[[Box], Awaitable[bytes]]
-"""The handler for Introduce. It returns the response's encoded fields, or raises a MadKVError to respond with."""
+"""The handler for Introduce. It returns the response's encoded fields, or raises a MadKVError, which becomes the error
+response.
+"""
 
 
 class PeerProtocol(BoxProtocol):

@@ -108,13 +108,15 @@ class PeerLinks:
         self.on_unreachable: Callable[[], None] = lambda: None
         """Called whenever a link is left without a connection."""
         self.on_rival: Callable[[str, bool], None] = lambda where, is_older: None
-        """Called if a peer is connected to another process with this disk id, with its address and whether it is
-        older.
+        """Called if a peer is connected to another process with this disk id. It receives that process's address, and
+        whether that process is the older one.
         """
         self.on_removed: Callable[[str], None] = lambda why: None
-        """Called if a peer has forced a new cluster from this one, which must then stop serving."""
+        """Called if a peer has forced a new cluster. The old cluster, to which this replica belongs, must then stop
+        serving.
+        """
         self.is_former: Callable[[str, str], bool] = lambda cluster, where: False
-        """Returns whether this store was forced from the cluster of the peer at `where`."""
+        """A function that returns whether the peer at `where` belongs to a former cluster of this store."""
         self.advertised: Address | None = None
         """The machine's address as the operator gave it; None for a separate daemon."""
         self.incarnation = Incarnation()
@@ -190,9 +192,10 @@ class PeerLinks:
         return address + self.incarnation.fields(self._reactor.seconds())
 
     def rival_fields(self, member: Member, hello: Box) -> bytes:
-        """Return the response that turns a peer away because another process is running as that member, if any.
+        """Return the response fields that reject a peer because another process is running as the same member; empty if
+        there is no such process.
 
-        Raises Busy if that is not known yet, or if the peer's version would not understand the response.
+        Raises Busy if this is not known yet, or if the peer's version would not understand the response.
         """
         link, newcomer = self._links.get(member.replica), Incarnation.read(hello, self._reactor.seconds())
         if link is None or (rival := link.rival_of(member.disk, newcomer)) is None:
@@ -271,7 +274,9 @@ class PeerLinks:
         return None if link is None else link.protocol
 
     def ping(self) -> None:
-        """Send a request on each connection. Followers send each other nothing, so theirs may be half-open."""
+        """Send a request on each connection to detect half-open ones, since followers otherwise send each other
+        nothing.
+        """
         for link in self._links.values():
             if link.protocol is not None:
                 link.protocol.challenge(link.protocol.outlived)
@@ -301,7 +306,7 @@ class PeerLinks:
     def peer_connected(self, member: Member, addresses: Sequence[Address]) -> None:
         """Connect back to a peer immediately, so that an election after a full restart does not wait for backoff.
 
-        It may have moved since this replica started. `Link.reconnect_now` describes `addresses`.
+        The peer may have moved since this replica started. `Link.reconnect_now` describes `addresses`.
         """
         if addresses:
             self._seen_at[member] = addresses

@@ -192,7 +192,8 @@ class Process(MultiService):
     def _prepare_for_nodes(self) -> None:
         if self.tls_files is not None:
             self.connections_max = TLS_CONNECTIONS_MAX
-            os.umask(0o077)  # A local user who needs a certificate to connect must not read the files instead.
+            # If connecting requires a certificate, local users must not be able to read the files either.
+            os.umask(0o077)
         self._fit_into_file_limit()
         self._read_certificates()
 

@@ -42,7 +42,7 @@ class Dependencies:
     storage: Any
     """A DurableStorage, or its in-memory equivalent."""
     pairs: Any
-    """OverlaidPairs on top of it, or the MemoryStore."""
+    """OverlaidPairs on top of `storage`, or a MemoryStore."""
     disk: Disk
     draw: Callable[[int], int]
     tuning: Tuning

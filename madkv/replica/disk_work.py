@@ -47,7 +47,7 @@ class DiskWork:
     _pairs: AppliedPairs
     _streams: SnapshotStreams
     _to_apply: deque[Entry]
-    """Committed entries that await applying. Shared with the replica and its Applier."""
+    """Committed entries that are waiting to be applied. Shared with the replica and its Applier."""
     _clock: IReactorTime
     _events: Events
     _tuning: Tuning
@@ -63,7 +63,7 @@ class DiskWork:
         self.unwritten_bytes = 0
         """Bytes of proposals that are not on the local disk yet. The other replicas may have committed them already."""
         self.is_flush_due = False
-        # Applied since the last flush; these entries cannot be compacted yet.
+        # The bytes and writes applied since the last flush. Their entries cannot be compacted yet.
         self._applied_bytes = self._applied_writes = 0
         self._flush_ticks_left = 0  # the current flush's remaining allowance over an ordinary commit
         self._started = 0.0  # when the current job started
@@ -99,7 +99,7 @@ class DiskWork:
                 )
 
     def begin(self, persist: Persist | None) -> bool:
-        """Start the next job, unless the disk is busy. Return whether it is a long one."""
+        """Start the next job, unless the disk is busy. Return whether it is a long-running job, that is, a flush."""
         if self.is_busy:
             return False
         if persist is not None or self.is_flush_due:
@@ -199,7 +199,7 @@ class DiskWork:
             for entry in persist.entries:
                 self.unwritten_bytes -= len(entry.payload)
             if self.unwritten_bytes < 0:
-                self.unwritten_bytes = 0  # Entries from before this leadership were never counted.
+                self.unwritten_bytes = 0  # Entries from before this replica became the leader were never counted.
             self._core.persisted(persist)
         if self._staged is not None:
             self._try_install(self._staged)

@@ -30,7 +30,9 @@ INITIALISE_RETRY_SECONDS = 0.3
 CACHE_SECONDS = 1.0
 """How long `require` caches the members' responses. Its callers may retry in a tight loop."""
 ANSWER_SECONDS = 0.25
-"""How long `require` waits for the members' responses. Its callers are waiting for the error, and a member may hang."""
+"""How long `require` waits for the members' responses. It is short because callers are waiting for the error, and a
+member may hang.
+"""
 
 
 @attrs.define(eq=False, slots=False)
@@ -156,8 +158,8 @@ class GroupLevel:
     def is_initialised(self, then: Callable[[], None]) -> bool:
         """Return whether an empty group has settled its initial level, so that its leader may store data.
 
-        A new group starts at the latest level, unless a member does not support it or stays unreachable for some
-        seconds. Until that is decided, this returns False and calls `then` afterwards.
+        A new group starts at the latest level, unless a member does not support it or stays unreachable for several
+        seconds. While the level is undecided, this returns False, and `then` is called once it is decided.
         """
         if self._is_initialised or self.level == LATEST:
             return True

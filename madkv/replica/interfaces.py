@@ -27,14 +27,16 @@ from madkv.storage.snapshot import CHUNK_BYTES, SnapshotHead, SnapshotReader
 from madkv.wire.writes import Writes
 
 TICK_SECONDS = 0.06
-"""An election timeout is 10 to 19 ticks, about 0.6 to 1.1 s."""
+"""The tick interval. An election timeout is 10 to 19 ticks, about 0.6 to 1.1 s."""
 RESTART_TICKS = 10_000
 """How long a leader retains the log for a silent peer: ten minutes, enough to reboot or upgrade a machine."""
 BROADCAST_AFTER_SECONDS = 0.02
 """How long the fastest quorum may take to acknowledge a batch before it is broadcast to all peers."""
 APPLIED_PER_SLICE = 256
 APPLIED_SLICE_SECONDS = 0.005
-"""Write and time budget of one apply slice, after which other work runs. A single entry may exceed both."""
+"""The write budget and the time budget of one apply slice, after which other work runs. A single entry may exceed
+both.
+"""
 UNAPPLIED_ENTRIES = 10_000
 """The backlog of committed entries at which a cycle applies several slices."""
 READS_SLICE_SECONDS = 0.005

@@ -49,7 +49,7 @@ class Proposal:
 
 
 class Proposals:
-    """The pending proposals of one leadership, in arrival order."""
+    """The pending proposals of one term as the leader, in arrival order."""
 
     def __init__(self, notify: Callable[[Callback, Any], None]) -> None:
         """`notify` invokes a caller's callback."""
@@ -88,7 +88,9 @@ class Proposals:
             self._notify(callback, outcomes)
 
     def take_batches(self, level: int, has_long_values: bool) -> list[tuple[WriteBatch | Settle, list[Callback]]]:
-        """Drain the queue into batches, one per entry at this format level. `has_long_values` describes the store."""
+        """Drain the queue into batches, one per entry at this format level. `has_long_values` is true if the store
+        contains long values.
+        """
         queued, self.queued = deque(self.queued), []
         self.waiting_bytes -= sum([len(writes.data) for writes, _ in queued])
         batches: list[tuple[WriteBatch | Settle, list[Callback]]] = []

@@ -47,7 +47,9 @@ class Proposer:
         self._was_slow = False  # whether the last batch took long enough for clients to have retried its writes
 
     def change_term(self) -> None:
-        """Adopt the core's leadership state, and fail the proposals of the previous leadership."""
+        """Adopt the core's leadership state, and fail any proposals left over from this replica's previous term as the
+        leader.
+        """
         term = self._core.led_term
         if self.term is not None:
             self.interrupt_callers()

@@ -201,7 +201,8 @@ class Replica:
         self._wake()
 
     def read(self, key: bytes, released: Callable[[Any], None], reader: Hashable = None) -> None:
-        """Call `released` once: with the pairs as soon as reading `key` is linearizable, or with an error.
+        """Call `released` exactly once, either with the pairs as soon as `key` can be read linearizably, or with an
+        error.
 
         The pairs are valid only during that call. Concurrent readers are served round-robin.
         """
@@ -272,7 +273,7 @@ class Replica:
         return index is not None
 
     def request_members(self, configuration: Configuration) -> None:
-        """As the leader, propose a configuration once the voters that it needs have shown that they are alive."""
+        """As the leader, propose a configuration once the voters needed to commit it have proved to be alive."""
         self._ticks.catch_up()
         if self._is_running and self.core.leading is not None:
             self.core.leading.request_configuration(configuration)
@@ -399,8 +400,8 @@ class Replica:
             self._streams.start(to)
 
         # A flush must include the log entries that its tables reflect, so the commit starts before anything more is
-        # applied. Released reads are recorded first too: a callback may stop this replica, which must then fail all of
-        # them.
+        # applied. Released reads are also recorded up front, because a callback may stop this replica, which must then
+        # fail all of them.
         self._to_apply += ready.committed
         self._reads.released += ready.reads
         has_used_disk = False
@@ -451,8 +452,8 @@ class Replica:
     def _has_work(self) -> bool:
         """Whether a cycle would have anything to do now that the disk is idle.
 
-        Usually not. A batch commits once both the leader and the first follower have written it, so only the later of
-        the two needs a cycle.
+        Usually it would not: a batch commits once both the leader and the first follower have written it, so only the
+        later of these two events needs a cycle.
         """
         core, disk_work = self.core, self._disk_work
         return bool(

@@ -17,12 +17,12 @@ from madkv.replica.events import Events
 from madkv.storage.snapshot import SnapshotHead, SnapshotReader
 
 RESEND_TICKS = 4
-"""A chunk is retransmitted after this many ticks without progress, and again each time that the wait doubles."""
+"""A chunk is retransmitted after this many ticks without progress, and then at doubling intervals."""
 SILENT_TICKS_MAX = 100
 """A stream is aborted after this many ticks without progress or any other message: the receiver is presumed dead."""
 NO_PROGRESS_TICKS_MAX = 10_000
-"""A stream is aborted after this many ticks without progress (ten minutes), even if the receiver is responsive. Its
-disk is hung, and the read transaction held open here is growing stale.
+"""A stream is aborted after this many ticks without progress (ten minutes), even if the receiver is responsive. The
+receiver's disk is then presumed hung, and the read transaction held open here is growing stale.
 """
 
 
@@ -170,7 +170,9 @@ def head_of(chunk: SnapshotChunk) -> SnapshotHead:
 
 
 class ChunkReceiver:
-    """Buffers the chunk that awaits a follower's disk. One slot suffices, since the leader sends one at a time."""
+    """Buffers the chunk that is waiting to be written to a follower's disk. One slot suffices, since the leader sends
+    one chunk at a time.
+    """
 
     def __init__(self) -> None:
         self.waiting: SnapshotChunk | None = None

@@ -3,7 +3,8 @@
 While work is in progress, the timer fires on every tick. Otherwise it is set for the next deadline, and the ticks in
 between are delivered in bulk: when the timer fires, or earlier if an event arrives.
 
-A paused process cannot tell what it missed, so no more ticks are delivered than the timer was set for.
+After the process was paused, it cannot know which messages it missed, so it never delivers more ticks than the timer
+was set for.
 """
 
 from collections.abc import Callable

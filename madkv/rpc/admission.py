@@ -57,9 +57,9 @@ class _Activity:
     host: str
     received_at: float
     read: float
-    """The times of the last sweeps that saw it send data and read its responses, respectively."""
+    """The times of the last sweeps that saw the client send data (`received_at`) and read its responses (`read`)."""
     has_sent: bool = False
-    """Whether it has ever sent anything."""
+    """Whether the client has ever sent anything."""
     read_bytes: int | None = None
 
 
@@ -81,12 +81,12 @@ class Admission:
         self._top_host = ""
         """The host with the most connections at the last search."""
         self._idle: list[Connection] = []
-        """Its idle connections, longest idle last."""
+        """The top host's idle connections, with the longest idle last."""
         self._next_search = 0.0
         self._held: dict[Connection, int] = {}
         """The last reported usage per connection, longest stalled first."""
         self.held_bytes = 0
-        self._paced_until = 0.0  # when the bandwidth budget for the long-box fragments received so far is paid off
+        self._paced_until = 0.0  # when the long-box fragments received so far will be within the rate limit
         self._next_sweep: IDelayedCall | None = None
         self._refusals = ThrottledLog(clock, self.log)
         self.close_log = ThrottledLog(clock, self.log)
@@ -105,10 +105,11 @@ class Admission:
         return False
 
     def _evict_idle(self, host: str) -> bool:
-        """Evict an idle connection from the top host, if that is `host` or has more than twice as many connections.
+        """Evict an idle connection from the host with the most connections, provided that this is `host` itself or has
+        more than twice as many connections as `host`.
 
-        Otherwise one host could take every connection within seconds, and lock all others out by sending a byte on each
-        once an hour.
+        Without eviction, one host could take every connection within seconds, and then lock out all other hosts by
+        sending one byte per connection per hour.
         """
         now = self._clock.seconds()
         if now >= self._next_search:
@@ -154,7 +155,7 @@ class Admission:
     # --- Memory -----------------------------------------------------------------------------------------------------
 
     def report_held(self, connection: Connection, held_bytes: int, *, progressed: bool) -> None:
-        """Record a connection's current usage. `progressed` is whether it completed a box since its last report."""
+        """Record a connection's current usage. `progressed` is true if it has completed a box since its last report."""
         before = self._held.pop(connection, 0) if progressed else self._held.get(connection, 0)
         self._held[connection] = held_bytes
         self.held_bytes += held_bytes - before

@@ -101,8 +101,8 @@ class InFlightRequests:
         self.count = 0
         self.size_bytes = 0
         self.parked = 0
-        """The number of requests that only wait for their own client to read earlier responses. They delay no one
-        else.
+        """The number of requests that are blocked only because their client has not read earlier responses. They do not
+        delay other clients.
         """
         self.large = LargeRequestThrottle(clock)
 

@@ -3,10 +3,10 @@
 The kernel would retransmit for many minutes with exponential backoff, so a connection would stay blocked long after the
 network has recovered. A stopped or overloaded process is different: its host still acknowledges segments or window
 probes, and the connection must be kept. Linux's TCP_USER_TIMEOUT cannot tell the two apart, so this module polls
-TCP_INFO. Keepalive probes can, but Linux sends none while data is unacknowledged. Other systems do, so probes are used
-there.
+TCP_INFO. Keepalive probes can tell them apart, but Linux sends none while data is unacknowledged, so they are used only
+on other systems.
 
-Checks piggyback on outgoing data. A timer only fires for the last data before an idle period.
+Checks piggyback on outgoing data. A timer is needed only to check the last data sent before an idle period.
 """
 
 import socket

@@ -29,13 +29,14 @@ FLUSH_BYTES = 64 * 1024
 """Boxes sent while handling one read are coalesced into writes of about this size at most."""
 
 BATCH_RESPONSES = 8
-"""How many responses share one system call when a connection has many requests in flight. A system call per response
-would cost as much as computing it, and one for all of them would leave the client idle meanwhile.
+"""How many responses share one system call when a connection has many requests in flight. One system call per response
+would cost as much as computing the response, whereas a single call for all of them would leave the client idle in the
+meantime.
 """
 
 SLICE_SECONDS = 0.005
-"""Roughly how long one read's boxes are handled before yielding to the reactor. Busy connections divide this time among
-themselves.
+"""Roughly how long a connection handles the boxes from one read before it yields to the reactor. Busy connections
+divide this time among themselves.
 """
 
 BOX_OVERHEAD = 400
@@ -61,7 +62,8 @@ def send_now(transport: Any, data: bytes) -> bytes:
     """
     if getattr(transport, "dataBuffer", None) == b"" and transport._tempDataLen == 0 and transport.connected:
         try:
-            # The kernel could accept megabytes of responses that are never read, which Admission cannot count.
+            # Limit the size. Otherwise the kernel could buffer megabytes of unread responses, which Admission cannot
+            # count.
             return data[transport.socket.send(data[: transport.SEND_LIMIT]) :]
         except BlockingIOError:
             pass

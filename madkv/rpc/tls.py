@@ -125,7 +125,9 @@ class _Handshake(Protocol):
 
 @implementer(ITCPTransport)
 class _Transport(TLSMemoryBIOProtocol):
-    """The TLS layer between a TCP connection and a BoxProtocol, and that protocol's transport after the handshake."""
+    """The TLS layer between a TCP connection and a BoxProtocol. After the handshake, it serves as that protocol's
+    transport.
+    """
 
     factory: "_Factory"
     transport: Any

@@ -69,7 +69,7 @@ class ExpectedPeer:
 def _covers(alternatives: list[tuple[int, bytes]], host: str) -> bool:
     """Return whether a certificate is valid for a host name or IP address."""
     is_ip = isIPAddress(host) or isIPv6Address(host)
-    if not is_ip and host.isdigit():  # such as a container's id, which `service_identity` takes for an IP address
+    if not is_ip and host.isdigit():  # for example a container id, which `service_identity` mistakes for an IP address
         return host in texts(alternatives, DNS)
     try:
         verify_service_identity(_patterns(alternatives), [IPAddress_ID(host) if is_ip else DNS_ID(host)], [])

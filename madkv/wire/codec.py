@@ -290,7 +290,9 @@ def hello_fields(to: str = "") -> bytes:
 
 
 def take_managers(hello: Box) -> list[Address]:
-    """Return the manager addresses in a Hello response: those that have moved or, from a server, all of them."""
+    """Return the manager addresses in a Hello response. A manager lists only those that have moved, whereas a server
+    lists all of them.
+    """
     text = hello.get(b"managers")
     try:
         return parse_addresses(text.decode()) if text else []
@@ -334,7 +336,7 @@ def encode_pairs(pairs: list[Pair]) -> bytes:
 
 
 def decode_pairs(data: bytes) -> list[Pair]:
-    """Decode what `encode_pairs` returned. Raises ProtocolError if the lengths do not add up."""
+    """Decode the output of `encode_pairs`. Raises ProtocolError if the lengths do not add up."""
     pairs: list[Pair] = []
     position, end = 0, len(data)
     unpack = _PAIR_LENGTHS.unpack_from

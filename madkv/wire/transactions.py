@@ -51,8 +51,8 @@ INTEGER_DIGITS_MAX = len(str(-(2**63)))
 class Check(NamedTuple):
     """One item of a transaction's read set: the digest of a key's value, or of all pairs in a range.
 
-    It also records the sizes. A replica stops reading once they are exceeded, so validation never reads much more than
-    the transaction did.
+    It also records the number and size of the pairs. A replica stops reading once either is exceeded, so validation
+    never reads much more than the transaction did.
     """
 
     is_range: bool
@@ -131,7 +131,7 @@ KEPT = 2**64 - 1
 Groups below format level 4 treat it as an expired lease, and reject the transaction.
 """
 NONE_TO_KEEP = KEPT - 1
-"""A verdict's `lost_lease` if a change asks for KEPT, but the key does not exist."""
+"""The value of a verdict's `lost_lease` when a change specifies KEPT but its key does not exist."""
 
 
 class Change(NamedTuple):
@@ -167,7 +167,7 @@ def encode_transaction(checks: Checks, changes: Sequence[Change]) -> bytes:
 
 
 def decode_transaction(data: bytes) -> tuple[Checks, list[Change]]:
-    """Decode a transaction. Return its read set and write set. Raises ValueError for other data."""
+    """Decode a transaction into its read set and write set. Raises ValueError if the data is malformed."""
     checks, changes = Checks(), list[Change]()
     try:
         check_count, change_count = _HEAD.unpack_from(data)
@@ -224,7 +224,7 @@ def encode_verdict(verdict: Verdict) -> bytes:
 
 
 def decode_verdict(data: bytes) -> Verdict:
-    """Decode the outcome of a TRANSACT. Raises ValueError for other data."""
+    """Decode the outcome of a TRANSACT. Raises ValueError if the data is malformed."""
     kind, rest = data[:1], data[1:]
     if kind == bytes((_CONFLICT,)):
         return Verdict(conflict=rest)
@@ -244,7 +244,7 @@ def encode_number(number: int) -> bytes:
 
 
 def decode_number(data: bytes) -> int:
-    """Decode what `encode_number` returned. Raises ValueError for other data."""
+    """Decode the output of `encode_number`. Raises ValueError if the data is malformed."""
     if len(data) != _NUMBER.size:
         raise ValueError(f"a number of {len(data)} bytes")
     return int(_NUMBER.unpack(data)[0])
@@ -271,7 +271,7 @@ def encode_addition(number: int, ttl_ms: int = 0) -> bytes:
 
 
 def decode_addition(data: bytes) -> tuple[int, int]:
-    """Return the increment, and the TTL of a new key. Raises ValueError for other data."""
+    """Return the increment, and the TTL of a new key. Raises ValueError if the data is malformed."""
     number, _, ttl = data.partition(b" ")
     return decode_integer(number), decode_integer(ttl or b"0")
 
@@ -282,15 +282,15 @@ def encode_expiring(value: bytes, ttl_ms: int) -> bytes:
 
 
 def decode_expiring(data: bytes) -> tuple[int, bytes]:
-    """Return the key's TTL in ms, and its value. Raises ValueError for other data."""
+    """Return the key's TTL in ms, and its value. Raises ValueError if the data is malformed."""
     return decode_number(data[: _NUMBER.size]), data[_NUMBER.size :]
 
 
 def token_at(seconds: float) -> int:
     """Return the first fencing token for a store that starts empty at this Unix time.
 
-    The store does not know the tokens of its earlier runs or of an earlier cluster. This one exceeds all of them, since
-    no store issues a million tokens per second.
+    The store does not know the tokens of its earlier runs or of an earlier cluster. The returned token exceeds all of
+    them, since no store issues a million tokens per second.
     """
     return int(seconds * 1_000_000)
 
@@ -304,7 +304,7 @@ def encode_range_delete(before: bytes | None, limit: int = RANGE_DELETE_PAIRS_MA
 
 
 def decode_range_delete(data: bytes) -> tuple[int, bytes | None]:
-    """Return the limit and the range's exclusive upper bound. Raises ValueError for other data."""
+    """Return the limit and the range's exclusive upper bound. Raises ValueError if the data is malformed."""
     if len(data) < _COUNT.size:
         raise ValueError("a count is truncated")
     return int(_COUNT.unpack_from(data)[0]), data[_COUNT.size :] or None
@@ -319,4 +319,4 @@ def encode_deleted(count: int, rest: bytes | None) -> bytes:
 
 
 decode_deleted = decode_range_delete
-"""Decode what `encode_deleted` returned."""
+"""Decode the output of `encode_deleted`."""

@@ -45,12 +45,12 @@ class TransactionId(NamedTuple):
     sequence: int
 
     def encode(self) -> bytes:
-        """Encode the id in ID_BYTES."""
+        """Encode the id as ID_BYTES bytes."""
         return _ID.pack(*self)
 
     @classmethod
     def decode(cls, data: bytes) -> "TransactionId":
-        """Decode an id. Raises ValueError for other data."""
+        """Decode an id. Raises ValueError if the data is malformed."""
         if len(data) != ID_BYTES:
             raise ValueError("a transaction id has an invalid length")
         found = cls(*_ID.unpack(data))
@@ -91,7 +91,7 @@ def encode_prepare(txn: PreparedTransaction) -> bytes:
 
 
 def decode_prepare(value: bytes) -> PreparedTransaction:
-    """Decode a PREPARE. Raises ValueError for other data."""
+    """Decode a PREPARE. Raises ValueError if the data is malformed."""
     transaction, timeout = TransactionId.decode(value[:ID_BYTES]), value[ID_BYTES:PREPARE_BYTES]
     if timeout in (b"", b"\0"):
         raise ValueError("a PREPARE without a recovery timeout")
@@ -104,7 +104,7 @@ def encode_partitions(partitions: Iterable[int]) -> bytes:
 
 
 def decode_partitions(data: bytes) -> list[int]:
-    """Decode a set of partitions into a sorted list. Raises ValueError for other data."""
+    """Decode a set of partitions into a sorted list. Raises ValueError if the data is malformed."""
     if len(data) != PARTITIONS_BYTES or (bits := int(_PARTITIONS.unpack(data)[0])) >> PARTITIONS_MAX:
         raise ValueError("a set of partitions is malformed")
     return [partition for partition in range(PARTITIONS_MAX) if bits >> partition & 1]
@@ -116,7 +116,7 @@ def encode_commit(partitions: Iterable[int], checks: Checks, changes: Sequence[C
 
 
 def decode_commit(value: bytes) -> tuple[list[int], Checks, list[Change]]:
-    """Decode a COMMIT. Raises ValueError for other data."""
+    """Decode a COMMIT. Raises ValueError if the data is malformed."""
     checks, changes = decode_transaction(value[PARTITIONS_BYTES:])
     return decode_partitions(value[:PARTITIONS_BYTES]), checks, changes
 
@@ -127,7 +127,7 @@ def encode_steps(steps: Iterable[Step]) -> bytes:
 
 
 def decode_steps(data: bytes) -> list[Step]:
-    """Decode the steps of a Settle. Raises ValueError for other data."""
+    """Decode the steps of a Settle. Raises ValueError if the data is malformed."""
     if len(data) % STEP_BYTES:
         raise ValueError("the steps are truncated")
     found = [(data[at], TransactionId.decode(data[at + 1 : at + STEP_BYTES])) for at in range(0, len(data), STEP_BYTES)]
