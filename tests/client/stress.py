@@ -2,8 +2,9 @@
 
     python -m tests.client.stress ADDRESS FIRST_SEED SEEDS
 
-The seed chooses the calls; the operating system chooses the interleaving. Every answer is checked against a model, and
-after each seed no thread, socket or lock may be left. The exit status is 1 after the first failure.
+The seed determines the calls, and the operating system determines their interleaving. Every result is checked against a
+model, and each seed is followed by a check for leaked threads, sockets and locks. The first failure exits with status
+1.
 """
 
 import faulthandler
@@ -33,16 +34,16 @@ from madkv.errors import Abandoned, InUse, LeaseLost, LockLost
 
 THREADS, CALLS = 6, 20
 PATIENCE_SECONDS = 30
-"""Replaces the client's short limits on closing and releasing, which a loaded machine could exceed."""
+"""Overrides the client's short close and release timeouts, which a loaded machine could exceed."""
 TTL_SECONDS = 600
 
 
 class Exit(SystemExit):
-    """Raised by the signal handler, as by `sys.exit`."""
+    """Raised by the signal handler to simulate `sys.exit`."""
 
 
 class Alarm(Exception):
-    """Raised by the signal handler, as by a timeout."""
+    """Raised by the signal handler to simulate a timeout."""
 
 
 def fail(text: str) -> None:
@@ -51,7 +52,7 @@ def fail(text: str) -> None:
 
 
 def in_threads(*jobs: Callable[[], object]) -> list[threading.Thread]:
-    """Start threads that run their jobs at the same moment."""
+    """Start one thread per job. A barrier makes the jobs start simultaneously."""
     barrier = threading.Barrier(len(jobs))
     threads = [threading.Thread(target=lambda job=job: (barrier.wait(), job()), daemon=True) for job in jobs]
     for thread in threads:
@@ -70,7 +71,7 @@ def background_threads() -> list[threading.Thread]:
 
 
 class Run:
-    """The client of one seed, and what its threads have in common."""
+    """The client for one seed, and the state that its threads share."""
 
     def __init__(self, address: str, seed: int) -> None:
         self.store = BlockingClient(address, notice=lambda line: None)
@@ -88,7 +89,7 @@ class Run:
 
 
 class Worker:
-    """One thread's calls, on its own keys and on the shared counter and lock."""
+    """Issues one thread's calls, on its own keys and on the shared counter and lock."""
 
     def __init__(self, run: Run, name: str) -> None:
         self.run, self.store = run, run.store
@@ -114,7 +115,7 @@ class Worker:
         return True
 
     def reset(self) -> None:
-        """Restore a known state. An aborted write that took effect after this would contradict the model."""
+        """Restore a known state. If an aborted write took effect later, the model check would detect it."""
         while not self.attempt(self.call_delete_range):
             pass
 
@@ -185,14 +186,14 @@ class Worker:
 
 
 class Interrupted(Worker):
-    """The main thread's calls, which a signal handler interrupts at random points."""
+    """Issues the main thread's calls, which a signal handler interrupts at random points."""
 
     raised: BaseException | None = None
     is_armed = False
 
     def handle(self, number: int, frame: FrameType | None) -> None:
         if not self.is_armed or any(each.f_globals is vars(threading) for each, _ in traceback.walk_stack(frame)):
-            return  # `threading` itself does not survive exceptions at arbitrary points
+            return  # the `threading` module itself is not safe against asynchronous exceptions
         self.is_armed = False
         if self.rng.random() < 0.2:
             with suppress(InUse, Abandoned):
@@ -271,7 +272,7 @@ def stress(address: str, seed: int, is_secure: bool) -> None:
     sys.unraisablehook = main.unraisable
     shared.CLOSE_SECONDS_MAX = rng.choice([0, PATIENCE_SECONDS])  # with 0, `close` aborts other threads' calls
 
-    for _ in range(8):  # each `close` makes the threads race for a new background thread
+    for _ in range(8):  # after each `close`, the threads race to start a new background thread
         acquire_together(run)
         run.close()
     held, started = acquire_together(run), threading.Event()
@@ -293,7 +294,7 @@ def stress(address: str, seed: int, is_secure: bool) -> None:
     workers = in_threads(close_now_and_then, *(Worker(run, str(number)).work for number in range(THREADS)))
     for number in range(2 * CALLS):
         main.interrupt(rng.choice(main.calls))
-        if number == CALLS // 2 and not is_secure:  # OpenSSL's own locks do not survive a fork
+        if number == CALLS // 2 and not is_secure:  # OpenSSL's internal locks are not fork-safe
             children.append(fork(run))
     join(workers + watchers)
     assert [os.waitpid(child, 0)[1] for child in children] == [0] * len(children), "a child has failed"

@@ -1,4 +1,4 @@
-"""One client for threads, forks, greenlets and signals: what they share, and what closing it does to each."""
+"""Sharing one client across threads, forks, greenlets and signal handlers, and how closing it affects each."""
 
 import asyncio
 import queue
@@ -46,7 +46,9 @@ pytestmark = pytest.mark.filterwarnings("ignore:.*fork")
 
 @pytest.fixture
 def other(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> Iterator[BlockingClient]:
-    """An observer. Clients also get enough time to release their locks on a loaded machine."""
+    """A second client, for observing the store. Also extends the lock release timeouts, in case the machine is
+    loaded.
+    """
     monkeypatch.setattr(inflight, "CLOSE_SECONDS_MAX", 30)
     monkeypatch.setattr(background, "RELEASE_SECONDS_MAX", 30)
     with BlockingClient(server.address) as client:
@@ -76,7 +78,7 @@ def until(condition: Callable[[], object]) -> None:
 
 
 def meet_in(monkeypatch: pytest.MonkeyPatch, kind: type, threads: int) -> None:
-    """Make this many threads construct an object of this class at the same time."""
+    """Add a barrier to a class's constructor, so that this many threads run it concurrently."""
     barrier, construct = threading.Barrier(threads), kind.__init__  # type: ignore[misc]
 
     def init(*arguments: Any) -> None:
@@ -87,7 +89,7 @@ def meet_in(monkeypatch: pytest.MonkeyPatch, kind: type, threads: int) -> None:
 
 
 def run_program(server: ServerProcess, text: str) -> str:
-    """Run a program that has a blocking client `store`, and return its output."""
+    """Run a program with a predefined blocking client, `store`, and return its output."""
     start = (
         "from madkv import *; from madkv.client.core import inflight; inflight.CLOSE_SECONDS_MAX = 30\n"
         "from madkv import limits; limits.RELEASE_SECONDS_MAX = 30\n"
@@ -201,7 +203,7 @@ def test_an_interrupted_write_has_no_effect_after_another_threads_write(
 
 
 def test_a_call_that_was_aborted_outside_its_handler_is_reclaimed(store: BlockingClient) -> None:
-    """A signal handler's exception can strike between taking a FastPath and the `try` statement."""
+    """A signal handler can raise after a FastPath is taken from the pool, but before the `try` block is entered."""
     store.put(b"shared.reclaimed", b"1")
     connections: Pool = store._shared.pool
     path = connections.idle.pop()
@@ -214,7 +216,7 @@ def test_a_call_that_was_aborted_outside_its_handler_is_reclaimed(store: Blockin
 
 
 async def lose_the_first_manager(cluster: Cluster, store: Any) -> None:
-    """Let a client learn of the second manager, and then stop the first, which is the only one that it was given."""
+    """Let a client discover the second manager, and then stop the first, the only one it was configured with."""
     cluster.managers[0].moved = [cluster.managers[1].address]
     await store.put(b"key", b"1")
     await cluster.managers[0].down()
@@ -248,7 +250,10 @@ async def test_locks_watches_and_copies_know_the_discovered_addresses(face: str)
 
 @pytest_twisted.ensureDeferred
 async def test_a_handshake_with_an_outdated_address_causes_no_warning(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The client was given replica 1, which its placeholder map calls replica 0. The real map overtakes the Hello."""
+    """The client is configured with replica 1, which its placeholder map lists as replica 0.
+
+    The real map arrives while the handshake is still in progress.
+    """
     connect = groups.Link._connect
     notices: list[str] = []
 
@@ -288,7 +293,7 @@ def test_closing_releases_a_dropped_lock(store: BlockingClient, other: BlockingC
 
 @pytest.mark.parametrize("is_waiting", [True, False])
 def test_closing_stops_the_reader_of_a_watch(store: BlockingClient, pool: ThreadPoolExecutor, is_waiting: bool) -> None:
-    """The reader may also be busy with a change at that moment."""
+    """The reader is either waiting for a change or processing one when the client closes."""
     started, closed = threading.Event(), threading.Event()
 
     def follow() -> None:
@@ -479,7 +484,7 @@ def test_notice_may_be_a_coroutine_function() -> None:
 
 
 def test_callbacks_do_not_inherit_blocked_signals(server: ServerProcess, other: BlockingClient) -> None:
-    """A process that they start would ignore SIGTERM."""
+    """Otherwise a subprocess started by a callback would never receive SIGTERM."""
     masks: dict[str, object] = {}
 
     def record(name: str, *_: object) -> None:

@@ -17,7 +17,7 @@ from tests.processes import ROOT, ServerProcess
 @pytest.mark.parametrize("seeds", [1, pytest.param(30, marks=pytest.mark.full)])
 def test_threads_forks_signals_and_close(server: ServerProcess, tmp_path: Path, tls: bool, seeds: int) -> None:
     env = dict(os.environ)
-    env.pop("COVERAGE_PROCESS_CONFIG", None)  # its locks do not survive a signal handler's exception
+    env.pop("COVERAGE_PROCESS_CONFIG", None)  # coverage's locks are not safe against exceptions from signal handlers
     with ExitStack() as stack:
         if tls:
             certificates = Certificates(tmp_path, ["s0"])

@@ -1,4 +1,4 @@
-"""A WSGI application that creates and uses its client at import, before gunicorn's `--preload` forks."""
+"""A WSGI application that creates and uses its client at import time, before `gunicorn --preload` forks."""
 
 import os
 from collections.abc import Callable
@@ -11,7 +11,7 @@ store.get(b"ready")
 
 
 def application(environ: dict[str, Any], start_response: Callable[..., object]) -> list[bytes]:
-    """Count the request in the key that its path names. With a query string, do so under a lock."""
+    """Increment the counter named by the request path. If there is a query string, hold a lock while doing so."""
     key = environ["PATH_INFO"].encode()
     if environ["QUERY_STRING"]:
         with store.lock(b"lock/" + environ["QUERY_STRING"].encode()):

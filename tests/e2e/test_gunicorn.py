@@ -1,4 +1,4 @@
-"""A preloaded client under real gunicorn workers, while the only machine that it was given is killed."""
+"""Real gunicorn workers share a preloaded client, and the only machine that it was configured with is killed."""
 
 import os
 import signal

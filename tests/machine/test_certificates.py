@@ -1,4 +1,4 @@
-"""A machine's own certificates: host names, wrong clocks, and the CA of a shared secret."""
+"""A machine's self-issued certificates: host names, incorrect clocks, and deriving the CA from a shared secret."""
 
 import datetime
 from pathlib import Path

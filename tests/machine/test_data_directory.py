@@ -1,4 +1,4 @@
-"""Locking and reading the data directory of `madkv start`, including those of release 846bc90."""
+"""Locking and reading `madkv start` data directories, including those written by release 846bc90."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -81,14 +81,14 @@ def test_the_record_of_a_released_directory_is_inferred(directory: DataDirectory
     assert (directory.read().record, directory.read().is_inferred) == (founder, True)
     (root / "s0.0" / "IDENTITY").unlink()
     (root / "s0.0" / "CREATING").touch()
-    create(root, "s0.0")  # with the manager's disk id
+    create(root, "s0.0")  # this time with the manager's disk id
     (root / "tls").mkdir()
     record = directory.read().record
     assert record is not None and (record.tls, record.is_founder, record.join) == (TLSMode.MANAGED, False, None)
 
 
 def test_changes_by_the_release_override_the_record(directory: DataDirectory) -> None:
-    """After a rollback, it may have served at another address, or forced a new cluster."""
+    """After a rollback, release 846bc90 may have served at another address, or forced a new cluster."""
     directory.save(RECORD)
     create(directory.root, "m.1", "s0.1", "s1.1", cluster="forced")
     directory.copy_address(("moved", 1))
@@ -101,7 +101,8 @@ def test_only_one_process_has_the_directory(directory: DataDirectory) -> None:
         second.lock()
     second.abandon()
     assert directory.root.exists()
-    released = Directory(directory.root / "m.0", None, "m.0", b"d" * 16)  # The release locks only its nodes.
+    # Release 846bc90 locks only the node directories.
+    released = Directory(directory.root / "m.0", None, "m.0", b"d" * 16)
     directory.abandon()
     with pytest.raises(MadKVError, match="is in use by"):
         directory.lock()
@@ -109,7 +110,7 @@ def test_only_one_process_has_the_directory(directory: DataDirectory) -> None:
 
 
 def test_a_machine_keeps_its_disk_id_until_it_has_joined(directory: DataDirectory) -> None:
-    (directory.root / JOINING).write_text("ab" * 16)  # partly written, so it was never sent
+    (directory.root / JOINING).write_text("ab" * 16)  # a torn write, so this id was never sent
     first = directory.begin_join()
     assert directory.begin_join() == first != b"\xab" * 16
     directory.end_join()

@@ -1,7 +1,7 @@
-"""The start-up decision, for every combination of directory, options and answers.
+"""The start-up decision, for every combination of directory state, options and peer responses.
 
-Each table lists conditions and an outcome. The first matching row applies, and every row must apply to some input.
-A condition lists the values that it accepts. An outcome in lower case is part of a refusal.
+Each table row has conditions and an expected outcome. The first matching row applies, and every row must match some
+input. A condition lists the values that it accepts. A lower-case outcome is a substring of the expected error message.
 """
 
 from collections.abc import Callable
@@ -31,7 +31,10 @@ DIRECTORIES = {
     "old": Local("data", Phase.MEMBER, attrs.evolve(JOINED, join=None, invitation=""), is_inferred=True),
     "forcing": Local("data", Phase.MEMBER, JOINED, is_going_alone=True),
 }
-"""`single` served on loopback. `old` joined under release 846bc90. `forcing` was interrupted during --alone."""
+"""The directory states.
+
+`single` last served on loopback, `old` joined under release 846bc90, and `forcing` was interrupted during --alone.
+"""
 MODES: dict[str, dict[str, object]] = {
     "plain": {},
     "new": {"new": True},
@@ -79,14 +82,14 @@ PLANS: Table = [
     ({"ca": "yes", "option": "foreign-invitation used-invitation foreign-secret"}, "is for another CA"),
     ({"ca": "yes", "option": "none", "had": "provided"}, "--tls-key are missing"),
     ({"ca": "yes"}, "EXISTING_CA"),
-    # It has none.
+    # The directory has no CA.
     ({"option": INVITATIONS}, "INVITATION"),
     ({"option": "secret foreign-secret"}, "SHARED_SECRET"),
     ({"option": "secure", "directory": "joined old forcing", "mode": "join"}, "NEW_CA"),
     ({"option": "secure", "mode": f"{JOIN} {PEERS}"}, "--secure would create a CA"),
     ({"option": "secure", "directory": "joining"}, "--secure would create a CA"),
     ({"option": "secure"}, "NEW_CA"),
-    # No option says what is meant.
+    # No TLS option was given.
     ({"had": "managed"}, "data/tls is missing"),
     ({"had": "provided"}, "--tls-key are missing"),
     ({"address": "loopback"}, "NONE"),
@@ -99,7 +102,7 @@ PLANS: Table = [
 
 DECISIONS: Table = [
     ({"directory": "forcing"}, "FORCE_NEW_CLUSTER"),
-    # A member
+    # A machine that is already a member
     ({"directory": "single", "mode": "plain new"}, "RESUME"),
     ({"directory": MEMBERS, "answer": "successor"}, "has gone on alone"),
     ({"mode": "alone", "answer": "starting leaderless ours"}, "this machine is not alone"),
@@ -131,7 +134,7 @@ def inputs_of(case: Case) -> tuple[Request, Local]:
 
 
 def cases(**dimensions: object) -> list[Case]:
-    """Return all combinations that can exist: an invitation needs --join, and an empty directory has no past."""
+    """Return all possible combinations. An invitation requires --join, and an empty directory has no prior TLS mode."""
     values = [each.split() if isinstance(each, str) else each for each in dimensions.values()]
     every = (dict(zip(dimensions, each, strict=True)) for each in product(*values))  # type: ignore[call-overload]
     return [

@@ -1,4 +1,7 @@
-"""On real processes: a refused start changes nothing, TLS is never lost, and one command line makes one store."""
+"""`madkv start` fails closed, tested with real processes.
+
+A refused start changes nothing, TLS is never silently disabled, and identical command lines bootstrap only one store.
+"""
 
 import json
 import signal

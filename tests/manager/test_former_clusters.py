@@ -1,4 +1,4 @@
-"""After `--alone`, a former majority that was only paused is stopped or reported."""
+"""If the old majority turns out to be alive after `--alone`, it is shut down or reported."""
 
 from pathlib import Path
 
@@ -23,7 +23,7 @@ ME = Member(0, b"the new disk id.")
 
 
 def go_alone(machine: Machine, me: Member = ME) -> None:
-    """Do to a stopped machine's fake stores what `force_new_cluster` does to real ones."""
+    """Apply the equivalent of `force_new_cluster` to a stopped machine's fake stores."""
     alone = Configuration(frozenset((me,)))
     for partition, directory in machine.directories.items():
         store = FakeStorage(directory.disk, alone)
@@ -59,7 +59,7 @@ def test_a_former_majority_exits_when_it_reaches_the_new_store(tmp_path: Path) -
 
 
 def test_a_former_member_exits_although_its_link_to_the_survivor_is_idle(tmp_path: Path) -> None:
-    """Only leaders send to a standby, so no other replica notices that its connection to one is half-open."""
+    """Only leaders send to a standby, so a follower does not notice that its connection to the standby is half-open."""
     store = Store(tmp_path, 3)
     standby = Machine(store, 3, "10.0.0.4")
     store._join(standby, store.machines[0])

@@ -1,4 +1,4 @@
-"""What operators see of a real store of `madkv start` as it grows, and then loses its majority."""
+"""Metrics, status output and client notices of a real `madkv start` store as it grows and then loses its majority."""
 
 import json
 import re
@@ -45,7 +45,8 @@ def test_metrics_status_and_notices_of_machines(tmp_path: Path) -> None:
         third.end()
         line = f"{third.address} is down; the store survives no further loss"
         wait_until(lambda: line in get_json(url, "/cluster.json")[1]["ailments"])
-        wait_until(lambda: f"unwell: {line}" in madkv("status", "--dir", tmp_path / "2").stdout)  # a peer responds
+        # Machine 2 is down, so one of its peers responds
+        wait_until(lambda: f"unwell: {line}" in madkv("status", "--dir", tmp_path / "2").stdout)
 
         first.end()
         second.end()

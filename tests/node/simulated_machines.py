@@ -36,7 +36,7 @@ PORT = 3777
 
 @attrs.define
 class NodeDirectory:
-    """A node's directory: real small files, and a fake store."""
+    """A node's directory, with real metadata files and a fake store."""
 
     path: Path
     identity: Identity
@@ -51,7 +51,7 @@ class NodeDirectory:
 
 
 class Machine:
-    """A host with a data directory. It also stands in for the process of its nodes."""
+    """A simulated host with a data directory. It also acts as the `Process` that hosts its nodes."""
 
     tls = tls_files = None
     connections_max = CONNECTIONS_MAX
@@ -114,7 +114,9 @@ class Machine:
         self.reactor = None
 
     def move(self, ip: str) -> None:
-        """Give this stopped machine another IP address. Packets to the old one are lost, unless it is taken over."""
+        """Change a stopped machine's IP address. Packets to the old address are dropped, unless another machine has
+        it.
+        """
         if not any(each.reactor and each.ip == self.ip for each in self.store.machines):
             self.store.internet.dark.add(self.ip)
         self.ip = ip
@@ -187,7 +189,7 @@ class Store:
             self.world.step()
 
     def until_healthy(self, *down: Machine) -> None:
-        """Wait until all other machines are voters, follow a leader, reach each other, and are published correctly."""
+        """Wait until all machines except `down` are connected voters with a leader and a correct published address."""
         machines = [each for each in self.machines if each not in down]
 
         def is_healthy(machine: Machine) -> bool:

@@ -1,4 +1,4 @@
-"""A simulated machine keeps its place against a process on a copy of its directory."""
+"""A process started on a copy of a simulated machine's directory does not displace the original."""
 
 from pathlib import Path
 
@@ -34,7 +34,7 @@ def test_a_clone_exits_and_stays_out_while_the_original_restarts(store: Store, w
     assert not is_accepted(clone)
     store.internet.cut.clear()
     original.kill()
-    clone.start()  # as a supervisor would
+    clone.start()  # restart it, as a supervisor would
     assert clone.exit_message.startswith(COPY)
     store.run(5)
     original.start()
@@ -44,7 +44,7 @@ def test_a_clone_exits_and_stays_out_while_the_original_restarts(store: Store, w
 def test_an_old_copy_does_not_replace_a_machine_that_is_down(store: Store) -> None:
     founder, _, original = store.machines
     clone = original.clone("10.0.1.1")
-    founder.kill()  # The next leaders append entries that the copy lacks.
+    founder.kill()  # This forces elections, and the new leaders append entries that the copy lacks.
     founder.start()
     store.until_healthy()
     for host in original.hosts:
@@ -89,7 +89,7 @@ def test_a_restart_after_a_power_loss_is_not_a_clone(store: Store, name: str) ->
 
 
 def test_a_copy_can_force_a_new_cluster(tmp_path: Path) -> None:
-    """That gives it a new disk id."""
+    """Forcing a new cluster assigns a new disk id, to which the recorded refusal does not apply."""
     errors: list[Exception] = []
     old, new = (CloneGuard(tmp_path, Identity("c", "m.1", disk * 16), errors.append, False) for disk in (b"o", b"n"))
     old.exit("why")

@@ -20,14 +20,14 @@ def stop_all(store: Store) -> None:
 
 @pytest.mark.parametrize("advertises", [True, False], ids=["machines", "peers that advertise nothing"])
 def test_host_names_outlive_ip_addresses(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, advertises: bool) -> None:
-    """As on Kubernetes. In a rolling restart, each peer first appears at the IP address that it connects from."""
+    """This mimics Kubernetes. During a rolling restart, each peer is first seen at its connection's source address."""
     if not advertises:
         monkeypatch.setattr(PeerLinks, "_machine_fields", lambda self: b"")
     monkeypatch.setattr("madkv.node.discovery.Discovery.search", lambda self: None)
     store = Store(tmp_path, 3, named=True)
     for machine in store.machines:
         machine.kill()
-        store.run(1.5)  # Its peers back off, so it connects first.
+        store.run(1.5)  # Let the peers back off, so that the restarted machine connects first.
         machine.start()
         store.until_healthy()
     stop_all(store)
@@ -51,7 +51,7 @@ def test_machines_swap_addresses(tmp_path: Path, taken_from: tuple[int, ...]) ->
 
 
 def test_swapped_machines_outlast_a_leader_of_846bc90(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """That version moves one machine at a time, and passes the conflict on as a refusal of the registration."""
+    """That release moves one machine at a time, so it sees an address conflict and rejects the registration."""
     refused = []
 
     async def follow_machine(registrar: Registrar, place: tuple[int, int], address: Address) -> None:
@@ -85,7 +85,7 @@ def test_a_machine_takes_the_address_of_one_that_is_down(tmp_path: Path) -> None
 
 @pytest.mark.parametrize("told_of", [{1: 0, 2: 0}, {0: 1, 1: 2, 2: 3, 3: 4}], ids=["star", "chain"])
 def test_all_addresses_change_at_once(tmp_path: Path, told_of: dict[int, int]) -> None:
-    """Each machine but one is told of a single peer, and needs that only once."""
+    """Every machine but one is given a single seed address, and does not need it on later restarts."""
     store = Store(tmp_path, len(told_of) + 1)
     machines = store.machines
     stop_all(store)

@@ -1,4 +1,4 @@
-"""How commands find the store on their machine, and its certificate."""
+"""How commands locate the local store and its certificate."""
 
 import socket
 from collections.abc import Iterator
@@ -20,7 +20,7 @@ from tests.processes import ROOT, free_address, madkv_refusal
 
 @pytest.fixture
 def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A documented directory with a certificate. Nothing listens at the default address."""
+    """A directory on the search path, containing a certificate. Nothing listens at the default address."""
     for module in (certificates, local_store):
         monkeypatch.setattr(module, "PLACES", (str(tmp_path / "missing"), str(tmp_path)))
     monkeypatch.setattr(local_store, "DEFAULT_SERVER", free_address())
@@ -54,7 +54,7 @@ def test_every_documented_directory_is_searched() -> None:
 def test_the_address_and_certificate_come_from_a_documented_directory(root: Path) -> None:
     assert located(None) == (local_store.DEFAULT_SERVER, None)
     address = free_address()
-    (root / "ADDRESSES").write_text(f"{address}\n")  # release 846bc90
+    (root / "ADDRESSES").write_text(f"{address}\n")  # as written by release 846bc90
     assert located(None) == (address, root)
     record(root, moved := free_address())
     assert located(None) == (moved, root)

@@ -11,7 +11,7 @@ from tests.raft.group import ELECTION, Group, Node, member, members, without
 
 
 def group_of(old: tuple[int, ...], new: tuple[int, ...]) -> tuple[Group, Node, Configuration]:
-    """Return a group with the old voters, its leader 1, and the joint configuration that leads to the new voters."""
+    """Return a group with the `old` voters, its leader (node 1), and the joint configuration for changing to `new`."""
     group = Group(max(*old, *new), learners=set(new) - set(old))
     leader = group.elect(1)
     return group, leader, leader.core.configuration.enter_joint(members(*new))
@@ -73,7 +73,7 @@ def test_one_set_alone_elects_no_leader(candidate: int, isolated: tuple[int, int
 
 
 def test_a_committed_joint_configuration_is_not_stable() -> None:
-    """A leadership transfer postpones the second entry. The leader appends it when the transfer has failed."""
+    """A leadership transfer postpones the final configuration entry, which is appended once the transfer fails."""
     group, leader, joint = group_of((1,), (1, 2, 3))
     index = leader.core.propose_configuration(joint)
     assert leader.core.transfer_leadership(member(3))
@@ -91,7 +91,7 @@ def test_a_leaving_leader_completes_the_change_and_steps_down() -> None:
 
 
 def test_a_dead_learner_gets_no_vote() -> None:
-    """It responded an instant ago, and has the whole log."""
+    """The learner is not promoted, even though it has the whole log and responded just before it died."""
     group, leader, joint = group_of((1,), (1, 2, 3))
     leader.core.leading.request_configuration(joint)
     group.run(ELECTION, without(2))
@@ -111,7 +111,7 @@ def test_the_voters_do_not_shrink_to_a_dead_quorum() -> None:
 
 
 def test_a_repeated_request_accepts_the_replies_to_the_first() -> None:
-    """Otherwise a change would starve on a network that is slower than the caller's retries."""
+    """Otherwise a change would starve whenever the round-trip time exceeds the caller's retry interval."""
     group, leader, joint = group_of((1,), (1, 2, 3))
     leader.core.leading.request_configuration(joint)
     group.collect()
@@ -156,7 +156,10 @@ CHANGES = [
 @pytest.mark.parametrize("is_permanent", [False, True])
 @pytest.mark.parametrize(("old", "new"), CHANGES)
 def test_any_member_may_crash_at_any_step(old: tuple[int, ...], new: tuple[int, ...], is_permanent: bool) -> None:
-    """Only a sole voter, old or new, has to come back. The leader restarts too, so an election must succeed."""
+    """A crash may be permanent unless the member is the sole voter of the old or new configuration.
+
+    The leader is restarted too, so the group must be able to elect a new one.
+    """
     for victim in {*old, *new} - ({1} if is_permanent and (1,) in (old, new) else set()):
         for steps in count():
             group, leader, joint = group_of(old, new)
@@ -166,7 +169,7 @@ def test_any_member_may_crash_at_any_step(old: tuple[int, ...], new: tuple[int, 
                 group.restart(number)
             reaches = without(victim) if is_permanent else without()
             group.settle(reaches)
-            # Two passes, because a leaving voter that wins steps down when it has completed the change.
+            # Make two passes: an outgoing voter may win, and then step down once it has completed the change.
             for candidate in 2 * sorted({*old, *new} - ({victim} if is_permanent else set())):
                 if not group.leaders:
                     for node in group.nodes.values():

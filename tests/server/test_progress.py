@@ -1,4 +1,4 @@
-"""No request overtakes one that waits: claims, and turns that meet locks, on a real state machine."""
+"""Waiting requests are never overtaken. Tests claims, and how turns interact with locks, on a real state machine."""
 
 from typing import Any
 
@@ -46,7 +46,7 @@ class Caller(Client):
         self.sequence = 0
 
     def write(self, *writes: tuple[int, bytes, bytes], turn: int = 0) -> list[Any]:
-        """Send writes, the first of them in `turn`. Return their outcomes, or nothing if they have to wait."""
+        """Send writes, the first of which uses `turn`. Return their outcomes, or an empty list if they are blocked."""
         numbered = [(kind, self.sequence + at, key, value) for at, (kind, key, value) in enumerate(writes, 1)]
         turns = turns_field([(self.sequence + 1, turn)] if turn else [])
         self.sequence += len(writes)
@@ -57,7 +57,7 @@ class Caller(Client):
         return [each for answer in self.answers() for each in decode_outcomes(answer[b"outcomes"], count)]
 
     def take_turn(self, key: bytes, *, writes: bool = True, renew: bool = False) -> list[Any]:
-        """Request turn 1 for a key. Return the values of each response so far."""
+        """Request turn 1 for a key. Return the values from each response received so far."""
         request = read_request(codec.TURN_VERSION, [key], 1, {key_range(key): writes})
         assert request is not None
         self.send(request[0], request[1] + (field(b"renew", b"True") if renew else b""))
@@ -84,7 +84,7 @@ class ProgressTest(SynchronousTestCase):
         self.clock.pump([POLL_SECONDS] * round(seconds / POLL_SECONDS))
 
     def prepare(self, number: int, checks: Checks, *written: bytes, by: Caller | None = None) -> bytes | None:
-        """Prepare a transaction, in its turn if `by` is given. Return the conflicting key, if any."""
+        """Prepare a transaction, using the turn of the client `by` if given. Return the conflicting key, if any."""
         txn = PreparedTransaction(TransactionId(7, 1, number), 1, checks, [Change(key, b"new") for key in written])
         (outcome,) = (by or self.others).write((PREPARE, b"k", encode_prepare(txn)), turn=int(by is not None))
         return decode_verdict(outcome).conflict
@@ -96,7 +96,7 @@ class ProgressTest(SynchronousTestCase):
         self.settle(RESOLVE_COMMIT, TransactionId(7, 1, number))
 
     def attach(self, key: bytes, ttl_ms: int) -> tuple[bytes, Checks]:
-        """Attach a key to a new lease. Return the lease, and a read set with the key."""
+        """Attach a key to a new lease. Return the lease, and a read set that contains the key."""
         (lease,) = self.one.write((GRANT, key, encode_number(ttl_ms)))
         self.one.write((TRANSACT, key, encode_transaction(Checks(), [Change(key, b"held", decode_number(lease))])))
         checks = Checks()
@@ -177,7 +177,7 @@ class ProgressTest(SynchronousTestCase):
         self.assertEqual(self.settle(QUERY_STATUS, TransactionId(0, self.two.session, 1)), b"\0")
 
     def test_the_retry_of_a_commit_keeps_its_outcome_during_a_turn(self) -> None:
-        """After a conflict, its client would abort the participants of a committed transaction."""
+        """If the retry reported a conflict, the client would abort the participants of a committed transaction."""
         commit = COMMIT, b"k", encode_commit([1], Checks(), [Change(b"k", b"1")])
         self.two.write(commit)
         self.one.take_turn(b"k")

@@ -1,4 +1,4 @@
-"""The liveness check, on the pairs of victim and adversary that starve without the leader's help."""
+"""Runs the liveness check on victim and adversary pairs in which the victim would starve without fair scheduling."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""What the status says about machines, lost quorums, and clusters that grew from the nodes `m` and `s0`."""
+"""Status reporting for machines, lost quorums, and clusters that grew from the unnumbered nodes `m` and `s0`."""
 
 from collections.abc import Collection
 from typing import Any
@@ -18,7 +18,7 @@ ALONE = ". After a permanent loss, stop a surviving machine and start it once wi
 
 
 class Store:
-    """The responses of a store's nodes, for a real survey. Machine N is at kvN:1."""
+    """Canned node responses to feed to a real `Survey`. Machine N is at kvN:1."""
 
     def __init__(self, count: int, voters: int, leader: int | None = 0, partitions: int = 1) -> None:
         groups = ["m", *(f"s{partition}" for partition in range(partitions))]
@@ -124,7 +124,7 @@ def test_separate_servers_without_a_majority_are_named_with_their_addresses() ->
 def test_no_level_and_no_upgrade_is_shown_without_a_majority() -> None:
     store = Store(3, 3, leader=None)
     assert health.level_lines(store.poll([1, 2]).statuses) == ["format level 4"]
-    for group in ("m", "s0"):  # after a restart
+    for group in ("m", "s0"):  # as just after a restart
         store.change(f"{group}@kv0:1", applied=0, level=1)
     cluster = store.poll([1, 2])
     assert health.level_lines(cluster.statuses) == []

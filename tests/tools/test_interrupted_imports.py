@@ -10,7 +10,7 @@ from tests.processes import ROOT
 
 
 def import_raises(error, module, directory):
-    """Run a tool whose import of attrs raises an error. Return its exit status and stderr."""
+    """Run a tool, making its import of attrs raise `error`. Return the exit status and stderr."""
     for name in ("attr", "attrs"):
         (directory / f"{name}.py").write_text(f"raise {error}")
     env = os.environ | {"PYTHONPATH": str(directory)}

@@ -45,7 +45,7 @@ STOP = b"~stop"
 
 
 async def transfer_rate(managers: str, accounts: list[bytes], clients: int, seconds: float) -> float:
-    """Return how many transfers per second this many clients make between two accounts."""
+    """Return the transfers per second that this many clients achieve between two accounts."""
 
     async def move(txn: AsyncTransaction) -> None:
         for key, amount in zip(accounts, (-1, 1), strict=True):
@@ -94,7 +94,7 @@ def transact_until_stopped(managers: str, accounts: list[bytes], shared: bytes, 
 
 
 def read_from_afar(managers: str, accounts: list[bytes], repeats: int) -> dict[str, list[float]]:
-    """Return the durations of each kind of snapshot. Raises MadKVError if one is inconsistent or fails."""
+    """Time each kind of snapshot read over delayed connections. Raises MadKVError if one fails or is inconsistent."""
     delay_connections(DELAY_SECONDS)
 
     def check(pairs: dict[bytes, bytes] | dict[bytes, bytes | None]) -> None:

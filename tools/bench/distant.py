@@ -11,7 +11,7 @@ LOOPBACK = "127.0.0.1"
 
 
 def delay_connections(seconds: float) -> None:
-    """Delay the data of every later blocking connection by `seconds` in each direction."""
+    """Delay traffic by `seconds` in each direction on all blocking connections opened from now on."""
     loop, resolve = asyncio.new_event_loop(), socket.getaddrinfo
     threading.Thread(target=loop.run_forever, daemon=True).start()
 

@@ -20,12 +20,12 @@ from tools.harness.cluster import Cluster, measure_on_cluster
 COMMAND = "./justw bench::semaphores"
 FEW = 10
 RATIO_MIN = 0.7
-"""Lower bound on the throughput with many waiters, relative to that with FEW."""
+"""The minimum throughput with many waiters, as a fraction of the throughput with FEW waiters."""
 FILES_PER_WAITER = 10
 
 
 async def throughput(managers: str, waiters: int, count: int, seconds: float) -> float:
-    """Return acquisitions per second, measured from when every waiter has connected and held a permit once."""
+    """Return acquisitions per second. Measurement starts once every waiter has connected and held a permit."""
     acquisitions = 0
     is_running = True
 

@@ -1,4 +1,4 @@
-"""The calls of the liveness simulation. Each competes for the same few keys, and can be a victim or an adversary."""
+"""The workloads of the liveness simulation. All contend for the same few keys, as either victim or adversary."""
 
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
@@ -12,12 +12,12 @@ if TYPE_CHECKING:
     from madkv.client.api import DeferredTransaction
 
 MANY = TURN_RANGES_MAX + 4
-"""More keys or ranges than a turn can list."""
+"""A number of keys or ranges that exceeds the limit for one turn."""
 HOT, LEASED, LOCK, ACCOUNT = b"hot", b"leased", b"lock", b"money"
 
 
 class Calls:
-    """One client's calls. `prefixes` has a key prefix for each partition, starting with the hot one."""
+    """One client's calls. `prefixes` has a key prefix for each partition, starting with the contended partition."""
 
     def __init__(self, host: ClientHost, number: int, prefixes: list[bytes]) -> None:
         self._host = host
@@ -26,7 +26,8 @@ class Calls:
         self._here = prefixes[0]
         self._hot = self._here + HOT
         self._own = self._rng.choice(prefixes[1:]) + b"own%d" % number
-        self._lock = self._here + LOCK + b"%d@%d" % (number, host.world.now_ns)  # a killed client keeps its lock
+        # unique, because a killed client does not release its lock
+        self._lock = self._here + LOCK + b"%d@%d" % (number, host.world.now_ns)
         self._many = [self._hot + b"%d" % each for each in range(MANY)]
 
     def _value(self) -> bytes:
@@ -38,7 +39,7 @@ class Calls:
         return slept
 
     async def _update(self, reads: list[bytes], writes: list[bytes], seconds: float = 0.0) -> None:
-        """Run a transaction. The first key that it reads selects the coordinator."""
+        """Run a transaction. The first key that it reads determines the coordinator."""
 
         async def update(txn: "DeferredTransaction") -> None:
             await gatherResults([txn.get(key) for key in reads])
@@ -71,7 +72,7 @@ class Calls:
     # --- Transactions -------------------------------------------------------------------------------------------------
 
     async def read_at_participant(self) -> None:
-        """Hold shared locks on the hot key and a leased one."""
+        """Hold shared locks on the hot key and on a leased key."""
 
         async def read(txn: "DeferredTransaction") -> None:
             txn.put(self._own, self._value())
@@ -101,11 +102,11 @@ class Calls:
         await self._update([], [self._hot, self._rng.choice(self._many)])
 
     async def long_function(self) -> None:
-        """Update the hot key, using most of a turn."""
+        """Update the hot key in a transaction function that runs for most of its turn."""
         await self._update([self._hot, *self._rng.choice(([], [self._own]))], [self._hot], 0.6 * TURN_SECONDS_MAX)
 
     async def too_long_function(self) -> None:
-        """Waste every turn."""
+        """Run a transaction function that always outlasts its turn."""
         await self._update([self._hot, self._own], [self._hot], 1.2 * TURN_SECONDS_MAX)
 
     async def many_keys(self) -> None:
@@ -147,7 +148,7 @@ class Calls:
         _check_total(await self._host.client.get_many(self._audited))
 
     async def audit(self) -> None:
-        """Read the same keys in a transaction."""
+        """Read the hot key and all accounts in a transaction."""
 
         async def read(txn: "DeferredTransaction") -> dict[bytes, bytes | None]:
             return dict(zip(self._audited, await gatherResults([txn.get(key) for key in self._audited]), strict=True))
@@ -157,7 +158,7 @@ class Calls:
     # --- Locks and leases ---------------------------------------------------------------------------------------------
 
     async def lock(self) -> None:
-        """Take and release a lock that no other client wants, with the hot key attached."""
+        """Acquire an uncontended lock, attach the hot key to it, and release it."""
         async with self._host.client.lock(self._lock, 60) as lock:
             await lock.put(self._hot, self._value())
 
@@ -172,7 +173,7 @@ class Calls:
             await self._host.client.transact(attach)
 
     async def expire(self) -> None:
-        """Write a key with a TTL, and wait until that value is gone."""
+        """Write a key with a TTL, and wait until the value has expired or been overwritten."""
         client, key, value = self._host.client, self._here + LEASED, self._value()
         await client.put(key, value, 1)
         while await client.get(key) == value:
@@ -191,6 +192,6 @@ QUICK: tuple[Call, ...] = (
     *(Calls.many_keys, Calls.many_ranges, Calls.transfer, Calls.scan, Calls.get_many, Calls.audit),
     *(Calls.lock, Calls.lease),
 )
-"""The calls that fit into a turn even if their client is slow."""
+"""The calls that finish within one turn even on a slow client."""
 VICTIMS = (*QUICK, Calls.long_function, Calls.expire)
 ADVERSARIES = (*QUICK, Calls.long_function, Calls.too_long_function)

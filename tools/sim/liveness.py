@@ -1,8 +1,9 @@
 """The liveness check: in a healthy cluster, every call finishes within a bound, whatever the other clients do.
 
-A victim issues random calls, while adversaries repeat theirs on the same keys without a pause. The adversaries stop
-only after the victim has finished, so a call that they can starve exceeds the bound. Their own calls are checked too.
-Some clients are slow, and some are killed in the middle of a call. docs/guarantees.md states the bound.
+A victim issues random calls, while each adversary repeats one call on the same keys in a tight loop. The adversaries
+stop only after the victim has finished, so any call that they can starve will exceed the bound. The adversaries' own
+calls are checked too. Some clients are slow, and some are killed in the middle of a call. docs/guarantees.md states the
+bound.
 """
 
 from collections import Counter
@@ -26,14 +27,14 @@ from tools.sim.world import ScheduledCall
 
 CALL_SECONDS_MAX = 10.0
 CALL_WRITES_MAX = 40
-"""The bound for one call: its duration, and the writes that it adds to the logs of all groups."""
+"""The bounds on one call's duration, and on the number of writes that it appends to all groups' logs."""
 COMPETITORS_MAX = 8
 SLOW_SECONDS = 0.025
 """The additional network delay of a slow client, in each direction."""
 KILL_CHANCE = 0.15
 """Probability that a simulation kills an adversary, which may leave a transaction prepared."""
 VICTIM_STEPS = 4000
-"""The victim starts no further call after this many events."""
+"""The number of simulation events after which the victim stops issuing calls."""
 
 
 class CountingGroup(NodeGroup):
@@ -43,7 +44,7 @@ class CountingGroup(NodeGroup):
         super().__init__(*arguments)
         self.tuning, self._scan_page_pairs = Tuning(), 1000
         self.writes: Counter[int] = Counter()
-        self._clients: dict[int, int] = {}  # by session
+        self._clients: dict[int, int] = {}  # maps each session to its client number
 
     def _count(self, operation: Operation, outcome: Result) -> None:
         if self.is_managers:
@@ -125,7 +126,7 @@ class LivenessSimulation(ClusterSimulation):
     group_type = CountingGroup
 
     def __init__(self, seed: int, victims: Sequence[Call] = VICTIMS, adversaries: Sequence[Call] = ()) -> None:
-        """By default, the seed selects the calls of the adversaries."""
+        """Set up the simulation. Unless `adversaries` is given, the seed selects their calls."""
         super().__init__(seed)
         rng = self.world.rng
         self._victims = victims
@@ -135,7 +136,7 @@ class LivenessSimulation(ClusterSimulation):
         """A key prefix in each partition, in random order."""
         self.calls = 0
         self.longest = 0.0, 0
-        """The highest duration and the highest number of log writes among the calls that the bound covers."""
+        """The longest duration and the largest number of log writes of any call that is subject to the bound."""
 
     def _shape(self) -> tuple[int, int, int]:
         return *self.world.rng.choice(((2, 1), (3, 1), (3, 1), (2, 3))), 1
@@ -189,7 +190,7 @@ class LivenessSimulation(ClusterSimulation):
         self._until(lambda: self.world.now >= until, 2 * seconds + 1, lambda: "no time passes")
 
     def _stop(self, competitors: list[Competitor]) -> None:
-        """Let these clients finish their current calls. An exempt call need not finish."""
+        """Let these clients finish their current calls, except for calls that are exempt from the bound."""
         for each in competitors:
             each.is_stopping = True
         bounded = [each for each in competitors if each.kind is not Calls.too_long_function]
@@ -197,4 +198,4 @@ class LivenessSimulation(ClusterSimulation):
 
 
 def _ignore(*_: object) -> None:
-    """Do nothing: these clients record no history, and suffer no faults."""
+    """Do nothing: these clients record no history, and no faults are injected into them."""

@@ -1,4 +1,4 @@
-"""Mutations of how machines find each other at new addresses, and keep clones out."""
+"""Mutations of peer discovery after address changes, and of clone detection."""
 
 from tools.mutations.mutation import Mutation
 

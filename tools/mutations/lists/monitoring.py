@@ -1,4 +1,4 @@
-"""Mutations of what operators see: the status, and readiness."""
+"""Mutations of status reporting and the readiness probe."""
 
 from tools.mutations.mutation import Mutation
 
