@@ -24,7 +24,9 @@ STALLED_TICKS = 2 * ELECTION_TICKS
 if the other disks are faster.
 """
 SLOW_TICKS_MAX = 20 * ELECTION_TICKS
-"""Longest commit latency of a disk that is slow rather than hung, about 12 s. Nothing waits longer for a commit."""
+"""The longest commit latency at which a disk counts as slow rather than hung, about 12 s. No timeout allows more than
+this for a commit.
+"""
 
 assert HEARTBEAT_TICKS * 3 <= ELECTION_TICKS
 assert IDLE_HEARTBEAT_TICKS * 2 < ELECTION_TICKS and IDLE_HEARTBEAT_TICKS < COALESCED_TICKS_MAX
@@ -38,16 +40,16 @@ class Bounds:
     append_entries: int = 1024
     """Limits per Append. The entry that reaches a limit is included, so `append_bytes` may be exceeded."""
     in_flight_bytes: int = 8 * MIB
-    """Flow-control window: unacknowledged entries per peer."""
+    """The flow-control window: the maximum size of the unacknowledged entries sent to one peer."""
     ready_bytes: int = MIB
     ready_entries: int = 2048
     """Limits on all Appends in one Ready; the last Append may exceed them. Reading an entry from disk takes about 5 us,
     so an unbounded Ready for eight lagging peers could outlast an election timeout.
     """
     apply_bytes: int = MIB
-    """Committed entries per Ready."""
+    """The limit on the size of the committed entries in one Ready."""
     tail_bytes_kept: int = 8 * MIB
-    """Recent persisted entries that stay cached in memory. The cache may temporarily be a quarter larger."""
+    """The size of the in-memory cache of recently persisted entries. The cache may temporarily be a quarter larger."""
 
 
 DEFAULT_BOUNDS = Bounds()

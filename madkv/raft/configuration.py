@@ -52,7 +52,9 @@ class Configuration:
     members: frozenset[Member] = attrs.field(init=False, eq=False, repr=False)
     """Voters and learners."""
     voter_sets: tuple[frozenset[Member], ...] = attrs.field(init=False, eq=False, repr=False)
-    """The sets in each of which a quorum needs a majority: the old and the new voters, or just the voters."""
+    """The voter sets in which a quorum needs a majority: both the old and the new voters in a joint configuration, and
+    otherwise just the voters.
+    """
 
     def __attrs_post_init__(self) -> None:
         voters = self.voters

@@ -138,7 +138,7 @@ class RaftCore(ReplicaState):
         self._following = Following(self)
         self.leading: Leadership | None = None
         """The leader's state, or None in any other role."""
-        self._last_round = 0  # the last heartbeat round of earlier leaderships
+        self._last_round = 0  # the last heartbeat round of earlier terms as the leader
         self._draw = draw
         self._timeout = STARTUP_ELECTION_TICKS + draw(CAMPAIGN_RETRY_TICKS)
         self._pre_votes: dict[Member, bool] = {}
@@ -344,8 +344,8 @@ class RaftCore(ReplicaState):
     def _may_campaign(self) -> bool:
         """Return whether the disk is healthy and this replica is a voter. An uncommitted removal is disregarded.
 
-        Suppose member 1 of two appends its own removal and crashes before 2 has the entry. 2 needs the vote of 1, which
-        1 must reject because its log is longer. Unless 1 campaigns, neither can win (dissertation, section 4.2.2).
+        Suppose A, one of two voters, appends its own removal and crashes before B has the entry. B needs A's vote,
+        which A must deny because its log is longer. Unless A campaigns, neither can win (dissertation, section 4.2.2).
         """
         if self.stalled_ticks >= STALLED_TICKS or self.lost_index:
             return False  # Its vote could not be persisted, or must not count.
@@ -363,8 +363,8 @@ class RaftCore(ReplicaState):
         if term > self.term:
             self.set_hard_state(HardState(term, None))
         if was_leading is not None or leader is not None:
-            # A newer term alone does not reset the election timer: its candidate may be unelectable while this replica
-            # is not.
+            # A newer term alone does not reset the election timer: the candidate may be unable to win an election that
+            # this replica could win.
             self.elapsed = 0
         self._timeout = self._draw_timeout()
         self._votes.clear()
@@ -424,7 +424,7 @@ class RaftCore(ReplicaState):
         granted = (
             message.campaign_term > self.term
             and not self._has_live_leader()
-            # The reply would be held until that vote, which may be decisive, is sent.
+            # The reply would be held until the pending vote is sent, and that vote may decide the election.
             and not self._is_persisting_vote
             and not self.lost_index
             and self.log.is_up_to_date(message.last_index, message.last_term)

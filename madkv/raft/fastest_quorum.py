@@ -7,10 +7,10 @@ from madkv.raft.state import ReplicaState
 
 
 class FastestQuorum:
-    """The voters that were first to respond to the leader's last broadcast, just enough of them for a quorum.
+    """The smallest quorum of voters that were first to respond to the leader's last broadcast.
 
-    Contacting only these halves the work of leader and followers. The leader must broadcast again regularly, since one
-    of them may have failed or slowed down.
+    Contacting only these voters halves the work of the leader and the followers. The leader must still broadcast
+    regularly, since one of them may have failed or slowed down.
     """
 
     def __init__(self, state: ReplicaState) -> None:

@@ -116,7 +116,7 @@ class Following:
             self._agreed_term, self._agreed_index, self._claimed_index = self._state.term, 0, 0
 
     def _refuse(self, message: Append) -> None:
-        """Reject an Append, with a hint at the highest entry that could still match.
+        """Reject an Append, with a hint that names the highest entry that could still match.
 
         The hinted entry is within the log, and its term does not exceed the Append's `previous_term`.
         """

@@ -48,7 +48,7 @@ class Leadership:
     _release: Callable[[list[Hashable], int], None]
     """Receives confirmed reads and their read index."""
     _last_round: int
-    """The last heartbeat round of this replica's earlier leaderships."""
+    """The last heartbeat round of this replica's earlier terms as the leader."""
 
     def __attrs_post_init__(self) -> None:
         """Assume leadership: append a no-op and send the first heartbeats."""
@@ -160,9 +160,9 @@ class Leadership:
         """Try to give up leadership if the local disk is stalled. Return whether this replica stepped down.
 
         Such a leader could stay in office forever, since heartbeats need no disk and the followers can commit without
-        it. It yields only if they have done so and its own disk has taken twice as long as theirs: when all disks are
-        equally slow, an election only costs time. The followers must also be able to elect a leader without its vote.
-        It does not campaign again until its disk makes progress.
+        it. It yields only if the followers have committed without it and its own disk has taken twice as long as
+        theirs, because an election only wastes time when all disks are equally slow. The followers must also be able to
+        elect a leader without its vote. After yielding, the replica does not campaign until its disk makes progress.
         """
         state = self._state
         late_ticks = state.stalled_ticks - max(STALLED_TICKS, 2 * self._commit_ticks)
@@ -194,7 +194,10 @@ class Leadership:
     # --- Membership changes and leadership transfer -------------------------------------------------------------------
 
     def request_configuration(self, configuration: Configuration) -> None:
-        """Propose a configuration once the voters that it needs reply to a new heartbeat. The caller must retry."""
+        """Propose a configuration once the voters needed to commit it have replied to a new heartbeat.
+
+        The request may expire, so the caller must repeat it.
+        """
         state, pending = self._state, self._pending_change
         if configuration.voters == state.configuration.voters and not configuration.is_joint:
             self.propose_configuration(configuration)
@@ -301,7 +304,7 @@ class Leadership:
             if message.match_index >= self._broadcast_end:
                 self._write_quorum.responded(message.sender)
             if progress.flow is Flow.SNAPSHOT and message.match_index + 1 >= log.first_index:
-                progress.replicate()  # An earlier stream did complete, and the log continues from its snapshot.
+                progress.replicate()  # An earlier stream completed after all, and the log continues from its snapshot.
             if self.successor == message.sender:
                 self._finish_transfer(message.sender)
             self.count_acknowledgements()

@@ -148,9 +148,10 @@ class RaftLog:
     def snapshot_installed(self, snapshot_index: int, *, keeps_suffix: bool) -> None:
         """Adopt a snapshot that the disk has installed.
 
-        `keeps_suffix` means that this log contained the snapshot's last entry, so later entries are retained. Those
-        already handed to the disk are still on it. But if the snapshot's last entry had not been handed over, the disk
-        has discarded its log, and the later entries must still be written: acknowledgements may be waiting for them.
+        `keeps_suffix` means that this log contained the snapshot's last entry, so later entries are retained. Entries
+        that were already handed to the disk are still there. But if the snapshot's last entry had not been handed over,
+        the disk has discarded its log, and the later entries must still be written: acknowledgements may be waiting for
+        them.
         """
         assert self._reader.snapshot_index == snapshot_index
         if not keeps_suffix or self.taken_index < snapshot_index:

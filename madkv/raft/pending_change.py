@@ -1,4 +1,4 @@
-"""A membership change that the leader holds back until the members that it relies on have shown that they are alive."""
+"""A membership change that the leader defers until the members needed to commit it have proved to be alive."""
 
 from collections.abc import Mapping
 
@@ -13,8 +13,8 @@ from madkv.raft.state import ReplicaState
 class PendingChange:
     """A configuration that waits for the replies to one heartbeat round.
 
-    A configuration takes effect when it is appended, and cannot be withdrawn. Having responded recently is therefore
-    not enough: a learner that died since then would get a vote.
+    A configuration takes effect as soon as it is appended, and cannot be withdrawn. A recent response is therefore not
+    enough evidence: a learner that has died since then would be promoted to voter.
     """
 
     configuration: Configuration

@@ -15,7 +15,7 @@ from madkv.raft.state import ReplicaState
 
 
 class ReadIndex:
-    """The pending reads of one leadership, and the heartbeat rounds that confirm them."""
+    """The pending reads of one term as the leader, and the heartbeat rounds that confirm them."""
 
     def __init__(
         self,
@@ -37,7 +37,9 @@ class ReadIndex:
         self.rounds: deque[tuple[int, int, list[Hashable]]] = deque()
         """Rounds that await a quorum, oldest first: (round, read index, reads)."""
         self.round = last_round
-        """The latest heartbeat round. Numbering continues across this replica's leaderships, so none is reused."""
+        """The latest heartbeat round. Numbering continues across this replica's terms as the leader, so no number is
+        reused.
+        """
         self.broadcast_round = 0
         """The latest round that was sent to all peers."""
         self.quorum = FastestQuorum(state)
@@ -61,8 +63,8 @@ class ReadIndex:
         """Start one heartbeat round for all waiting reads, unless an earlier round is still unconfirmed.
 
         The round goes only to the peers that responded fastest to the last periodic heartbeat. If one of them has
-        failed, the reads wait a few ticks for the next one. Under write load these are probably not the peers that
-        receive the batches, since the others are less busy.
+        failed, the reads wait a few ticks for the next one. Under write load, the selected peers are probably not the
+        ones that receive the batches, since those are busier.
 
         A read must never join a round that was already sent. Suppose round 7 is sent, a new leader commits a write, and
         then a read arrives and joins round 7. The replies predate the write, and would release a stale read.

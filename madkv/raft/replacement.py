@@ -2,12 +2,12 @@
 
 A replica that has lost its disk is a new member (`configuration.Member`). The old member is removed first, so that the
 group stops counting on the lost disk as early as possible. The new member joins as a learner and is promoted once it
-has caught up; any earlier, it could only delay commits (dissertation, section 4.2.1).
+has caught up, since promoting it earlier could only delay commits (dissertation, section 4.2.1).
 
 A group grows by two voters, and only once both have caught up. An even number of voters tolerates no more failures than
-the odd number below it, yet needs one more acknowledgement per write. Two voters even become unavailable if either
-fails. With joint consensus (format level 5), the voters therefore change from one odd set to the next in a single
-transition. Without it they change one at a time, through an even number.
+the odd number below it, yet needs one more acknowledgement per write. A group of two voters even becomes unavailable if
+either one fails. With joint consensus (format level 5), the voters therefore change from one odd set to the next in a
+single transition. Without it they change one at a time, through an even number.
 """
 
 from collections.abc import Callable, Collection
@@ -29,10 +29,10 @@ def next_step(
     unless its machine has `left`. `joint` allows joint configurations.
     """
     if configuration.is_joint:
-        return None  # The leader completes it by itself.
+        return None  # The leader completes a joint configuration automatically.
     voters, learners = configuration.voters, configuration.learners
     numbers = {*left, *(member.replica for member in wanted.members)}
-    # These leave in a joint transition: unlike a lost disk, they may still contribute to a quorum.
+    # These voters leave through a joint transition: unlike a lost disk, they may still contribute to a quorum.
     outgoing = {voter for voter in voters if joint and (voter.replica in left or voter in wanted.learners)}
     for gone in sorted(learners):
         if gone.replica in numbers and gone not in wanted.members:

@@ -66,9 +66,10 @@ class ReplicaState:
 
     @property
     def peers_may_be_writing(self) -> bool:
-        """Whether peers may be silent only because they are writing what this disk is writing or has just written.
+        """Whether peers may be silent only because they are still writing the same entries as this disk.
 
-        All disks receive a batch at about the same time, and may be equally slow. Peers get twice this disk's time.
+        All disks receive a batch at about the same time, and may be equally slow. Peers are allowed twice the time that
+        this disk took.
         """
         return 0 < self.stalled_ticks <= SLOW_TICKS_MAX or self.ticks < self._peers_done_tick
 

@@ -80,7 +80,7 @@ class Report:
     notes: list[str] = attrs.Factory(list)
     """Findings that are unusual but harmless, and how the next start handles them."""
     damage: dict[str, Damage] = attrs.Factory(dict)
-    """Keyed by `what`, in order of discovery."""
+    """The damage found, keyed by `what`, in order of discovery."""
 
     def damaged(self, what: str, first: str = "") -> None:
         """Count one occurrence of `what`. Only the first occurrence's location is kept."""
@@ -425,7 +425,10 @@ class _TableChecker:
 
 
 def _raise_if_system_error(error: Exception) -> None:
-    """Raise Unavailable if the system denied a resource. A corrupt length field can also cause a MemoryError."""
+    """Raise Unavailable if the system denied a resource.
+
+    A MemoryError alone is not conclusive, because a corrupt length field can also cause one.
+    """
     if isinstance(error, lmdb.Error):
         if is_system_error(error):
             raise Unavailable(f"{DATA_FILE} cannot be read: {error}") from None

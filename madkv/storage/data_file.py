@@ -26,7 +26,9 @@ from madkv.storage.records import Damaged
 FULL_FRACTION = 0.9
 """Writes are rejected above this fraction of the map, since LMDB needs free space even to delete."""
 FILE_AHEAD_BYTES = 256 << 20
-"""The file is kept this much longer than LMDB needs, as a sparse hole, so a file that is too short was truncated."""
+"""The file is kept this much longer than LMDB needs, with a sparse hole at the end. A file that is too short must
+therefore have been truncated.
+"""
 SIZE_CHECK_BYTES = 32 << 20
 """How much the file may grow between two size checks. Its headroom is always larger than this."""
 READERS_MAX = 126
@@ -184,7 +186,10 @@ def _reserve(path: Path, size: int) -> None:
 
 
 def room(path: Path) -> str:
-    """Describe the free disk space for an error message. LMDB reports a partly written page as an I/O error."""
+    """Describe the free disk space for an error message.
+
+    This helps because LMDB reports a page that was only partly written as a generic I/O error.
+    """
     try:
         disk = os.statvfs(path)
     except OSError as error:

@@ -127,7 +127,7 @@ class Directory:
         os.close(self._lock)
 
     def restrict(self) -> None:
-        """Deny other users access to the directory and its files, except where those belong to another user."""
+        """Deny other users access to the directory and its files. Paths that belong to another user are skipped."""
         for path in (self.path, *self.path.iterdir()):
             with suppress(PermissionError, FileNotFoundError):
                 path.chmod(path.stat().st_mode & 0o700)
@@ -180,7 +180,7 @@ class Directory:
                 f"{self.path} holds {min(names)} but no {IDENTITY_FILE}: it is not a MadKV directory, "
                 "or files are missing"
             )
-        # New or never completed: other nodes know at most its disk id.
+        # The directory is new or was never completed, so other nodes know at most its disk id.
         creating = self.path / CREATING_FILE
         creating.touch()
         _sync_directory(self.path)

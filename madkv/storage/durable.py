@@ -57,8 +57,8 @@ COMMIT_PAGES, RECORD_PAGES = 32, 8
 per record, which exceeds the depth of any tree of this size. A page is 4 KiB on most systems and 16 KiB on Apple's.
 """
 REMOVED_ENTRIES_MAX = 512
-"""Compacted entries that one commit deletes, or twice the number of its new entries if that is more. Deleting a long
-log is thus spread over several short commits, and the table still does not grow.
+"""The maximum number of compacted entries that one commit deletes, or twice the number of its new entries if that is
+more. Deleting a long log is thus spread over several short commits, and the table still does not grow.
 """
 TABLES = (b"meta", b"log.0", b"log.1", b"pairs.0", b"sessions.0", b"pairs.1", b"sessions.1")
 HARD_STATE_KEY, META_KEY, IDENTITY_KEY = b"hard_state", b"meta", b"identity"
@@ -213,11 +213,11 @@ class DurableStorage(StoredState):
         return int(pages * self.file.page_bytes)
 
     def open_pairs(self) -> tuple[Iterator[tuple[bytes, bytes]], Callable[[], None]]:
-        """Return all pairs as of `applied_index` or later, and a function that closes the read transaction. Call it
-        soon.
+        """Return all pairs as of `applied_index` or later, and a function that closes the read transaction.
 
-        The pairs come from the tables that the reactor thread uses, since the overlay is relative to those. (A snapshot
-        may just have replaced them, with `installed` still pending; this transaction still contains them.)
+        Close the transaction promptly. The pairs come from the tables that the reactor thread uses, since the overlay
+        is relative to those. If a snapshot has just replaced these tables and `installed` is still pending, this
+        transaction can still read them.
         """
         txn = self._env.begin()
         return self._records(txn, self._pairs_table), txn.abort
@@ -231,9 +231,9 @@ class DurableStorage(StoredState):
             return list(self._records(txn, table))
 
     def _records(self, txn: Any, table: Any) -> Iterator[tuple[bytes, bytes]]:
-        """Yield all records of a table.
+        """Yield all records of a table. Raises Damaged.
 
-        Raises Damaged, also if there are fewer records than LMDB's count: branch pages have no checksums.
+        Finding fewer records than LMDB's count is also treated as damage, because branch pages have no checksums.
         """
         count = 0
         with self._reading(), txn.cursor(db=table) as cursor:
@@ -400,8 +400,8 @@ class DurableStorage(StoredState):
     # --- Opening ------------------------------------------------------------------------------------------------------
 
     def _identity(self) -> bytes:
-        """Return the record that ties the data to its IDENTITY file. It always says layout 1, whatever the file
-        says.
+        """Return the record that ties the data to its IDENTITY file. The record always has layout 1, regardless of the
+        layout in the file.
         """
         return attrs.evolve(self._directory.identity, layout=1).to_json().encode()
 
@@ -504,7 +504,8 @@ class DurableStorage(StoredState):
 
 
 def _growth_max(batch: Batch, removed: int, page_bytes: int) -> int:
-    """Return an upper bound on the bytes that a commit adds to the file. A flush always forces a size check instead.
+    """Return an upper bound on the bytes that a commit adds to the file. For a flush, return a value that forces a size
+    check instead.
 
     A commit copies every page on the path to each added or deleted record, and adds overflow pages for long values.
     """

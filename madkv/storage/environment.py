@@ -20,11 +20,13 @@ from madkv.storage.pages import used_bytes
 from madkv.storage.records import Damaged
 
 MAP_BYTES = 1 << 40
-"""Address space, not disk space: the file grows with its content."""
+"""The normal size of the memory map. It reserves address space, not disk space: the file grows with its content."""
 MAP_BYTES_MIN = 1 << 30
 """The smallest map with which a store starts."""
 MANAGER_MAP_BYTES = 1 << 28
-"""A manager stores no pairs, so it leaves the address space to the servers in its process."""
+"""The size of a manager's map. A manager stores no pairs, so it leaves the address space to the servers in its
+process.
+"""
 MAP_STEP_BYTES = 1 << 26
 KEPT_BYTES = 1 << 30
 """Address space that is left free for the rest of the process."""

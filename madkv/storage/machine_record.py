@@ -1,4 +1,4 @@
-"""The machine record: the MACHINE file, which says what the data directory of `madkv start` is.
+"""The machine record: the MACHINE file, which describes the data directory of `madkv start`.
 
 It is JSON with the fields of `MachineRecord`, and is replaced atomically. Only the process that holds the directory's
 lock writes it. Unknown fields are ignored, and release 846bc90 ignores the whole file.
@@ -37,25 +37,27 @@ class MachineRecord:
     """A machine's durable identity and configuration."""
 
     address: Address
-    """The address at which it last served, as the operator typed it. It may be a wildcard."""
+    """The address at which the machine last served, as the operator typed it. It may be a wildcard."""
     tls: TLSMode
     cluster: str = attrs.field(default="", validator=instance_of(str))
-    """Empty until all of its nodes have a store."""
+    """The cluster id; empty until all of the machine's nodes have a store."""
     number: int = attrs.field(default=0, validator=instance_of(int))
-    """The replica number of all of its nodes."""
+    """The replica number that all of the machine's nodes share."""
     partitions: int = attrs.field(default=1, validator=instance_of(int))
     peers: Mapping[int, Address] = attrs.field(factory=dict)
     """The other machines' advertised addresses by number, as their operators typed them."""
     listen: Address | None = None
     """The listen address, if the operator gave one."""
     names: tuple[str, ...] = attrs.field(default=(), validator=deep_iterable(instance_of(str)))
-    """Further host names and IP addresses for its certificate."""
+    """Additional host names and IP addresses for the machine's certificate."""
     is_founder: bool = attrs.field(default=True, validator=instance_of(bool))
-    """Whether it bootstrapped its cluster."""
+    """Whether this machine bootstrapped its cluster."""
     join: tuple[Address, ...] | None = ()
-    """The --join with which it joined. None if that is unknown, because it joined under release 846bc90."""
+    """The --join addresses that the machine joined with; None if they are unknown because it joined under release
+    846bc90.
+    """
     invitation: str = attrs.field(default="", validator=instance_of(str))
-    """A digest of the invitation with which it joined."""
+    """A digest of the invitation that the machine joined with."""
 
     def to_json(self) -> str:
         """Return the content of the file."""
@@ -109,7 +111,7 @@ class RecordFile:
         self._lock = Lock()
 
     def update(self, **changes: Any) -> None:
-        """Change these fields durably. The write is skipped if nothing is new. Raises OSError."""
+        """Update these fields durably. The write is skipped if nothing has changed. Raises OSError."""
         with self._lock:
             self.record = attrs.evolve(self.record, **changes)
             if self._root is not None and self.record != self._written:

@@ -58,7 +58,7 @@ class _Overlay:
 
     def __init__(self) -> None:
         self.values: dict[bytes, bytes | None] = {}
-        """None is a tombstone."""
+        """The changed values by key. None is a tombstone."""
         self.has_removed = False
         """Whether this overlay has ever held a tombstone."""
         self._keys: list[bytes] = []  # sorted; lacks the keys added since the last scan
@@ -160,7 +160,7 @@ class OverlaidPairs:
         empty = self._empty
         near = before if reverse else start  # the start of the current run of tombstones
         while True:
-            passed = TOMBSTONE_RUN - 1  # Record the first one immediately: in a queue it extends an earlier run.
+            passed = TOMBSTONE_RUN - 1  # Record the first tombstone immediately: in a queue, it extends an earlier run.
             if near is not None:
                 low, high = empty.around(near)
                 start, before = (start, low) if reverse else (high, before)
@@ -176,7 +176,7 @@ class OverlaidPairs:
                 if passed % TOMBSTONE_RUN == 0:
                     far = key if reverse else key + b"\0"
                     if far not in (empty.add(far, near) if reverse else empty.add(near, far)):
-                        break  # An earlier walk has traversed the next ones.
+                        break  # An earlier walk has already traversed the tombstones that follow.
             else:
                 return
 

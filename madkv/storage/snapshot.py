@@ -15,8 +15,8 @@ from madkv.raft.configuration import Configuration
 
 CHUNK_BYTES = 1 * MIB
 CHUNK_RECORDS = 4096
-"""Bounds the time to build a chunk, during which the leader serves no requests. CHUNK_BYTES alone would allow tens of
-thousands of small records.
+"""The maximum number of records in a chunk. It bounds the time to build a chunk, during which the leader serves no
+requests. CHUNK_BYTES alone would allow tens of thousands of small records.
 """
 PAIRS = 0
 SESSIONS = 1

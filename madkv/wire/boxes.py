@@ -121,7 +121,7 @@ class Rest(bytearray):
         self._needed = next_field_end(self)
 
     def joined(self, data: bytes, bytes_max: int) -> bytes | None:
-        """Append data. If it is worth reparsing, return the whole buffer and clear it; otherwise return None.
+        """Append data. If the buffer is now worth reparsing, return its contents and clear it; otherwise return None.
 
         A buffer over `bytes_max` is always returned, so that the parser rejects it.
         """

@@ -37,7 +37,7 @@ def encode_changes(entries: list[Entry]) -> bytes:
 
 
 def decode_changes(data: bytes) -> list[Entry]:
-    """Decode what `encode_changes` returned. Raises ProtocolError for other data."""
+    """Decode the output of `encode_changes`. Raises ProtocolError if the data is malformed."""
     entries: list[Entry] = []
     at, end = 0, len(data)
     try:
@@ -74,7 +74,9 @@ class WatchRange:
         self.seconds = seconds
         """How long the server waits for a change."""
         self.keys: list[bytes] | None = None
-        """The only keys whose locks delay a response without `seconds`; None for all keys of the range."""
+        """The keys whose locks may delay the response to a request without `seconds`; None for all keys in the
+        range.
+        """
 
     def __contains__(self, key: bytes) -> bool:
         return self.start <= key and (self.before is None or key < self.before)

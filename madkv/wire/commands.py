@@ -225,8 +225,8 @@ class Turn(amp.Command):
     each covering the keys with start <= key < before. `turn` is a number chosen by the client, unique to the
     transaction on this connection. The turn is released when a Write names it in `turns`, or after 0.25 s. To release
     it earlier, send this command with `turn` alone. The PREPARE and COMMIT of a cross-partition transaction do not
-    release it. `shared` lists those of the ranges that the transaction only reads, which others may still lock for
-    reading.
+    release it. `shared` lists the ranges that the transaction only reads; other transactions may still take shared
+    locks on them.
 
     With `renew`, the server executes the writes that it has deferred, and then restarts the turn ahead of those queued
     behind it. The response has no `outcomes` if the turn was not renewed in time. As a one-way request, `renew` only
@@ -286,7 +286,7 @@ class Watch(amp.Command):
     `index`, which the page already reflects.
 
     If the response has `more`, the server has not scanned all changes yet: send the next request immediately. Otherwise
-    it has all changes that took effect before the request.
+    the response includes all changes that took effect before the request.
 
     With `after` and without `seconds`, the server does not wait for a change. But if a prepared cross-partition
     transaction will write to the range, the server waits until it is resolved, or responds with Busy after a second.
@@ -316,8 +316,8 @@ class GetMap(amp.Command):
 class Register(amp.Command):
     """For managers: register a server, and return the keys that it owns. Servers repeat this request periodically.
 
-    `cluster` is empty if the server's disk is empty. `has_vote` says whether the server believes itself a voter of its
-    group. `first` is the group's initial configuration, absent until all replicas have registered. `wanted` is the
+    `cluster` is empty if the server's disk is empty. `has_vote` says whether the server believes that it is a voter of
+    its group. `first` is the group's initial configuration, absent until all replicas have registered. `wanted` is the
     target configuration, and `left` lists the replica numbers that must no longer be members. `addresses` has
     comma-separated NODE=HOST:PORT for the group's other replicas, with their p2p ports, and for managers that have
     moved.
@@ -354,10 +354,10 @@ class Move(amp.Command):
 class Join(amp.Command):
     """For managers: add a machine with an empty disk to the cluster. Idempotent.
 
-    `disk` is 16 random bytes that the machine stores, and `address` is shared by all its nodes. The machine must accept
-    connections there, but must not respond yet. The response has the replica number of its nodes, the number of
-    partitions, and the managers' initial configuration, encoded as in `madkv.raft.configuration`. With `replaces`,
-    the disk takes the place of a lost one at the same address.
+    `disk` is 16 random bytes that the machine stores, and `address` is shared by all its nodes. The machine must
+    already accept connections at that address, but must not respond on them yet. The response contains the replica
+    number of its nodes, the number of partitions, and the managers' initial configuration, encoded as in
+    `madkv.raft.configuration`. With `replaces`, the disk takes the place of a lost one at the same address.
     """
 
     arguments, response, errors = _call(
@@ -371,8 +371,8 @@ class Certify(amp.Command):
     """For the machine that issued an invitation: enrol a joining machine or client.
 
     The caller presents a self-signed certificate, which permits no other request. `password` is the invitation's
-    password. The response has a certificate for the caller's key or, for a `machine`, the key of the store's CA. With
-    `release`, a machine whose start was refused returns the invitation instead.
+    password. The response contains a certificate for the caller's key or, for a `machine`, the key of the store's CA.
+    With `release`, a machine whose start was refused gives the invitation back instead.
     """
 
     arguments, response, errors = _call("password, machine: Boolean, release: Boolean? -> pem", errors.Rejected)
@@ -416,7 +416,7 @@ class Backup(amp.Command):
 class TransferLeader(amp.Command):
     """For the leader of any group: transfer the leadership to the replica with this number.
 
-    The response is sent once that replica is the leader, and has its term. The request fails with Rejected if the
+    The response is sent once that replica is the leader, and contains its term. The request fails with Rejected if the
     replica is not a member, is lagging, or is not elected in time.
     """
 
@@ -426,8 +426,8 @@ class TransferLeader(amp.Command):
 class RaiseLevel(amp.Command):
     """For the leader of any group: raise the group to this format level, if its level is lower.
 
-    The response has the resulting level. The request fails with Rejected if a member does not support the level or does
-    not respond.
+    The response contains the resulting level. The request fails with Rejected if a member does not support the level or
+    does not respond.
     """
 
     arguments, response, errors = _call("level: Integer -> level: Integer", errors.Rejected)
@@ -444,8 +444,8 @@ class PeerHello(amp.Command):
     lists the `managers`.
 
     Machines also exchange their advertised `address`, and the id and age of their `incarnation`. If the peer is
-    connected to another process with this disk id, the response has its address (`rival`) and `is_older`, and the
-    connection closes.
+    connected to another process with this disk id, the response contains that process's address (`rival`) and
+    `is_older`, and the connection closes.
     """
 
     arguments, response, errors = _call(
@@ -481,7 +481,7 @@ class News(amp.Command):
 
 
 class Introduce(amp.Command):
-    """Identify a manager and its options to another during bootstrap. Return the initial configuration, if any."""
+    """Announce a manager and its options to a peer during bootstrap. Return the initial configuration, if any."""
 
     arguments, response, errors = _call(
         "replica: Integer, disk, ports, age: Integer, settings: Blob -> replica: Integer, disk, seen, cluster, first?",

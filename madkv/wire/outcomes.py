@@ -25,14 +25,18 @@ class AskAgain:
 
 
 ASK_AGAIN = AskAgain()
-"""The outcome is missing from this response, because it did not fit or the write is blocked. Resend immediately."""
+"""A placeholder for an outcome that is missing from this response, because it did not fit or the write is blocked. The
+client must resend the request immediately.
+"""
 _PLAIN = (False, True, None, None, None, ASK_AGAIN)
 
 Outcome = bool | bytes | MadKVError | AskAgain | None
 
 
 def encode_outcomes(outcomes: Sequence[bool | int | bytes | MadKVError | AskAgain | None]) -> bytes:
-    """Encode the outcomes of writes or gets. Locked, and values beyond VALUE_BYTES_MAX, become ASK_AGAIN."""
+    """Encode the outcomes of writes or gets. Locked errors, and values beyond a total of VALUE_BYTES_MAX, are encoded
+    as ASK_AGAIN.
+    """
     kinds = bytearray()
     parts: list[bytes] = []
     bytes_left = VALUE_BYTES_MAX
@@ -62,9 +66,11 @@ def encode_outcomes(outcomes: Sequence[bool | int | bytes | MadKVError | AskAgai
 
 
 def answer_writes(tag: bytes, outcomes: Sequence[bool | int | bytes | MadKVError | AskAgain | None]) -> bytes:
-    """Encode the response to Write. It has the field `unexecuted` if no write with ASK_AGAIN was executed.
+    """Encode the response to Write. It includes the field `unexecuted` if none of the writes answered with ASK_AGAIN
+    was executed.
 
-    Without that field, a write would keep its sequence number while waiting for a lock, and its session would fill up.
+    Without that field, a write would have to keep its sequence number while it waited for a lock, and the session's
+    window would fill up.
     """
     data = encode_outcomes(outcomes)
     if (
@@ -76,13 +82,15 @@ def answer_writes(tag: bytes, outcomes: Sequence[bool | int | bytes | MadKVError
 
 
 def take_write_outcomes(answer: Box, count: int) -> list[Outcome]:
-    """Invert `answer_writes`. A write that was not executed and must be resent has the outcome Locked."""
+    """Decode the output of `answer_writes`. A write that was not executed and must be resent has the outcome Locked."""
     outcomes = decode_outcomes(codec.take_answer_blob(answer, b"outcomes"), count)
     return [Locked() if each is ASK_AGAIN else each for each in outcomes] if b"unexecuted" in answer else outcomes
 
 
 def decode_outcomes(data: bytes, count: int) -> list[Outcome]:
-    """Decode `count` outcomes. Their errors are returned, not raised. Raises ProtocolError for other data."""
+    """Decode `count` outcomes. Errors among them are returned, not raised. Raises ProtocolError if the data is
+    malformed.
+    """
     kinds = data[:count]
     if len(kinds) < count or max(kinds) > _AGAIN:
         raise ProtocolError("a list of outcomes has an invalid count or kind")

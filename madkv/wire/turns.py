@@ -14,7 +14,7 @@ from madkv.wire.pages import BOUND_BYTES_MAX
 Range = tuple[bytes, bytes]
 """All keys with start <= key < before."""
 Footprint = dict[Range, bool]
-"""The keys and ranges that a request accesses, each with True if it writes them, or False if it only reads them."""
+"""The keys and ranges that a request accesses, mapped to True if it writes them and to False if it only reads them."""
 
 
 def key_range(key: bytes) -> Range:
@@ -23,7 +23,9 @@ def key_range(key: bytes) -> Range:
 
 
 def condensed(footprint: Footprint) -> Footprint:
-    """Return a footprint that fits into a turn: this one, or else the single range that spans it."""
+    """Return a footprint that fits into a turn: the given one if it is small enough, and otherwise the single range
+    that spans it.
+    """
     if len(footprint) <= TURN_RANGES_MAX:
         return footprint
     return {(min(footprint)[0], max([before for _, before in footprint])): any(footprint.values())}
@@ -45,7 +47,10 @@ def read_request(takes_writes: int, keys: list[bytes], turn: int, ranges: Footpr
 
 
 def take_values(answer: Box, keys: list[bytes]) -> dict[bytes, bytes | None] | None:
-    """Return the response's values, all from one point in time. Some may be missing. None: request the turn again."""
+    """Return the values in a response, which are all from one point in time. Some keys may be missing.
+
+    Return None if the turn has not started and must be requested again.
+    """
     if b"outcomes" not in answer:
         return None
     outcomes = decode_outcomes(codec.take_answer_blob(answer, b"outcomes"), len(keys))

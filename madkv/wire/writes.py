@@ -16,8 +16,8 @@ TRANSACT, GRANT, RENEW, REVOKE, DELETE_RANGE, RAISE_TOKEN = range(4, 10)
 PREPARE, COMMIT, ADD, PUT_FOR = range(10, 14)
 """Kinds of writes. The numbers are part of the encoding and never change.
 
-The second line was introduced in format level 3, and the third in level 4. `madkv.wire.two_phase` describes PREPARE and
-COMMIT, and `madkv.wire.transactions` the others.
+TRANSACT to RAISE_TOKEN were introduced in format level 3, and PREPARE to PUT_FOR in level 4. `madkv.wire.two_phase`
+describes PREPARE and COMMIT, and `madkv.wire.transactions` the others.
 """
 _NAMES = "put swap delete transact grant renew revoke delete_range raise_token prepare commit add put_for"
 KINDS = dict(enumerate(_NAMES.split(), PUT))
@@ -91,7 +91,7 @@ def turns_field(turns: list[tuple[int, int]]) -> bytes:
 
 
 def take_turns(data: bytes) -> dict[int, int]:
-    """Invert `turns_field`. Raises InvalidArgument."""
+    """Decode the output of `turns_field`. Raises InvalidArgument."""
     try:
         pairs = [each.split(b":") for each in data.split(b",")]
         return {int(sequence): int(turn) for sequence, turn in pairs}
@@ -100,7 +100,9 @@ def take_turns(data: bytes) -> dict[int, int]:
 
 
 def decode_writes(data: bytes, at: int = 0) -> tuple[Writes, int]:
-    """Decode the writes at offset `at`. Return them and their end offset. Raises ValueError for other data."""
+    """Decode the writes at offset `at`, and return them with their end offset. Raises ValueError if the data is
+    malformed.
+    """
     try:
         begin = at
         session, floor, count = _HEAD.unpack_from(data, at)

@@ -58,7 +58,8 @@ def spans(steps: Sequence[Step]) -> dict[Value, Span]:
             times.setdefault(expects, Times(expects)).add(step)
     by_call = sorted(times.values(), key=lambda each: each.called)
     calls = [each.called for each in by_call]
-    # The two earliest returns of each suffix and the two latest calls of each prefix: one may be the value's own.
+    # Keep the two earliest returns of each suffix and the two latest calls of each prefix, because one of the two may
+    # belong to the value itself.
     none: tuple[Times, ...] = ()
     returns = list(accumulate(reversed(by_call), _two_earliest, initial=none))[::-1]
     by_return = sorted(times.values(), key=lambda each: each.returned)

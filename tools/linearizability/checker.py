@@ -34,7 +34,9 @@ from tools.linearizability.lines import show
 from tools.linearizability.step import Mark, Step
 
 CONFIGURATIONS_MAX = 1_000_000
-"""Configurations cached per key, at about 200 bytes each. Beyond this, the verdict is UNDECIDED."""
+"""The maximum number of configurations cached per key, at about 200 bytes each. Beyond this, the verdict is
+UNDECIDED.
+"""
 STEPS_PER_DEADLINE_CHECK = 256
 """Search steps between deadline checks."""
 
@@ -101,8 +103,9 @@ def check(
 
 
 def scan_fault(operation: Operation) -> str | None:
-    """Describe an ordering or bounds error in a Scan's response, or return None. This needs no knowledge of the
-    store.
+    """Describe an ordering or bounds error in a Scan's response, or return None.
+
+    This check needs no knowledge of the store's contents.
     """
     if operation.kind != "SCAN" or operation.returned_ns is None:
         return None
@@ -219,7 +222,7 @@ class _Item(NamedTuple):
     expects: int
     leaves: int
     expires: float = math.inf
-    """The return time of an optional write. Steps called later cannot precede it."""
+    """The return time of an optional write. Steps that were called after this time cannot precede the write."""
 
 
 def _items(steps: Iterable[Step]) -> list[_Item] | None:
@@ -307,9 +310,9 @@ def _check_from(steps: Sequence[Step], initial: bytes | Mark | None, out_of_time
 class _Search:
     """Depth-first search for a valid order of items. Items are sorted by return time and referred to by index.
 
-    An item *enters* the search once the earliest return among the unplaced items reaches its call. (A multi-step item
-    may return before its call, in which case its return counts.) Until then it cannot be placed next, and it blocks no
-    other item.
+    An item *enters* the search once the earliest return among the unplaced items reaches its call time. (In a
+    multi-step item, the return time may precede the call time, in which case the return time is used.) Until then it
+    cannot be placed next, and it blocks no other item.
     """
 
     def __init__(self, items: list[_Item]) -> None:
@@ -345,7 +348,8 @@ class _Search:
                     if out_of_time() or len(seen) > CONFIGURATIONS_MAX:
                         return Verdict.UNDECIDED
                 while entered < count and (not pending or enters[entered] <= items[pending[0]].returned):
-                    # An optional write may enter too late: after a placed item that was called after its return.
+                    # Skip an optional write that returned before an already placed item was called: it is too late to
+                    # place it.
                     if items[entry[entered]].expires >= latest_call:
                         insort(pending, entry[entered])
                     entered += 1
@@ -398,7 +402,8 @@ class _Search:
             elif leaves == cell and (
                 (expects == _PRESENT and cell == _UNSEEN) or (expects == _ANY and cell in self.idle)
             ):
-                # Wherever it could be placed later, the items that follow would accept the content without it.
+                # Placing it now is safe: at any later position, the items that follow it would also accept the content
+                # without it.
                 immediate.append(place)
             else:
                 candidates.setdefault((expects, leaves, -1), place)
@@ -423,7 +428,11 @@ class _Search:
         return max(self.items[place].called for place in places)
 
     def _without(self, pending: list[int], places: list[int]) -> list[int]:
-        """Return the items still pending after placing these, dropping optional writes that had to precede them."""
+        """Return the items that remain pending once the items in `places` are placed.
+
+        Optional writes that returned before one of those items was called are dropped, because they could only have
+        been placed earlier.
+        """
         called = self._called(places)
         return [place for place in pending if place not in places and self.items[place].expires >= called]
 

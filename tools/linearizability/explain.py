@@ -26,9 +26,9 @@ from tools.linearizability.lines import show
 from tools.linearizability.step import Mark, Step
 
 DEAD_ENDS_MAX = 6
-"""The most failing orders to describe individually. Beyond this, one summary sentence replaces them."""
+"""The maximum number of failing orders to describe individually. Beyond this, one summary sentence replaces them."""
 SHOWN_BYTES = 32
-"""Bytes shown of a long value."""
+"""The number of bytes of a long value that are shown."""
 
 OutOfTime = Callable[[], bool]
 Chosen = Callable[[Step], bool]

@@ -7,7 +7,9 @@ from tools.linearizability.history import Operation
 
 
 class Mark(enum.Enum):
-    """Special values for a step's `expects` and `leaves` and for initial content, besides bytes and None (absent)."""
+    """Special values that can appear in a step's `expects` and `leaves`, or as the initial content, in addition to
+    bytes and None (absent).
+    """
 
     ANY = "matches any content"
     PRESENT = "matches any value but not absence"
