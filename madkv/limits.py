@@ -17,7 +17,9 @@ AMP_VALUE_BYTES_MAX = 65_535
 BOX_BYTES_MAX = 2 * MIB
 """The maximum size of one box, including names and lengths. A larger box closes its connection."""
 BOX_FIELDS_MAX = 128
-"""Without this limit, a box of tiny fields would take much longer to parse than one of large fields."""
+"""The maximum number of fields in a box. Without this limit, a box of tiny fields would take much longer to parse than
+one of large fields.
+"""
 BOX_SECONDS_MAX = 30.0
 """How long a box may remain incomplete before its connection is closed."""
 

@@ -13,9 +13,9 @@ class NodeId(NamedTuple):
     """Identifies one manager or server of a cluster."""
 
     partition: int | None
-    """None for a manager."""
+    """The partition number; None for a manager."""
     replica: int | None
-    """None for the unnumbered node of a single-replica group."""
+    """The replica number; None for the unnumbered node of a single-replica group."""
 
     @property
     def group(self) -> str:

@@ -5,8 +5,8 @@ only forms when all of its managers are empty at the same time. Each manager pol
 the peer's disk id, which is random and survives crashes, and the disks that the peer has *seen*. A manager decides on
 the first configuration once every peer has seen exactly the same disks as itself.
 
-A response from every peer is not enough. If a manager responds to a second one, loses its disk, and then responds to a
-third, those two would decide on different groups.
+A response from every peer is not enough. Suppose A responds to B, loses its disk, and then responds to C with a new
+disk id. B and C would decide on different groups.
 
 A manager learns a peer's disk id only from responses to its own requests, and has at most one request outstanding per
 peer. So a delayed message cannot resurrect a lost disk.

@@ -1,5 +1,4 @@
-"""The cluster state that the managers replicate, with its queries and validation. `placement` applies changes to it. No
-I/O.
+"""The managers' replicated cluster state, with its queries and validation. `placement` modifies it. No I/O.
 
 It holds the settings, the partition map, and a *slot* for each replica number of each partition and of the managers
 (`MANAGERS`), which records that replica's disk.

@@ -54,8 +54,8 @@ class LoggedState:
         return self._replayed
 
     def why_unavailable(self) -> str | None:
-        """Return why this manager is unavailable if the cluster is bootstrapped but it has not applied that entry yet;
-        otherwise None.
+        """If the cluster is bootstrapped but this manager has not applied the `Found` entry yet, return what it is
+        waiting for. Otherwise return None.
         """
         if self._applied.founded is not None or (state := self.latest()).founded is None:
             return None

@@ -1,5 +1,4 @@
-"""The managers' state machine: applies placement and membership operations to the cluster state, and persists it. No
-I/O.
+"""The managers' state machine: applies placement and membership operations to the cluster state. No I/O.
 
 `ClusterFSM` is to the managers' group what `StateMachine` is to a server group: only log entries change it, identically
 on every manager. A slot (see `cluster_state`) goes through these states:
@@ -14,8 +13,8 @@ that clients refresh their map.
 
 A joining *machine* gets a number, and the slot with that number in every group, all on one disk and at one address. It
 starts as a *standby*: its replicas are learners. `Appoint` promotes two of a group's standbys at a time, which keeps
-the number of voters odd. `Remove` deletes all of a machine's slots, which frees its number and bans its disks for good.
-Where it was a voter, either a standby is promoted or `Dismiss` demotes another replica.
+the number of voters odd. `Remove` deletes all of a machine's slots, which frees its number and permanently bans its
+disks. In each group in which the machine was a voter, either a standby is promoted or `Dismiss` demotes another voter.
 """
 
 import struct

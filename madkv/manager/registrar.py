@@ -44,7 +44,7 @@ class RegisterRequest:
     """The arguments of the Register command."""
 
     cluster: str
-    """Empty if the server's disk is empty."""
+    """The id of the cluster that the server's disk belongs to; empty if the disk is empty."""
     api_port: int
     p2p_port: int
     register: Register

@@ -100,7 +100,7 @@ class ManagerFactory(RPCServerFactory):
         super().__init__(clock, node, b"", status)
         self.times = {name: Histogram() for name in ("get_map", "register", "replace_disk", "move", "join", "remove")}
         self.registrar: Registrar | None = None
-        """None until the managers have bootstrapped."""
+        """The request handlers; None until the managers have bootstrapped."""
         self.why_unavailable: Callable[[], str | None] = lambda: None
         """A function that returns why a restarted manager has no partition map yet, or None."""
 

@@ -6,11 +6,11 @@ acknowledged. A node of a machine concludes that it is a clone in three cases:
 * It has a new address, and another process with its disk id responds at the previous one. It checks this before it
   talks to any peer, so older versions are protected too.
 * A peer is connected to an older process with its disk id (`Link.rival_of`).
-* It has a new address or has had a rival, and the leader finds that it has lost acknowledged entries. This catches a
-  copy that starts while the original is down.
+* The leader finds that it has lost acknowledged entries, and it either has a new address or has already encountered
+  another process with its disk id. This catches a copy that starts while the original is down.
 
-It then writes the COPY file and exits. Without that file, a supervisor would keep restarting the clone until the
-original is down for a moment.
+The clone then writes the COPY file and exits. Without that file, a supervisor would keep restarting the clone, and one
+restart would eventually succeed while the original was briefly down.
 """
 
 from collections.abc import Callable

@@ -40,7 +40,7 @@ class Setup:
     """A node's position in its group, its ports and its directory."""
 
     partition: int
-    """MANAGERS for a manager."""
+    """The partition number, or MANAGERS for a manager."""
     replica: int | None
     """The zero-based replica number. None for a sole replica, which is named after its group."""
     port: int

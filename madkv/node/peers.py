@@ -18,10 +18,11 @@ A replica tries these addresses for a peer, and PeerHello confirms its identity:
 3. its advertised or else last confirmed address, which survives restarts (`address_cache`);
 4. addresses reported by managers or other peers, or found by `discovery`.
 
-A replica that was down while machines joined has them neither in its options nor in its log, and one of them may be the
-leader. So the PeerHello response lists the other replicas' addresses, which lets the new machines connect to it. It
-treats these non-members as *guests*: each gets its own link, which lasts as long as its incoming connection. A replica
-is also a guest if the link for its number reaches a different disk, such as a replaced disk that is running again.
+A replica that was down while machines joined finds them neither in its options nor in its log, yet one of them may be
+the leader. The PeerHello response therefore lists the other replicas' addresses, so that the new machines can connect
+to the stale replica. That replica treats such non-members as *guests*: each guest gets its own link, which lasts as
+long as the guest's incoming connection. A replica is also a guest if the link for its number reaches a different disk,
+such as a replaced disk that is running again.
 
 If two replicas disagree, one of them is misconfigured. A replica that no peer has accepted yet and that a majority of
 its group rejects is at fault, and exits. Any other replica logs the mismatch and retries.

@@ -52,8 +52,8 @@ class DiskWork:
     _events: Events
     _tuning: Tuning
     _on_done: Callable[[Exception | None], None]
-    """Called once a job and its follow-up have finished, possibly before `begin` returns. The argument is None, or a
-    fatal error.
+    """Called once a job and its follow-up have finished, possibly before `begin` returns. The argument is None on
+    success, and otherwise the fatal error.
     """
 
     def __attrs_post_init__(self) -> None:

@@ -7,8 +7,8 @@ from madkv.replica.interfaces import FSM
 CLOCK_TICKS_MAX = 2
 """While leases exist, the leader reads its clock at least once per this many ticks."""
 STOPPED_SECONDS = 0.3
-"""A longer gap between two clock readings means that the process was paused. The excess does not count against
-leases.
+"""A gap longer than this between two clock readings means that the process was paused. The excess does not count
+towards the TTLs of leases.
 """
 
 

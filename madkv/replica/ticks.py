@@ -3,8 +3,8 @@
 While work is in progress, the timer fires on every tick. Otherwise it is set for the next deadline, and the ticks in
 between are delivered in bulk: when the timer fires, or earlier if an event arrives.
 
-After the process was paused, it cannot know which messages it missed, so it never delivers more ticks than the timer
-was set for.
+A process that has been paused cannot know what it missed in the meantime, so the timer never delivers more ticks than
+it was set for.
 """
 
 from collections.abc import Callable

@@ -53,7 +53,9 @@ class ServerContext(RPCServerFactory):
         self.since_leader_contact: Callable[[], float] = lambda: 0.0
         """A function that returns the seconds since this server last heard from its group's leader."""
         self.level: GroupLevel | None = None
-        """None until the replica starts, and always on a server without a disk, which has the latest level."""
+        """The group's format level. It is None until the replica starts, and stays None on an in-memory server, which
+        always has the latest level.
+        """
         self.cursors = Cursors(clock)
         self.watches = Watches(clock)
         self.lock_waits = LockWaits(clock)
@@ -61,7 +63,7 @@ class ServerContext(RPCServerFactory):
         self.partition = 0
         """The partition that this server replicates."""
         self.backups: Backups | None = None
-        """None until the replica starts, and always on a server without a disk."""
+        """The backups in progress. This is None until the replica starts, and stays None on an in-memory server."""
         self.scan_page_pairs = SCAN_PAGE_PAIRS
         self.epoch = 0
         """The epoch of the partition map; 0 until it is known, and always on a server without managers."""

@@ -345,9 +345,7 @@ class ServerProtocol(WritingProtocol):
         self._finish_call(read.tag, answer, read.size_bytes, read.calls)
 
     def _retry_read(self, read: "_Read") -> None:
-        """Retry a read after a lock wait. The read has already passed its leadership check, so the current pairs are
-        recent enough.
-        """
+        """Retry a read after a lock wait. It was already released once, so it needs no new leadership check."""
         self._service.replica.peek(read.key, partial(self._released, read))
 
     # --- Backups ------------------------------------------------------------------------------------------------------

@@ -40,7 +40,7 @@ from madkv.storage.pages import commits
 from madkv.storage.records import Damaged, Meta, decode_entry, decode_hard_state, decode_meta, index_of, unseal
 
 PROGRESS_RECORDS = 2048
-"""Records read between two progress reports."""
+"""The number of records read between two progress reports."""
 RECORD_MEMORY_BYTES = 16 << 20
 """Enough memory for any record that MadKV writes."""
 PAGES_DAMAGED = "LMDB's pages are damaged"

@@ -3,7 +3,7 @@
     IDENTITY    JSON: cluster, node, disk id and layout, the highest format level ever written here. The layout is
                 raised before any data of that level is written, so that older versions reject the directory
     ADDRESSES   the last known addresses of other nodes; see `madkv.node.address_cache`
-    COPY        exists if this directory was found to be a copy of a machine's; see `madkv.node.clones`
+    COPY        exists if this directory was found to be a copy of another machine's; see `madkv.node.clones`
     CREATING    holds the disk id while the directory is being created; if it is left over, creation is repeated
     data.mdb    the LMDB environment (lock.mdb next to it belongs to LMDB)
 

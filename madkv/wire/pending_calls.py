@@ -127,8 +127,8 @@ class Caller:
         self._stop_timer = None
         if self._waiting:
             sent, transit_seconds, _ = next(iter(self._waiting.values()))
-            # All earlier requests have been answered, so they had reached the server by the time that data was last
-            # received. Only this request's bytes may still be in transit, regardless of how much was sent after it.
+            # All earlier requests have been answered, so they had reached the server before the last data arrived here.
+            # Only this request's bytes may still be in transit, regardless of how much was sent after it.
             seconds_left = max(sent, self._last_heard) + transit_seconds + self.try_seconds - self._now()
             if seconds_left > 0:
                 self._stop_timer = self._later(seconds_left, self._check_overdue)

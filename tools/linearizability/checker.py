@@ -38,7 +38,7 @@ CONFIGURATIONS_MAX = 1_000_000
 UNDECIDED.
 """
 STEPS_PER_DEADLINE_CHECK = 256
-"""Search steps between deadline checks."""
+"""The number of search steps between two deadline checks."""
 
 
 class Verdict(enum.Enum):

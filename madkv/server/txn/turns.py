@@ -145,7 +145,7 @@ class TurnQueue:
             self._drain(turn, False)
 
     def extend(self, owner: Owner) -> None:
-        """Keep a turn for TURN_SECONDS_MAX from now. This delays other transactions, but no deferred write."""
+        """Extend a turn to TURN_SECONDS_MAX from now. This delays other transactions, but not the deferred writes."""
         turn = self.turns.get(owner)
         if turn is not None:
             turn.extended_until = min(self._clock.seconds() + TURN_SECONDS_MAX, turn.renewable_until)
