@@ -342,7 +342,7 @@ def _decide_for_member(request: Request, local: Local, answers: Answers) -> Deci
         where = show_address(address)
         if ours in answer.former:
             raise Removed(
-                f"the machine at {where} has gone on alone, as cluster {answer.cluster}: to join it, "
+                f"the machine at {where} has forced the new cluster {answer.cluster}: to join it, "
                 "start this one on an empty directory"
             )
         if request.alone and answer.peer is Peer.NODE and answer.cluster in ("", ours):

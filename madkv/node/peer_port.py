@@ -218,7 +218,7 @@ def _check_hello(links: PeerLinks, box: Box, certified: frozenset[str] | None, h
         advertised = advertised_in(box, host)
         if links.is_former(cluster, host if advertised is None else show_address(advertised)):
             raise Removed(
-                f"it has gone on alone, as cluster {links.cluster}: to join it, start this one on an empty directory"
+                f"it has forced the new cluster {links.cluster}: to join it, start this one on an empty directory"
             )
         raise Rejected(
             f"{me} belongs to cluster {links.cluster}, {other} to cluster {cluster}; see their --backer and --peers"

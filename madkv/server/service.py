@@ -354,7 +354,7 @@ class ServerProtocol(WritingProtocol):
         backups = self._service.backups
         if backups is None:
             if self._service.ownership is None:
-                raise InvalidArgument("this server keeps its pairs in memory; backups are of clusters")
+                raise InvalidArgument("this server keeps its pairs in memory; only a cluster can be backed up")
             raise NotLeader("this server is starting")
         waits = box.get(b"waits") == b"True"
         if b"cursor" in box:

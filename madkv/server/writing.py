@@ -163,7 +163,7 @@ class WritingProtocol(RPCServerProtocol):
     async def _refuse(self, kind: int, _: Box) -> bytes:
         """Reject a single write that needs a higher format level."""
         level = self._service.level
-        assert level is not None, "there is none on a server that allows all kinds"
+        assert level is not None, "only a clustered server restricts write kinds"
         await level.require(level_of(kind), NEWER_KINDS[kind])
         raise Busy("the group's format level has just been raised: retry the call")
 
@@ -174,7 +174,7 @@ class WritingProtocol(RPCServerProtocol):
         the group's level to be confirmed, nor for its members to report why it is too low.
         """
         level = self._service.level
-        assert level is not None, "there is none on a server that allows all kinds"
+        assert level is not None, "only a clustered server restricts write kinds"
         known = level.level
         older = [write for write in writes.writes if level_of(write[0]) <= known]
         newer = [write for write in writes.writes if level_of(write[0]) > known]

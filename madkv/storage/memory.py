@@ -107,7 +107,7 @@ class MemoryStore:
 
     def forget(self) -> None:
         """Fail: an in-memory replica has no peer that could send it a snapshot."""
-        raise AssertionError("a replica in memory cannot install a snapshot")
+        raise AssertionError("an in-memory replica cannot install a snapshot")
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of `key`, or None."""

@@ -113,7 +113,7 @@ def decode(data: bytes) -> Message:
     try:
         return _decode(data)
     except (ValueError, struct.error) as error:
-        raise ProtocolError(f"not a message of a replica: {error}") from None
+        raise ProtocolError(f"malformed peer message: {error}") from None
 
 
 def _decode(data: bytes) -> Message:

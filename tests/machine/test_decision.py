@@ -104,7 +104,7 @@ DECISIONS: Table = [
     ({"directory": "forcing"}, "FORCE_NEW_CLUSTER"),
     # A machine that is already a member
     ({"directory": "single", "mode": "plain new"}, "RESUME"),
-    ({"directory": MEMBERS, "answer": "successor"}, "has gone on alone"),
+    ({"directory": MEMBERS, "answer": "successor"}, "has forced the new cluster"),
     ({"mode": "alone", "answer": "starting leaderless ours"}, "this machine is not alone"),
     ({"directory": "old", "option": "none", "answer": "incompatible"}, "the other machines of this store use TLS"),
     ({"mode": "alone"}, "FORCE_NEW_CLUSTER"),

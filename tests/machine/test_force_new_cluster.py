@@ -145,7 +145,7 @@ def test_one_machine_continues_and_the_others_cannot_return(tmp_path: Path) -> N
             with client.lock(b"lock") as lock:
                 assert lock.token > token
         line = madkv_refusal(EXIT_REMOVED, "start", "--dir", tmp_path / "0")
-        assert f"the machine at {again.address} has gone on alone, as cluster {again.cluster}" in line
+        assert f"the machine at {again.address} has forced the new cluster {again.cluster}" in line
         # The new store restarts normally, and other machines can join it.
         assert again.stop() == 0
         again = start(1)

@@ -52,7 +52,7 @@ def test_a_former_majority_exits_when_it_reaches_the_new_store(tmp_path: Path) -
     go_alone(first)
     first.start()
     store.until(lambda: all(each.exit_message for each in others), seconds=3)
-    assert all("has gone on alone" in each.exit_message for each in others)
+    assert all("has forced the new cluster" in each.exit_message for each in others)
     assert "running at 10.0.0.2:3777, 10.0.0.3:3777" in problems(first)
     store.run(REPORT_SECONDS + 1)
     assert "--alone" not in problems(first)
@@ -70,7 +70,7 @@ def test_a_former_member_exits_although_its_link_to_the_survivor_is_idle(tmp_pat
     go_alone(standby, Member(3, ME.disk))
     standby.start()
     store.until(lambda: all(each.exit_message for each in store.machines), seconds=10)
-    assert all("has gone on alone" in each.exit_message for each in store.machines)
+    assert all("has forced the new cluster" in each.exit_message for each in store.machines)
 
 
 def test_a_server_alone_is_stopped_too(tmp_path: Path) -> None:
@@ -82,7 +82,7 @@ def test_a_server_alone_is_stopped_too(tmp_path: Path) -> None:
     go_alone(first)
     first.start()
     store.until(lambda: bool(second.exit_message), seconds=3)
-    assert second.exit_message.startswith("s0.0 (10.0.0.1:3777) refuses this replica: it has gone on alone")
+    assert second.exit_message.startswith("s0.0 (10.0.0.1:3777) refuses this replica: it has forced the new cluster")
 
 
 def test_a_former_majority_that_does_not_know_the_new_address_is_reported(tmp_path: Path) -> None:
