@@ -93,12 +93,12 @@ def _is_open(fd: int) -> bool:
 
 
 def _keep_stderr_open() -> None:
-    """Open /dev/null as stderr if that is closed. Otherwise a socket could become fd 2 and receive our errors."""
+    """If stderr is closed, reopen it on /dev/null. Otherwise a socket could become fd 2 and receive error messages."""
     if not _is_open(2):
         null = os.open(os.devnull, os.O_WRONLY)
         if null != 2:
             os.dup2(null, 2)
-            os.close(null)  # if stdout is closed too, `null` may be fd 1, and would be mistaken for it
+            os.close(null)  # if stdout is closed too, `null` may be fd 1, and would be mistaken for stdout
 
 
 def _without_tls(words: list[str]) -> list[str]:
@@ -115,12 +115,12 @@ def _without_tls(words: list[str]) -> list[str]:
 
 
 def main(arguments: list[str]) -> int:
-    """Parse the command line and serve stdin. Importing argparse would double the start time."""
+    """Parse the command line and serve stdin. argparse is avoided, as importing it would double the start-up time."""
     _keep_stderr_open()
     if not (_is_open(0) and _is_open(1)):
         _notice("stdin and stdout must be open")  # otherwise a socket could take the fd and receive our output
         return EXIT_FAILED
-    if "--help" in arguments or "-h" in arguments:  # recipes pass it in place of the address
+    if "--help" in arguments or "-h" in arguments:  # recipes pass --help in place of the address
         from madkv.client import line
 
         print(f"{USAGE}\n\n{line.__doc__}")
@@ -146,7 +146,7 @@ def main(arguments: list[str]) -> int:
             return LineInterface(client, exit_on_error=exit_on_error).run()
     except (StdoutGone, Abandoned):
         return EXIT_FAILED
-    except (MadKVError, OSError) as error:  # stdio errors and fatal ones; the client retries the rest
+    except (MadKVError, OSError) as error:  # only stdio errors and fatal errors get here; the client retries all others
         _notice(str(error))
         return EXIT_FAILED
     except KeyboardInterrupt:

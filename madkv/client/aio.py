@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _inherited: list[object] = []
-"""Client state inherited through a fork, kept alive because collecting it would wake the parent's event loop."""
+"""Client state inherited from the parent process. Garbage-collecting it would wake the parent's event loop."""
 
 
 class AsyncClient(InFlightClient):
@@ -92,7 +92,7 @@ class AsyncClient(InFlightClient):
         self._loop = loop
         self._dropping = _drop_on_shutdown(self._calls)
         try:
-            self._dropping.asend(None).send(None)  # advance it to its `yield`
+            self._dropping.asend(None).send(None)  # advance the generator to its `yield`
         except StopIteration:
             pass
         return self._calls
@@ -141,7 +141,7 @@ class AsyncClient(InFlightClient):
         return bool(await self._current_calls().execute_write(DELETE, key))
 
     def _written(self, kind: int, key: bytes, value: bytes) -> Awaitable[Any]:
-        """Issue a write of any kind. `madkv.wire.transactions` describes the kinds that have no method here."""
+        """Issue a write of any kind. See `madkv.wire.transactions` for the kinds that have no public method."""
         return self._current_calls().execute_write(kind, key, value)
 
     async def add(self, key: bytes, number: int = 1, seconds: float | None = None) -> int:
@@ -224,7 +224,8 @@ class AsyncClient(InFlightClient):
     ) -> "AsyncioSemaphore":
         """Return a permit, for use as `async with store.semaphore(b"name", 3):`.
 
-        At most `count` clients hold one at a time, in FIFO order. The other arguments are those of `lock`.
+        At most `count` clients hold a permit at a time, and waiters are served in FIFO order. The other arguments are
+        the same as for `lock`.
         """
         from madkv.client.coordination.aio import AsyncioSemaphore
 

@@ -197,7 +197,7 @@ class TwistedClient(InFlightClient):
 
 
 class DeferredTransaction(TransactionAdapter):
-    """The `txn` of the Twisted client: a `AsyncTransaction` whose reads return Deferreds."""
+    """The Twisted client's `txn`: a wrapper around `AsyncTransaction` whose reads return Deferreds."""
 
     def get(self, key: bytes) -> Deferred[bytes | None]:
         """Return the value of a key, or None if it does not exist."""
@@ -308,4 +308,4 @@ def _driver_of_this_process(tls: TLSFiles | None) -> ReactorDriver:
 
 
 Client = TwistedClient
-"""The released name of `TwistedClient`."""
+"""A backward-compatible alias for `TwistedClient`."""

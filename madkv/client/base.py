@@ -1,4 +1,4 @@
-"""The base classes of the clients: settings, copying, and what the asyncio and Twisted clients share. No I/O.
+"""The client base classes: settings, copying, and the methods common to the asyncio and Twisted clients. No I/O.
 
 Each client defines its public methods as plain functions with their own docstrings, because editors, type checkers and
 `mock.create_autospec` do not follow descriptors or inherited docstrings.
@@ -91,7 +91,7 @@ class InFlightClient(BaseClient):
         """Return an asynchronous iterator over the pairs with start <= key <= end, or with keys starting with `prefix`.
 
         It yields at most `limit` pairs in key order, descending if `reverse` is true, and holds only one page in
-        memory. Each page is read later than the one before; use `scan` for a consistent snapshot.
+        memory. Pages are read at different points in time; use `scan` for a consistent snapshot.
         """
         from madkv.client.core.pairs import AsyncPairs, Pages
 
@@ -152,7 +152,8 @@ class InFlightClient(BaseClient):
     ) -> AsyncSemaphore:
         """Return a permit, for use as `async with store.semaphore(b"name", 3):`.
 
-        At most `count` clients hold one at a time, in FIFO order. The other arguments are those of `lock`.
+        At most `count` clients hold a permit at a time, and waiters are served in FIFO order. The other arguments are
+        the same as for `lock`.
         """
         from madkv.client.coordination.semaphores import AsyncSemaphore
 

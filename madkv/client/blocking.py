@@ -229,7 +229,7 @@ class BlockingClient(BaseClient):
         """Return an iterator over the pairs with start <= key <= end, or whose keys start with `prefix`.
 
         It yields at most `limit` pairs in key order, descending if `reverse` is true, and holds only one page in
-        memory. Each page is read later than the one before; use `scan` for a consistent snapshot. You may make other
+        memory. Pages are read at different points in time; use `scan` for a consistent snapshot. You may make other
         calls while iterating, and stop at any point.
 
         Raises the same errors as `get`. The client's `timeout` applies to each page.
@@ -296,7 +296,7 @@ class BlockingClient(BaseClient):
         """
         from madkv.client.coordination.blocking import transact_blocking
 
-        # The transaction is a separate user, because the function may make other calls on this client.
+        # The transaction counts as a separate pool user, because the function may make other calls on this client.
         answer: tuple[Result, Exception | None] = self._call(transact_blocking, function, user=object())
         result, error = answer
         try:
@@ -304,7 +304,7 @@ class BlockingClient(BaseClient):
                 raise error
             return result
         finally:
-            del answer, error  # the traceback references this frame
+            del answer, error  # break the reference cycle between the traceback and this frame
 
     def lock(
         self,
@@ -344,8 +344,8 @@ class BlockingClient(BaseClient):
     ) -> BlockingSemaphore:
         """Return a permit, for use as `with store.semaphore(b"name", 3):`. At most `count` clients hold one at a time.
 
-        Waiting clients are served in FIFO order. Each holder and waiter owns a key under `name/`. The other arguments
-        and the methods are those of `lock`.
+        Waiting clients are served in FIFO order. Each holder and waiter owns a key under `name/`. The other arguments,
+        and the permit's methods, are the same as for `lock`.
         """
         from madkv.client.coordination.blocking import BlockingSemaphore
 
@@ -383,7 +383,7 @@ class BlockingClient(BaseClient):
 
 
 def _notify(notice: Callable[[str], object], line: str) -> None:
-    """Call `notice`. If it returns a coroutine, run that in a thread, since this one may have its own event loop."""
+    """Call `notice`. A returned coroutine runs in a new thread, as this thread may already have an event loop."""
     if isinstance(work := notice(line), CoroutineType):
         from madkv.client.coordination.blocking import call_in_thread
 
@@ -391,7 +391,7 @@ def _notify(notice: Callable[[str], object], line: str) -> None:
 
 
 def _log(text: str) -> None:
-    import logging  # deferred: importing it takes as long as all other imports here
+    import logging  # imported lazily, because it takes as long to import as everything else here
 
     logging.getLogger("madkv").warning(text)
 
@@ -425,4 +425,4 @@ def connector(tls: TLSFiles | None) -> Connector:
     if files is None:
         return plain
     ssl_context(files)
-    return partial(secure, files)  # unlike a lambda, it can be pickled
+    return partial(secure, files)  # unlike a lambda, a partial can be pickled

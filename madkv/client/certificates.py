@@ -1,7 +1,7 @@
-"""Locates a client's TLS files when neither the program nor MADKV_TLS_CA, MADKV_TLS_CERT and MADKV_TLS_KEY name them.
+"""Locates a client's TLS files if they are not given as arguments or in the MADKV_TLS_* environment variables.
 
-They are taken from the directory in MADKV_CERTIFICATES. Failing that, a program that runs on one of the store's
-machines, as the same user, uses that machine's certificate.
+The files are taken from the directory in MADKV_CERTIFICATES. If that is not set, a program that runs on one of the
+store's machines, as the same user, uses that machine's certificate.
 """
 
 from __future__ import annotations
@@ -11,8 +11,10 @@ import os
 VARIABLES = ("MADKV_TLS_CA", "MADKV_TLS_CERT", "MADKV_TLS_KEY")  # the same as in madkv.tls
 DIRECTORY_VARIABLE = "MADKV_CERTIFICATES"
 PLACES = "madkv-data", "/var/lib/madkv/madkv-data", "/var/lib/madkv", "/data"
-"""The documented data directories of `madkv start`: the default, that under systemd, and those of docs/start.md for a
-server and a container. For any other, commands need --dir, and programs MADKV_CERTIFICATES.
+"""The documented data directories of `madkv start`.
+
+These are the default, the systemd location, and the server and container locations from docs/start.md. To use any other
+directory, commands need --dir and programs need MADKV_CERTIFICATES.
 """
 DIRECTORY = "tls"
 """The certificate subdirectory of a data directory."""
@@ -29,7 +31,7 @@ if TYPE_CHECKING:  # avoids imports during the line client's start-up
 
 
 def default_tls_files(server: str | Address | None, managers: str | Iterable[str | Address] | None) -> TLSFiles | None:
-    """Return the TLS files for this store, or None if it does not use TLS or environment variables name the files."""
+    """Return the TLS files for this store. Return None if it has no TLS, or if the environment specifies the files."""
     if any(variable in os.environ for variable in VARIABLES):
         return None
     directory = os.environ.get(DIRECTORY_VARIABLE) or _directory_for(server, managers)
@@ -60,7 +62,7 @@ def _format_address(address: object) -> str:
 
 
 def _addresses_in(data_directory: str) -> set[str]:
-    """Return the store addresses recorded in a local data directory; none if that store no longer uses TLS."""
+    """Return the store addresses recorded in a local data directory; empty if that store no longer uses TLS."""
     from pathlib import Path
 
     from madkv.errors import MadKVError
@@ -71,7 +73,7 @@ def _addresses_in(data_directory: str) -> set[str]:
         record = read_record(root)
     except MadKVError:
         record = None
-    if record is None:  # a directory of release 846bc90
+    if record is None:  # the directory was written by release 846bc90
         own, known = _words_in(root / "ADDRESSES"), set()
     elif record.tls is TLSMode.OFF:
         return set()

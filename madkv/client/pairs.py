@@ -1,4 +1,4 @@
-"""The released import path of `madkv.client.core.pairs`."""
+"""A backward-compatible import path for `madkv.client.core.pairs`."""
 
 from madkv.client.core.pairs import AsyncPairs, PairsIterator
 

@@ -1,8 +1,8 @@
-"""The state that all threads of one blocking client share in one process.
+"""The per-process state shared by all threads that use one blocking client.
 
 It owns the topology, the connection pools, and the background thread with its locks, leases and live copies. Like
-`madkv.client.io.pool`, it takes no lock: an object that must exist once is published with `dict.setdefault`, and the
-threads that lose the race drop theirs.
+`madkv.client.io.pool`, it uses no mutex: singletons are published with `dict.setdefault`, and any thread that loses the
+race discards its own instance.
 """
 
 from __future__ import annotations
@@ -39,7 +39,8 @@ class SharedState:
         self._notice = notice
         self._topology = Topology(addresses)
         self._abandoned_sessions: dict[tuple[int, int], bytes | None] = {}  # see `Groups.abandoned_sessions`
-        self._new_path = partial(SharedState.new_path, proxy(self))  # a cycle would keep a dropped client's sockets
+        # A reference cycle would keep an unreferenced client's sockets open.
+        self._new_path = partial(SharedState.new_path, proxy(self))
         self.pool = Pool(self._new_path)
         self._watches: dict[ref[object], WatchPool] = {}
         self._backgrounds: dict[None, Background] = {}  # empty, or the head of a chain of `Background.successor`
@@ -48,7 +49,7 @@ class SharedState:
         self._blocks: list[Callable[[SharedState], None]] = []  # per open `with client:` block, how to close
 
     def in_this_process(self) -> SharedState:
-        """Return this object, or its replacement if the process has forked. All threads get the same one."""
+        """Return this object, or its replacement if the process has forked. All threads get the same replacement."""
         if self.process == process_mark():
             return self
         new = SharedState(self._topology.addresses, self._new_loop, self._notice)
@@ -160,7 +161,7 @@ class SharedState:
             background.close_soon()
 
 
-@atexit.register  # at import, so that it runs after the exit handlers that the program registers later
+@atexit.register  # registered at import time, so that it runs after the program's own exit handlers
 def _at_exit() -> None:
     if (background := sys.modules.get("madkv.client.io.background")) is not None:
         background.close_all()

@@ -13,7 +13,7 @@ CANCEL = "cancel"
 
 
 class AsyncioLease(AsyncLease):
-    """A lease. With `on_lost="cancel"`, losing it cancels its block, which raises LeaseLost."""
+    """A lease. With `on_lost="cancel"`, losing the lease cancels the `async with` block and raises LeaseLost."""
 
     def __init__(self, new_ops: Callable[[], StoreOps], *options: Any) -> None:
         """See Lease and Lock for the options; `on_lost` comes last."""
@@ -21,7 +21,7 @@ class AsyncioLease(AsyncLease):
         self._cancels = on_lost == CANCEL
         super().__init__(new_ops, *others, self._cancel if self._cancels else on_lost)
         self._task: asyncio.Task[Any] | None = None  # the task that runs the block
-        self._requests = 0  # cancellation requests from elsewhere
+        self._requests = 0  # the task's pending cancellation requests when it entered the block
         self._is_cancelled = False
 
     async def __aenter__(self) -> Self:
@@ -54,8 +54,8 @@ class AsyncioLease(AsyncLease):
 
 
 class AsyncioLock(AsyncioLease, AsyncLock):
-    """A lock. With `on_lost="cancel"`, losing it cancels its block, which raises LockLost."""
+    """A lock. With `on_lost="cancel"`, losing the lock cancels the `async with` block and raises LockLost."""
 
 
 class AsyncioSemaphore(AsyncioLock, AsyncSemaphore):
-    """A semaphore permit. With `on_lost="cancel"`, losing it cancels its block, which raises LockLost."""
+    """A semaphore permit. With `on_lost="cancel"`, losing it cancels the `async with` block and raises LockLost."""

@@ -28,7 +28,7 @@ from madkv.wire.codec import Pair
 
 
 class _PoolKey:
-    """Identifies the connections that a watch shares with the results of its `together`."""
+    """Identifies the connection pool that a watch shares with the iterators returned by its `together` method."""
 
 
 class BlockingWatch(Generic[Item]):
@@ -46,7 +46,8 @@ class BlockingWatch(Generic[Item]):
         self._wait_timeout = wait_timeout
         self._pool_of = pool_of
         self._key = key or _PoolKey()
-        self._calls = calls = list[CallsInFlight]()  # the one in use; a cycle would keep a dropped watch's sockets
+        # Holds the current CallsInFlight. A reference cycle would keep an unreferenced watch's sockets open.
+        self._calls = calls = list[CallsInFlight]()
         self._watch = Watch(lambda: calls[0], watched)
         pool_of(self._key)  # the watch counts as open from now on
 
@@ -74,7 +75,7 @@ class BlockingWatch(Generic[Item]):
             raise
 
     def _wait_for_change(self, path: FastPath, pool: WatchPool) -> None:
-        pool.check_not_stopped()  # again: from here on, `close` finds this call in the pool
+        pool.check_not_stopped()  # check again, because only now can `close` find this call in the pool
         self._calls[:], watching = [path.calls], path.calls.for_watches
         watching.wait_timeout, watching.wait_started_at = self._wait_timeout, path.loop.now()
         path.run(self._watch.ready())
@@ -85,7 +86,7 @@ class BlockingWatch(Generic[Item]):
 
 
 class BlockingTransaction(TransactionAdapter):
-    """The `txn` of the blocking client: a `AsyncTransaction` with synchronous reads."""
+    """The blocking client's `txn`: a wrapper around `AsyncTransaction` with synchronous reads."""
 
     def __init__(self, transaction: AsyncTransaction, run: Callable[[Coroutine[Any, Any, Any]], Any]) -> None:
         super().__init__(transaction)
@@ -103,16 +104,16 @@ class BlockingTransaction(TransactionAdapter):
 
 
 class _Stopped(Exception):
-    """Carries a function's StopIteration through coroutines, which would turn it into RuntimeError."""
+    """Wraps a transaction function's StopIteration, which coroutines would otherwise turn into RuntimeError."""
 
 
 def transact_blocking(path: FastPath, function: Callable[[BlockingTransaction], Any]) -> tuple[Any, Exception | None]:
     """Run a blocking client's transaction. Return its result, or the exception that the function raised.
 
-    A signal handler's exception during a read is raised instead, even if the function catches it, because `path` must
-    then be discarded.
+    If a signal handler raises during a read, that exception propagates even if the function catches it, because `path`
+    must then be discarded.
     """
-    free = [None]  # empty while a read is in flight, and after it was interrupted
+    free = [None]  # empty while a read is in flight, and after a read was interrupted
     interruptions: list[BaseException] = []
     failures: list[Exception] = []
 
@@ -179,7 +180,7 @@ def transact_blocking(path: FastPath, function: Callable[[BlockingTransaction], 
 
 
 def call_in_thread(callback: Callable[[], object], name: str) -> None:
-    """Call a program's callback in a new thread. If it returns a coroutine, run that in a new event loop."""
+    """Run a user callback in a new thread. If it returns a coroutine, run the coroutine in a new event loop."""
 
     def call() -> None:
         if isinstance(work := callback(), Coroutine):
@@ -216,13 +217,14 @@ class BlockingLease(Lease):
     _block_thread: threading.Thread | None = None
 
     def __init__(self, new_background: "Callable[[], Background]", *options: Any) -> None:
-        """`new_background` returns the client's thread in this process. See Lease and Lock for the options."""
+        """See Lease and Lock for the options. `new_background` returns the client's background thread."""
         super().__init__(*options)
         self._callback = self._on_lost
         self._new_background = new_background
         self._background: Background
         self._entering: SingleFlight | None = None
-        self._leaving: tuple[int, Callable[[], object]] = 0, lambda: None  # the last `with`'s thread and `__exit__`
+        # The thread id and `__exit__` object of the most recent `with` statement.
+        self._leaving: tuple[int, Callable[[], object]] = 0, lambda: None
         self._block: object = None
 
     def __enter__(self) -> Self:
@@ -272,7 +274,7 @@ class BlockingLease(Lease):
         background.add(self)
         self._background, self._entering, self._block_thread = background, entering, block_thread
         self._new_ops = partial(StoreOps, background.calls, is_for_locks=True)
-        if self._callback is not None:  # in its own thread, so that it may release this lock
+        if self._callback is not None:  # use a separate thread, so that the callback can release this lock
             self._on_lost = partial(background.call_user, call_in_thread, self._callback, "madkv on_lost")
         await self._begin()
 
@@ -296,10 +298,10 @@ class BlockingLease(Lease):
         If another thread is waiting for it in `acquire` or `with`, that thread gets LockLost or LeaseLost.
         """
         if self._entering is None:
-            return  # it was never used
+            return  # the lease was never used
         background, timeout = self._background, self._background.calls.wait_timeout
         if background.calls.is_forked() or background.calls.closed:
-            self._block = None  # it belongs to the parent process, or was released with the client
+            self._block = None  # the lease belongs to the parent process, or was released when the client closed
             return
         seconds = RELEASE_SECONDS_MAX if timeout is None else min(timeout, RELEASE_SECONDS_MAX)
         try:
@@ -309,7 +311,7 @@ class BlockingLease(Lease):
         self._block = None  # last: if a signal handler raises earlier, its callback releases the lease
 
     def wait_until_lost(self, timeout: float | None = None) -> bool:
-        """Wait until `is_held` is False, including by a release in another thread, and return True.
+        """Wait until the lock or lease is lost, or is released by another thread, and return True.
 
         Return False if `timeout` seconds elapse first.
         """
@@ -321,7 +323,7 @@ class BlockingLease(Lease):
     def put(self, key: bytes, value: bytes) -> None:
         """Set the value of a key and attach it to this lease or lock, so that it is deleted on release or expiry.
 
-        Any later write to the key detaches it. Raises LeaseLost or LockLost if this is no longer held.
+        Any later write to the key detaches it. Raises LeaseLost or LockLost if the lease or lock is no longer held.
         """
         self.check()
         self._background.run(self._put(key, value))
@@ -399,10 +401,10 @@ class BlockingLiveCopy(LiveCopy):
                 pass  # the thread has stopped, or will finish the job
 
     def newer_than(self, pairs: Mapping[bytes, bytes], timeout: float | None = None) -> Mapping[bytes, bytes]:
-        """Return the current pairs, first waiting for a change if they are still the mapping `pairs`.
+        """Wait until the copy differs from the snapshot `pairs`, and return the new snapshot.
 
-        No change can be missed between reading `pairs` and this call. After `timeout` seconds, return the same mapping.
-        Raises the same errors as the `pairs` property.
+        A change that arrives between reading `pairs` and this call is not missed. After `timeout` seconds, return
+        `pairs` itself. Raises the same errors as the `pairs` property.
         """
         newest = self.pairs
         return self._background.run(self._newer(pairs, timeout)) if newest is pairs else newest

@@ -47,9 +47,9 @@ class LiveCopy:
 
     @property
     def seconds_silent(self) -> float:
-        """The longest time since any partition of the range responded. Even an idle one responds every ten seconds.
+        """The longest time that any partition has gone without responding. Idle ones respond every ten seconds.
 
-        While a partition is unreachable, `pairs` keeps its last state; it catches up once the partition is back.
+        While a partition is unreachable, `pairs` keeps its last known state, and catches up once the partition is back.
         """
         _, calls, watch = self.pairs, self._calls, self._watch
         return 0.0 if calls is None or watch is None else calls.driver.now() - watch.heard_from_all
@@ -102,7 +102,7 @@ class LiveCopy:
         self._close()
 
     async def _newer(self, pairs: Pairs | None, seconds: float | None = None) -> Pairs:
-        """Return the current pairs, waiting up to `seconds` while they are still `pairs`."""
+        """Wait up to `seconds` for a snapshot newer than `pairs`, and return the current snapshot."""
         if self._error is None and self._pairs is pairs and self._calls is not None:
             await self._waiters.wait(self._calls.driver, seconds)
         return self.pairs
@@ -127,8 +127,9 @@ class AsyncLiveCopy(LiveCopy):
         await self._close_async()
 
     async def newer_than(self, pairs: Pairs) -> Pairs:
-        """Return the current pairs, first waiting for a change if they are still the mapping `pairs`.
+        """Wait until the copy differs from the snapshot `pairs`, and return the new snapshot.
 
-        No change can be missed between reading `pairs` and this call. Raises the same errors as the `pairs` property.
+        A change that arrives between reading `pairs` and this call is not missed. Raises the same errors as the `pairs`
+        property.
         """
         return await self._newer(pairs)

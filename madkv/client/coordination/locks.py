@@ -57,12 +57,12 @@ class Grant:
 
     def __init__(self, key: bytes, number: int, expires_at: float) -> None:
         self.key = key
-        """The key for which it was granted, which identifies the group."""
+        """The key that the lease was requested for, which identifies the granting group."""
         self.number = number
         self.expires_at = expires_at
         """The time, by `StoreOps.now`, until which the lease is guaranteed to exist."""
         self.at_close: Any = None
-        """Its entry in `CallsInFlight.at_close`, from its first renewal until it is revoked or lost."""
+        """The grant's entry in `CallsInFlight.at_close`, registered from the first renewal until revocation or loss."""
 
 
 class Lease:
@@ -85,7 +85,7 @@ class Lease:
         self._process: object = None
         self._is_acquired = False  # False while it is being acquired
         self._grants: list[Grant] = []
-        self._renewals: dict[Grant, Callable[[], object]] = {}  # their cancel functions
+        self._renewals: dict[Grant, Callable[[], object]] = {}  # the function that cancels each grant's renewal
         self._on_lost = on_lost
         self._must_notify = False  # whether a loss must still call `on_lost`
         self._waiters = Waiters()  # callers of `_until_lost`
@@ -105,8 +105,8 @@ class Lease:
 
     @property
     def seconds_left(self) -> float:
-        """How long it is guaranteed to last without another renewal; 0 if it may have expired."""
-        grants = self._grants  # read before `_is_acquired`, since another thread may release it in between
+        """How long the lease is guaranteed to last without another renewal; 0 if it may have expired."""
+        grants = self._grants  # read this before `_is_acquired`, since another thread may release the lease in between
         ops = self._ops
         if not self._is_acquired or ops is None or ops.process_mark() != self._process:
             return 0.0
@@ -120,13 +120,13 @@ class Lease:
 
     @property
     def shown(self) -> str:
-        """Its name in messages."""
+        """The lease's name, for use in messages."""
         return "the lease"
 
     # --- Grants and renewals ------------------------------------------------------------------------------------------
 
     def _check_free(self) -> None:
-        """Raise InUse if this process is already using it."""
+        """Raise InUse if this process already holds this object or is acquiring it."""
         if self._ops is not None and self._ops.process_mark() == self._process:
             raise InUse(f"{self.shown} is in use already")
 
@@ -188,7 +188,7 @@ class Lease:
             while not await self._ensure_valid(grant := await self._grant(ops, key), ops):
                 await _revoke(grant, ops)
                 self.check()
-            if self._ops is not ops:  # another task released the lease without knowing of this grant
+            if self._ops is not ops:  # another task released the lease meanwhile, and missed this new grant
                 await _revoke(grant, ops)
                 raise self.lost(f"{self.shown} was released")
             self._grants.append(grant)
@@ -216,7 +216,7 @@ class Lease:
         return Grant(key, number, sent + self.seconds)
 
     def _renew(self, grant: Grant) -> None:
-        """Start renewing a grant in the background. Raises Abandoned if closing the client has released the lease."""
+        """Start renewing a grant in the background. Raises Abandoned if the client was closed in the meantime."""
         if self._ops is None:
             raise Abandoned(CLOSED)
         if grant not in self._renewals:
@@ -225,7 +225,7 @@ class Lease:
             self._renewals[grant] = self._ops.begin(partial(_keep_alive, ref(self), self.seconds, grant))
 
     def _first_grant(self) -> Grant:
-        """Return the grant of a lock's own key. Raises Abandoned if closing the client has released it."""
+        """Return the grant for a lock's own key. Raises Abandoned if the client was closed in the meantime."""
         if not self._grants:
             raise Abandoned(CLOSED)
         return self._grants[0]
@@ -238,15 +238,13 @@ class Lease:
             self._grants.remove(grant)
 
     async def _ensure_valid(self, grant: Grant, ops: StoreOps) -> bool:
-        """Renew a new grant if slow responses have used up much of its TTL. Return whether it is guaranteed to
-        exist.
-        """
+        """Return whether a new grant is still valid, first renewing it if slow responses used up half of its TTL."""
         if grant.expires_at - self.seconds / 2 > ops.now():
             return True
         return await self._renew_once(grant, ops) and grant.expires_at > ops.now()
 
     async def _renew_once(self, grant: Grant, ops: StoreOps) -> bool:
-        """Renew a grant. Return whether both it and whatever it protects still exist."""
+        """Renew a grant. Return whether the grant and the resource that it protects both still exist."""
         sent = ops.now()
         is_intact = await ops.write(RENEW, grant.key, encode_number(grant.number)) and await self._is_intact(ops)
         if is_intact:
@@ -256,7 +254,7 @@ class Lease:
         return is_intact
 
     async def _is_intact(self, ops: StoreOps) -> bool:
-        """Return whether whatever the lease protects still exists."""
+        """Return whether the resource that the lease protects still exists."""
         return True
 
     # --- Loss detection -----------------------------------------------------------------------------------------------
@@ -269,7 +267,7 @@ class Lease:
         self._check_loss()
 
     def _check_loss(self) -> None:
-        """Notify the program if the lease is no longer held. Otherwise check again when it could expire."""
+        """Notify the program if the lease is no longer held. Otherwise schedule a check for its expiry time."""
         ops, left = self._ops, self.seconds_left
         if ops is None or not (self._must_notify or self._waiters):
             return
@@ -352,7 +350,7 @@ class Lock(Lease):
 
     @property
     def shown(self) -> str:
-        """Its name in messages."""
+        """The lock's name, for use in messages."""
         return f"the lock {shown(self.name)}"
 
     async def _acquire(self, ops: StoreOps) -> None:
@@ -374,7 +372,9 @@ class Lock(Lease):
                 raise self._refusal(NO_RESPONSE)
             if position is not None and seconds < 1:
                 await ops.pause(seconds)
-            else:  # the first watch only returns a position, so check the lock again: it may have been released
+            # The first watch only obtains a position, so the loop rechecks the lock in case it was released before
+            # then.
+            else:
                 position = await ops.watch(*self._watched, position, int(min(seconds, WATCH_SECONDS_MAX)))
 
     def _refusal(self, why: str) -> LockTaken:
@@ -475,7 +475,7 @@ class AsyncLease(Lease):
     async def put(self, key: bytes, value: bytes) -> None:
         """Set the value of a key and attach it to this lease or lock, so that it is deleted on release or expiry.
 
-        Any later write to the key detaches it. Raises LeaseLost or LockLost if this is no longer held.
+        Any later write to the key detaches it. Raises LeaseLost or LockLost if the lease or lock is no longer held.
         """
         await self._put(key, value)
 
@@ -496,7 +496,7 @@ async def _revoke(grant: Grant, ops: StoreOps) -> None:
 def _revoker_of_orphan(
     owner: Callable[[], Lease | None], grant: Grant, ops: StoreOps
 ) -> Callable[[float], Coroutine[Any, Any, None]] | None:
-    """Return a function that revokes a grant when the client closes, unless its owner is going to do that."""
+    """Return a function that revokes an orphaned grant when the client closes; None if its owner will revoke it."""
     lease = owner()
     return None if lease is not None and grant in lease._grants else partial(ops.finish, [partial(_revoke, grant)])
 

@@ -1,4 +1,4 @@
-"""Atomic operations without a function: counters, keys with a TTL, compare-and-swap and range deletes. No I/O."""
+"""Operations that need no transaction function: counters, TTLs, compare-and-swap and range deletes. No I/O."""
 
 import math
 

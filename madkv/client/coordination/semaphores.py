@@ -1,12 +1,12 @@
 """Semaphores: locks that a limited number of clients can hold at once. No I/O; shared by all clients.
 
-Each holder or waiter owns an entry attached to its lease. The key is the semaphore's name, a slash and the lease
-number. The value starts with the token of the transaction that wrote it, and tokens increase in log order. A client
-holds a permit if fewer than `count` entries have lower tokens: later clients cannot overtake it, and earlier ones
-eventually leave. Permits are therefore granted in FIFO order. Released clients rely on this format and this rule.
+Each holder or waiter owns an entry attached to its lease. The entry's key consists of the semaphore's name, a slash and
+the lease number. Its value starts with the token of the transaction that wrote it, and tokens increase in log order. A
+client holds a permit if fewer than `count` entries have lower tokens. Later clients cannot overtake it and earlier ones
+eventually leave, so permits are granted in FIFO order. Clients from earlier releases rely on this format and this rule.
 
-A waiter cannot get a permit while its `count` nearest predecessors all remain, so it watches only those. A release then
-wakes about `count` waiters, however long the queue is.
+A waiter cannot get a permit while its `count` nearest predecessors all remain, so it watches only their entries. A
+release therefore wakes about `count` waiters, however long the queue is.
 """
 
 import re
@@ -38,7 +38,7 @@ class Semaphore(Lock):
 
     @property
     def shown(self) -> str:
-        """Its name in messages."""
+        """The semaphore's name, for use in messages."""
         return f"the semaphore {shown(self._semaphore)}"
 
     async def _try_acquire(self, ops: StoreOps, deadline: float | None) -> bool:
@@ -62,10 +62,11 @@ class Semaphore(Lock):
                 return False
 
     async def _read_queue(self, ops: StoreOps) -> list[tuple[bytes, bytes]]:
-        """Return entries and their keys in token order, including this client's and all earlier ones.
+        """Return the queue as (entry, key) pairs in token order. It includes this client's entry and all earlier ones.
 
-        Lease numbers and tokens come from one counter, so an entry's lease number is below its token. That bounds the
-        range to read, and tells entries from other keys under the name, such as locks and nested semaphores.
+        Lease numbers and tokens come from the same counter, so an entry's lease number is always below its token. This
+        bounds the range to read, and distinguishes entries from other keys with the same prefix, such as locks and
+        nested semaphores.
         """
         name, queue = self._semaphore, []
         rest: PageRange | None = PageRange(name + SUFFIX % 0, name + SUFFIX % self.token)
@@ -78,7 +79,7 @@ class Semaphore(Lock):
         return sorted(queue)
 
     async def _join(self, ops: StoreOps) -> None:
-        """Obtain a lease, and write this client's key attached to it."""
+        """Join the queue: obtain a lease, and write this client's entry attached to that lease."""
         await ops.ensure_map()
         first, last = self._semaphore + b"/", self._semaphore + SUFFIX % (2**64 - 1)
         if len({group for group, _, _ in ops.subranges(first, last)}) > 1:

@@ -72,7 +72,7 @@ class StoreOps:
     async def ensure_routing(self, key: bytes) -> None:
         """Wait until `group_of` is reliable.
 
-        A client that was given one address takes it for a single server until that node has responded.
+        A client that was given a single address assumes a standalone server until that node has responded.
         """
         calls, router = self._calls, self._calls.router
         if router.is_single and calls.ready_connection(0) is None:
@@ -110,7 +110,7 @@ class StoreOps:
         if turns:
             group = self.group_of(key)
             turn = turns.get(group, 0)
-            self._turns.release(but=group)  # turns for keys that this attempt did not use
+            self._turns.release(but=group)  # release the turns in groups that this attempt did not use
         return await self._calls.execute_write(kind, key, value, turn, self._is_for_locks and kind != GRANT)
 
     async def execute_two_phase(self, rw_sets: dict[int, ReadWriteSet], recovery_seconds: int) -> Verdict:
@@ -119,7 +119,8 @@ class StoreOps:
         try:
             return await execute_two_phase(self._calls, rw_sets, recovery_seconds, self._turns.numbers)
         finally:
-            # Even after a conflict: once the turn in one group is over, the others would only delay the next client.
+            # Release the turns even after a conflict. Once one group's turn is over, holding the others would only
+            # delay the next client.
             self.end_turn()
 
     def note_partial_effect(self, what: str) -> None:
@@ -127,7 +128,7 @@ class StoreOps:
         self._calls.partial_effect = self._calls.partial_effect or what
 
     async def rest(self, seconds: float) -> bool:
-        """Sleep, but return True early if the connection to a server without managers closes."""
+        """Sleep, but return True early if the connection to a standalone server closes."""
         connection = self._calls.ready_connection(0) if self._calls.router.is_single else None
         while connection is not None and seconds > LOCK_POLL_SECONDS:
             await self.pause(LOCK_POLL_SECONDS)
@@ -143,8 +144,10 @@ class StoreOps:
         return await self._client.for_watches.read(codec.WATCH, start, fields, _position_in)
 
     async def within(self, seconds: float, work: Coroutine[Any, Any, T]) -> T:
-        """Run a coroutine with a timeout. After `seconds`, it is cancelled as soon as a group is unreachable, and in
-        any case after a grace period. Raises TimedOut.
+        """Run a coroutine with a timeout. Raises TimedOut.
+
+        Once `seconds` have elapsed, the coroutine is cancelled as soon as a group is unreachable, or at the latest
+        after a grace period.
         """
         driver, on_unreachable = self._calls.driver, self._calls.on_unreachable
         running = SingleFlight(driver, lambda: work)
@@ -219,12 +222,12 @@ class Turn:
     def __init__(self, ops: StoreOps) -> None:
         self._ops = ops
         self._ranges: Footprint = {}
-        self._followers: list[Any] | None = None  # while `expect` takes a turn: the waiters of concurrent reads
+        self._followers: list[Any] | None = None  # concurrent reads that wait for `expect` to obtain the turn
 
     async def expect(self, first: Range) -> Prefetched:
-        """Take a turn up front if the range that an attempt reads first was recently contended.
+        """Take a turn up front if the first range that an attempt reads was recently contended.
 
-        Concurrent reads share that turn. Taking one each would break the group order, and could deadlock.
+        Concurrent reads share that turn, because separate turns would violate the group order and could deadlock.
         """
         if self._followers is not None:
             self._followers.append(waiter := self._ops.driver.waiter())
@@ -248,7 +251,7 @@ class Turn:
     async def after_conflict(
         self, conflict: Range, footprint: Footprint, keys: list[bytes], conflicts: int
     ) -> Prefetched:
-        """Prefetch the `keys` of the last attempt, in a turn if it needs one. `conflicts` counts all so far."""
+        """Prefetch the `keys` of the failed attempt, taking a turn if needed. `conflicts` is the total so far."""
         if conflicts < CONFLICTS_BEFORE_FULL_TURN and not any(footprint.values()):
             return await self._read(keys or [conflict[0]], {})
         contended = wanted = {conflict: True}
@@ -276,7 +279,8 @@ class Turn:
         by_group: defaultdict[int, tuple[list[bytes], Footprint]] = defaultdict(lambda: ([], {}))
         for each, is_written in ranges.items():
             by_group[ops.group_of(each[0])][1][each] = is_written
-        for key in sorted(keys, key=lambda key: key_range(key) not in ranges):  # the turn's request has the first ones
+        # Sort the keys that the turn covers first, so that they are read by the turn's own request.
+        for key in sorted(keys, key=lambda key: key_range(key) not in ranges):
             by_group[ops.group_of(key)][0].append(key)
         wanted = {
             group: (own[:READ_KEYS_MAX] or [min(held)[0]], condensed(held))

@@ -1,12 +1,12 @@
 """Transactions with optimistic concurrency control.
 
-No I/O; shared by all clients. Reads go to the store immediately, while writes are buffered in the client. On commit,
-one TRANSACT write carries digests of the read set, and the write set. If anything in the read set has changed, the
-group rejects it, and the client calls the function again. Keys in several groups need two-phase commit; see
-`madkv.client.coordination.two_phase`.
+No I/O; shared by all clients. Reads go to the store immediately, while writes are buffered in the client. On commit, a
+single TRANSACT write carries the write set and digests of the read set. If anything in the read set has changed, the
+group rejects the transaction, and the client calls the function again. Keys in several groups need two-phase commit;
+see `madkv.client.coordination.two_phase`.
 
-Before validation, the function can see inconsistent values, and fail because of them. So if it raises an exception, the
-client validates its reads before propagating the exception.
+Before validation, the function can see inconsistent values, and may fail because of them. If it raises an exception,
+the client therefore validates the reads before propagating the exception.
 """
 
 import gc
@@ -60,7 +60,10 @@ _DEFERRED_CODE = (
     *(AsyncGenerator, Awaitable, Generator, chain, filter, map, zip),
     *(BuiltinMethodType, CellType, FunctionType, MethodType, partial, tuple),
 )
-"""The types that `_escapes` traverses: deferred code with its functions and variables, but not object attributes."""
+"""The types that `_escapes` traverses: lazily evaluated objects, and their functions and closures.
+
+The attributes of other objects are not searched.
+"""
 
 
 @runtime_checkable
@@ -73,7 +76,7 @@ class Lease(Protocol):
 
 
 class Transaction(ABC):
-    """A transaction's view of the store, which includes its own writes. The base of what `transact` passes on.
+    """The base class of the `txn` object: a transaction's view of the store, which includes its own writes.
 
     Reads are repeatable: reading a key or range twice gives the same result. Like the client's own methods, they return
     a value, a coroutine or a Deferred. Writes are buffered until the commit.
@@ -122,12 +125,13 @@ class AsyncTransaction(Transaction):
         self._ranges: dict[tuple[bytes, bytes], list[Pair]] = {}  # the read set of `scan`
         self._seen: dict[bytes, bytes | None] = {}  # each key's value when the function first read it
         self._written: dict[bytes, bytes | None] = {}
-        self._leases: dict[bytes, Lease | None] = {}  # for written keys; None keeps the key's current lease
+        # The lease of each written key. None means that the key keeps its current lease.
+        self._leases: dict[bytes, Lease | None] = {}
         self._written_bytes = 0  # the size of `_written`
         self._read_bytes = 0  # the cost of validating the reads; see Checks.read_bytes
         self._is_finished = False
         self.failures: list[BaseException] = []
-        """The errors raised by requests to the store, as opposed to the function."""
+        """The errors raised by requests to the store, as opposed to those raised by the function itself."""
         self.reads = 0
         """The number of outstanding reads."""
         self.is_executed = False
@@ -271,7 +275,7 @@ class AsyncTransaction(Transaction):
         return verdict.conflict
 
     async def _raise_loss(self, number: int) -> None:
-        """Raise the error for a lease that a group does not know."""
+        """Raise the appropriate error after a group has reported an unknown lease."""
         if number == KEPT:
             raise Rejected("keep_lease needs format level 4: upgrade all nodes, and then run `madkv finish-upgrade`")
         if number == NONE_TO_KEEP:
@@ -383,7 +387,7 @@ async def transact(ops: StoreOps, function: Callable[[AsyncTransaction], Awaitab
                 result = await _call(function, transaction)
             except (Exception, SystemExit) as error:
                 is_final = isinstance(error, ops.cancelled) or any(error is each for each in transaction.failures)
-                is_final = is_final or is_from_signal_handler(error)  # a retry would swallow it
+                is_final = is_final or is_from_signal_handler(error)  # a retry would swallow the handler's exception
                 deadline = ops.now() + recovery_seconds
                 if is_final or (conflict := await transaction.end(is_failed=True)) is None:
                     raise
@@ -410,7 +414,7 @@ async def transact(ops: StoreOps, function: Callable[[AsyncTransaction], Awaitab
 
 
 async def _call(function: Callable[[AsyncTransaction], Awaitable[T] | T], transaction: AsyncTransaction) -> T:
-    """Return the function's result. Raises InvalidArgument if some of its work is still deferred.
+    """Call the function and return its result. Raises InvalidArgument if the result would use the transaction later.
 
     A generator function, for example, returns immediately, and would read and write after the commit. Iterators and
     coroutines that do not use the transaction are valid results.
@@ -440,7 +444,7 @@ def _escapes(result: object, transaction: AsyncTransaction) -> bool:
         each = waiting.pop()
         if each is transaction or (isinstance(each, TransactionAdapter) and each._transaction is transaction):
             return True
-        has_started = getattr(each, "gi_suspended", False)  # then it may have done all its reads already
+        has_started = getattr(each, "gi_suspended", False)  # a started generator may have finished its reads already
         if isinstance(each, _DEFERRED_CODE) and not has_started and id(each) not in seen:
             seen.add(id(each))
             waiting += gc.get_referents(each)

@@ -1,11 +1,11 @@
-"""The client side of two-phase commit, for cross-partition transactions. `madkv.wire.two_phase` has the messages. No
-I/O.
+"""The client side of two-phase commit, for cross-partition transactions. No I/O.
 
-One group is the coordinator. The client first reserves a sequence number there for its COMMIT, which serves as the
-transaction id. It then sends PREPARE to each participant, which validates its reads and locks its keys. Once all are
-prepared, COMMIT decides the transaction, and the participants apply their writes.
+One group is the coordinator. The client first reserves a sequence number there for its COMMIT, and this number serves
+as the transaction id. It then sends PREPARE to each participant, which validates its reads and locks its keys. Once all
+are prepared, COMMIT decides the transaction, and the participants apply their writes. The messages are defined in
+`madkv.wire.two_phase`.
 
-Until it sends COMMIT, the client may abort for any reason and retry. After that, it resends COMMIT until it has the
+Until it sends COMMIT, the client may abort for any reason and retry. After that, it resends COMMIT until it receives a
 response, always with the same number in the same session. If the client fails at any point, the servers recover the
 transaction.
 """
@@ -37,8 +37,10 @@ from madkv.wire.writes import COMMIT, PREPARE
 ReadWriteSet = tuple[Checks, list[Change]]
 """A transaction's read set and write set in one group."""
 CONCURRENT_MAX = SESSION_CALLS_MAX // 4
-"""The maximum number of concurrent two-phase commits per client. COMMITs reserve session slots before their PREPAREs
-do, so if they filled the sessions, no transaction could make progress.
+"""The maximum number of concurrent two-phase commits per client.
+
+Each COMMIT reserves its session slot before the PREPAREs are sent. Without a limit, these reservations could fill the
+sessions, and no transaction could make progress.
 """
 
 
@@ -47,7 +49,7 @@ class TwoPhaseState:
 
     def __init__(self, driver: Driver) -> None:
         self.coordinators: set[int] = set()
-        """The groups known to support coordinating."""
+        """The groups that are known to be able to act as a coordinator."""
         self._driver = driver
         self._free = CONCURRENT_MAX
         self._waiting: deque[Any] = deque()
@@ -158,7 +160,7 @@ def _write(calls: CallsInFlight, kind: int, rw_set: ReadWriteSet) -> Write:
 
 
 def _verdict(write: Write, outcome: bytes | None) -> Verdict:
-    """Return a group's verdict. If there is none, or it names no key, return a conflict on the write's key."""
+    """Return a group's verdict. A missing verdict, or a conflict without a key, becomes a conflict on `write.key`."""
     verdict = Verdict(conflict=b"") if outcome is None else decode_verdict(outcome)
     return Verdict(conflict=write.key) if verdict.conflict == b"" else verdict
 
@@ -184,7 +186,7 @@ async def _all_prepared(calls: CallsInFlight, prepares: list[Write], seconds_max
             raise _NotPrepared(verdict)
 
     def give_up() -> None:
-        for prepare in prepares:  # no effect on those that have responded
+        for prepare in prepares:  # this has no effect on participants that have already responded
             driver.fail(prepare.waiter, _NotPrepared(_verdict(prepare, None)))
 
     stop = driver.call_later(seconds_max, give_up)

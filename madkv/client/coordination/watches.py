@@ -1,10 +1,12 @@
 """Watches: the change stream of a range. No I/O; shared by all clients.
 
-Each partition has its own log, and is watched separately. The client first obtains a log position, then reads the
-current pairs page by page, and continues with the changes after that position, skipping those that a newer page already
-reflects. Servers retain only a limited change history, so after each page the client fetches the changes to the earlier
-pages, and reports those that predate the page before the page itself. Thus, after each page and each later log entry,
-everything reported so far is consistent as of one moment.
+Each partition has its own log, and is watched separately. The client first obtains a log position, and then reads the
+current pairs page by page. It continues with the changes after that position, skipping any that a newer page already
+reflects.
+
+Servers retain only a limited change history, so after each page the client also fetches the changes to the earlier
+pages. Changes that are older than the new page are reported before it. After each page and each later log entry,
+everything reported so far is therefore consistent as of one moment.
 
 The watch restarts if a server has discarded changes after the position, or if keys have moved to other partitions.
 """
@@ -51,7 +53,9 @@ class Change(NamedTuple):
 
     @property
     def is_start(self) -> bool:
-        """Whether this is a start marker: discard earlier items, as all current pairs follow. Its fields are None."""
+        """Whether this is a start marker, whose fields are None. Discard all earlier items: the current pairs
+        follow.
+        """
         return self.key is None
 
 
@@ -60,7 +64,7 @@ TOO_OLD = "a server is too old for watches: upgrade all nodes"
 
 
 class GroupWatch:
-    """One partition's share of a watch."""
+    """The state of a watch in one partition."""
 
     def __init__(self, group: int, start: bytes, before: bytes | None, subranges: list[KeyRange]) -> None:
         """`subranges` are the partition's ranges within the watched range, in key order."""
@@ -78,7 +82,7 @@ class GroupWatch:
 
     @property
     def key(self) -> bytes:
-        """A key of the next request, which is checked against the map to see whether the partition still owns it."""
+        """A key from the next request, used to check in the map that the partition still owns the range."""
         return self._unread[0][0] if self._unread else self._first_key
 
     @property
@@ -186,7 +190,7 @@ class WatchedRange(Generic[Item]):
         for group, begin, before in subranges:
             owned.setdefault(group, []).append((begin, before))
         self.group_watches = [GroupWatch(group, self._start, self._before, ranges) for group, ranges in owned.items()]
-        self._subranges = subranges  # last, so that `follow` restarts after an earlier Ctrl-C
+        self._subranges = subranges  # set this last, so that `follow` restarts if Ctrl-C interrupts this method
 
     def take(self, group_watch: GroupWatch, response: Box) -> None:
         """Process the response to a partition's request. Raises ProtocolError."""
@@ -210,7 +214,8 @@ class SingleChanges(WatchedRange[Change]):
         super()._begin(subranges)
 
     def _add(self, found: list[list[Change]]) -> None:
-        if not self._has_start:  # no earlier, so that the reader sees every later change to the first page
+        # Emit the marker only with the first page, so that the reader sees every change made to that page after it.
+        if not self._has_start:
             self._has_start = True
             self.changes.append(START)
         for together in found:
@@ -282,7 +287,7 @@ class Watch(Generic[Item]):
 
     @property
     def heard_from_all(self) -> float:
-        """The oldest of the groups' last response times."""
+        """The last response time of the group that has been silent the longest."""
         return min(
             [self._responded_at.get(group_watch.group, 0.0) for group_watch in self._watched.group_watches], default=0.0
         )
@@ -290,7 +295,7 @@ class Watch(Generic[Item]):
     async def ready(self) -> None:
         """Wait until an item is buffered."""
         calls = self._current_calls().for_watches
-        if calls is not self._calls:  # for example in a forked process
+        if calls is not self._calls:  # the client state was replaced, for example after a fork
             self._calls, self._in_flight, self._reader = calls, set(), None
             if self._is_processing:
                 self._watched.restart()  # changes may have been lost

@@ -36,15 +36,15 @@ CLOSED = "the client was closed before this call completed"
 FORKED = "this call was made before a fork, by the parent process"
 
 _callbacks: dict[object, TaskHandle | None] = {}
-"""The running callbacks and their tasks, to which asyncio holds only weak references."""
+"""The running callbacks and their tasks. They are kept here because asyncio holds only weak references to tasks."""
 
 
 class StaleAddress(MadKVError):
-    """The map changed during a handshake, and now has another address for the replica."""
+    """The partition map changed during a handshake, and now lists a different address for the replica."""
 
 
 class SingleFlight:
-    """An operation that runs once for all concurrent callers. The first caller starts it, with its arguments."""
+    """An operation that runs once for all concurrent callers, using the first caller's arguments."""
 
     def __init__(self, driver: Driver, start: Callable[..., Coroutine[Any, Any, Any]]) -> None:
         self._driver = driver
@@ -101,8 +101,8 @@ class SingleFlight:
 class Link:
     """The connection to one address, re-established on demand.
 
-    All calls share its timeout. After a connection times out, the next one to the same address has twice the timeout,
-    up to ATTEMPT_SECONDS_MAX, so that a server that is slow for every client can still respond.
+    All calls share the connection's timeout. After it expires, the next connection to the same address doubles the
+    timeout, up to ATTEMPT_SECONDS_MAX, so that a uniformly slow server can still respond.
     """
 
     def __init__(
@@ -114,8 +114,10 @@ class Link:
         on_hello: Callable[[Box], None],
         on_push: Callable[[Box], object],
     ) -> None:
-        """`to` names the expected group. `on_hello` validates the handshake response, and raises if the wrong node
-        responded. `on_push` receives the node's unsolicited messages.
+        """Create a link to a replica of the group named `to`.
+
+        `on_hello` validates the handshake response, and raises if the wrong node responded. `on_push` receives the
+        node's unsolicited messages.
         """
         self._driver = driver
         self._address = address
@@ -224,7 +226,7 @@ class Groups:
         self._map_fetch = SingleFlight(driver, self._fetch_map)
         self._map_refresh = SingleFlight(driver, self._refresh_map)
         self._pauses: dict[Any, None] = {}
-        self._busy_since: dict[str, float] = {}  # the last notice about a busy group, and when it was given
+        self._busy_since: dict[str, float] = {}  # the last notice about a busy group, and when it was issued
         self._waited_for: dict[int, float] = {}  # groups named in a notice that have not responded since
         self._lacked_quorum: dict[int, bool] = {}  # whether that notice named unreachable replicas
         self.last_wait = ""
@@ -232,7 +234,7 @@ class Groups:
         self.partial_effect = ""
         """A description of what a cancelled call has already done, or may still do."""
         self.abandoned_sessions: dict[tuple[int, int], bytes | None] | None = None
-        """The sessions of all threads that contain an abandoned write: (group, index) -> the server's boot id.
+        """The sessions, across all threads, that contain an abandoned write. Maps (group, index) to the boot id.
 
         They are closed before the next write in another session. None if the client allows an abandoned write to take
         effect after later ones.
@@ -260,9 +262,10 @@ class Groups:
     ) -> T:
         """Call `attempt` with a connection, retrying until it succeeds, and return its result.
 
-        Raises WrongPartition if the group does not own the key that it refused. `key_of` returns that key, or None once
-        no caller is waiting, which stops the retries. `note_pause` receives the waiter of each backoff, which can be
-        fired to cut it short, and then None. `failed` describes a first attempt that has already failed.
+        `key_of` returns the call's key, or None once no caller is waiting, which stops the retries. Raises
+        WrongPartition if the group refuses that key and no longer owns it. `note_pause` is called with a waiter when a
+        backoff starts, and with None when it is over; firing the waiter cuts the backoff short. `failed` describes a
+        first attempt that has already failed.
         """
         if self.router.abandoned_since and not self._is_over() and self.router.is_refresh_due(group, self.driver.now()):
             self.driver.start(self._map_refresh.wait(), ignore_result)
@@ -308,7 +311,7 @@ class Groups:
         return key is None or self.router.group_of(key) == group
 
     def is_forked(self) -> bool:
-        """Return whether this process was forked from the one that issued these calls. It must not continue them."""
+        """Return whether this process is a fork of the one that issued these calls, and so must not continue them."""
         return self.driver.process_mark() != self._mark
 
     def _is_over(self) -> bool:
@@ -323,7 +326,8 @@ class Groups:
 
     def _failed(self, tries: RetryState, why: Exception) -> float:
         """Return the result of `RetryState.failed`, and notify the user if the wrong node responded."""
-        why.__traceback__ = None  # it references the caller's frames, which would keep a waiting client alive
+        # The traceback references the caller's frames, which would keep a waiting client alive
+        why.__traceback__ = None
         seconds = tries.failed(why)
         warning_line = tries.warning(why)
         if warning_line is not None:
@@ -337,10 +341,10 @@ class Groups:
         seconds: float,
         note_pause: Callable[[Any], object] = lambda pause: None,
     ) -> None:
-        """Back off before the next attempt. Notify the user, unless already done since the group last responded.
+        """Back off before the next attempt, notifying the user once per outage of the group.
 
-        A second notice follows if an election turns into a loss of quorum. If a group is too busy for some calls
-        but serves others, the notice repeats every NOTICE_THROTTLE_SECONDS.
+        A second notice follows if an election turns into a loss of quorum. If a group is too busy for some calls but
+        serves others, the notice repeats every NOTICE_THROTTLE_SECONDS.
         """
         now = self.driver.now()
         self.last_wait = f"{tries.target()}: {why}"
@@ -416,8 +420,9 @@ class Groups:
     async def await_newer_map(self) -> None:
         """Wait for the newer map that a server has announced.
 
-        If only addresses have changed, the current map may still work, and the managers may be down. So a client that
-        already has a map from them soon retries with it, while the fetch continues in the background.
+        The managers may be down, and the current map may still work if only addresses have changed. A client that
+        already has a real map therefore waits only briefly, and then retries with that map while the fetch continues in
+        the background.
         """
         has_map = self.router.map is not None and self.router.map.epoch
         await self._map_fetch.wait(seconds_max=FIRST_ATTEMPT_SECONDS if has_map else None)
@@ -474,7 +479,7 @@ class Groups:
 
 
 def call_back(driver: Driver, function: Callable[..., object], *arguments: object) -> None:
-    """Call a program's callback. If it returns a coroutine, run that in the background."""
+    """Run a user callback. If it returns a coroutine, run the coroutine in the background."""
     work = function(*arguments)
     if not isinstance(work, CoroutineType):
         return

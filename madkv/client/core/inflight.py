@@ -100,8 +100,8 @@ class GetBatcher:
             else:
                 driver.succeed(get[1], outcome)
         if left:
-            # Resend them separately from new gets, in batches as large as the number answered this time. A large value
-            # that always came after new gets in its batch would starve.
+            # Resend the remaining gets in batches no larger than the number just answered. Keep them separate from new
+            # gets, because a large value that was always behind new gets in its batch would starve.
             self._send(left, max(1, len(gets) - len(left)))
 
 
@@ -124,7 +124,7 @@ class CallsInFlight(Groups):
         self._unrouted: dict[Write, None] = {}  # writes waiting for the partition map
         self._dedicated: dict[str, CallsInFlight] = {}
         self.at_close: dict[Callable[[], Callable[[float], Coroutine[Any, Any, None]] | None], None] = {}
-        """Weak references, or functions like them, to the coroutine functions that release the locks on `close`."""
+        """The cleanup hooks for `close`. Each acts as a weak reference to a coroutine function that releases a lock."""
         self.contended: dict[Range, tuple[float, Footprint]] = {}
         """Recently contended ranges; see `madkv.client.coordination.store_ops.Turn`."""
         self.two_phase: Any = None
@@ -192,8 +192,9 @@ class CallsInFlight(Groups):
     def try_get(self, key: bytes) -> tuple[ReplicaRef, Any] | None:
         """Queue a batched get on an open connection. Raises InvalidArgument.
 
-        Return the target replica and a waiter for the value; if that fails with a `retryable` error, call `retry_get`.
-        Return None if the client must first fetch the map or connect; then call `get`.
+        Return the target replica and a waiter for the value. If the waiter fails with a `retryable` error, the caller
+        should call `retry_get`. Return None if the client must first fetch the map or connect, in which case the caller
+        should use `get`.
         """
         check_key(key)
         if self.router.map is None:
@@ -210,7 +211,7 @@ class CallsInFlight(Groups):
     async def retry_get(self, key: bytes, target: ReplicaRef, why: Exception) -> bytes | None:
         """Retry a get whose first attempt, on `target`, failed with `why`."""
         group, replica = target
-        is_moved = self.router.group_of(key) != group  # then the failure says nothing about the new owner
+        is_moved = self.router.group_of(key) != group  # if so, the failure says nothing about the new owner
         failed = None if is_moved else (replica, why)
         return await self.read(codec.GET, key, field(b"key", key), codec.take_value, failed)
 
@@ -242,7 +243,7 @@ class CallsInFlight(Groups):
                     failed = None  # another group owns the key now
 
     async def page(self, page_range: PageRange) -> tuple[list[codec.Pair], PageRange | None]:
-        """Return the first page of a range, and the remaining range, or None if there is none."""
+        """Return the first page of a range and the remaining range, which is None after the last page."""
         self._check_open()
         return await self.read(codec.PAGE, page_range.first_key, page_range.request(), page_range.take)
 
@@ -272,21 +273,21 @@ class CallsInFlight(Groups):
 
     @property
     def for_watches(self) -> CallsInFlight:
-        """The calls of watches, on dedicated connections because they are long polls."""
+        """The CallsInFlight for watches, which need dedicated connections because they use long polling."""
         return self._dedicated_calls("watches")
 
     @property
     def for_live_copies(self) -> CallsInFlight:
-        """The calls of live copies, which wait for servers indefinitely."""
+        """The CallsInFlight for live copies, which wait for servers indefinitely."""
         calls = self._dedicated_calls("copies")
         calls.wait_timeout = None
         return calls
 
     @property
     def for_locks(self) -> CallsInFlight:
-        """The calls that acquire and renew locks and leases.
+        """The CallsInFlight for acquiring and renewing locks and leases.
 
-        They use dedicated connections and sessions, so that they never queue behind thousands of other calls.
+        These calls use dedicated connections and sessions, so that they never queue behind thousands of other calls.
         """
         return self._dedicated_calls("locks")
 
@@ -331,8 +332,8 @@ class CallsInFlight(Groups):
     async def close(self, waited_seconds: float = 0.0) -> None:
         """Release all locks, wait for outstanding calls, and close all sessions and connections.
 
-        Calls still outstanding after CLOSE_SECONDS_MAX raise Abandoned. `waited_seconds` of that time have already
-        elapsed.
+        Calls still outstanding after CLOSE_SECONDS_MAX raise Abandoned. `waited_seconds` is how much of that grace
+        period has already elapsed.
         """
         self.closed = True
         if self.is_forked():

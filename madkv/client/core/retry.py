@@ -37,8 +37,10 @@ from madkv.partitions import MANAGERS
 WRONG_NODE_ERRORS = Rejected, VersionMismatch
 """Errors that mean the node at a replica's address is the wrong one, or speaks another protocol version."""
 RETRYABLE = ProtocolError, Refused, Interrupted, InternalError, OutOfFiles, ScanExpired, *WRONG_NODE_ERRORS
-"""Retryable errors, in addition to connection errors. Wrong-node errors are included because other replicas may
-respond. `RetryState.failed` re-raises errors that persist.
+"""The retryable errors, other than connection errors.
+
+Wrong-node errors are included because other replicas may still respond. `RetryState.failed` re-raises errors that
+persist.
 """
 
 
@@ -73,7 +75,7 @@ class RetryState:
     )
 
     def __init__(self, router: Router, group: int, replica: int = 0) -> None:
-        """`replica` is the target of an attempt that has already been made, if `failed` is called next."""
+        """Start tracking a call. If its first attempt has already been made, `replica` is that attempt's target."""
         self._router = router
         self._tried: list[int] = []  # replicas tried since the last backoff
         self._backoff: Backoff | None = None
@@ -84,7 +86,7 @@ class RetryState:
         self._has_refreshed = False  # whether wrong-node errors have forced a map refresh
         self._wrong_nodes: set[int] | None = None  # replicas whose last error was a wrong-node error
         self._silent: frozenset[int] = frozenset()  # replicas whose last error was a connection error
-        self._last_refusal: Exception | None = None  # from a manager that has no map
+        self._last_refusal: Exception | None = None  # the last Busy error from a manager that has no map yet
         self.group = group
         self.replica = replica
         """The target of the latest attempt."""
@@ -105,8 +107,8 @@ class RetryState:
         """Record a failed attempt, and return the delay in seconds before the next one.
 
         The delay is 0 while untried replicas remain. A wrong node or a version mismatch counts as an unresponsive
-        replica. Raises `why` if all of the group's nodes are wrong, or if the process has been out of file descriptors
-        for a while, and Rejected if the server is too old for the request.
+        replica. Raises `why` if every address of the group leads to a wrong node, or if the process has been out of
+        file descriptors for a while. Raises Rejected if the server is too old for the request.
         """
         if isinstance(why, UnknownCommand):
             raise Rejected(f"{self.target()} runs an older version of MadKV without this call: upgrade it")
@@ -128,9 +130,9 @@ class RetryState:
         elif self._wrong_nodes:
             self._wrong_nodes.discard(replica)
         if isinstance(why, Busy) and self.group != MANAGERS:  # any manager may have the map, so try the next
-            # A follower would respond with NotLeader, so this is the leader: the others could only redirect back to it
-            # and add to its load. But a replica can also be too busy to check its leadership, so after several Busy
-            # responses, start with another replica, which names the leader.
+            # A follower would respond with NotLeader, so this is the leader, and other replicas would only redirect
+            # back to it and add to its load. However, a replica can also be too busy to check its leadership. After
+            # several Busy responses, we therefore try another replica, which will name the real leader.
             self._busy_responses += 1
             if self._busy_responses % BUSY_ATTEMPTS_MAX == 0:
                 self._router.fail_over(self.group, replica, (replica + 1) % count)
@@ -148,7 +150,8 @@ class RetryState:
             if leader is not None and leader < count and leader not in self._tried:
                 next_replica = leader
             elif all_tried:
-                next_replica = replica  # it is up, so it will learn the next leader; the others may be down
+                # This replica is up and will learn the next leader, whereas the others may be down
+                next_replica = replica
         self._router.fail_over(self.group, replica, next_replica)
         return self.wait_seconds() if all_tried else 0.0
 
@@ -188,15 +191,16 @@ class RetryState:
         return None
 
     def missing(self) -> list[str]:
-        """Return a partition's unreachable replicas if others respond, but perhaps too few for a quorum.
+        """Return a partition's unreachable replicas if it may have lost its quorum although some replicas respond.
 
-        The map does not say which replicas vote, so any two count, as does one of two.
+        The map does not say which replicas are voters, so assume that the quorum is at risk if two replicas are
+        unreachable, or one out of two.
         """
         if self.group == MANAGERS:
             return []
         addresses = self._router.addresses(self.group)
         silent = {addresses[at]: at for at in sorted(self._silent) if at < len(addresses)}
-        count = len(set(addresses))  # an unused number repeats the next replica's address
+        count = len(set(addresses))  # a vacant slot in the map repeats the next replica's address
         is_minority = len(silent) < min(2, count / 2)
         return (
             []
@@ -213,7 +217,8 @@ class RetryState:
                 f"start {them}, or see `madkv status`"
             )
         if isinstance(why, NotLeader) and self.group != MANAGERS and not self._router.is_single:
-            return f"waiting: partition {self.group} is electing a leader"  # the leader that was named has just failed
+            # The leader that a follower named has just failed.
+            return f"waiting: partition {self.group} is electing a leader"
         return f"waiting for {self.target()}: {self._last_refusal or why}"
 
     def target(self) -> str:

@@ -1,4 +1,4 @@
-"""Request routing: the partition map, each group's last known leader, and the check of a node's identity. No I/O.
+"""Request routing: the partition map, each group's last known leader, and node identity checks. No I/O.
 
 The managers serve the partition map, which assigns each key to a partition. Each partition is a replicated group with
 one leader, and so are the managers. A call goes to the group's last known leader; retry.py decides what happens if that
@@ -33,13 +33,13 @@ FIRST_EPOCH = 1
 class Router:
     """This client's view of a store's groups.
 
-    An in-memory server has no managers; its map is a fixed single partition with one replica. A client that is given
-    one address starts with such a map. If a cluster node responds there, that address becomes the first manager to
-    query.
+    An in-memory server has no managers, so its map is fixed: one partition with one replica. A client that is given a
+    single address starts with such a map as a placeholder. If the address turns out to belong to a cluster node, it
+    becomes the first manager to query.
     """
 
     def __init__(self, server: str | Address | Topology | None, managers: str | Iterable[str | Address] | None) -> None:
-        """Take the arguments of KnownAddresses, or the Topology of the client's other routers and None."""
+        """Accept the same arguments as KnownAddresses. Alternatively, `server` is an existing Topology to share."""
         self.topology = server if isinstance(server, Topology) else Topology(KnownAddresses(server, managers))
         self._known = known = self.topology.addresses
         self._managers = known.managers
@@ -51,7 +51,7 @@ class Router:
         self.jitter = 1.0
         """The factor applied to all backoff delays; see `retry.jitter_of`."""
         self.abandoned_since: dict[int, float] = {}
-        """Per group: when a caller first abandoned a call since the group or a manager last responded."""
+        """For each group, when a call to it was first abandoned since the group or a manager last responded."""
         self._epoch_needed = 0
         self._suspects: set[str] = set()  # see `_is_suspect`
         self._preferred: dict[int, int] = {}  # per group: the replica to try first
@@ -63,7 +63,7 @@ class Router:
     # --- The map ------------------------------------------------------------------------------------------------------
 
     def catch_up(self) -> bool:
-        """Adopt the map of another router if it is newer, and return whether it was."""
+        """Adopt the shared topology's map if it is newer than this router's. Return whether it was adopted."""
         newest = self.topology.map
         if newest is None or (self.map is not None and newest.epoch <= self.map.epoch):
             return False
@@ -90,9 +90,9 @@ class Router:
         return found
 
     def needs_newer_map(self, epoch: int) -> bool:
-        """Note that a group refused a key under the map of `epoch`, and return whether the client's map is stale.
+        """Record that a group refused a key at map epoch `epoch`, and return whether the client's map is stale.
 
-        False means that the group's map is the older one.
+        False means that the group is the one that is behind.
         """
         if self.map is None or epoch <= self.map.epoch or self.is_single:
             return False
@@ -126,16 +126,17 @@ class Router:
             raise ProtocolError("it is a new store on one machine, so the other addresses are tried first")
         self._epoch_needed = partitions.epoch
         if self._known.sole_address is not None and [len(each) for each in partitions.replicas] == [1]:
-            # A server in a container, for example, may not know this address.
+            # Keep using the address that worked. The server may not know it, for example if it runs in a container.
             partitions.replicas[0][0] = self._known.sole_address
         self.map = partitions
         if self.topology.map is None or self.topology.map.epoch <= partitions.epoch:
             self.topology.map = partitions
 
     def _is_suspect(self, partitions: PartitionMap) -> bool:
-        """Return whether a first map may be that of a machine that lost its disk, and bootstrapped an empty store.
+        """Return whether the first map may come from a machine that lost its disk and bootstrapped an empty store.
 
-        The program named several machines, but this store has only ever had one. It is used if the others fail.
+        That is suspected if the client was given several machines, but the store has only ever had one. Such a map is
+        accepted only if the other addresses fail.
         """
         if len(self._managers) < 2 or partitions.epoch != FIRST_EPOCH or partitions.cluster in self._suspects:
             return False
@@ -156,7 +157,7 @@ class Router:
         return self._preferred.get(group, 0)
 
     def learn_managers(self, box: Box) -> list[Address]:
-        """Record and return the managers that a node reports. Raises ProtocolError."""
+        """Record and return the manager addresses that a node reports. Raises ProtocolError."""
         known = codec.take_managers(box)
         self._known.add_managers(known)
         return known
@@ -204,7 +205,8 @@ class Router:
             if not is_manager:
                 raise ProtocolError(f"{where} is server {node}, which only knows the managers")
         elif self.map is not None and not self.map.epoch and (is_manager or role == "server"):
-            # The placeholder map does not say which node belongs here, also while the real one is being fetched.
+            # This is a cluster node, but the client still has its placeholder map, possibly because the real map is
+            # being fetched. The node's identity cannot be checked until the real map arrives.
             self.is_single = False
             self._known.add_managers([at])
             self._known.sole_address = None if is_manager else at
@@ -215,7 +217,7 @@ class Router:
             what = f"manager {node}" if is_manager else "a server without managers"
             raise Rejected(f"{where} is {what}, but the managers have it as a server of partition {group}")
         elif not cluster:
-            # It could still join another cluster, and then execute requests that were not meant for it.
+            # The node could still join another cluster, and then execute requests that were not meant for it.
             raise ProtocolError(f"{node} is starting")
         elif node not in (f"s{group}.{replica}", f"s{group}") and self.addresses(group).count(at) > 1:
             raise NotLeader(f"no machine has number {replica} now")  # the map lists another replica in its slot

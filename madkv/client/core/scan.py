@@ -2,13 +2,13 @@
 
 A read may need several responses, each from a different moment and tagged with a position in its group's log. The
 client first reads everything. It then queries all groups concurrently for the changes after their positions, applies
-them, and repeats until a round reports none. No group changed the data between its last reported change and that final
-round, so the whole result was current just before the round started.
+them, and repeats until a round reports no changes. Each group's data was then stable from its last reported change
+until that final round, so the whole result was current just before the round started.
 
 If other clients write so often that every round reports changes, the client takes a turn as a transaction would, and
 the leaders briefly defer those writes (`madkv.server.txn.turns`).
 
-Older servers send no position; their pages are used as they are.
+Older servers send no position, so their pages are used without validation.
 """
 
 from __future__ import annotations
@@ -31,16 +31,14 @@ if TYPE_CHECKING:
     from madkv.wire.pending_calls import Caller
 
 RESPONSES_MAX = 16
-"""The number of responses after which the client fetches changes before reading on, since servers retain only so
-many.
-"""
+"""The number of responses after which the client pauses to fetch changes, as the servers' history is limited."""
 ROUNDS_WITHOUT_TURN = 3
 """The number of rounds with changes after which the client takes a turn."""
 TOO_OLD = "a server is too old for get_many: upgrade all nodes"
 
 
 class GroupRead:
-    """The share of an atomic read that one group serves. All groups are queried concurrently."""
+    """The part of an atomic read that one group serves. All groups are queried concurrently."""
 
     __slots__ = (
         *("_responses", "_before", "_changed", "_first", "_is_read", "_position"),
@@ -68,7 +66,7 @@ class GroupRead:
 
     @property
     def begin(self) -> bytes:
-        """A key of the next request, for routing."""
+        """A key from the next request, used for routing."""
         raise NotImplementedError
 
     @property
@@ -145,7 +143,11 @@ class GroupRead:
             self.begin_again()
 
     def divided(self, router: Router) -> list[GroupRead]:
-        """Split after a refusal: return this read for any keys it has covered, then reads for the rest's new owners."""
+        """Split this read after a refusal.
+
+        Return this read if it has already covered some keys, followed by new reads for the remaining keys, one per
+        owner.
+        """
         raise NotImplementedError
 
     def _reading(self) -> tuple[bytes, bytes]:
@@ -162,10 +164,10 @@ class GroupRead:
 
 
 class RangeRead(GroupRead):
-    """One group's share of a scan: from `begin` up to but excluding `before`, or through `end` if `before` is None.
+    """One group's part of a scan: from `begin` up to but excluding `before`, or through `end` if `before` is None.
 
-    Responses are paginated. A group may own fewer or more keys than the map says. If fewer, the next request is for the
-    remainder, which the group refuses with its map's epoch. If more, the extra pairs are dropped, because another
+    Responses are paginated. A group may own fewer or more keys than the map says. If it owns fewer, it refuses the
+    request for the remainder and reports its map's epoch. If it owns more, the extra pairs are dropped, because another
     RangeRead covers them.
     """
 
@@ -241,7 +243,7 @@ class RangeRead(GroupRead):
 
 
 class KeysRead(GroupRead):
-    """One group's share of a `get_many`."""
+    """One group's part of a `get_many`."""
 
     __slots__ = ("_all", "_left", "_values")
 
@@ -314,7 +316,7 @@ def keys_by_group(router: Router, keys: Iterable[bytes]) -> list[GroupRead]:
 
 
 async def read_atomically(groups: Groups, reads: list[GroupRead]) -> list[GroupRead]:
-    """Run all reads until they reflect one point in time. Return them; reads whose keys moved are replaced."""
+    """Run all reads until they reflect one point in time, and return them. Reads whose keys moved are replaced."""
     reads = await _read_all(groups, reads)
     turns: Turns | None = None
     rounds = 0

@@ -41,8 +41,9 @@ class Call:
     def __init__(self) -> None:
         self.sequence = 0
         self.reserved_in: int | None = None
-        """The session incarnation in which the call must be sent, because servers identify it by its number there; None
-        if any will do.
+        """The session incarnation that this call is pinned to, or None if it may be sent in any.
+
+        A call is pinned when servers identify it by its sequence number in that session.
         """
         self.sent_in: int | None = None
         """The session incarnation in which an unacknowledged attempt may have been executed; None if there is none."""
@@ -59,14 +60,16 @@ class Session:
         self.index: int | None = None
         """The index of the open session; None if there is none."""
         self.to_close: int | None = None
-        """The index of an earlier session with an abandoned write. Close it and reset this to None before opening the
-        next session.
+        """The index of an earlier session that contains an abandoned write.
+
+        The caller must close that session, and reset this attribute to None, before opening the next one.
         """
         self.boot: bytes | None = None
-        """The boot id of the last server; None before the first connection."""
+        """The boot id of the most recently connected server; None before the first connection."""
         self._incarnation = 0  # counts sessions, because indexes may repeat after a server restart
         self._next_sequence = 1
-        self._waiting: OrderedDict[int, Call] = OrderedDict()  # by sequence number; the first key is O(1)
+        # Keyed by sequence number, with O(1) access to the oldest
+        self._waiting: OrderedDict[int, Call] = OrderedDict()
         self._next_client_id: bytes | None = None  # replaces `client_id` once no call needs this session
         self._has_abandoned_write = False  # in the current session
 
@@ -142,7 +145,7 @@ class Session:
         call.sent_in = None
 
     def finish(self, call: Call) -> None:
-        """Forget a call. One that was sent but not `answered` counts as abandoned."""
+        """Stop tracking a call. A call that was sent but not `answered` counts as abandoned."""
         if call.sent_in == self._incarnation:  # do this first: Ctrl-C may interrupt at any point
             self._has_abandoned_write = True
         if call.sequence:
@@ -150,9 +153,9 @@ class Session:
         self._use_next_client_id()
 
     def release_numbers(self) -> None:
-        """Withdraw the numbers of all calls that were certainly not executed, so that they do not hold back the floor.
+        """Release the sequence numbers of all calls known not to have executed, so that the floor can advance.
 
-        Such a call has `sequence` 0, and must be passed to `add` again before it is sent.
+        Each such call has its `sequence` reset to 0, and must be passed to `add` again before it is sent.
         """
         for sequence, call in list(self._waiting.items()):
             if call.sent_in is None:
@@ -206,9 +209,9 @@ class Session:
         call.sent_in = None
 
     def moved(self, call: Call) -> None:
-        """Check that a call can be rerouted after its group refused it (`not_executed`) for no longer owning the key.
+        """Check that a call can be rerouted after its group refused it because the key has moved.
 
-        Raises OutcomeUnknown if an earlier attempt may have been executed.
+        Call `not_executed` first. Raises OutcomeUnknown if an earlier attempt may have been executed.
         """
         if call.sent_in is not None:
             raise OutcomeUnknown(_MOVED)
@@ -233,5 +236,6 @@ class Session:
         self.index = None
         self._incarnation += 1
         self._has_abandoned_write = False
-        if self._next_client_id is not None:  # last, so that `_use_next_client_id` reruns after an earlier Ctrl-C
+        # Do this last, so that `_use_next_client_id` runs again if Ctrl-C interrupts this method.
+        if self._next_client_id is not None:
             self.client_id, self._next_client_id = self._next_client_id, None

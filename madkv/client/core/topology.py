@@ -29,17 +29,17 @@ class KnownAddresses:
         self.server = None if server is None else parse_address(_format_address(server))
         """The only address that the client was given, which may belong to a server without managers."""
         self.managers: list[Address] = [] if managers is None else parse_addresses(managers)
-        """Append-only, because routers refer to a manager by its index."""
+        """The managers' addresses. The list is append-only, because routers refer to a manager by its index."""
         self.sole_address: Address | None = None
-        """The address at which the client reached a server that may be the cluster's only one."""
+        """The address at which the client reached a cluster server. Overrides the map if that is the only server."""
 
     def add_managers(self, addresses: list[Address]) -> None:
-        """Record the addresses that are new."""
+        """Add any manager addresses that are not known yet."""
         self.managers.extend([address for address in addresses if address not in self.managers])
 
 
 class Topology:
-    """The newest routing information of a client's routers. A closed, forked or copied client starts a new one."""
+    """The routing information shared by a client's routers. It is reset when the client is closed, forked or copied."""
 
     def __init__(self, addresses: KnownAddresses) -> None:
         self.addresses = addresses

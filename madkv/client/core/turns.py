@@ -14,12 +14,12 @@ from madkv.wire.turns import Footprint, read_request, take_values
 EXTEND_SECONDS = TURN_SECONDS_MAX / 4
 """The interval at which turns are extended while the client waits for other groups."""
 FRESH_SECONDS = TURN_SECONDS_MAX / 8
-"""How much of the first turn may have elapsed when the last one is granted. Otherwise all are renewed."""
+"""If more than this time passes between the grants of the first and last turn, all turns are renewed."""
 _RENEW = field(b"renew", b"True")
 
 Values = dict[bytes, bytes | None]
 Wanted = tuple[list[bytes], Footprint]
-"""Keys to read in one group, at least one, and the ranges of the turn."""
+"""The keys to read in one group (at least one), and the ranges to take the turn for."""
 
 
 class Turns:
@@ -34,7 +34,7 @@ class Turns:
         self._cancel_timer: Callable[[], object] = lambda: None
 
     async def take(self, wanted: dict[int, Wanted]) -> list[Values]:
-        """Take a turn in each of these groups, so that all start at about the same time. Return the values read.
+        """Take a turn in each of these groups, so that all turns start at about the same time. Return the values read.
 
         All clients use the same group order, which prevents deadlock.
         """
@@ -81,8 +81,8 @@ class Turns:
     async def values(self, keys: list[bytes], ranges: Footprint, renews: bool = False) -> Values:
         """Read keys atomically, and take or renew a turn for `ranges`, if any.
 
-        All keys must map to one group. Keys that it turns out not to own are missing from the result, and all are if
-        the renewal fails.
+        All keys must map to the same group. Keys that the group turns out not to own are omitted from the result. If
+        the renewal fails, the result is empty.
         """
         groups, first = self._groups, keys[0]
         group = groups.router.group_of(first)

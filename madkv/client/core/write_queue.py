@@ -48,13 +48,13 @@ class Write(Call):
         self.key = key
         self.value = value
         self.is_urgent = is_urgent
-        """Whether it jumps the queue."""
+        """Whether the write jumps the queue."""
         self.turn = 0
         """The turn in which a transaction executes; 0 for none."""
         self.waiter: Any = None
         """The waiter that the caller awaits."""
         self.numbered: Any = None
-        """For a write that `Writer.send_reserved` sends later: the waiter for its session and sequence number."""
+        """For a reserved write, the waiter that receives its session and sequence number. See `Writer.reserve`."""
         self.queue: dict[Write, None] | None = None
         """The queue that holds the write until it is first sent."""
         self.writer: WriteQueue | None = None
@@ -69,8 +69,8 @@ class Write(Call):
     def give_up(self, _: object = None) -> None:
         """Abandon this write, because its caller has stopped waiting.
 
-        An orphaned lease would last for its whole TTL. So if the group may have granted one, it is revoked as soon as
-        its number is known.
+        If the write may have been granted a lease, that lease is revoked as soon as its number is known. Otherwise the
+        orphaned lease would last for its whole TTL.
         """
         if self.queue is not None:
             del self.queue[self]
@@ -90,7 +90,8 @@ class WriteQueue:
 
     def __init__(self, groups: Groups, group: int) -> None:
         self.session = Session()
-        self.queue: OrderedDict[Write, None] = OrderedDict()  # a dict scans deleted slots to find its first key
+        # A plain dict would scan deleted slots to find its first key
+        self.queue: OrderedDict[Write, None] = OrderedDict()
         """The unsent writes, oldest first."""
         self._groups = groups
         self._driver = groups.driver

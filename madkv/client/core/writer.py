@@ -54,8 +54,9 @@ if TYPE_CHECKING:  # importing `typing` would double the line client's start-up 
 BYTES_OUTCOME_KINDS = frozenset((SWAP, TRANSACT, GRANT, DELETE_RANGE, PREPARE, COMMIT, ADD))
 """The kinds of write whose outcome is not a bool."""
 TWO_PHASE_KINDS = frozenset((PREPARE, COMMIT))
-"""The writes of two-phase commit, which must not be rerouted. If their group is busy or does not own the keys, their
-outcome is None, and the client aborts and retries the transaction.
+"""The two-phase commit writes, which must not be rerouted.
+
+If the group is busy or does not own the keys, the outcome is None, and the client aborts and retries the transaction.
 """
 MAY_STILL_APPLY = "the write may have taken effect, or may still do so, but not after a later one to the same key"
 
@@ -182,8 +183,8 @@ class Writer(WriteQueue):
     async def _attempt(self, caller: Caller, writes: list[Write]) -> None:
         """Send the writes, opening a session first if necessary, and remove the finished ones from the list.
 
-        Raises the error that makes the rest back off. If it is WrongPartition, the refused writes come first in the
-        list.
+        If the remaining writes must back off, raises the error responsible. After WrongPartition, the refused writes
+        come first in the list.
         """
         session = self.session
         sessions_lost = 0
@@ -212,11 +213,11 @@ class Writer(WriteQueue):
     def _dispatch_outcomes(self, index: int, floor: int, writes: list[Write], outcomes: list[Any]) -> Exception | None:
         """Deliver outcomes to their callers, leaving only the writes that must be resent in the list.
 
-        Return the error that calls for a backoff, or None if they can be resent immediately.
+        Return the error that requires a backoff, or None if the remaining writes can be resent immediately.
         """
         session = self.session
         why: Exception | None = None
-        refused: list[Write] = []  # because another group owns the key
+        refused: list[Write] = []  # writes whose keys belong to another group
         left: list[Write] = []
         is_floor_blocked = False
         self.is_due = True  # callers may issue more writes now; they are flushed as one batch below
@@ -237,7 +238,8 @@ class Writer(WriteQueue):
                 session.answered(write)
                 self.finish(write)
                 if self._groups.abandoned_sessions:
-                    # The floor has passed all earlier writes.
+                    # The floor has passed all earlier writes, so no abandoned write in this session can take effect any
+                    # more.
                     self._groups.abandoned_sessions.pop((self._group, index), None)
                 if write.kind == GRANT:
                     write.undo = partial(self._revoke, write.key, outcome)
@@ -279,16 +281,16 @@ class Writer(WriteQueue):
             self.finish(write)
             writes.remove(write)
         if is_floor_blocked:
-            # The server executes the oldest write even if the session's response cache is full, so the cause is
-            # something else that may persist, such as the lease limit. It must not block the session's other writes.
+            # The server executes the oldest write even if the session's response cache is full, so this refusal has
+            # another cause that may persist, such as the lease limit. Do not let it block the session's other writes.
             session.release_numbers()
             self._wake_oldest()
         self.is_due = False
         if self.queue:
             self._flush()
         if not writes or (isinstance(why, Busy) and floor < session.floor == writes[0].sequence):
-            # The session's response cache on the server was full. The next request has a higher floor, which frees some
-            # of it, and the server executes the oldest write in any case.
+            # The session's response cache on the server was full. Retry immediately: the next request has a higher
+            # floor, which frees cache space, and the server always executes the oldest write.
             return None
         return why
 

@@ -32,26 +32,26 @@ _exit_hooks: set[object] = set()
 
 
 class User(Protocol):
-    """A lock, lease or live copy that depends on the thread."""
+    """A lock, lease or live copy that depends on the background thread."""
 
     _block_thread: threading.Thread | None
     """The thread that is running a `with` statement on a lock or lease."""
 
     async def _shut_down(self) -> None:
-        """Release or stop it."""
+        """Release the lock or lease, or stop the live copy."""
 
 
 class Background:
-    """The thread and its event loop. Unless noted otherwise, the methods may be called from any thread."""
+    """The background thread and its event loop. Unless noted otherwise, the methods may be called from any thread."""
 
     def __init__(self, new_path: Callable[[Notice], FastPath], notice: Notice, trim: Callable[[], None]) -> None:
         """The thread calls `trim` every POOL_IDLE_SECONDS."""
         self._path = new_path(partial(self.call_user, notice))
         self.calls, self._loop = self._path.calls, self._path.loop
         self.users: WeakKeyDictionary[User, int] = WeakKeyDictionary()
-        """The open locks, leases and live copies, with their serials. Only the thread itself uses this."""
+        """The open locks, leases and live copies, with their serial numbers. Accessed only by the background thread."""
         self.is_closed = False
-        """Whether the thread accepts no more users."""
+        """Whether the thread has stopped accepting new users."""
         self.successor: dict[None, Background] = {}
         """The thread that replaces this one once it is closed."""
         self._trim = trim
@@ -74,7 +74,8 @@ class Background:
         Raises Abandoned if the thread has stopped, or belongs to the parent process.
         """
         outcome: deque[tuple[T, BaseException | None]] = deque()
-        finished = threading.Lock()  # not an Event, whose own lock a signal handler's exception can leave held
+        # Not an Event, because a signal handler's exception could leave its internal lock held
+        finished = threading.Lock()
         finished.acquire()
 
         def on_done(result: Any, error: BaseException | None) -> None:
@@ -117,18 +118,20 @@ class Background:
             self.soon(partial(self._loop.start, work, ignore_result))
 
     def soon(self, do: Callable[[], object]) -> None:
-        """Call a function in the thread."""
+        """Schedule a function to run on the background thread."""
         if not self.calls.is_forked():
             self._waker.submit(do)
 
     def add(self, user: User) -> None:
-        """Register a user, from within the thread. Raises Abandoned if the thread is closed."""
+        """Register a user. Must be called on the background thread. Raises Abandoned if the thread is closed."""
         if self.is_closed:
             raise Abandoned(CLOSED)
         self.users[user] = next_serial()
 
     def call_user(self, function: Callable[..., object], *arguments: object) -> None:
-        """Call the program's code from the thread, with the signal mask that a new thread or process should inherit."""
+        """Call user code with the original signal mask, so that any threads or processes it starts inherit that
+        mask.
+        """
         if self._mask is not None:
             signal.pthread_sigmask(signal.SIG_SETMASK, self._mask)
         try:
@@ -168,10 +171,13 @@ class Background:
         try:
             await self.calls.close()
         finally:
-            self._loop.call_later(0, partial(self._loop.succeed, self._stop, None))  # after the callers have resumed
+            # Stop only after the waiting callers have resumed.
+            self._loop.call_later(0, partial(self._loop.succeed, self._stop, None))
 
     def close_sockets(self) -> None:
-        """Close this process's sockets. The thread has stopped, never started, or belongs to the parent."""
+        """Close this process's sockets. Only valid if the thread has stopped, never started, or belongs to the
+        parent.
+        """
         self._loop.close()
         self._waker.close()
 
@@ -252,7 +258,7 @@ def close_all() -> None:
 
 
 def _register_with_multiprocessing() -> None:
-    """Run `close_all` when a `multiprocessing` child exits, which skips the `atexit` handlers."""
+    """Register `close_all` as a finaliser in a `multiprocessing` child, which does not run `atexit` handlers."""
     module = sys.modules.get("multiprocessing")
     if module is not None and module.parent_process() is not None and process_mark() not in _exit_hooks:
         from multiprocessing.util import Finalize

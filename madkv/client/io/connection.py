@@ -23,8 +23,9 @@ if TYPE_CHECKING:
 DONT_WAIT: int = getattr(socket, "MSG_DONTWAIT", 0)
 """The flag that makes a single socket call non-blocking. Windows lacks it."""
 _RECV_TIMEOUT = struct.pack("ll", 0, 250_000)
-"""How long `recv` blocks for a response, as a `struct timeval`. After that the event loop takes over, which also
-detects the loss of the stdout reader.
+"""How long `recv` blocks for a response, as a `struct timeval`.
+
+After this timeout the event loop takes over, because it can also detect that stdout has lost its reader.
 """
 
 
@@ -78,10 +79,10 @@ class Connection(Caller):
         return self.open and not self._poll.poll(0)
 
     def call_fast(self, command: bytes, fields: bytes, name: bytes) -> bytes | None:
-        """Send a request on an idle connection, and return `name`, the only field of its response.
+        """Send a request on an idle connection, and return the value of `name`, the only field of the response.
 
-        This is the fast path: the kernel accepts the whole request at once, and a short response arrives promptly. In
-        any other case return None; the caller must then call `resume`.
+        This is the fast path, which applies if the kernel accepts the whole request at once and a short response
+        arrives promptly. Otherwise return None, and the caller must then call `resume`.
         """
         self._last_tag += 1
         data = request(self._last_tag, command, fields)

@@ -35,7 +35,7 @@ READ_BYTES = 1 << 16
 ABANDON_POLL_SECONDS = 1.0
 """How often a loop without a connection checks whether another thread has abandoned it."""
 _SOCKET_PACKAGES = "madkv", "socket", "ssl", "gevent", "eventlet"
-"""The packages that make our system calls."""
+"""The packages from which the client's system calls are made."""
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:  # importing typing would take as long as half of all other imports here
@@ -207,7 +207,7 @@ class Loop(Driver):
         while not waiter.is_done:
             if self._ready:
                 for _ in range(len(self._ready)):
-                    self._ready.popleft()()  # one at a time, because a background thread carries on after an error
+                    self._ready.popleft()()  # pop one at a time, because the background thread continues after an error
             elif not self._run_timers():
                 self._poll()
         return waiter.take()
@@ -237,7 +237,8 @@ class Loop(Driver):
         for fd, file in self.files.items():
             poll.register(fd, file.wants)
         ready = poll.poll(1000 * max(0.0, min(until) - now))
-        if self._process != self.process_mark():  # by a signal handler or another greenlet; the data is the parent's
+        # A signal handler or another greenlet may have forked during the poll, and the data belongs to the parent.
+        if self._process != self.process_mark():
             raise Abandoned(FORKED)
         for fd, events in ready:
             if fd == self._abandon_fd:
@@ -265,7 +266,7 @@ class Loop(Driver):
         return poll
 
     def is_readable(self, fd: int, poll: Poll, began: float, seconds_max: float) -> bool:
-        """Wait for data on a connection. Return whether it became readable with no other event."""
+        """Wait for data on a connection. Return whether it became readable and no other event occurred."""
         if self.deadline is not None:
             seconds_max = min(seconds_max, max(0.0, self.deadline - began))
         return poll.poll(seconds_max * 1000) == [(fd, READABLE)]

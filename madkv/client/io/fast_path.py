@@ -40,7 +40,7 @@ class FastPath:
         self._connections: dict[int, Connection] = {}
         """Per partition: an idle connection to its leader. Cleared whenever a call leaves the fast path."""
         self.is_unused = False
-        """Whether no call has used this object since the last `Pool.trim`."""
+        """Whether this object has been idle since the last `Pool.trim`."""
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of a key."""
@@ -153,7 +153,8 @@ class FastPath:
     def discard(self) -> None:
         """Close the connections after a call was aborted at an arbitrary point.
 
-        A write may still be in flight, so the next write of any thread first closes these sessions.
+        A write may still be in flight, so mark the sessions as abandoned. They are closed before the next write from
+        any thread.
         """
         abandoned = self.calls.abandoned_sessions
         for group, session in self.calls.sessions():

@@ -20,7 +20,7 @@ from madkv.limits import POOL_IDLE_MIN
 POLL_SECONDS = 0.01
 """The interval at which `close` polls for other threads' calls to finish."""
 next_serial = count().__next__
-"""Orders the opening of locks and watches relative to the start of `with client:` blocks."""
+"""Returns increasing serial numbers, which show whether a lock or watch was opened before a `with client:` block."""
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:  # importing `typing` would double the line client's start-up time
@@ -41,12 +41,13 @@ class Pool:
         self.idle: deque[FastPath] = deque()
         """The unused FastPaths, most recently used last."""
         self.taken: dict[object, tuple[FrameType, FastPath]] = {}
-        """Per user: the frame of its call, and its FastPath."""
+        """For each user, the stack frame of its current call and the FastPath that the call is using."""
 
     def call(self, timeout: float | None, operation: Callable[..., T], arguments: tuple[Any, ...], user: object) -> T:
         """Return `operation(path, *arguments)` within the timeout.
 
-        Each `user` can have one call at a time; None stands for the current thread. Raises InUse otherwise.
+        `user` identifies the caller, and None stands for the current thread. Raises InUse if that user already has a
+        call in progress.
         """
         idle, taken, thread = self.idle, self.taken, _thread.get_ident()
         if thread in taken:
@@ -69,7 +70,7 @@ class Pool:
             path.loop.deadline = None if timeout is None else time.monotonic() + timeout
             result = operation(path, *arguments)
         except BaseException as error:
-            # Any other exception came from a signal handler, and may have left the FastPath inconsistent.
+            # Anything other than a MadKVError came from a signal handler, and may have left the FastPath inconsistent.
             if not isinstance(error, MadKVError) or path.loop.is_abandoned:
                 path.discard()
                 taken.pop(user, None)
@@ -87,7 +88,7 @@ class Pool:
         return self._new_path()
 
     def _reclaim(self, user: object) -> None:
-        """Clean up after this user's last call if a signal handler's exception kept it from doing so itself."""
+        """Clean up after this user's last call, if a signal handler's exception aborted the call's own cleanup."""
         entry = self.taken.get(user)
         # Look the entry up again, because the call may just have completed and returned its FastPath to the pool.
         if entry is not None and not _is_running(entry[0]) and self.taken.get(user) is entry:
@@ -118,7 +119,8 @@ class Pool:
 
     def close(self, grace_seconds: float, keep: Container[FastPath] = ()) -> None:
         """Close all FastPaths except `keep`. Running calls raise Abandoned unless they finish in `grace_seconds`."""
-        # In this order: these calls return their FastPaths to the old deque, so no later call gets an abandoned one.
+        # Order matters: the running calls return their FastPaths to the old deque, so no later call can get an
+        # abandoned one.
         running = self.taken.copy()
         idle, self.idle = self.idle, deque()
         deadline = time.monotonic() + grace_seconds
@@ -144,7 +146,7 @@ class Pool:
 
 
 class WatchPool(Pool):
-    """The connections of one watch. They are not shared, because its long polls outlast its calls."""
+    """The connections of one watch. They are not shared, because a long poll can outlast the call that started it."""
 
     def __init__(self, new_path: Callable[[], FastPath]) -> None:
         super().__init__(new_path)

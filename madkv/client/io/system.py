@@ -1,7 +1,7 @@
 """Operating system services for clients: fork detection, the clock, file descriptors and polling.
 
-A client must not continue in a copy of its process. Its connections belong to the original, and two clients sharing a
-session would receive each other's responses, so a copied client starts afresh.
+A client must start afresh in a forked or cloned process. Its connections belong to the original process, and two
+clients that shared a session would receive each other's responses.
 
 Imports are kept light for the line client's start-up.
 """
@@ -82,8 +82,8 @@ if hasattr(os, "register_at_fork"):  # not on Windows
 def process_mark() -> tuple[int, int]:
     """Return a value that differs between a process and every process forked from it.
 
-    It combines the process id and a fork counter. Programs such as uWSGI fork without running Python's hooks, so only
-    the process id changes; in a new PID namespace, a child can have its parent's process id.
+    Both the process id and a fork counter are needed. Programs such as uWSGI fork without running Python's hooks, so
+    only the process id changes. Conversely, a child in a new PID namespace can have its parent's process id.
     """
     return os.getpid(), _forks
 

@@ -60,7 +60,7 @@ def _unusable(files: TLSFiles, reason: str) -> str:
 def fresh_context(files: TLSFiles) -> ssl.SSLContext:
     """Return the context for a new connection.
 
-    Raises the retryable TLSError, because the files may be incomplete while an operator replaces them.
+    Unusable files raise TLSError, which is retryable, because an operator may be in the middle of replacing them.
     """
     try:
         return ssl_context(files)
@@ -111,7 +111,7 @@ class _Socket:
         self.close = plain.close
         self.shutdown = plain.shutdown
         self.send = plain.send
-        """The raw `send`, which expects data from `encrypted`."""
+        """The underlying socket's `send`. Its data must already have been passed through `encrypted`."""
 
     def handshake(self, received: bytes) -> tuple[bytes, bool]:
         """Advance the handshake. Return the bytes to send, and whether it is complete. Raises TLSError."""
