@@ -394,7 +394,7 @@ def test_a_running_client_reloads_its_files(server: ServerProcess, tmp_path: Pat
         client.put(b"renewed", b"1")
         theirs.write_text("half a fi")
         assert client.get(b"renewed") == b"1", "the existing connection stays open"
-        (connection,) = client._shared.pool.idle[0].loop.files.values()
+        (connection,) = client._process_state.pool.idle[0].loop.files.values()
         connection.abort()
         said: list[str] = []
 
@@ -402,7 +402,7 @@ def test_a_running_client_reloads_its_files(server: ServerProcess, tmp_path: Pat
             said.append(line)
             theirs.write_bytes(Path(mine.certificate).read_bytes())
 
-        client._shared.pool.idle[0].calls.notice = notice
+        client._process_state.pool.idle[0].calls.notice = notice
         assert client.get(b"renewed") == b"1"
         assert len(said) == 1
         assert "holds no certificate in PEM format" in said[0]

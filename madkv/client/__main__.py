@@ -54,9 +54,9 @@ class _Client(BlockingClient):
 
     def _call(self, operation: Callable[..., Answer], *arguments: Any, user: object = None) -> Answer:
         """Run an operation like `BlockingClient._call`, without the bookkeeping for threads and forks."""
-        idle = self._shared.pool.idle
+        idle = self._process_state.pool.idle
         if not idle:
-            idle.append(self._shared.new_path())
+            idle.append(self._process_state.new_path())
         try:
             return operation(idle[0], *arguments)
         except KeyboardInterrupt:

@@ -74,7 +74,7 @@ class AsyncClient(InFlightClient):
 
     def _begin(self) -> None:
         notice = partial(call_back, self._driver, self._notice)
-        self._calls = CallsInFlight(self._driver, Topology(self._addresses), None, notice)
+        self._calls = CallsInFlight(self._driver, Topology(self._known_addresses), None, notice)
         self._loop: asyncio.AbstractEventLoop | None = None
         self._dropping: AsyncGenerator[None] | None = None
 

@@ -75,7 +75,7 @@ class TwistedClient(InFlightClient):
 
     def _begin(self) -> None:
         notice = partial(call_back, self._driver, self._notice)
-        self._calls = CallsInFlight(self._driver, Topology(self._addresses), None, notice)
+        self._calls = CallsInFlight(self._driver, Topology(self._known_addresses), None, notice)
 
     def _current_calls(self) -> CallsInFlight:
         if self._calls.is_forked() and not self._calls.closed:

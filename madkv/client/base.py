@@ -41,7 +41,7 @@ class BaseClient:
         self._server = server
         self._managers = managers if managers is None or isinstance(managers, str) else list(managers)
         self._notice = notice
-        self._addresses = KnownAddresses(server, self._managers)
+        self._known_addresses = KnownAddresses(server, self._managers)
 
     def _begin(self) -> None:
         """Initialise fresh per-instance state, without closing or modifying anything that another copy uses."""
@@ -52,8 +52,8 @@ class BaseClient:
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         self.__dict__.update(state)
-        if "_addresses" not in state:  # pickled by an earlier release
-            self._addresses = KnownAddresses(self._server, self._managers)
+        if "_known_addresses" not in state:  # pickled by an earlier release
+            self._known_addresses = KnownAddresses(self._server, self._managers)
         self._begin()
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Self:

@@ -70,10 +70,10 @@ class BlockingClient(BaseClient):
     and the addresses that it has discovered.
 
     Leaving `with client:` closes it. If the client was in use before the block, whatever it had open then stays open,
-    and so does any lock or lease of an unfinished `with` statement.
+    and so do the locks and leases of unfinished `with` statements and of other threads.
     """
 
-    _own = ("_shared",)
+    _own = ("_process_state",)
 
     def __init__(
         self,
@@ -93,43 +93,45 @@ class BlockingClient(BaseClient):
         self._begin()
 
     def _begin(self) -> None:
-        self._shared = SharedState(self._addresses, self._loop_factory(), partial(_notify, self._notice))
+        self._process_state = SharedState(self._known_addresses, self._loop_factory(), partial(_notify, self._notice))
 
     def _loop_factory(self) -> Callable[[], Loop]:
         return partial(Loop, self._connect, self._abandon_fd)
 
-    def _state(self) -> SharedState:
+    # Some names are mangled, because subclasses that were written for earlier releases may use them.
+
+    def __state(self) -> SharedState:
         """Return the shared state of this process."""
-        shared = self._shared = self._shared.in_this_process()
+        shared = self._process_state = self._process_state.in_this_process()
         return shared
 
     def __enter__(self) -> Self:
-        self._state().enter_block()
+        self.__state().enter_block()
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         try:
-            self._state().exit_block()
+            self.__state().exit_block(self.close)
         except InUse:
             if error is None:
                 raise  # otherwise the block's own exception takes precedence
 
     def _call(self, operation: Callable[..., Result], *arguments: Any, user: object = None) -> Result:
         """Return `operation(path, *arguments)`, with exclusive use of a FastPath. See `Pool.call`."""
-        shared = self._shared
+        shared = self._process_state
         if shared.process != process_mark():
-            shared = self._state()
+            shared = self.__state()
         return shared.pool.call(self._timeout, operation, arguments, user)
 
-    def _run(self, work: Callable[[CallsInFlight], Coroutine[Any, Any, Result]]) -> Result:
+    def __run(self, work: Callable[[CallsInFlight], Coroutine[Any, Any, Result]]) -> Result:
         """Run the coroutine `work(calls)` as one call, and return its result."""
         return self._call(lambda path: path.run(work(path.calls)))
 
-    def _run_ops(self, work: Callable[[StoreOps], Coroutine[Any, Any, Result]]) -> Result:
+    def __run_ops(self, work: Callable[[StoreOps], Coroutine[Any, Any, Result]]) -> Result:
         """Run the coroutine `work(ops)` as one call, and return its result."""
         from madkv.client.coordination.store_ops import StoreOps
 
-        return self._run(lambda calls: work(StoreOps(calls)))
+        return self.__run(lambda calls: work(StoreOps(calls)))
 
     # --- Operations ---------------------------------------------------------------------------------------------------
 
@@ -159,7 +161,7 @@ class BlockingClient(BaseClient):
         if seconds is not None:
             from madkv.client.coordination.operations import put_for
 
-            return self._run(partial(put_for, key=key, value=value, seconds=seconds))
+            return self.__run(partial(put_for, key=key, value=value, seconds=seconds))
         check_key(key)
         check_value(value)
         return bool(self._call(FastPath.write, PUT, key, value))
@@ -190,7 +192,7 @@ class BlockingClient(BaseClient):
         """
         from madkv.client.coordination.operations import add
 
-        return self._run(lambda calls: add(calls, key, number, seconds))
+        return self.__run(lambda calls: add(calls, key, number, seconds))
 
     def compare_and_swap(self, key: bytes, expected: bytes | None, value: bytes | None) -> bool:
         """Atomically set a key to `value` if its current value is `expected`, and return whether it was.
@@ -200,14 +202,14 @@ class BlockingClient(BaseClient):
         """
         from madkv.client.coordination.operations import compare_and_swap
 
-        return self._run_ops(lambda ops: compare_and_swap(ops, key, expected, value))
+        return self.__run_ops(lambda ops: compare_and_swap(ops, key, expected, value))
 
     def get_many(self, keys: Iterable[bytes]) -> dict[bytes, bytes | None]:
         """Return a dict of the values of `keys`, all as of one point in time. Missing keys map to None.
 
         Raises the same errors as `get`.
         """
-        return self._run(lambda calls: calls.get_many(keys))
+        return self.__run(lambda calls: calls.get_many(keys))
 
     def scan(self, start: bytes, end: bytes) -> list[Pair]:
         """Return a list of all pairs with start <= key <= end in key order, all as of one point in time.
@@ -284,7 +286,7 @@ class BlockingClient(BaseClient):
         """
         from madkv.client.coordination.operations import delete_range
 
-        return self._run_ops(lambda ops: delete_range(ops, start, end, prefix))
+        return self.__run_ops(lambda ops: delete_range(ops, start, end, prefix))
 
     def transact(self, function: Callable[[BlockingTransaction], Result]) -> Result:
         """Run `function(txn)` as a transaction, and return its result. All its reads and writes take effect atomically.
@@ -355,7 +357,7 @@ class BlockingClient(BaseClient):
         """Return the fencing token and the value of a lock's current holder, or None if the lock is free."""
         from madkv.client.coordination.locks import lock_holder
 
-        return self._run_ops(lambda ops: lock_holder(ops, name))
+        return self.__run_ops(lambda ops: lock_holder(ops, name))
 
     def lease(self, seconds: float = 10, on_lost: Callable[[], object] | None = None) -> BlockingLease:
         """Return a lease, for use as `with store.lease(10) as lease:`. Keys written by `lease.put` are deleted with it.
@@ -368,18 +370,18 @@ class BlockingClient(BaseClient):
         return BlockingLease(self._in_background, seconds, on_lost)
 
     def _watch_pool(self, key: object) -> WatchPool:
-        return self._state().watch_pool(key)
+        return self.__state().watch_pool(key)
 
     def _in_background(self) -> Background:
         """Return the thread that renews locks and leases, starting it on first use."""
-        return self._state().background(self._timeout)
+        return self.__state().background(self._timeout)
 
     def close(self) -> None:
         """Release all locks and leases, stop all watches and live copies, and close all sessions and connections.
 
         Other threads' calls have one second to complete before they raise Abandoned. A later call reconnects.
         """
-        self._state().close()
+        self.__state().close()
 
 
 def _notify(notice: Callable[[str], object], line: str) -> None:

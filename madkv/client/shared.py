@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import _thread
 import atexit
+import os
 import sys
 from _weakref import proxy, ref
 from functools import partial
@@ -16,19 +17,28 @@ from functools import partial
 from madkv.client.core.inflight import CallsInFlight
 from madkv.client.core.topology import KnownAddresses, Topology
 from madkv.client.io.fast_path import FastPath
-from madkv.client.io.pool import Pool, WatchPool, next_serial
-from madkv.client.io.system import is_from_signal_handler, process_mark
+from madkv.client.io.pool import Pool, WatchPool, is_caller, next_serial
+from madkv.client.io.system import Finalised, is_from_signal_handler, is_in_signal_handler, process_mark
+from madkv.errors import Abandoned
 from madkv.limits import CLOSE_SECONDS_MAX, POOL_IDLE_MIN
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:  # importing `typing` would double the line client's start-up time
     from collections.abc import Callable, Container
+    from types import FrameType
 
     from madkv.client.io.background import Background
     from madkv.client.io.event_loop import Loop
+    from madkv.client.io.trimmer import Trimmer
+
+    Scope = tuple[int | None, Container[FastPath]]
+    """The arguments of `SharedState._close`."""
+
+_LAZY_MODULES = "coordination.blocking", "coordination.operations", "core.pairs", "core.turns", "io.trimmer"
+"""The modules of `madkv.client` that calls import on first use."""
 
 
-class SharedState:
+class SharedState(Finalised):
     """Everything that a blocking client has open in one process. After `close`, it reconnects on demand."""
 
     def __init__(
@@ -42,11 +52,13 @@ class SharedState:
         # A reference cycle would keep an unreferenced client's sockets open.
         self._new_path = partial(SharedState.new_path, proxy(self))
         self.pool = Pool(self._new_path)
+        self._trimmer: dict[None, Trimmer] = {}  # empty until the first burst
         self._watches: dict[ref[object], WatchPool] = {}
         self._backgrounds: dict[None, Background] = {}  # empty, or the head of a chain of `Background.successor`
         self._children: dict[object, SharedState] = {}
         self._is_used = False
-        self._blocks: list[Callable[[SharedState], None]] = []  # per open `with client:` block, how to close
+        self._blocks: dict[object, tuple[int, Scope]] = {}  # per open `with client:` block, its thread and scope
+        self._exiting: dict[FrameType, Scope | None] = {}  # per running `exit_block`, what it closes, if anything
 
     def in_this_process(self) -> SharedState:
         """Return this object, or its replacement if the process has forked. All threads get the same replacement."""
@@ -64,12 +76,14 @@ class SharedState:
 
     def new_path(self) -> FastPath:
         """Return a new FastPath, which starts with all that the others have learnt about the store."""
-        if len(self.pool.taken) >= POOL_IDLE_MIN:
+        if len(self.pool.taken) >= POOL_IDLE_MIN and not sys.is_finalizing():
             try:
-                self.background(None)  # it closes the surplus connections after a burst
-            except (OSError, RuntimeError) as error:  # the process is out of files or threads, or is exiting
+                from madkv.client.io.trimmer import Trimmer
+            except OSError as error:  # the process is out of files
                 if is_from_signal_handler(error):
                     raise
+            else:
+                self._trimmer.setdefault(None, Trimmer(self.pool)).start()
         return self._path(self._notice)
 
     def _path(self, notice: Callable[[str], object]) -> FastPath:
@@ -89,11 +103,14 @@ class SharedState:
 
     def background(self, timeout: float | None) -> Background:
         """Return the background thread, starting it on first use. Unless None, `timeout` limits its waits."""
+        if sys.is_finalizing():
+            raise Abandoned("the interpreter is shutting down, and runs no background thread any more")
         from madkv.client.io.background import Background
 
         slot = self._background_slot()
         if (background := slot.get(None)) is None:
-            new = Background(self._path, self._notice, self.pool.trim)
+            self._finalise = partial(_close_soon, slot)
+            new = Background(self._path, self._notice)
             if (background := slot.setdefault(None, new)) is new:
                 new.start_thread()
             else:
@@ -104,9 +121,7 @@ class SharedState:
 
     def _background_slot(self) -> dict[None, Background]:
         """Return the dict that holds the current background thread, or that will hold the next one."""
-        slot = self._backgrounds
-        while (background := slot.get(None)) is not None and background.is_closed:
-            slot = self._backgrounds = background.successor
+        slot = self._backgrounds = _current_slot(self._backgrounds)
         return slot
 
     # --- Closing ------------------------------------------------------------------------------------------------------
@@ -117,48 +132,71 @@ class SharedState:
         If it is the client's first use, it owns the client. Otherwise it may be nested in other uses, for example in
         a helper function, and must not close what they depend on.
         """
-        if self._blocks:
-            close = self._blocks[0]  # the last block to exit closes the client on behalf of the first
-        elif self._is_used:
-            close = partial(SharedState.close, since=next_serial(), running=self.pool.in_use())
-        else:
-            close = SharedState.close
+        scope = (next_serial(), self.pool.in_use()) if self._is_used else (None, ())
         self._is_used = True
-        self._blocks.append(close)
+        self._blocks[object()] = _thread.get_ident(), scope
 
-    def exit_block(self) -> None:
-        """Finish a `with client:` block."""
+    def exit_block(self, close_client: Callable[[], object]) -> None:
+        """Finish a `with client:` block by calling the client's `close`, which a subclass may have overridden.
+
+        Within that call, `close` is limited to the block's scope, and does nothing if another block is still open.
+        """
+        blocks, thread = self._blocks.copy(), _thread.get_ident()
+        # Another thread's block if a generator has changed threads; none if the block was entered before a fork.
+        own = [key for key in blocks if blocks[key][0] == thread] or [None, *blocks]
+        _, scope = self._blocks.pop(own[-1], (thread, (next_serial(), ())))
         try:
-            close = self._blocks.pop()
-        except IndexError:  # the block was entered before a fork
-            close = partial(SharedState.close, since=next_serial())
-        if not self._blocks:
-            close(self)
+            self._exiting[sys._getframe()] = None if self._blocks else scope
+            close_client()
+        finally:
+            self._exiting.pop(sys._getframe(), None)
 
-    def close(self, since: int | None = None, running: Container[FastPath] = ()) -> None:
+    def close(self) -> None:
+        """Close everything, unless called through `exit_block`."""
+        scopes = [scope for frame, scope in self._exiting.copy().items() if is_caller(frame)]
+        if (scope := scopes[-1] if scopes else (None, ())) is not None:
+            self._close(*scope)
+
+    def _close(self, since: int | None, running: Container[FastPath]) -> None:
         """Close everything. Raises InUse in a signal handler that has interrupted a call.
 
-        With `since`, keep whatever was opened before that serial, the calls on the `running` FastPaths, and the locks
-        and leases of unfinished `with` statements.
+        With `since`, keep whatever was opened before that serial, the calls on the `running` FastPaths, the locks and
+        leases of unfinished `with` statements, and those of other threads.
         """
-
-        def is_kept(serial: int, block_thread: object) -> bool:
-            return since is not None and (serial < since or block_thread is not None)
-
         self.pool.check_not_interrupted()
         self._topology = Topology(self._topology.addresses)
         for pool in self._watches.copy().values():
-            if not is_kept(pool.serial, None):
-                if pool.reader != _thread.get_ident():
+            if since is None or pool.serial >= since:
+                if pool.reader != _thread.get_ident() or is_in_signal_handler():
                     pool.stopped_reader = pool.reader
                 pool.close(0.0)
         if (background := self._background_slot().get(None)) is not None:
-            background.close(is_kept)
+            background.close_since(since)
         self.pool.close(CLOSE_SECONDS_MAX, running)
+        if (trimmer := self._trimmer.get(None)) is not None:
+            trimmer.finish()
 
-    def __del__(self) -> None:
-        if (background := self._background_slot().get(None)) is not None:
-            background.close_soon()
+
+def _current_slot(slot: dict[None, Background]) -> dict[None, Background]:
+    while (background := slot.get(None)) is not None and background.is_closed:
+        slot = background.successor
+    return slot
+
+
+def _close_soon(slot: dict[None, Background]) -> None:
+    if (background := _current_slot(slot).get(None)) is not None:
+        background.close_soon()
+
+
+def _import_before_fork() -> None:
+    """Complete the lazy imports. If another thread were in one, the child would wait for its lock for ever."""
+    if _thread._count():
+        for name in _LAZY_MODULES:
+            __import__(f"madkv.client.{name}")
+
+
+if hasattr(os, "register_at_fork"):  # not on Windows
+    os.register_at_fork(before=_import_before_fork)
 
 
 @atexit.register  # registered at import time, so that it runs after the program's own exit handlers

@@ -215,8 +215,8 @@ def connect(client: Any, world: World, threads: int = 1) -> WorldLoop:
     for _ in range(threads):
         loop = WorldLoop(world)
         calls = CallsInFlight(loop, None, f"127.0.0.1:{MANAGER_PORT}", lambda line: None)
-        calls.abandoned_sessions = client._shared._abandoned_sessions
-        client._shared.pool.idle.append(FastPath(loop, calls))
+        calls.abandoned_sessions = client._process_state._abandoned_sessions
+        client._process_state.pool.idle.append(FastPath(loop, calls))
     return loop
 
 
@@ -228,7 +228,7 @@ def test_each_write_happens_once_and_none_after_a_later_one(client: BlockingClie
         said: dict[bytes, Any] = {}
         for number in range(60):
             value = b"%d" % number
-            world.chance.shuffle(client._shared.pool.idle)
+            world.chance.shuffle(client._process_state.pool.idle)
             try:
                 said[value] = client.swap(b"key", value)
             except (TimedOut, OutcomeUnknown) as error:

@@ -123,7 +123,7 @@ def test_an_abandoned_write_has_no_effect_after_another_threads_write(server: Se
         given_up = proxy.requests[-1]
         proxy.decide = always_pass
         client._timeout = None
-        client._shared.pool.idle.reverse()
+        client._process_state.pool.idle.reverse()
         assert client.swap(b"use.late", b"later") == b"0"
         assert late_duplicates(server, [given_up]) == [b"UNKNOWN_SESSION"]
         assert client.get(b"use.late") == b"later"
@@ -261,17 +261,17 @@ def test_closing_waits_for_the_calls_of_other_threads(server: ServerProcess, pro
     """A write that was already in flight receives its response."""
     client = BlockingClient(proxy.address)
     client.put(b"use.closing", b"1")
-    idle = client._shared.pool.idle
+    idle = client._process_state.pool.idle
 
     def hold_until_closing(direction: str, box: Box) -> Fate:
-        while client._shared.pool.idle is idle and direction == "reply":
+        while client._process_state.pool.idle is idle and direction == "reply":
             time.sleep(0.001)
         return Fate.PASS
 
     with ThreadPoolExecutor(1) as pool:
         proxy.decide = hold_until_closing
         waiting = pool.submit(client.put, b"use.closing", b"2")
-        while not client._shared.pool.taken:
+        while not client._process_state.pool.taken:
             assert not waiting.done()
         client.close()
         assert waiting.result(20) is True
@@ -284,11 +284,11 @@ def test_a_call_that_begins_while_another_thread_closes_the_client(
     monkeypatch.setattr(inflight, "CLOSE_SECONDS_MAX", SECONDS)
     client = BlockingClient(proxy.address)
     client.put(b"use.closing", b"1")
-    idle = client._shared.pool.idle
+    idle = client._process_state.pool.idle
     with ThreadPoolExecutor(2) as pool:
         proxy.decide = hold_requests
         closing = pool.submit(client.close)
-        while client._shared.pool.idle is idle:
+        while client._process_state.pool.idle is idle:
             assert not closing.done()
         waiting = pool.submit(client.get, b"use.closing")
         closing.result(20)
@@ -834,7 +834,7 @@ def test_a_client_that_is_not_closed_leaves_no_socket(server: ServerProcess, pro
     proxy.decide = always_pass
     client._timeout = None
     assert client.get(b"use.left") is not None
-    (left,) = client._shared.pool.idle[-1].loop.files.values()
+    (left,) = client._process_state.pool.idle[-1].loop.files.values()
     fd = left.socket.fileno()
     del left
     gc.disable()

@@ -264,7 +264,7 @@ def test_a_write_is_not_sent_on_a_closed_connection(timed: Process) -> None:
     losing = LoseOnce(b"Put", "reply", Fate.PASS_AND_CUT)
     with Proxy("127.0.0.1", port_of(timed), losing) as proxy, BlockingClient(proxy.address) as client:
         assert not client.put(b"quiet", b"1")
-        (connection,) = client._shared.pool.idle[0].loop.files.values()
+        (connection,) = client._process_state.pool.idle[0].loop.files.values()
         while connection.is_quiet():
             time.sleep(0.01)  # until EOF arrives
         two_hours_pass(timed)

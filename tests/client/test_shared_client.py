@@ -27,7 +27,7 @@ from madkv.client.aio import AsyncClient
 from madkv.client.api import TwistedClient
 from madkv.client.blocking import BlockingClient
 from madkv.client.core import groups, inflight
-from madkv.client.io import background, event_loop
+from madkv.client.io import background, event_loop, trimmer
 from madkv.client.io.connection import Connection
 from madkv.client.io.pool import Pool
 from madkv.errors import Abandoned
@@ -107,7 +107,7 @@ def test_the_threads_of_a_child_get_the_same_state(store: BlockingClient, monkey
     def in_child() -> object:
         meet_in(monkeypatch, shared.SharedState, 4)
         with ThreadPoolExecutor(4) as threads:
-            states = set(threads.map(lambda _: store._state(), range(4)))
+            states = set(threads.map(lambda _: store._process_state.in_this_process(), range(4)))
             return len(states), sorted(threads.map(store.add, [b"shared.count"] * 4))
 
     store.put(b"shared.count", b"0")
@@ -164,7 +164,7 @@ print(sorted(each.get() for each in done), store.delete(b"shared.greenlets"))
 def test_connections_are_closed_after_a_burst(
     server: ServerProcess, store: BlockingClient, pool: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(background, "POOL_IDLE_SECONDS", 0.01)
+    monkeypatch.setattr(trimmer, "POOL_IDLE_SECONDS", 0.01)
     before, entered, leave = connections_to(server), threading.Semaphore(0), threading.Event()
 
     def function(txn: Any) -> None:
@@ -205,7 +205,7 @@ def test_an_interrupted_write_has_no_effect_after_another_threads_write(
 def test_a_call_that_was_aborted_outside_its_handler_is_reclaimed(store: BlockingClient) -> None:
     """A signal handler can raise after a FastPath is taken from the pool, but before the `try` block is entered."""
     store.put(b"shared.reclaimed", b"1")
-    connections: Pool = store._shared.pool
+    connections: Pool = store._process_state.pool
     path = connections.idle.pop()
     connections.taken[threading.get_ident()] = (lambda: sys._getframe())(), path
     assert store.swap(b"shared.reclaimed", b"2") == b"1"
@@ -304,7 +304,7 @@ def test_closing_stops_the_reader_of_a_watch(store: BlockingClient, pool: Thread
     with store:
         reading = pool.submit(follow)
         assert started.wait(30)
-        until(lambda: not is_waiting or any(each.taken for each in store._shared._watches.values()))
+        until(lambda: not is_waiting or any(each.taken for each in store._process_state._watches.values()))
     closed.set()
     with pytest.raises(Abandoned):
         reading.result(30)
@@ -328,7 +328,7 @@ def test_closing_aborts_a_call_over_tls_without_a_notice(tmp_path: Path, pool: T
         watch = client.watch()
         assert next(watch).is_start
         waiting = pool.submit(next, watch)
-        until(lambda: any(each.taken for each in client._shared._watches.values()))
+        until(lambda: any(each.taken for each in client._process_state._watches.values()))
         watch.close()
         with pytest.raises(Abandoned):
             waiting.result(30)
@@ -374,6 +374,9 @@ EXITS = {
     "later exit handler": f"import atexit; atexit.register(lambda: lock.check()); lock = {ACQUIRE}",
     "multiprocessing": "import multiprocessing\n"
     f"multiprocessing.get_context('fork').Process(target=lambda: {ACQUIRE}).start()",
+    "multiprocessing, with a thread": "import multiprocessing, concurrent.futures as futures\n"
+    f"def child():\n    global lock; lock = {ACQUIRE}; pool.submit(lock.check).result()\n"
+    "pool = futures.ThreadPoolExecutor(); multiprocessing.get_context('fork').Process(target=child).start()",
     "asyncio": f"import asyncio\nasync def main():\n    store = AsyncClient(address); lock = await {ACQUIRE}\n"
     "asyncio.run(main())",
     "asyncio, global": f"import asyncio; store = AsyncClient(address); lock = asyncio.run({ACQUIRE})",

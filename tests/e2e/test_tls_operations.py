@@ -151,7 +151,7 @@ def test_new_certificates_under_load(cluster: Cluster) -> None:
     """All nodes reload their certificates without dropping any client or peer connection."""
     with BlockingClient(managers=cluster.address) as client:
         client.put(b"load", b"0")
-        connections = dict(client._shared.pool.idle[-1].loop.files)
+        connections = dict(client._process_state.pool.idle[-1].loop.files)
         lost = {node: cluster.log(node).read_text().count("no connection to") for node in cluster.shape.nodes()}
         is_over = threading.Event()
         found: list[bytes | None] = []
@@ -173,7 +173,7 @@ def test_new_certificates_under_load(cluster: Cluster) -> None:
             is_over.set()
             loading.join()
         assert found == [b"%d" % number for number in range(len(found))]
-        assert client._shared.pool.idle[-1].loop.files == connections
+        assert client._process_state.pool.idle[-1].loop.files == connections
     for node, before in lost.items():
         assert cluster.log(node).read_text().count("no connection to") == before
         assert serial_at(cluster, cluster.shape.address(node)) == serial_of(cluster, str(node))

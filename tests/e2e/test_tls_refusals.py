@@ -44,7 +44,7 @@ def server(certificates: Certificates) -> Iterator[ServerProcess]:
 
 
 def _connections(store: BlockingClient) -> list[object]:
-    (own,) = store._shared.pool.idle
+    (own,) = store._process_state.pool.idle
     return [link.connection for link in own.calls._links.values()]
 
 

@@ -22,6 +22,7 @@ from madkv.client.core.inflight import CallsInFlight
 from madkv.client.io.background import Background
 from madkv.client.io.fast_path import FastPath
 from madkv.client.io.pool import WatchPool
+from madkv.client.io.threads import Thread
 from madkv.errors import Abandoned, InUse, InvalidArgument, MadKVError, TimedOut
 from madkv.limits import RELEASE_SECONDS_MAX
 from madkv.wire.codec import Pair
@@ -188,7 +189,7 @@ def call_in_thread(callback: Callable[[], object], name: str) -> None:
 
             asyncio.run(work)
 
-    threading.Thread(target=call, name=name, daemon=True).start()
+    Thread(target=call, name=name, daemon=True).start()
 
 
 class _Exit:
@@ -214,7 +215,8 @@ class BlockingLease(Lease):
     """A lease as a context manager. The client's background thread acquires and renews it."""
 
     __exit__ = _Exit()
-    _block_thread: threading.Thread | None = None
+    _opener: threading.Thread
+    _is_block: bool
 
     def __init__(self, new_background: "Callable[[], Background]", *options: Any) -> None:
         """See Lease and Lock for the options. `new_background` returns the client's background thread."""
@@ -228,7 +230,7 @@ class BlockingLease(Lease):
         self._block: object = None
 
     def __enter__(self) -> Self:
-        return self._open(threading.current_thread())
+        return self._open(is_block=True)
 
     def acquire(self) -> Self:
         """Acquire the lock or lease without a `with` block, and return it. Call `release` when done.
@@ -236,18 +238,19 @@ class BlockingLease(Lease):
         Keep a reference until then: if the object is garbage-collected, it is released at the next renewal. It is also
         released when the process exits normally.
         """
-        return self._open(None)
+        return self._open(is_block=False)
 
-    def _open(self, block_thread: threading.Thread | None) -> Self:
+    def _open(self, is_block: bool) -> Self:
         self._check_free()
-        while not self._open_in(self._new_background(), block_thread):
+        while not self._open_in(self._new_background(), is_block):
             pass
         return self
 
-    def _open_in(self, background: Background, block_thread: threading.Thread | None) -> bool:
+    def _open_in(self, background: Background, is_block: bool) -> bool:
         """Acquire it in this background thread. Return False if that was closed before the attempt started."""
         own = weakref.proxy(self)  # a reference cycle would keep a dropped lock alive
-        entering = SingleFlight(background.calls.driver, lambda: own._enter(background, entering, block_thread))
+        opener = threading.current_thread()
+        entering = SingleFlight(background.calls.driver, lambda: own._enter(background, entering, opener, is_block))
         thread, leaving_of = self._leaving
         if thread == _thread.get_ident() and (leaving := leaving_of()) is not None:
             self._block = weakref.ref(leaving, lambda _: background.start(self._give_up(entering)))
@@ -268,11 +271,11 @@ class BlockingLease(Lease):
         return True
 
     async def _enter(
-        self, background: Background, entering: SingleFlight, block_thread: threading.Thread | None
+        self, background: Background, entering: SingleFlight, opener: threading.Thread, is_block: bool
     ) -> None:
         self._check_free()  # two threads may try to enter simultaneously
         background.add(self)
-        self._background, self._entering, self._block_thread = background, entering, block_thread
+        self._background, self._entering, self._opener, self._is_block = background, entering, opener, is_block
         self._new_ops = partial(StoreOps, background.calls, is_for_locks=True)
         if self._callback is not None:  # use a separate thread, so that the callback can release this lock
             self._on_lost = partial(background.call_user, call_in_thread, self._callback, "madkv on_lost")
@@ -304,10 +307,7 @@ class BlockingLease(Lease):
             self._block = None  # the lease belongs to the parent process, or was released when the client closed
             return
         seconds = RELEASE_SECONDS_MAX if timeout is None else min(timeout, RELEASE_SECONDS_MAX)
-        try:
-            background.run(self._give_up(self._entering), seconds)
-        except (TimedOut, Abandoned):
-            pass  # the thread keeps trying, or has stopped
+        background.finish(self._give_up(self._entering), seconds)
         self._block = None  # last: if a signal handler raises earlier, its callback releases the lease
 
     def wait_until_lost(self, timeout: float | None = None) -> bool:
@@ -355,11 +355,13 @@ class BlockingSemaphore(BlockingLock, Semaphore):
 class BlockingLiveCopy(LiveCopy):
     """A live copy as a context manager. The client's background thread applies the changes."""
 
-    _block_thread: threading.Thread | None = None
+    _opener: threading.Thread
+    _is_block = False
 
     def __init__(self, new_background: "Callable[[], Background]", watched: WatchedRange[Any]) -> None:
         """`new_background` returns the client's thread in this process."""
-        super().__init__(lambda: self._background.calls, watched)
+        own = weakref.proxy(self)  # a reference cycle would keep a dropped copy alive
+        super().__init__(lambda: own._background.calls, watched)
         self._new_background = new_background
         self._background: Background
 
@@ -372,6 +374,7 @@ class BlockingLiveCopy(LiveCopy):
     def start(self) -> Self:
         """Load the range and start following it without a `with` block. Return this object; call `close` when done."""
         self._background = background = self._new_background()
+        self._opener = threading.current_thread()
         try:
             background.run(self._start_in(background), background.calls.wait_timeout)
         except InUse:
@@ -395,10 +398,7 @@ class BlockingLiveCopy(LiveCopy):
     def close(self) -> None:
         """Stop following changes. Closing the client also does this."""
         if self._calls is not None and not self._calls.is_forked():
-            try:
-                self._background.run(self._close_async(), RELEASE_SECONDS_MAX)
-            except (TimedOut, Abandoned):
-                pass  # the thread has stopped, or will finish the job
+            self._background.finish(self._close_async(), RELEASE_SECONDS_MAX)
 
     def newer_than(self, pairs: Mapping[bytes, bytes], timeout: float | None = None) -> Mapping[bytes, bytes]:
         """Wait until the copy differs from the snapshot `pairs`, and return the new snapshot.

@@ -2,12 +2,15 @@
 
 A live copy consumes a batched watch. It publishes a new mapping after each change and never mutates a published one, so
 readers in any thread see a consistent state of each partition without locking.
+
+The task that follows the changes holds only a weak reference, so a copy that the program drops stops, and does not
+keep its client alive.
 """
 
 from collections.abc import Callable, Mapping
-from functools import partial
 from types import MappingProxyType
 from typing import Any, Self
+from weakref import ref
 
 from madkv.client.coordination.waiters import Waiters
 from madkv.client.coordination.watches import Change, Watch, WatchedRange
@@ -61,31 +64,20 @@ class LiveCopy:
         calls = self._calls = self._current_calls()
         self._pairs = self._error = None
         self._waiters = Waiters()
-        watch = self._watch = Watch(lambda: calls.for_live_copies, self._watched.together())
-        self._stop = calls.driver.start(self._follow(watch), partial(self._on_done, watch)).cancel
+        watch = self._watch = _Follower(self, calls, self._watched.together())
+        self._stop = calls.driver.start(watch.follow(), watch.on_done).cancel
         try:
             await self._newer(None)
         except BaseException:
             self._close()
             raise
 
-    async def _follow(self, watch: Watch[list[Change]]) -> None:
-        assert self._calls is not None
-        driver, pairs = self._calls.driver, dict[bytes, bytes]()
-        while True:
-            for changes in await watch.news():
-                for key, value in changes:
-                    if key is None:
-                        pairs.clear()
-                    elif value is None:
-                        del pairs[key]
-                    else:
-                        pairs[key] = value
-            if watch is self._watch:
-                self._pairs = MappingProxyType(pairs.copy())
-                self._waiters.wake_all(driver)
+    def _publish(self, watch: Watch[list[Change]], pairs: dict[bytes, bytes]) -> None:
+        if watch is self._watch and self._calls is not None:
+            self._pairs = MappingProxyType(pairs.copy())
+            self._waiters.wake_all(self._calls.driver)
 
-    def _on_done(self, watch: Watch[list[Change]], _: None, error: BaseException | None) -> None:
+    def _on_done(self, watch: Watch[list[Change]], error: BaseException | None) -> None:
         if watch is self._watch and self._calls is not None:
             final = self._calls.final_error(error or Abandoned())
             self._close(final if isinstance(final, Exception) else None)
@@ -106,6 +98,42 @@ class LiveCopy:
         if self._error is None and self._pairs is pairs and self._calls is not None:
             await self._waiters.wait(self._calls.driver, seconds)
         return self.pairs
+
+
+class _Follower(Watch[list[Change]]):
+    """The watch of a live copy. It stops at the first response after the copy was garbage-collected."""
+
+    def __init__(self, copy: LiveCopy, calls: CallsInFlight, watched: WatchedRange[list[Change]]) -> None:
+        super().__init__(lambda: calls.for_live_copies, watched)
+        self._copy = ref(copy)
+
+    def _owner(self) -> LiveCopy:
+        if (copy := self._copy()) is None:
+            raise Abandoned("this live copy was garbage-collected")
+        return copy
+
+    async def _wait(self, calls: CallsInFlight) -> None:
+        self._owner()  # the range may never change
+        await super()._wait(calls)
+
+    async def follow(self) -> None:
+        """Apply and publish all changes."""
+        pairs = dict[bytes, bytes]()
+        while True:
+            for changes in await self.news():
+                for key, value in changes:
+                    if key is None:
+                        pairs.clear()
+                    elif value is None:
+                        del pairs[key]
+                    else:
+                        pairs[key] = value
+            self._owner()._publish(self, pairs)
+
+    def on_done(self, _: None, error: BaseException | None) -> None:
+        """Stop the copy, because `follow` has failed."""
+        if (copy := self._copy()) is not None:
+            copy._on_done(self, error)
 
 
 class AsyncLiveCopy(LiveCopy):

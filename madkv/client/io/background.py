@@ -1,4 +1,4 @@
-"""The blocking client's background thread. It renews locks and leases, follows live copies, and trims the pool."""
+"""The blocking client's background thread. It renews locks and leases, and follows live copies."""
 
 import _thread
 import signal
@@ -9,21 +9,23 @@ import time
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable
 from functools import partial
+from types import FrameType
 from typing import Any, Protocol, TypeVar
 from weakref import WeakKeyDictionary
 
 from madkv.client.core.groups import CLOSED, ignore_result
 from madkv.client.io.event_loop import ABANDON_POLL_SECONDS, READ_BYTES, Loop, Waiter, is_from_system
 from madkv.client.io.fast_path import FastPath
-from madkv.client.io.pool import next_serial
+from madkv.client.io.pool import is_caller, next_serial
 from madkv.client.io.system import READABLE, process_mark
-from madkv.errors import Abandoned, TimedOut
-from madkv.limits import POOL_IDLE_SECONDS, RELEASE_SECONDS_MAX
+from madkv.client.io.threads import Thread, block_signals, start_daemon
+from madkv.errors import Abandoned, InUse, TimedOut
+from madkv.limits import RELEASE_SECONDS_MAX
 
 T = TypeVar("T")
 Notice = Callable[[str], object]
-IsKept = Callable[[int, threading.Thread | None], bool]
-"""Takes a User's serial and its `_block_thread`, and returns whether it stays open."""
+IsKept = Callable[[int, "User"], bool]
+"""Takes a User's serial and the User, and returns whether it stays open."""
 
 _running: "set[Background]" = set()
 """The threads that have not stopped yet, including those of garbage-collected clients."""
@@ -34,8 +36,10 @@ _exit_hooks: set[object] = set()
 class User(Protocol):
     """A lock, lease or live copy that depends on the background thread."""
 
-    _block_thread: threading.Thread | None
-    """The thread that is running a `with` statement on a lock or lease."""
+    _opener: threading.Thread
+    """The thread that acquired or started it."""
+    _is_block: bool
+    """Whether it is a lock or lease that a `with` statement has acquired."""
 
     async def _shut_down(self) -> None:
         """Release the lock or lease, or stop the live copy."""
@@ -44,8 +48,7 @@ class User(Protocol):
 class Background:
     """The background thread and its event loop. Unless noted otherwise, the methods may be called from any thread."""
 
-    def __init__(self, new_path: Callable[[Notice], FastPath], notice: Notice, trim: Callable[[], None]) -> None:
-        """The thread calls `trim` every POOL_IDLE_SECONDS."""
+    def __init__(self, new_path: Callable[[Notice], FastPath], notice: Notice) -> None:
         self._path = new_path(partial(self.call_user, notice))
         self.calls, self._loop = self._path.calls, self._path.loop
         self.users: WeakKeyDictionary[User, int] = WeakKeyDictionary()
@@ -54,9 +57,8 @@ class Background:
         """Whether the thread has stopped accepting new users."""
         self.successor: dict[None, Background] = {}
         """The thread that replaces this one once it is closed."""
-        self._trim = trim
         self._waker = Waker(self._loop)
-        self._unclaimed = [None]  # emptied by the thread that runs the loop
+        self._claim: dict[None, FrameType | None] = {}  # the frame that runs the loop; None once it has stopped
         self._thread: threading.Thread | None = None
         self._mask: Iterable[int] | None = None  # the thread's inherited signal mask, while it blocks all signals
         self._waiting: dict[threading.Lock, bool] = {}  # the callers of `run`
@@ -66,13 +68,20 @@ class Background:
     def start_thread(self) -> None:
         """Start the thread. If this is called twice, the second thread exits immediately."""
         _register_with_multiprocessing()
-        threading.Thread(target=self._serve, args=(threading.get_native_id(),), name="madkv", daemon=True).start()
+        start_daemon(partial(self._serve, threading.get_native_id()), "madkv")
+
+    def _is_current(self) -> bool:
+        """Return whether this thread is the caller. It runs `notice`, and any finaliser during a garbage collection."""
+        return (frame := self._claim.get(None)) is not None and is_caller(frame)
 
     def run(self, work: Coroutine[Any, Any, T], seconds: float | None = None) -> T:
         """Run a coroutine in the thread and return its result. After `seconds`, raise TimedOut but leave it running.
 
-        Raises Abandoned if the thread has stopped, or belongs to the parent process.
+        Raises Abandoned if the thread has stopped, or belongs to the parent process. Raises InUse in the thread itself.
         """
+        if self._is_current():
+            work.close()
+            raise InUse("a finaliser or `notice` is running in the client's background thread, and cannot wait for it")
         outcome: deque[tuple[T, BaseException | None]] = deque()
         # Not an Event, because a signal handler's exception could leave its internal lock held
         finished = threading.Lock()
@@ -86,11 +95,11 @@ class Background:
         self._waiting[finished] = True
         try:
             self.soon(partial(self._loop.start, work, on_done))
-            while not (outcome or self._is_stopped or self.calls.is_forked()):
+            while not (outcome or self._is_gone()):
                 left = ABANDON_POLL_SECONDS if deadline is None else deadline - time.monotonic()
                 if left <= 0:
                     raise TimedOut("no answer in time")
-                if not finished.acquire(timeout=min(left, ABANDON_POLL_SECONDS)) and self._unclaimed:
+                if not finished.acquire(timeout=min(left, ABANDON_POLL_SECONDS)) and not self._claim:
                     self.start_thread()  # its creator was interrupted, or had no thread left
         finally:
             self._waiting.pop(finished, None)
@@ -106,13 +115,26 @@ class Background:
         finally:
             del error  # its traceback references this frame
 
+    def finish(self, work: Coroutine[Any, Any, None], seconds: float) -> None:
+        """Run a coroutine that releases something. Wait up to `seconds` for it, unless called by the thread itself."""
+        if self._is_current():
+            self.start(work)
+            return
+        try:
+            self.run(work, seconds)
+        except (TimedOut, Abandoned):
+            pass  # the thread keeps trying, or has stopped
+
+    def _is_gone(self) -> bool:
+        return self._is_stopped or self.calls.is_forked() or sys.is_finalizing()
+
     def _wake(self, finished: "threading.Lock") -> None:
         if self._waiting.pop(finished, False):
             finished.release()
 
     def start(self, work: Coroutine[Any, Any, None]) -> None:
         """Run a coroutine in the thread without waiting for it."""
-        if self._is_stopped or self.calls.is_forked():
+        if self._is_gone():
             work.close()
         else:
             self.soon(partial(self._loop.start, work, ignore_result))
@@ -144,16 +166,21 @@ class Background:
 
     def close(self, is_kept: IsKept) -> None:
         """Release the locks and leases and stop the live copies, except the kept ones. If none is, stop the thread."""
-        if threading.current_thread() is self._thread:  # called by `notice`
-            self.start(self._close(is_kept))
-            return
         deadline = time.monotonic() + RELEASE_SECONDS_MAX
-        try:
-            self.run(self._close(is_kept), RELEASE_SECONDS_MAX)
-        except (TimedOut, Abandoned):
-            pass  # the thread keeps trying, or has stopped
-        if self.is_closed and self._thread is not None and not self.calls.is_forked():
+        self.finish(self._close(is_kept), RELEASE_SECONDS_MAX)
+        if self.is_closed and self._thread is not None and self._can_join():
             self._thread.join(max(0.0, deadline - time.monotonic()))
+
+    def close_since(self, since: int | None) -> None:
+        """Close all users, or those from serial `since` on that belong to neither a `with` block nor another thread."""
+        others = _other_threads()
+        self.close(
+            lambda serial, user: since is not None and (serial < since or user._is_block or user._opener in others)
+        )
+
+    def _can_join(self) -> bool:
+        is_own = self._is_current() or self._thread is threading.current_thread()
+        return not (is_own or self.calls.is_forked() or sys.is_finalizing())
 
     def close_soon(self) -> None:
         """Close everything without waiting."""
@@ -163,7 +190,7 @@ class Background:
         if self.is_closed:
             return
         users = list(self.users.items())
-        closing = [user for user, serial in users if not is_kept(serial, user._block_thread)]
+        closing = [user for user, serial in users if not is_kept(serial, user)]
         if len(closing) < len(users):
             await self._loop.gather([user._shut_down() for user in closing])
             return
@@ -184,16 +211,13 @@ class Background:
     # --- The thread ---------------------------------------------------------------------------------------------------
 
     def _serve(self, creator: int) -> None:
-        try:
-            self._unclaimed.pop()
-        except IndexError:
+        if self._claim.setdefault(None, sys._getframe()) is not sys._getframe():
             return
         try:
             _running.add(self)
             self._thread = threading.current_thread()
             if threading.get_native_id() != creator:  # under gevent, this runs in the creating thread
                 self._mask = block_signals()
-            self._loop.call_later(POOL_IDLE_SECONDS, self._tick)
             while not self._stop.is_done and not self.calls.is_forked():  # a greenlet survives a fork
                 try:
                     self._loop.wait(self._stop)
@@ -204,14 +228,10 @@ class Background:
         finally:
             self.is_closed = self._is_stopped = True
             self.close_sockets()
-            del self._trim  # it would keep a dropped client's pool, and its sockets
+            self._claim[None] = None
             _running.discard(self)
             for finished in list(self._waiting):
                 self._wake(finished)
-
-    def _tick(self) -> None:
-        self._loop.call_later(POOL_IDLE_SECONDS, self._tick)
-        self._trim()
 
 
 class Waker:
@@ -252,9 +272,13 @@ def close_all() -> None:
 
     A lock whose block is still running in a daemon thread is left to expire, so that the block stays exclusive.
     """
-    others = [each for each in threading.enumerate() if each is not threading.current_thread() and each.is_alive()]
+    others = _other_threads()
     for background in list(_running):
-        background.close(lambda _, block_thread: block_thread in others)
+        background.close(lambda _, user: user._is_block and user._opener in others)
+
+
+def _other_threads() -> list[threading.Thread]:
+    return [each for each in threading.enumerate() if each is not threading.current_thread() and each.is_alive()]
 
 
 def _register_with_multiprocessing() -> None:
@@ -264,23 +288,26 @@ def _register_with_multiprocessing() -> None:
         from multiprocessing.util import Finalize
 
         _exit_hooks.add(process_mark())
-        Finalize(None, _close_all_if_last_thread, exitpriority=0)
+        Finalize(None, _close_all_after_other_threads, exitpriority=0)
 
 
-def _close_all_if_last_thread() -> None:
-    if all(each.daemon or each is threading.current_thread() for each in threading.enumerate()):
+def _close_all_after_other_threads() -> None:
+    """`multiprocessing` runs its finalisers before it waits for the non-daemon threads, which may still need locks."""
+    exiting = threading.current_thread()
+
+    def others() -> list[threading.Thread]:
+        return [each for each in _other_threads() if not each.daemon and each is not exiting]
+
+    def close() -> None:
+        while running := others():
+            running[0].join()
+        close_all()
+
+    if others():
+        Thread(target=close, name="madkv exit", daemon=False).start()
+    else:
         close_all()
 
 
 def _raise(error: BaseException) -> None:
     raise error
-
-
-def block_signals() -> Iterable[int] | None:
-    """Block all signals in this thread, and return its previous mask; None on Windows.
-
-    They then go to the main thread, which runs the handlers and might otherwise not wake up.
-    """
-    if not hasattr(signal, "pthread_sigmask"):
-        return None
-    return signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())

@@ -13,6 +13,7 @@ import errno
 import os
 import socket
 import time
+from _weakref import ref
 from collections import deque
 from functools import partial
 
@@ -23,6 +24,7 @@ from madkv.client.io.system import (
     READER_GONE,
     WRITABLE,
     check_files,
+    is_from_signal_handler,
     monotonic_seconds,
     new_client_id,
     new_poll,
@@ -165,6 +167,7 @@ class Loop(Driver):
         self._timers: dict[object, tuple[float, Callable[[], object]]] = {}
         self.files: dict[int, Any] = {}
         """The connections and connecting sockets, by file descriptor."""
+        self._tracked: dict[ref[Any], None] = {}  # all sockets and coroutines
         self.deadline: float | None = None
         """The `time.monotonic` value at which `wait` raises TimedOut."""
         self.is_abandoned = False
@@ -175,6 +178,23 @@ class Loop(Driver):
         for file in list(self.files.values()):
             file.socket.close()
         self.files.clear()
+
+    def discard(self) -> None:
+        """Close all files, and whatever an interrupted call has left: coroutines, and sockets that are not in `files`.
+
+        The garbage collector would do so at an arbitrary time, and lose a signal handler's exception meanwhile.
+        """
+        self.close()
+        for each in [alive() for alive in self._tracked.copy()]:
+            try:
+                if each is not None:
+                    each.close()
+            except Exception as error:  # the coroutine's clean-up has met the inconsistent state
+                if is_from_signal_handler(error):
+                    raise
+
+    def _track(self, closable: object) -> None:
+        self._tracked[ref(closable, self._tracked.pop)] = None
 
     def abandon(self) -> None:
         """Make `wait` raise Abandoned in the thread that runs this loop. Called from another thread."""
@@ -299,6 +319,7 @@ class Loop(Driver):
 
     def start(self, work: Coroutine[Any, Any, T], done: Callable[[Any, Any], object]) -> Task:
         """Start a coroutine, running it synchronously until it first suspends."""
+        self._track(work)
         return Task(work, done)
 
     def soon(self, do: Callable[[], object]) -> None:
@@ -336,18 +357,22 @@ class Loop(Driver):
         family, kind, protocol, _, address = resolved
         try:
             sock = socket.socket(family, kind, protocol)
+        except OSError as error:
+            raise _unreachable(error) from None
+        try:
+            self._track(sock)
             sock.setblocking(False)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             status = sock.connect_ex(address)
-        except OSError as error:
-            raise _unreachable(error) from None
-        try:
             if status == errno.EINPROGRESS:
                 await self.event(sock, WRITABLE, time.monotonic() + seconds_max)
                 status = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
             if status:
                 raise Unreachable(OSError(status, os.strerror(status)))
+        except OSError as error:
+            sock.close()
+            raise _unreachable(error) from None
         except BaseException:
             sock.close()
             raise

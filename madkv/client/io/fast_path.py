@@ -9,6 +9,7 @@ from functools import partial
 
 from madkv.client.core.scan import RangeRead
 from madkv.client.core.write_queue import Write
+from madkv.client.io.system import NO_FINALISER, Finalised
 from madkv.errors import MadKVError, TimedOut, WriteTimedOut, WrongPartition
 from madkv.wire import codec
 from madkv.wire.boxes import blob
@@ -30,13 +31,14 @@ _FOUND = {b"\0": False, b"\1": True}
 """The encoded outcomes of a single Put or Delete."""
 
 
-class FastPath:
+class FastPath(Finalised):
     """The calls, sessions and connections that one thread is using. Only one call may run at a time."""
 
     def __init__(self, loop: Loop, calls: CallsInFlight) -> None:
         """`calls` must use `loop` as its driver."""
         self.loop = loop
         self.calls = calls
+        self._finalise = loop.close
         self._connections: dict[int, Connection] = {}
         """Per partition: an idle connection to its leader. Cleared whenever a call leaves the fast path."""
         self.is_unused = False
@@ -141,14 +143,14 @@ class FastPath:
         except MadKVError:
             pass  # for example, the stdout reader is gone; the sessions will expire
         finally:
-            self.loop.close()
+            self._discard_loop()
 
     def retire(self) -> None:
         """Close all sessions and connections of an idle FastPath without waiting for a response."""
         for group, session in self.calls.sessions():
             if session.index is not None:
                 self.calls.send_oneway(group, codec.CLOSE_SESSION, codec.integer(b"session", session.index))
-        self.loop.close()
+        self._discard_loop()
 
     def discard(self) -> None:
         """Close the connections after a call was aborted at an arbitrary point.
@@ -161,11 +163,11 @@ class FastPath:
             for index in (session.index, session.to_close):
                 if index is not None and abandoned is not None:
                     abandoned[group, index] = session.boot
-        self.loop.close()
+        self._discard_loop()
 
-    def __del__(self) -> None:
-        if (loop := self.__dict__.get("loop")) is not None:
-            loop.close()
+    def _discard_loop(self) -> None:
+        self.loop.discard()
+        self._finalise = NO_FINALISER
 
     def _caller(self, key: bytes) -> Connection | None:
         """Return a connection for a fast-path call on this key, or None if there is none."""

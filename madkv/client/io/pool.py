@@ -96,18 +96,21 @@ class Pool:
             self.taken.pop(user, None)
 
     def check_not_interrupted(self) -> None:
-        """Raise InUse if the caller is a signal handler that has interrupted a call."""
+        """Raise InUse if the caller is a signal handler or a finaliser that has interrupted a call."""
         thread = _thread.get_ident()
         self._reclaim(thread)
-        if (entry := self.taken.get(thread)) is not None and _is_caller(entry[0]):
+        if (entry := self.taken.get(thread)) is not None and is_caller(entry[0]):
             raise InUse("a signal handler has interrupted a call on this client, and cannot make another one")
 
     def in_use(self) -> list[FastPath]:
         """Return the FastPaths of the running calls."""
         return [path for _, path in self.taken.copy().values()]
 
-    def trim(self) -> None:
-        """Close the FastPaths that have not been used since the last `trim`, down to POOL_IDLE_MIN. Does not block."""
+    def trim(self) -> bool:
+        """Close the FastPaths that have not been used since the last `trim`, down to POOL_IDLE_MIN. Does not block.
+
+        Return whether more than that are left.
+        """
         idle = self.idle
         try:
             while len(idle) > POOL_IDLE_MIN and idle[0].is_unused:
@@ -116,6 +119,7 @@ class Pool:
             pass  # other threads have taken the rest
         for path in list(idle):
             path.is_unused = True
+        return len(self.idle) + len(self.taken) > POOL_IDLE_MIN
 
     def close(self, grace_seconds: float, keep: Container[FastPath] = ()) -> None:
         """Close all FastPaths except `keep`. Running calls raise Abandoned unless they finish in `grace_seconds`."""
@@ -126,7 +130,7 @@ class Pool:
         deadline = time.monotonic() + grace_seconds
         for user, (frame, path) in running.items():
             if path not in keep:
-                while _is_running(frame) and not _is_caller(frame) and time.monotonic() < deadline:
+                while _is_running(frame) and not is_caller(frame) and time.monotonic() < deadline:
                     time.sleep(POLL_SECONDS)
                 if _is_running(frame):
                     path.loop.abandon()
@@ -154,7 +158,7 @@ class WatchPool(Pool):
         self.reader: int | None = None
         """The thread that last read from the watch."""
         self.stopped_reader: int | None = None
-        """The thread whose next read raises Abandoned, because another thread has closed the client."""
+        """The thread whose next read raises Abandoned, because another thread or a signal handler closed the client."""
 
     def check_not_stopped(self) -> None:
         """Raise Abandoned if the current thread is the `stopped_reader`."""
@@ -171,7 +175,7 @@ def _is_running(frame: FrameType) -> bool:
     return False
 
 
-def _is_caller(frame: FrameType) -> bool:
+def is_caller(frame: FrameType) -> bool:
     """Return whether a frame is on the current stack."""
     each = sys._getframe().f_back
     while each is not None and each is not frame:

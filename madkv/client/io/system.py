@@ -9,13 +9,18 @@ Imports are kept light for the line client's start-up.
 import errno
 import os
 import select
+import sys
 import time
+from _operator import attrgetter
 
 from madkv.errors import OutOfFiles
 from madkv.limits import CLIENT_ID_BYTES
 
 READABLE, WRITABLE, GONE, UNKNOWN = 0x1, 0x4, 0x8 | 0x10, 0x20
 """POLLIN; POLLOUT; POLLERR and POLLHUP; POLLNVAL. `select` does not define them on every system."""
+
+NO_FINALISER = tuple
+"""A callable that does nothing, and is not written in Python. See Finalised."""
 
 READER_GONE = "the process that reads the answers has closed its end"
 
@@ -46,6 +51,9 @@ class SelectPoll:
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Callable
+    from types import FrameType
+
     Poll = select.poll | SelectPoll
 
 
@@ -89,23 +97,52 @@ def process_mark() -> tuple[int, int]:
 
 
 def is_from_signal_handler(error: BaseException) -> bool:
-    """Return whether a signal handler raised this exception.
+    """Return whether a signal handler raised this exception."""
+    frames, trace = [], error.__traceback__
+    while trace is not None:
+        frames.append(trace.tb_frame)
+        trace = trace.tb_next
+    return _has_signal_handler(frames)
 
-    Its traceback then contains either an installed handler, or a function that received its caller's frame as an
-    argument. The second test covers handlers that uninstall themselves.
+
+def is_in_signal_handler() -> bool:
+    """Return whether the caller is a signal handler, or was called by one."""
+    frames, frame = [], sys._getframe().f_back
+    while frame is not None:
+        frames.append(frame)
+        frame = frame.f_back
+    return _has_signal_handler(frames[::-1])
+
+
+def _has_signal_handler(frames: "list[FrameType]") -> bool:
+    """Return whether a stack, outermost frame first, contains a signal handler.
+
+    That is either an installed handler, or a function that received its caller's frame as an argument. The second test
+    covers handlers that uninstall themselves.
     """
+    if len(frames) < 2:
+        return False  # without the import, for which the process may have no file left
     import signal
 
     handlers = [signal.getsignal(number) for number in signal.valid_signals()]
     codes = [getattr(handler, "__code__", None) for handler in handlers]
-    trace = error.__traceback__
-    while trace is not None and trace.tb_next is not None:
-        interrupted, trace = trace.tb_frame, trace.tb_next
-        values = list(trace.tb_frame.f_locals.values())
+    for at, frame in enumerate(frames[1:]):
+        values = list(frame.f_locals.values())
         values += [each[-1] for each in values if type(each) is tuple and each]  # `*arguments`
-        if trace.tb_frame.f_code in codes or any(each is interrupted for each in values):
+        if frame.f_code in codes or any(each is frames[at] for each in values):
             return True
     return False
+
+
+class Finalised:
+    """An object that calls `_finalise` when it is garbage-collected.
+
+    Python ignores an exception that a signal handler raises during a finaliser. Handlers run only in Python code, and
+    this finaliser contains none while `_finalise` is NO_FINALISER.
+    """
+
+    _finalise: "Callable[[], object]" = NO_FINALISER
+    __del__ = property(attrgetter("_finalise"))
 
 
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
@@ -132,6 +169,8 @@ def check_files() -> None:
     try:
         os.close(os.open(os.devnull, os.O_RDONLY))
     except OSError as error:
+        if is_from_signal_handler(error):
+            raise
         if error.errno in (errno.EMFILE, errno.ENFILE):
             raise OutOfFiles(f"cannot connect: {error.strerror}; see `ulimit -n`") from None
 

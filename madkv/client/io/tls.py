@@ -11,7 +11,7 @@ from madkv.addresses import Address
 from madkv.alternative_names import URI, alternative_names, texts
 from madkv.client.io.connection import Connection
 from madkv.client.io.event_loop import READ_BYTES, Loop, is_from_system
-from madkv.client.io.system import READABLE
+from madkv.client.io.system import READABLE, is_from_signal_handler
 from madkv.errors import InvalidArgument, TLSError
 from madkv.limits import CONNECT_SECONDS_MAX
 from madkv.tls import (
@@ -33,7 +33,12 @@ def ssl_context(files: TLSFiles) -> ssl.SSLContext:
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # trust an intermediate CA without its root
     context.hostname_checks_common_name = False
     for option, path in (("tls-ca", files.ca), ("tls-cert", files.certificate), ("tls-key", files.key)):
-        read_pem(option, path)
+        try:
+            read_pem(option, path)
+        except InvalidArgument as error:
+            if isinstance(why := error.__context__, OSError) and is_from_signal_handler(why):
+                raise why from None
+            raise
     try:
         context.load_verify_locations(files.ca)
     except ssl.SSLError:
@@ -132,8 +137,9 @@ class _Socket:
         """Send the pending TLS alert, if that is possible without blocking."""
         try:
             self._plain.send(self._outgoing.read())
-        except OSError:
-            pass
+        except OSError as error:
+            if not is_from_system(error):
+                raise
 
     def encrypted(self, data: bytes) -> bytes:
         """Encrypt data for `send`."""
