@@ -4,6 +4,7 @@ from tools.mutations.lists.addresses import MUTATIONS as ADDRESSES
 from tools.mutations.lists.clients import MUTATIONS as CLIENTS
 from tools.mutations.lists.coordination import MUTATIONS as COORDINATION
 from tools.mutations.lists.invitations import MUTATIONS as INVITATIONS
+from tools.mutations.lists.machines import MUTATIONS as MACHINES
 from tools.mutations.lists.membership import MUTATIONS as MEMBERSHIP
 from tools.mutations.lists.monitoring import MUTATIONS as MONITORING
 from tools.mutations.lists.nodes import MUTATIONS as NODES
@@ -13,6 +14,7 @@ from tools.mutations.lists.storage import MUTATIONS as STORAGE
 from tools.mutations.lists.transactions import MUTATIONS as TRANSACTIONS
 from tools.mutations.lists.transactions import STARVATION
 from tools.mutations.mutation import Mutation, MutationSuite, search, tests
+from tools.sim.seeds import MACHINES_FIRST
 
 CRASHES = ("tests/storage/test_crash.py", "tests/storage/test_damage.py")
 FAKE_PARITY = "tests/storage/test_twin.py"
@@ -90,6 +92,9 @@ LISTS = (
             tests("tests/state/test_prepared.py", "tests/server/test_lock_waits.py", "tests/server/test_recovery.py"),
             tests("tests/server/test_progress.py", "tests/tools/test_model.py"),
         ),
+    ),
+    MutationSuite(
+        "machines", "madkv", MACHINES, (), search("tools.mutations.search", "simulated seed", MACHINES_FIRST)
     ),
     MutationSuite("liveness", "madkv", STARVATION, (tests("tests/simulation/test_liveness.py"),)),
     MutationSuite(
@@ -241,6 +246,7 @@ REQUIRED: dict[str, tuple[str, ...]] = {
     "silent damage after a forced new cluster": (
         "membership: a former majority keeps running",
         "membership: the former addresses are not polled",
+        "machines: --alone beside a member that answers",
         "membership: part of a transaction is served without consent",
     ),
     "one number for two machines": ("simulation: one number for two machines",),
@@ -303,6 +309,7 @@ REQUIRED: dict[str, tuple[str, ...]] = {
     "machines that do not recover from an address change": (
         "addresses: a machine cannot take a published address",
         "addresses: the seeds are not probed",
+        "machines: a new address is not published",
     ),
     "a clone that displaces its original": (
         "addresses: a clone is not remembered across restarts",
@@ -339,6 +346,7 @@ REQUIRED: dict[str, tuple[str, ...]] = {
     "a start that fails open": (
         "invitations: TLS lost with its directory",
         "invitations: a silent peer taken for an empty one",
+        "machines: a leftover --new founds a second store",
     ),
     "a secret that works twice": ("invitations: an invitation that stays new",),
     "an invitation that has expired": ("invitations: an invitation without an end",),

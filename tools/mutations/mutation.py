@@ -117,11 +117,11 @@ def tests(*arguments: str) -> Step:
     return step
 
 
-def search(module: str, what: str) -> Step:
-    """Return a step that runs a module on seeds from 0 upwards, and reports the first failing seed."""
+def search(module: str, what: str, first: int = 0) -> Step:
+    """Return a step that runs a module on seeds from `first` upwards, and reports the first failing seed."""
 
     def step(copy: Path) -> str:
-        output = _run(copy, module, "0", str(SEEDS), seconds_max=SEARCH_SECONDS_MAX)
+        output = _run(copy, module, str(first), str(first + SEEDS), seconds_max=SEARCH_SECONDS_MAX)
         if output is None:
             return ""
         found = re.search(r"^seed (\d+) FAILED: (.*)", output, re.M)

@@ -16,7 +16,8 @@ from tools.common.options import Parser, whole
 from tools.common.transcript import Progress
 from tools.sim.adversaries import VICTIMS
 from tools.sim.group_simulation import Outcome
-from tools.sim.seeds import CLUSTER_EVERY, attempt, checks_liveness, silence_logs
+from tools.sim.machine_simulation import MUST_HAPPEN as MUST_HAPPEN_TO_MACHINES
+from tools.sim.seeds import CLUSTER_EVERY, MACHINES_FIRST, attempt, checks_liveness, silence_logs
 from tools.sim.trace.output import add_options, replay_seed
 
 SEEDS_PER_TASK = 5
@@ -117,6 +118,8 @@ def run(first: int, count: int) -> int:
     progress.clear()
     report(outcomes, time.monotonic() - started)
     must_happen = {*MUST_HAPPEN, *(RARE if count >= 20_000 else ())}
+    if first >= MACHINES_FIRST:
+        must_happen = set(MUST_HAPPEN_TO_MACHINES)
     missing = sorted(must_happen - set(sum((each.counts for each in outcomes), Counter())))
     if count >= 1000 and missing:
         print(f"never happened: {', '.join(missing)}")
@@ -132,9 +135,9 @@ def report(outcomes: Sequence[Outcome], seconds: float) -> None:
     calls, faults = (statistics.median(values) for values in zip(*((o.calls, o.faults) for o in outcomes), strict=True))
     print(f"{len(outcomes)} simulations in {seconds:.0f} s; medians: {calls:g} calls, {faults:g} faults in each")
     total = sum((each.counts for each in outcomes), Counter[str]())
-    clusters = sum(outcome.seed % CLUSTER_EVERY == 0 for outcome in outcomes)
-    contended = sum(checks_liveness(outcome.seed) for outcome in outcomes)
-    print(f"{clusters} of them simulated a whole cluster under faults, and {contended} under contention")
+    if seeds := [outcome.seed for outcome in outcomes if outcome.seed < MACHINES_FIRST]:
+        clusters, contended = sum(seed % CLUSTER_EVERY == 0 for seed in seeds), sum(map(checks_liveness, seeds))
+        print(f"{clusters} of them simulated a whole cluster under faults, and {contended} under contention")
     print("exercised: " + ", ".join(f"{number:,} {kind}" for kind, number in sorted(total.items())))
 
 
@@ -144,7 +147,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     commands = parser.add_subparsers(dest="command", required=True)
     running = commands.add_parser("run", prog="./justw sim::run", help="run this many seeds on all cores")
     running.add_argument("count", type=whole, help="number of seeds")
-    running.add_argument("--first", type=whole, help="the first seed (default: random)")
+    running.add_argument(
+        "--first", type=whole, help=f"the first seed (default: random); from {MACHINES_FIRST} on: `madkv start`"
+    )
     replaying = commands.add_parser("replay", prog="./justw sim::replay", help="replay one seed and print its trace")
     replaying.add_argument("seed", type=whole, help="a seed reported by `sim::run`")
     add_options(replaying)
@@ -154,7 +159,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         return replay_seed(options.seed, options)
     if options.count < 1:
         running.error(f"at least one seed, not {options.count}")
-    first = random.SystemRandom().randrange(10**9) if options.first is None else options.first
+    first = random.SystemRandom().randrange(MACHINES_FIRST) if options.first is None else options.first
     return run(first, options.count)
 
 

@@ -12,9 +12,12 @@ from tools.sim.coordination import CoordinationSimulation
 from tools.sim.group_simulation import GroupSimulation, Outcome
 from tools.sim.growth import GrowthSimulation
 from tools.sim.liveness import LivenessSimulation
+from tools.sim.machine_simulation import MachineSimulation
 
 CLUSTER_EVERY = 3
 LIVENESS_EVERY = 9
+MACHINES_FIRST = 10**9
+"""The seeds from this one on simulate machines of `madkv start`."""
 
 
 def checks_liveness(seed: int) -> bool:
@@ -22,12 +25,14 @@ def checks_liveness(seed: int) -> bool:
     return seed % LIVENESS_EVERY == LIVENESS_EVERY - 1
 
 
-def simulation_for(seed: int) -> GroupSimulation | ClusterSimulation:
+def simulation_for(seed: int) -> GroupSimulation | ClusterSimulation | MachineSimulation:
     """Return the simulation for a seed.
 
     One seed in three simulates a whole cluster. A third of those add locks and transactions, another third joining
     machines. One further seed in nine checks liveness under contention.
     """
+    if seed >= MACHINES_FIRST:
+        return MachineSimulation(seed)
     if checks_liveness(seed):
         return LivenessSimulation(seed)
     if seed % CLUSTER_EVERY:

@@ -1,0 +1,25 @@
+"""Simulations of `madkv start` can be replayed."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from tests.processes import ROOT
+from tools.sim.seeds import MACHINES_FIRST
+
+pytestmark = pytest.mark.full
+
+
+def replay(seed: int, hash_seed: int) -> str:
+    command = [sys.executable, "-m", "tools.sim", "replay", str(seed)]
+    env = os.environ | {"PYTHONHASHSEED": str(hash_seed)}
+    return subprocess.run(command, cwd=ROOT, env=env, capture_output=True, text=True, check=True).stdout
+
+
+def test_a_seed_is_deterministic_across_processes() -> None:
+    """Set order, temporary directories and the system's entropy all differ between processes."""
+    first, *others = (replay(MACHINES_FIRST + 3, hash_seed) for hash_seed in (1, 2, 3))
+    assert "machines: healthy" in first
+    assert others == [first, first]

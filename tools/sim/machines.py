@@ -1,0 +1,278 @@
+"""Simulated hosts that run `madkv start`: the production start-up, nodes, peer links and multiplexer, without TLS.
+
+A data directory is a real one, with its locks and small files. Only the LMDB stores in it are fakes. Syncing a file
+does nothing, but is a point at which the process may crash.
+"""
+
+import copy
+import shutil
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any, NoReturn
+from unittest.mock import patch
+
+import attrs
+from twisted.internet.defer import Deferred
+from twisted.python.failure import Failure
+
+from madkv.addresses import Address
+from madkv.errors import Rejected, Removed
+from madkv.limits import CONNECTIONS_MAX
+from madkv.local_addresses import LOOPBACK
+from madkv.machine.data_directory import DataDirectory
+from madkv.machine.decision import Request
+from madkv.machine.startup import Startup
+from madkv.node.node import Node
+from madkv.node.replica_host import Dependencies, ReplicaHost
+from madkv.raft.configuration import Configuration
+from madkv.replica.disk import Done, Work
+from madkv.replica.interfaces import Tuning
+from madkv.storage.directory import IDENTITY_FILE, Directory, Identity, read_identity, write_durably
+from madkv.storage.overlay import OverlaidPairs
+from tools.sim.fake_storage import FakeDisk, FakeStorage
+from tools.sim.reactor import Internet, ProcessExited, Reactor
+from tools.sim.world import LocalClock, SimulatedDisk, World
+
+PORT = 3777
+MEMORY = Path("/dev/shm")
+
+
+@attrs.define(eq=False)
+class Site:
+    """What all hosts of one simulation share."""
+
+    world: World
+    internet: Internet
+    tuning: Tuning
+    created: Callable[["Host", Identity], None]
+    """Called when a node has created its store."""
+    exited: Callable[["Host", BaseException], None]
+    """Called when a process has exited by itself, or has crashed while syncing a file."""
+    root: Path = Path()
+    current: "Process | None" = None
+    """The process whose code is running, or ran last."""
+    retired: list["Process"] = attrs.field(factory=list)
+    """All processes ever started, kept alive because garbage-collecting them would run their coroutines."""
+
+    @contextmanager
+    def opened(self) -> Iterator[None]:
+        """Provide the directories, and replace the system's entropy, `fsync` and LMDB."""
+        with (
+            TemporaryDirectory(prefix="madkv-sim-", dir=MEMORY if MEMORY.is_dir() else None) as root,
+            patch("os.urandom", self.world.rng.randbytes),
+            patch("madkv.storage.directory.sync", lambda descriptor: self._process.sync()),
+            patch("madkv.machine.force_new_cluster.DurableStorage", self._open_store),
+        ):
+            self.root = Path(root)
+            try:
+                yield
+            finally:
+                for process in self.retired:
+                    process.kill()
+
+    @property
+    def _process(self) -> "Process":
+        assert self.current is not None
+        return self.current
+
+    def _open_store(self, directory: Directory, first: Configuration, shares: int) -> "_Store":
+        return _Store(self._process.place, directory, first)
+
+
+class Host:
+    """A host with a data directory."""
+
+    def __init__(self, site: Site, label: str, ip: str, name: str) -> None:
+        """`name` is the host name in its address. If it is empty, the address has the IP address."""
+        self.site, self.label, self.ip, self.name = site, label, ip, name
+        self.root = site.root / label
+        self.root.mkdir()
+        self.stores: dict[str, FakeDisk] = {}
+        """The contents of the LMDB files, by node."""
+        self.process: Process | None = None
+        self.has_served = False
+        """Whether a process has ever been ready on this directory."""
+
+    @property
+    def address(self) -> Address:
+        """The address on its command line."""
+        return self.name or self.ip, PORT
+
+    @property
+    def replicas(self) -> list[ReplicaHost]:
+        """The running replicas, with the manager last."""
+        return [] if self.process is None else [node._host for node in self.process.nodes if node._host is not None]
+
+    def start(self, crash_at_sync: int = 0, **options: Any) -> None:
+        """Start a process with these fields of `Request`. It crashes at the sync with this number, counted from 1."""
+        assert self.process is None
+        self.site.internet.dark.discard(self.ip)
+        self.process = Process(self, crash_at_sync)
+        self.process.start(Request(self.address, self.address, "" if self.name else self.ip, insecure=True, **options))
+
+    def kill(self) -> None:
+        """Kill the process, if there is one."""
+        if self.process is not None:
+            self.process.kill()
+
+    def wipe(self) -> set[bytes]:
+        """Kill the process and empty the directory. Return the disk ids that are lost."""
+        self.kill()
+        disks = {read_identity(path.parent).disk for path in self.root.glob(f"*/{IDENTITY_FILE}")}
+        disks.update(filter(None, [DataDirectory(self.root).joining_disk()]))
+        shutil.rmtree(self.root)
+        self.root.mkdir()
+        self.stores, self.has_served = {}, False
+        return disks
+
+    def clone(self, label: str, ip: str, name: str) -> "Host":
+        """Return a stopped host with a snapshot of this one's directory."""
+        clone = Host(self.site, label, ip, name)
+        shutil.copytree(self.root, clone.root, dirs_exist_ok=True)
+        clone.stores = copy.deepcopy(self.stores)
+        return clone
+
+    def __str__(self) -> str:
+        return self.label
+
+
+class Process:
+    """A fake of `madkv.node.process.Process`, and of the `madkv start` command around it."""
+
+    tls = tls_files = None
+    connections_max = CONNECTIONS_MAX
+
+    def __init__(self, place: Host, crash_at_sync: int) -> None:
+        self.place, self.crash_at_sync = place, crash_at_sync
+        site = self._site = place.site
+        site.retired.append(self)
+        self.reactor = _Reactor(site.internet, place.ip, LocalClock(site.world, lambda: None), self._enter)
+        self.nodes: Sequence[Node] = ()
+        self.is_serving = False
+        self._directory = DataDirectory(place.root)
+        self._disks: list[_Disk] = []
+
+    @property
+    def running(self) -> bool:
+        """Whether the process is alive."""
+        return self.reactor.is_alive
+
+    def _enter(self) -> None:
+        self._site.current = self
+
+    def start(self, request: Request) -> None:
+        """Run the start-up."""
+
+        async def serve() -> None:
+            process: Any = self
+            startup = Startup(self.reactor, self._directory, process, self._site.world.rng.randbytes(16).hex())
+            machine = await startup.run(lambda record: request)
+            if await machine.until_serving():
+                self.is_serving = self.place.has_served = True
+                self._site.world.note(f"machines: {machine.action.name.lower()}", lambda: f"{self.place} serves")
+
+        def refused(failure: Failure) -> None:
+            assert failure.value is not None
+            self.fail(failure.value)
+
+        self._serving = Deferred[None]().addCallback(lambda _: Deferred.fromCoroutine(serve())).addErrback(refused)
+        self.reactor.callLater(0, self._serving.callback, None)
+
+    def host(self, nodes: Sequence[Any], tls_files: None) -> None:
+        """Start these nodes on fake stores."""
+        self.nodes = nodes
+        for node in nodes:
+            node.process, node.open_dependencies = self, lambda first, node=node: self._dependencies(node, first)
+        for node in nodes:
+            if self.running:
+                node.startService()
+
+    def _dependencies(self, node: Node, first: Configuration) -> Dependencies:
+        site, store = self._site, _Store(self.place, node._directory, first)
+        self._disks.append(_Disk(site.world, self.reactor))
+        return Dependencies(store, OverlaidPairs(store), self._disks[-1], site.world.rng.randrange, site.tuning)
+
+    def sync(self) -> None:
+        """Crash if the time has come. A process that has exited writes nothing more."""
+        self.crash_at_sync -= 1
+        if self.crash_at_sync == 0:
+            self.fail(ProcessExited("it crashes while syncing a file"))
+        if not self.running:
+            raise ProcessExited
+
+    def kill(self) -> None:
+        """End the process at once, and release its locks."""
+        if self.running:
+            for replica in self.place.replicas:
+                replica.replica.halt()
+            for disk in self._disks:
+                disk.crash()
+            self.reactor.kill()
+            self.place.process = None
+            self._directory.abandon()
+            for node in self.nodes:
+                if node._directory is not None:
+                    node._directory.close()
+
+    def fail(self, error: BaseException) -> None:
+        """Exit because of an error."""
+        if self.running:
+            self.kill()
+            self._site.exited(self.place, error)
+
+    def refuse(self, why: str) -> NoReturn:
+        """Exit during start-up."""
+        self.fail(Rejected(why))
+        raise ProcessExited
+
+    def leave(self, why: str) -> None:
+        """Exit because the machine was removed."""
+        self.reactor.callLater(0, self.fail, Removed(why))
+
+
+class _Reactor(Reactor):
+    def connectTCP(self, host: str, port: int, factory: Any, timeout: float = 30, bindAddress: Any = None) -> Any:
+        """Extend Reactor: the loopback address leads to this host."""
+        return super().connectTCP(self.host if host == LOOPBACK else host, port, factory, timeout)
+
+
+class _Disk(SimulatedDisk):
+    def __init__(self, world: World, reactor: Reactor) -> None:
+        super().__init__(world, lambda: None)
+        self._reactor = reactor
+
+    def run(self, work: Work, done: Done, *, is_short: bool = False) -> None:
+        """Extend SimulatedDisk to report to a process. Jobs of a process that has exited are dropped."""
+        if self._reactor.is_alive:
+            super().run(work, lambda result: self._reactor.run(done, result), is_short=is_short)
+
+
+class _Store(FakeStorage):
+    """A fake store in a real node directory."""
+
+    def __init__(self, host: Host, directory: Directory, first: Configuration) -> None:
+        self._directory, is_new = directory, directory.is_new
+        if is_new:
+            host.stores[directory.path.name] = FakeDisk()
+        super().__init__(host.stores[directory.path.name], first)
+        if is_new:
+            try:
+                directory.made()
+            finally:  # The process may crash just after the store has come to exist.
+                if (directory.path / IDENTITY_FILE).exists():
+                    host.site.created(host, directory.identity)
+
+    @property
+    def identity(self) -> Identity:
+        """The owner of the directory."""
+        return self._directory.identity
+
+    def change_identity(self, identity: Identity) -> None:
+        """Give the directory another owner."""
+        write_durably(self._directory.path / IDENTITY_FILE, identity.to_json())
+
+    def close(self) -> None:
+        """Unlock the directory."""
+        self._directory.close()
