@@ -381,6 +381,14 @@ class HelloTests(SynchronousTestCase):
         self.assertRaises(NotLeader, cluster.check_hello, 0, number, self.hello(b"server", b"s0.0", b"c0ffee"))
         cluster.check_hello(0, 0, self.hello(b"server", b"s0.0", b"c0ffee"))
 
+    def test_a_machine_at_another_machines_address_is_a_transient_error(self) -> None:
+        """Its managers publish the new address by themselves, but not before they have a leader again."""
+        hello = {**self.hello(b"server", b"s0.1", b"c0ffee"), b"managers": b"s0:1,s0:2"}
+        error = self.assertRaises(MadKVError, router_of_a_cluster().check_hello, 0, 0, hello)
+        self.assertIs(type(error), ProtocolError)
+        for other in ({b"managers": b"m0:1"}, {b"cluster": b"beef"}):
+            self.assertRaises(Rejected, router_of_a_cluster().check_hello, 0, 0, hello | other)
+
     def test_a_server_that_names_no_role(self) -> None:
         fields = codec.integer(b"version", codec.PROTOCOL_VERSION) + field(b"boot", b"life")
         self.assertEqual(Router("s:1", None).check_hello(0, 0, answer(fields)), b"life")

@@ -222,6 +222,9 @@ class Router:
         elif node not in (f"s{group}.{replica}", f"s{group}") and self.addresses(group).count(at) > 1:
             raise NotLeader(f"no machine has number {replica} now")  # the map lists another replica in its slot
         elif node not in (f"s{group}.{replica}", f"s{group}"):
+            if self.map is not None and cluster == self.map.cluster and at in codec.take_managers(hello):
+                # It shares its address with a manager, so it is a machine, whose new address will be published.
+                raise ProtocolError(f"{node} has moved to {where}")
             raise Rejected(f"{where} is {node}, but the managers have it as s{group}.{replica}: check their --servers")
         if self.map is not None and cluster and self.map.cluster not in ("", cluster):
             raise Rejected(f"{where} is {node} of cluster {cluster}; the managers are of {self.map.cluster}")
