@@ -136,7 +136,8 @@ class DataDirectory:
         if saved is not None and not record.peers:
             record = attrs.evolve(record, peers=self._cached_peers(record.number, "m"))
         phase = Phase.JOINING if missing and is_joining else Phase.MEMBER
-        return attrs.evolve(local, phase=phase, record=record, is_complete=not missing)
+        reached = tuple(self._cached_peers(record.number, "m").values())
+        return attrs.evolve(local, phase=phase, record=record, is_complete=not missing, last_reached=reached)
 
     def _nodes(self) -> list[str]:
         return sorted(name for name in os.listdir(self.root) if _NODE.fullmatch(name))

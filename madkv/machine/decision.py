@@ -88,6 +88,8 @@ class Local:
     """Whether an earlier start with --alone was interrupted."""
     is_complete: bool = True
     """False if bootstrap was interrupted before the server's store was created."""
+    last_reached: tuple[Address, ...] = ()
+    """The other machines in the manager's address cache. The record lags behind it, and needs a quorum to catch up."""
 
 
 class Source(Enum):
@@ -179,7 +181,8 @@ def plan(request: Request, local: Local) -> Plan:
         assert local.record is not None
         if request.alone and not local.is_going_alone and not local.record.peers:
             raise Rejected("no other machine belongs to this store: start it without --alone")
-        queried = (*request.join, *local.record.peers.values(), *request.peers)
+        moved = local.last_reached if request.alone else ()
+        queried = (*request.join, *local.record.peers.values(), *request.peers, *moved)
     else:
         queried = (*seeds(request, local), *([request.advertised] if request.peers else []))
         if request.alone:

@@ -9,7 +9,7 @@ import pytest
 
 from madkv.errors import MadKVError, Rejected
 from madkv.machine.data_directory import JOINING, DataDirectory
-from madkv.machine.decision import Phase
+from madkv.machine.decision import Phase, Request, plan
 from madkv.storage.directory import Directory
 from madkv.storage.machine_record import RECORD_FILE, MachineRecord, TLSMode, read_record
 
@@ -93,6 +93,15 @@ def test_changes_by_the_release_override_the_record(directory: DataDirectory) ->
     create(directory.root, "m.1", "s0.1", "s1.1", cluster="forced")
     directory.copy_address(("moved", 1))
     assert directory.read().record == attrs.evolve(RECORD, cluster="forced", address=("moved", 1), peers={})
+
+
+def test_alone_queries_the_peers_where_the_nodes_last_reached_them(directory: DataDirectory) -> None:
+    """The record only learns of a move some seconds later, and never while the managers have no quorum."""
+    directory.save(RECORD)
+    create(directory.root, "m.1", "s0.1", "s1.1")
+    (directory.root / "m.1" / "ADDRESSES").write_text("arguments \nm.0 192.0.2.9:1\n")
+    request = Request(RECORD.address, RECORD.address, alone=True, insecure=True)
+    assert plan(request, directory.read()).queried == (("::1", 1), ("192.0.2.9", 1))
 
 
 def test_only_one_process_has_the_directory(directory: DataDirectory) -> None:
