@@ -98,10 +98,10 @@ class BlockingClient(BaseClient):
     def _loop_factory(self) -> Callable[[], Loop]:
         return partial(Loop, self._connect, self._abandon_fd)
 
-    # Some names are mangled, because subclasses that were written for earlier releases may use them.
+    # Some private methods are name-mangled, because subclasses written for earlier releases may use the same names.
 
     def __state(self) -> SharedState:
-        """Return the shared state of this process."""
+        """Return the client's shared state for the current process."""
         shared = self._process_state = self._process_state.in_this_process()
         return shared
 

@@ -1,4 +1,4 @@
-"""The name under which pickles of 0e996ea's blocking client refer to the plain connection factory."""
+"""A compatibility alias, needed to unpickle blocking clients that were pickled by release 0e996ea."""
 
 from madkv.client.blocking import plain
 

@@ -1,4 +1,4 @@
-"""The names under which pickles of released blocking clients refer to the TLS connection factory."""
+"""Compatibility aliases, needed to unpickle blocking TLS clients that were pickled by earlier releases."""
 
 from madkv.client.io.tls import secure
 

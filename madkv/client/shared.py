@@ -57,8 +57,9 @@ class SharedState(Finalised):
         self._backgrounds: dict[None, Background] = {}  # empty, or the head of a chain of `Background.successor`
         self._children: dict[object, SharedState] = {}
         self._is_used = False
-        self._blocks: dict[object, tuple[int, Scope]] = {}  # per open `with client:` block, its thread and scope
-        self._exiting: dict[FrameType, Scope | None] = {}  # per running `exit_block`, what it closes, if anything
+        self._blocks: dict[object, tuple[int, Scope]] = {}  # The thread id and scope of each open `with client:` block.
+        # The scope that each running `exit_block` call closes, or None if it must close nothing.
+        self._exiting: dict[FrameType, Scope | None] = {}
 
     def in_this_process(self) -> SharedState:
         """Return this object, or its replacement if the process has forked. All threads get the same replacement."""
@@ -75,11 +76,11 @@ class SharedState(Finalised):
         return child
 
     def new_path(self) -> FastPath:
-        """Return a new FastPath, which starts with all that the others have learnt about the store."""
+        """Return a new FastPath, initialised with the client's current routing information."""
         if len(self.pool.taken) >= POOL_IDLE_MIN and not sys.is_finalizing():
             try:
                 from madkv.client.io.trimmer import Trimmer
-            except OSError as error:  # the process is out of files
+            except OSError as error:  # the process is out of file descriptors
                 if is_from_signal_handler(error):
                     raise
             else:
@@ -102,7 +103,7 @@ class SharedState(Finalised):
     # --- The background thread ----------------------------------------------------------------------------------------
 
     def background(self, timeout: float | None) -> Background:
-        """Return the background thread, starting it on first use. Unless None, `timeout` limits its waits."""
+        """Return the background thread, starting it on first use. `timeout`, if set, limits its waits for servers."""
         if sys.is_finalizing():
             raise Abandoned("the interpreter is shutting down, and runs no background thread any more")
         from madkv.client.io.background import Background
@@ -127,22 +128,23 @@ class SharedState(Finalised):
     # --- Closing ------------------------------------------------------------------------------------------------------
 
     def enter_block(self) -> None:
-        """Start a `with client:` block.
+        """Enter a `with client:` block.
 
-        If it is the client's first use, it owns the client. Otherwise it may be nested in other uses, for example in
-        a helper function, and must not close what they depend on.
+        A block that is the client's first use owns the client. Any other block may be nested inside other uses, for
+        example in a helper function, so it must not close the resources that those depend on.
         """
         scope = (next_serial(), self.pool.in_use()) if self._is_used else (None, ())
         self._is_used = True
         self._blocks[object()] = _thread.get_ident(), scope
 
     def exit_block(self, close_client: Callable[[], object]) -> None:
-        """Finish a `with client:` block by calling the client's `close`, which a subclass may have overridden.
+        """Exit a `with client:` block by calling the client's `close`, which a subclass may have overridden.
 
         Within that call, `close` is limited to the block's scope, and does nothing if another block is still open.
         """
         blocks, thread = self._blocks.copy(), _thread.get_ident()
-        # Another thread's block if a generator has changed threads; none if the block was entered before a fork.
+        # Fall back to another thread's block, since a generator may have moved between threads. There may be no block
+        # at all if it was entered before a fork.
         own = [key for key in blocks if blocks[key][0] == thread] or [None, *blocks]
         _, scope = self._blocks.pop(own[-1], (thread, (next_serial(), ())))
         try:
@@ -152,16 +154,16 @@ class SharedState(Finalised):
             self._exiting.pop(sys._getframe(), None)
 
     def close(self) -> None:
-        """Close everything, unless called through `exit_block`."""
+        """Close everything or, when called through `exit_block`, only that block's scope."""
         scopes = [scope for frame, scope in self._exiting.copy().items() if is_caller(frame)]
         if (scope := scopes[-1] if scopes else (None, ())) is not None:
             self._close(*scope)
 
     def _close(self, since: int | None, running: Container[FastPath]) -> None:
-        """Close everything. Raises InUse in a signal handler that has interrupted a call.
+        """Close everything. Raises InUse if called from a signal handler that has interrupted a call.
 
-        With `since`, keep whatever was opened before that serial, the calls on the `running` FastPaths, the locks and
-        leases of unfinished `with` statements, and those of other threads.
+        If `since` is given, keep anything that was opened before that serial number, the calls on the `running`
+        FastPaths, and the locks and leases that belong to unfinished `with` statements or to other threads.
         """
         self.pool.check_not_interrupted()
         self._topology = Topology(self._topology.addresses)
@@ -189,7 +191,7 @@ def _close_soon(slot: dict[None, Background]) -> None:
 
 
 def _import_before_fork() -> None:
-    """Complete the lazy imports. If another thread were in one, the child would wait for its lock for ever."""
+    """Finish the lazy imports. Forking during another thread's import would deadlock the child on the import lock."""
     if _thread._count():
         for name in _LAZY_MODULES:
             __import__(f"madkv.client.{name}")

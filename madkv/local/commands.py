@@ -265,9 +265,7 @@ def report(
 
 
 def _madkv() -> str:
-    """Return the command that invokes this installation's `madkv`: its name if it is on the PATH, otherwise its
-    path.
-    """
+    """Return the command for this installation's `madkv`: its name if it is on the PATH, otherwise its path."""
     command = Path(sys.executable).with_name("madkv")
     found = shutil.which("madkv")
     if not command.exists() or (found and os.path.samefile(found, command)):

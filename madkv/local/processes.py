@@ -28,9 +28,7 @@ class FoundProcess:
         self._directory = directory
 
     def poll(self) -> int | None:
-        """Return None while the node is running, and -1 once it has exited. Only its parent knows the real exit
-        status.
-        """
+        """Return None while the node is running, and -1 afterwards. Only its parent knows the real exit status."""
         lines = dict(_command_lines(self.pid))
         if _directory(self.pid, lines.get(self.pid, "")) == self._directory:
             return None

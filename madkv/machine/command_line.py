@@ -26,9 +26,7 @@ A short one could be brute-forced, because anyone who can connect sees the CA pu
 
 
 def request_of(options: argparse.Namespace, record: MachineRecord | None) -> Request:
-    """Build the request. If no address is given, use the recorded addresses and names. Raises MadKVError and
-    OSError.
-    """
+    """Build the request. The addresses and names default to the recorded ones. Raises MadKVError and OSError."""
     files = tls_files(None, None, None, os.environ)
     peers = () if options.peers is None else tuple(sorted(parse_addresses(options.peers)))
     for is_wrong, why in (

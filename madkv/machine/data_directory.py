@@ -170,8 +170,9 @@ class DataDirectory:
         )
 
     def _cached_peers(self, number: int, *groups: str) -> dict[int, Address]:
-        """Return the peers found in the nodes' address caches. The server's cache takes precedence: it has host
-        names.
+        """Return the peers found in the nodes' address caches.
+
+        The server's cache takes precedence, because it preserves host names.
         """
         caches = [AddressCache(self.root / f"{group}.{number}") for group in groups or ("m", "s0")]
         found = {name[2:]: address for cache in caches for name, address in cache.items() if name.startswith("m.")}

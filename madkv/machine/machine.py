@@ -60,9 +60,7 @@ class Machine:
         self.manager = self.create_manager(self._setup(MANAGERS), settings, None if joined is None else joined.first)
         self.manager.observe_state = self._state_observed
         self.nodes: list[Node] = [*self.servers, self.manager]
-        """The nodes in start order. A server comes first, because the port must be open before the manager
-        bootstraps.
-        """
+        """The nodes in start order. A server is first, as the port must be open before the manager bootstraps."""
         services: dict[bytes, Any] = {node.setup.group.encode(): node.client_factory for node in self.nodes}
         peers = {node.setup.group.encode(): node.peer_service for node in self.nodes}
         for node in self.nodes:
@@ -125,9 +123,7 @@ class Machine:
         return False
 
     def _state_observed(self, state: ClusterState) -> None:
-        """Record the peers' addresses. They change so rarely that a blocking write on the reactor thread is
-        acceptable.
-        """
+        """Record the peers' addresses. They change rarely, so a blocking write is acceptable."""
         record = self.file.record
         peers = {number: at for (group, number), at in state.addresses.items() if group == MANAGERS}
         if peers.pop(record.number, None) is None:

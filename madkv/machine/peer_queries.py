@@ -70,8 +70,9 @@ class Peers:
             raise (TLSError if TLS_REQUIRED in why or "certificate" in why else NoResponse)(why) from None
 
     async def status(self, address: Address, group: str) -> Status:
-        """Return the status of the node at an address. On a shared port, `group` selects the node. Raises
-        MadKVError.
+        """Return the status of the node at an address. Raises MadKVError.
+
+        On a shared port, `group` selects the node.
         """
         response = await self.call(address, codec.STATUS, codec.fields(to=group, starting=True), QUERY_SECONDS_MAX)
         status = read_status(codec.take_answer_blob(response, b"status"))

@@ -243,9 +243,7 @@ class BackupWriter:
 
 
 def _open_unnamed(directory: Path) -> int | None:
-    """Open an unnamed file, which is deleted on exit unless it has been linked. Return None without O_TMPFILE
-    support.
-    """
+    """Open an unnamed file, which is deleted on exit unless linked. Return None if O_TMPFILE is unsupported."""
     if not hasattr(os, "O_TMPFILE") or not os.path.isdir(_DESCRIPTORS):
         return None
     try:

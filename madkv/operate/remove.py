@@ -56,9 +56,7 @@ def remove(address: str, managers: str) -> int:
 
 
 def _way_out(statuses: Statuses) -> str:
-    """Return advice for a leaderless group: how to restore its quorum, or to retry if it is only holding an
-    election.
-    """
+    """Return advice for a leaderless group: how to restore its quorum, or to retry after the election."""
     return "; ".join(line for line in with_outages(statuses, []) if "no majority" in line) or "try again"
 
 

@@ -72,9 +72,7 @@ class MachineCertificates:
 
 
 def make_authority(directory: Path, secret: str | None = None) -> None:
-    """Create a store's CA in a staging directory. Its key is derived from `secret` if given, and is otherwise
-    random.
-    """
+    """Create a store's CA in a staging directory. Its key is random unless `secret` is given to derive it from."""
     for name in _AUTHORITY_FILES:  # left over from an interrupted attempt
         (directory / name).unlink(missing_ok=True)
     if secret is None:

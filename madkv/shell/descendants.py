@@ -55,8 +55,9 @@ class _Tree:
         self._found = {command}
 
     def scan(self) -> list[int]:
-        """Return the live processes, parents first, so that a script cannot start its next command when a child
-        dies.
+        """Return the live processes, parents first.
+
+        If a child were killed before its parent, a shell script would move on to its next command.
         """
         running = _running()
         own = os.getpid()

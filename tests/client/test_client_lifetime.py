@@ -1,4 +1,4 @@
-"""The blocking client's threads under gevent and across forks, its `with` blocks, its subclasses and its pickles."""
+"""The blocking client's lifetime: threads under gevent and across forks, `with` blocks, subclassing and pickling."""
 
 import pickle
 import signal
@@ -48,7 +48,7 @@ def test_a_program_under_gevent_exits_quietly(server: ServerProcess, program: st
 
 @pytest.mark.ci
 def test_a_child_has_nothing_left_to_import(server: ServerProcess) -> None:
-    """It would wait for ever for a module that another thread of its parent was importing."""
+    """Otherwise the child would deadlock on a module that another thread was importing at the time of the fork."""
     program = """
 import os, sys, threading, warnings
 warnings.simplefilter("ignore", DeprecationWarning)

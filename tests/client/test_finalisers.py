@@ -27,7 +27,7 @@ __all__ = ["other", "store"]
 
 
 def in_background(lock: Any, call: Callable[[], object]) -> object:
-    """Make a call in the thread that renews a lock, as a finaliser may. Return its result or its exception."""
+    """Make a call on the thread that renews a lock, as a finaliser might. Return the result or the exception."""
     outcome: Future[object] = Future()
 
     def run() -> None:
@@ -94,7 +94,7 @@ def interrupt(*_: object) -> None:
 def test_an_interrupted_call_leaves_no_code_for_the_collector_to_run(
     store: BlockingClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A signal handler's exception would be lost in it."""
+    """An exception raised by a signal handler would be lost inside a Python finaliser."""
     gc.collect()
     with monkeypatch.context() as patched, pytest.raises(KeyboardInterrupt) as raised:
         patched.setattr(Connection, "on_events", interrupt)

@@ -46,9 +46,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:.*fork")
 
 @pytest.fixture
 def other(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> Iterator[BlockingClient]:
-    """A second client, for observing the store. Also extends the lock release timeouts, in case the machine is
-    loaded.
-    """
+    """A second client, for observing the store. Also extends the lock release timeouts for loaded machines."""
     monkeypatch.setattr(inflight, "CLOSE_SECONDS_MAX", 30)
     monkeypatch.setattr(background, "RELEASE_SECONDS_MAX", 30)
     with BlockingClient(server.address) as client:

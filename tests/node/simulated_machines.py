@@ -114,9 +114,7 @@ class Machine:
         self.reactor = None
 
     def move(self, ip: str) -> None:
-        """Change a stopped machine's IP address. Packets to the old address are dropped, unless another machine has
-        it.
-        """
+        """Change a stopped machine's IP address. Packets to the old address are dropped unless it is reused."""
         if not any(each.reactor and each.ip == self.ip for each in self.store.machines):
             self.store.internet.dark.add(self.ip)
         self.ip = ip

@@ -247,7 +247,7 @@ class BlockingLease(Lease):
         return self
 
     def _open_in(self, background: Background, is_block: bool) -> bool:
-        """Acquire it in this background thread. Return False if that was closed before the attempt started."""
+        """Acquire the lease on this background thread. Return False if the thread was closed before the attempt."""
         own = weakref.proxy(self)  # a reference cycle would keep a dropped lock alive
         opener = threading.current_thread()
         entering = SingleFlight(background.calls.driver, lambda: own._enter(background, entering, opener, is_block))
@@ -308,7 +308,8 @@ class BlockingLease(Lease):
             return
         seconds = RELEASE_SECONDS_MAX if timeout is None else min(timeout, RELEASE_SECONDS_MAX)
         background.finish(self._give_up(self._entering), seconds)
-        self._block = None  # last: if a signal handler raises earlier, its callback releases the lease
+        # Clear this last, so that the weakref callback releases the lease if a signal handler raises earlier.
+        self._block = None
 
     def wait_until_lost(self, timeout: float | None = None) -> bool:
         """Wait until the lock or lease is lost, or is released by another thread, and return True.
@@ -359,8 +360,8 @@ class BlockingLiveCopy(LiveCopy):
     _is_block = False
 
     def __init__(self, new_background: "Callable[[], Background]", watched: WatchedRange[Any]) -> None:
-        """`new_background` returns the client's thread in this process."""
-        own = weakref.proxy(self)  # a reference cycle would keep a dropped copy alive
+        """`new_background` returns the client's background thread for the current process."""
+        own = weakref.proxy(self)  # a reference cycle would keep an unreferenced copy alive
         super().__init__(lambda: own._background.calls, watched)
         self._new_background = new_background
         self._background: Background

@@ -3,8 +3,8 @@
 A live copy consumes a batched watch. It publishes a new mapping after each change and never mutates a published one, so
 readers in any thread see a consistent state of each partition without locking.
 
-The task that follows the changes holds only a weak reference, so a copy that the program drops stops, and does not
-keep its client alive.
+The task that follows the changes holds only a weak reference to the copy. If the program drops the copy, the task
+therefore stops instead of keeping the client alive.
 """
 
 from collections.abc import Callable, Mapping
@@ -101,7 +101,7 @@ class LiveCopy:
 
 
 class _Follower(Watch[list[Change]]):
-    """The watch of a live copy. It stops at the first response after the copy was garbage-collected."""
+    """The watch behind a live copy. Once the copy has been garbage-collected, it stops at the next response."""
 
     def __init__(self, copy: LiveCopy, calls: CallsInFlight, watched: WatchedRange[list[Change]]) -> None:
         super().__init__(lambda: calls.for_live_copies, watched)
@@ -113,7 +113,7 @@ class _Follower(Watch[list[Change]]):
         return copy
 
     async def _wait(self, calls: CallsInFlight) -> None:
-        self._owner()  # the range may never change
+        self._owner()  # check here too that the copy is still alive, because the range may never change
         await super()._wait(calls)
 
     async def follow(self) -> None:

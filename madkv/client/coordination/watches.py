@@ -53,8 +53,9 @@ class Change(NamedTuple):
 
     @property
     def is_start(self) -> bool:
-        """Whether this is a start marker, whose fields are None. Discard all earlier items: the current pairs
-        follow.
+        """Whether this is a start marker, whose fields are None.
+
+        On a start marker, discard all earlier items, because all current pairs follow.
         """
         return self.key is None
 

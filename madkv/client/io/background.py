@@ -25,7 +25,7 @@ from madkv.limits import RELEASE_SECONDS_MAX
 T = TypeVar("T")
 Notice = Callable[[str], object]
 IsKept = Callable[[int, "User"], bool]
-"""Takes a User's serial and the User, and returns whether it stays open."""
+"""A predicate that takes a user's serial number and the user, and returns whether to keep it open."""
 
 _running: "set[Background]" = set()
 """The threads that have not stopped yet, including those of garbage-collected clients."""
@@ -37,9 +37,9 @@ class User(Protocol):
     """A lock, lease or live copy that depends on the background thread."""
 
     _opener: threading.Thread
-    """The thread that acquired or started it."""
+    """The thread that acquired the lock or lease, or started the live copy."""
     _is_block: bool
-    """Whether it is a lock or lease that a `with` statement has acquired."""
+    """Whether this is a lock or lease that was acquired by a `with` statement."""
 
     async def _shut_down(self) -> None:
         """Release the lock or lease, or stop the live copy."""
@@ -71,13 +71,14 @@ class Background:
         start_daemon(partial(self._serve, threading.get_native_id()), "madkv")
 
     def _is_current(self) -> bool:
-        """Return whether this thread is the caller. It runs `notice`, and any finaliser during a garbage collection."""
+        """Return whether the caller is running on the background thread, as `notice` does and finalisers may."""
         return (frame := self._claim.get(None)) is not None and is_caller(frame)
 
     def run(self, work: Coroutine[Any, Any, T], seconds: float | None = None) -> T:
-        """Run a coroutine in the thread and return its result. After `seconds`, raise TimedOut but leave it running.
+        """Run a coroutine on the background thread, and return its result.
 
-        Raises Abandoned if the thread has stopped, or belongs to the parent process. Raises InUse in the thread itself.
+        After `seconds`, raises TimedOut but leaves the coroutine running. Raises Abandoned if the thread has stopped or
+        belongs to the parent process, and InUse if called from the background thread itself.
         """
         if self._is_current():
             work.close()
@@ -100,7 +101,7 @@ class Background:
                 if left <= 0:
                     raise TimedOut("no answer in time")
                 if not finished.acquire(timeout=min(left, ABANDON_POLL_SECONDS)) and not self._claim:
-                    self.start_thread()  # its creator was interrupted, or had no thread left
+                    self.start_thread()  # the creator was interrupted, or could not start a thread
         finally:
             self._waiting.pop(finished, None)
         if not outcome:
@@ -116,7 +117,7 @@ class Background:
             del error  # its traceback references this frame
 
     def finish(self, work: Coroutine[Any, Any, None], seconds: float) -> None:
-        """Run a coroutine that releases something. Wait up to `seconds` for it, unless called by the thread itself."""
+        """Run a cleanup coroutine, and wait up to `seconds` for it. The background thread itself does not wait."""
         if self._is_current():
             self.start(work)
             return
@@ -133,7 +134,7 @@ class Background:
             finished.release()
 
     def start(self, work: Coroutine[Any, Any, None]) -> None:
-        """Run a coroutine in the thread without waiting for it."""
+        """Run a coroutine on the background thread without waiting for it."""
         if self._is_gone():
             work.close()
         else:
@@ -151,9 +152,7 @@ class Background:
         self.users[user] = next_serial()
 
     def call_user(self, function: Callable[..., object], *arguments: object) -> None:
-        """Call user code with the original signal mask, so that any threads or processes it starts inherit that
-        mask.
-        """
+        """Call user code with the original signal mask, which any threads or processes that it starts inherit."""
         if self._mask is not None:
             signal.pthread_sigmask(signal.SIG_SETMASK, self._mask)
         try:
@@ -165,14 +164,17 @@ class Background:
     # --- Closing ------------------------------------------------------------------------------------------------------
 
     def close(self, is_kept: IsKept) -> None:
-        """Release the locks and leases and stop the live copies, except the kept ones. If none is, stop the thread."""
+        """Close all users except those that `is_kept` selects. Stop the thread if none remain."""
         deadline = time.monotonic() + RELEASE_SECONDS_MAX
         self.finish(self._close(is_kept), RELEASE_SECONDS_MAX)
         if self.is_closed and self._thread is not None and self._can_join():
             self._thread.join(max(0.0, deadline - time.monotonic()))
 
     def close_since(self, since: int | None) -> None:
-        """Close all users, or those from serial `since` on that belong to neither a `with` block nor another thread."""
+        """Close the users opened from serial number `since` onwards, or all users if it is None.
+
+        With `since`, users that belong to a `with` block or to another thread stay open.
+        """
         others = _other_threads()
         self.close(
             lambda serial, user: since is not None and (serial < since or user._is_block or user._opener in others)
@@ -202,9 +204,7 @@ class Background:
             self._loop.call_later(0, partial(self._loop.succeed, self._stop, None))
 
     def close_sockets(self) -> None:
-        """Close this process's sockets. Only valid if the thread has stopped, never started, or belongs to the
-        parent.
-        """
+        """Close this process's sockets. The thread must not be running in this process."""
         self._loop.close()
         self._waker.close()
 
@@ -292,7 +292,10 @@ def _register_with_multiprocessing() -> None:
 
 
 def _close_all_after_other_threads() -> None:
-    """`multiprocessing` runs its finalisers before it waits for the non-daemon threads, which may still need locks."""
+    """Run `close_all` once the other non-daemon threads have exited.
+
+    `multiprocessing` runs its finalisers before joining those threads, which may still need their locks.
+    """
     exiting = threading.current_thread()
 
     def others() -> list[threading.Thread]:

@@ -167,7 +167,7 @@ class Loop(Driver):
         self._timers: dict[object, tuple[float, Callable[[], object]]] = {}
         self.files: dict[int, Any] = {}
         """The connections and connecting sockets, by file descriptor."""
-        self._tracked: dict[ref[Any], None] = {}  # all sockets and coroutines
+        self._tracked: dict[ref[Any], None] = {}  # weak references to all sockets and coroutines, for `discard`
         self.deadline: float | None = None
         """The `time.monotonic` value at which `wait` raises TimedOut."""
         self.is_abandoned = False
@@ -180,16 +180,17 @@ class Loop(Driver):
         self.files.clear()
 
     def discard(self) -> None:
-        """Close all files, and whatever an interrupted call has left: coroutines, and sockets that are not in `files`.
+        """Close all files, along with any coroutines and unregistered sockets left behind by an interrupted call.
 
-        The garbage collector would do so at an arbitrary time, and lose a signal handler's exception meanwhile.
+        Otherwise the garbage collector would close them at an arbitrary time, and an exception raised by a signal
+        handler at that moment would be lost.
         """
         self.close()
         for each in [alive() for alive in self._tracked.copy()]:
             try:
                 if each is not None:
                     each.close()
-            except Exception as error:  # the coroutine's clean-up has met the inconsistent state
+            except Exception as error:  # the coroutine's cleanup code failed on the inconsistent state
                 if is_from_signal_handler(error):
                     raise
 

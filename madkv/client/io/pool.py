@@ -109,7 +109,7 @@ class Pool:
     def trim(self) -> bool:
         """Close the FastPaths that have not been used since the last `trim`, down to POOL_IDLE_MIN. Does not block.
 
-        Return whether more than that are left.
+        Return whether more than POOL_IDLE_MIN idle FastPaths remain.
         """
         idle = self.idle
         try:

@@ -20,7 +20,7 @@ READABLE, WRITABLE, GONE, UNKNOWN = 0x1, 0x4, 0x8 | 0x10, 0x20
 """POLLIN; POLLOUT; POLLERR and POLLHUP; POLLNVAL. `select` does not define them on every system."""
 
 NO_FINALISER = tuple
-"""A callable that does nothing, and is not written in Python. See Finalised."""
+"""A no-op callable that is implemented in C. See Finalised."""
 
 READER_GONE = "the process that reads the answers has closed its end"
 
@@ -117,18 +117,19 @@ def is_in_signal_handler() -> bool:
 def _has_signal_handler(frames: "list[FrameType]") -> bool:
     """Return whether a stack, outermost frame first, contains a signal handler.
 
-    That is either an installed handler, or a function that received its caller's frame as an argument. The second test
-    covers handlers that uninstall themselves.
+    A frame counts as a handler if it runs an installed handler, or if it received its caller's frame as an argument.
+    The second test covers handlers that uninstall themselves.
     """
     if len(frames) < 2:
-        return False  # without the import, for which the process may have no file left
+        return False  # skip the import, which fails if the process is out of file descriptors
     import signal
 
     handlers = [signal.getsignal(number) for number in signal.valid_signals()]
     codes = [getattr(handler, "__code__", None) for handler in handlers]
     for at, frame in enumerate(frames[1:]):
         values = list(frame.f_locals.values())
-        values += [each[-1] for each in values if type(each) is tuple and each]  # `*arguments`
+        # The frame may have been passed in `*args`
+        values += [each[-1] for each in values if type(each) is tuple and each]
         if frame.f_code in codes or any(each is frames[at] for each in values):
             return True
     return False
@@ -137,8 +138,8 @@ def _has_signal_handler(frames: "list[FrameType]") -> bool:
 class Finalised:
     """An object that calls `_finalise` when it is garbage-collected.
 
-    Python ignores an exception that a signal handler raises during a finaliser. Handlers run only in Python code, and
-    this finaliser contains none while `_finalise` is NO_FINALISER.
+    Python ignores any exception that a signal handler raises during a finaliser. Handlers run only while Python code is
+    executing, so no exception can be lost as long as `_finalise` is NO_FINALISER, which runs no Python code.
     """
 
     _finalise: "Callable[[], object]" = NO_FINALISER

@@ -1,4 +1,4 @@
-"""Starts the blocking client's threads, also in a process that gevent has patched."""
+"""Starts the blocking client's threads, with support for processes that gevent has monkey-patched."""
 
 import _thread
 import signal
@@ -21,16 +21,16 @@ class Thread(threading.Thread):
 
 
 def native(name: str) -> Any:
-    """Return a function of `_thread` as it was before gevent patched it."""
+    """Return the original version of a `_thread` function, bypassing gevent's monkey-patching."""
     monkey = sys.modules.get("gevent.monkey")
     return getattr(_thread, name) if monkey is None else monkey.get_original("_thread", name)
 
 
 def start_daemon(function: Callable[[], object], name: str) -> None:
-    """Start a daemon thread that keeps running whatever becomes of the calling thread.
+    """Start a daemon thread that keeps running even if the calling thread exits.
 
-    Under gevent it is a greenlet. Only the main thread's hub is sure to keep running, so in any other thread the
-    greenlet gets a native thread and a hub of its own.
+    Under gevent, the new thread is a greenlet. Only the main thread's hub is guaranteed to keep running, so when called
+    from any other thread, this gives the greenlet its own native thread and hub.
     """
     thread = Thread(target=function, name=name, daemon=True)
     start_native = native("start_new_thread")
@@ -43,14 +43,14 @@ def start_daemon(function: Callable[[], object], name: str) -> None:
 def _run_hub(thread: Thread) -> None:
     gevent = sys.modules["gevent"]
     thread.start()
-    gevent.wait()  # also for the greenlets that it starts
+    gevent.wait()  # this also waits for any greenlets that it starts
     gevent.get_hub().destroy(destroy_loop=True)
 
 
 def block_signals() -> Iterable[int] | None:
     """Block all signals in this thread, and return its previous mask; None on Windows.
 
-    They then go to the main thread, which runs the handlers and might otherwise not wake up.
+    Signals are then delivered to the main thread, which runs the handlers and might otherwise not wake up.
     """
     if not hasattr(signal, "pthread_sigmask"):
         return None

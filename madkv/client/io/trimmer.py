@@ -12,14 +12,14 @@ from madkv.limits import CLOSE_SECONDS_MAX, POOL_IDLE_SECONDS
 
 
 class Trimmer:
-    """A thread that trims a pool every POOL_IDLE_SECONDS, and exits once the pool has no surplus.
+    """A thread that trims a pool every POOL_IDLE_SECONDS, and exits once there are no surplus connections.
 
-    It is a native thread even under gevent: a greenlet would delay `gevent.wait`, and would survive a fork.
+    It is a native thread even under gevent, because a greenlet would delay `gevent.wait` and survive a fork.
     """
 
     def __init__(self, pool: Pool) -> None:
         self._pool = ref(pool)
-        self._alarm: dict[None, _thread.LockType] = {}  # while the thread runs, the lock on which it sleeps
+        self._alarm: dict[None, _thread.LockType] = {}  # holds the lock that the running thread sleeps on
         self._is_trimming = False
 
     def start(self) -> None:
@@ -32,12 +32,12 @@ class Trimmer:
                     raise
 
     def finish(self) -> None:
-        """After the pool was closed, wait for a connection that the thread is closing, and wake it so that it exits."""
+        """Wait for any trim in progress, then wake the thread so that it exits. Call after closing the pool."""
         deadline = time.monotonic() + CLOSE_SECONDS_MAX
         while self._is_trimming and time.monotonic() < deadline:
             time.sleep(POLL_SECONDS)
         if (alarm := self._alarm.get(None)) is not None:
-            with suppress(RuntimeError):  # another thread has woken it
+            with suppress(RuntimeError):  # another thread has already woken the trimmer
                 alarm.release()
 
     def _serve(self, creator: int) -> None:
