@@ -89,7 +89,10 @@ class Local:
     is_complete: bool = True
     """False if bootstrap was interrupted before the server's store was created."""
     last_reached: tuple[Address, ...] = ()
-    """The other machines in the manager's address cache. The record lags behind it, and needs a quorum to catch up."""
+    """The peer addresses in the manager's address cache.
+
+    They can be newer than the record, which is updated only while the managers have a quorum.
+    """
 
 
 class Source(Enum):

@@ -96,7 +96,7 @@ def test_changes_by_the_release_override_the_record(directory: DataDirectory) ->
 
 
 def test_alone_queries_the_peers_where_the_nodes_last_reached_them(directory: DataDirectory) -> None:
-    """The record only learns of a move some seconds later, and never while the managers have no quorum."""
+    """The record lags a move by a few seconds, and is not updated at all while the managers have no quorum."""
     directory.save(RECORD)
     create(directory.root, "m.1", "s0.1", "s1.1")
     (directory.root / "m.1" / "ADDRESSES").write_text("arguments \nm.0 192.0.2.9:1\n")

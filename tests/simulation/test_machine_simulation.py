@@ -1,4 +1,4 @@
-"""Simulations of `madkv start` can be replayed."""
+"""Simulations of `madkv start` are reproducible from their seeds."""
 
 import os
 import subprocess

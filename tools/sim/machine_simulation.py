@@ -1,7 +1,8 @@
 """Simulates a store of `madkv start` machines, with their supervisors and their operator, under operational faults.
 
-Crashes, network partitions and address changes strike at any time. Faults that MadKV tolerates only one at a time, such
-as a lost disk, wait until the store is healthy again. Each such wait checks liveness, as does the end of the run.
+Crashes, network partitions and address changes can be injected at any time. Faults that MadKV tolerates only one at a
+time, such as a lost disk, are injected only once the store is healthy again. Each wait for recovery doubles as a
+liveness check, and there is a final one at the end of the run.
 """
 
 import gc
@@ -35,14 +36,15 @@ VOTERS = 3
 FAULT_COUNTS = range(2, 7)
 PAUSES_SECONDS = (0.01, 0.1, 0.3, 1.0, 2.0)
 RESTART_SECONDS = 1.0
-"""A supervisor's delay before it restarts a process that has exited by itself."""
+"""A supervisor's delay before it restarts a process that has exited on its own."""
 POLL_SECONDS = 0.1
 HEALED_SECONDS_MAX = 60.0
 SYNCS_MAX = 24
-"""About as many files and directories as a first start syncs."""
+"""The approximate number of file and directory syncs during a first start."""
 TUNINGS = (
     Tuning(reads_slice_seconds=1.0),
-    Tuning(reads_slice_seconds=1.0, flush_writes=5, log_entries_kept=5, restart_ticks=0),  # Newcomers get snapshots.
+    # A short log forces joining machines to catch up from snapshots.
+    Tuning(reads_slice_seconds=1.0, flush_writes=5, log_entries_kept=5, restart_ticks=0),
 )
 MUST_HAPPEN = tuple(
     f"machines: {each}"
@@ -55,7 +57,7 @@ MUST_HAPPEN = tuple(
 
 
 class Ledger(HostedCallLoop):
-    """Writes each key once, so that no later write can hide a lost one."""
+    """A workload that writes each key only once, so that no later write can mask a lost one."""
 
     def __init__(self, host: ClientHost, number: int) -> None:
         super().__init__(host, number)
@@ -63,7 +65,7 @@ class Ledger(HostedCallLoop):
 
     def _begin_call(self) -> None:
         self._values += 1
-        key = self._key = b"~%d" % self._values  # beyond the other clients' scans
+        key = self._key = b"~%d" % self._values  # outside the range that the other clients scan
         self._wait_for(f"PUT {key!r}", key, lambda: self._host.client.put(key, key))
 
     def _answered(self, result: Any) -> None:
@@ -81,10 +83,10 @@ class Ledger(HostedCallLoop):
 
 
 class MachineSimulation:
-    """One simulated run of a store, founded either by `--new` and `--join` or by `--peers`."""
+    """One simulated run of a store, bootstrapped either with `--new` and `--join` or with `--peers`."""
 
     groups = ()
-    """A trace shows the machines' logs rather than their replicas."""
+    """Empty, because a trace shows the machines' logs rather than their replicas' state."""
 
     def __init__(self, seed: int) -> None:
         world = self.world = World(seed)
@@ -97,10 +99,10 @@ class MachineSimulation:
         self._has_names = self._has_peers or world.rng.random() < 0.25
         self._cluster = ""
         self._raft = defaultdict[tuple[str, str], GroupHistory](GroupHistory)  # by cluster and group
-        self._joins: dict[Host, tuple[Address, ...]] = {}  # the --join that is left on a command line
-        self._by_hand: dict[Host, BaseException | None] = {}  # unsupervised hosts, and why they have exited
+        self._joins: dict[Host, tuple[Address, ...]] = {}  # the --join option left on each host's command line
+        self._by_hand: dict[Host, BaseException | None] = {}  # unsupervised hosts, and why they exited
         self._lost_disks: set[bytes] = set()
-        self._addresses: list[Address] = []  # those that a new client is given
+        self._addresses: list[Address] = []  # the addresses that are given to new clients
         self._keys = [b"0a", b"0b", b"0c"]
         self._checked = 0  # the number of calls that went to earlier clusters
         self._faults = self._ips = 0
@@ -295,7 +297,7 @@ class MachineSimulation:
             self.world.later(RESTART_SECONDS, self._start, host)
 
     def _start_by_hand(self, host: Host, crash_at_sync: int = 0, **options: Any) -> BaseException | None:
-        """Start a host without its supervisor. Return why it has exited, or None once it serves."""
+        """Start a host without its supervisor. Return the reason why it exited, or None once it is serving."""
         host.kill()
         self._by_hand[host] = None
         host.start(crash_at_sync, **options)
@@ -327,14 +329,14 @@ class MachineSimulation:
         for client in self._clients:
             client.kill()
 
-    # --- Faults at any time -------------------------------------------------------------------------------------------
+    # --- Faults that can be injected at any time ----------------------------------------------------------------------
 
     def _fault(self, kind: str, text: object) -> None:
         self._faults += 1
         self._note(kind, text)
 
     def _take_down(self, host: Host) -> None:
-        """Crash a host for a while. After a power loss, its peers are not notified."""
+        """Crash a host, and restart it later. Some crashes are power losses, which leave connections half-open."""
         if self.world.rng.random() < 0.3:
             self.internet.dark.add(host.ip)
         host.kill()
@@ -372,7 +374,7 @@ class MachineSimulation:
         self._readdress("swapped", {one: other.ip, other: one.ip})
 
     def _move_all(self) -> None:
-        """Give all hosts new addresses, or rotate them. Each is told of one peer, which has data."""
+        """Give all hosts new addresses, or rotate the existing ones. Each is seeded with one peer that has data."""
         ips = [host.ip for host in self.hosts]
         ips = [*ips[1:], ips[0]] if self.world.rng.random() < 0.3 else [self._new_ip() for _ in ips]
         self._readdress("all moved", dict(zip(self.hosts, ips, strict=True)))
@@ -381,7 +383,7 @@ class MachineSimulation:
             self._joins = {host: ((second if host is first else first).address,) for host in self.hosts}
 
     def _readdress(self, kind: str, ips: dict[Host, str]) -> None:
-        """Restart hosts at other IP addresses. If their peers may have moved as well, tell them of those by --join."""
+        """Restart hosts at new IP addresses. If their peers may have moved too, pass the peers with --join."""
         self._fault(kind, ", ".join(f"{host} to {ip}" for host, ip in ips.items()))
         for host, ip in ips.items():
             self._take_down(host)
@@ -394,7 +396,7 @@ class MachineSimulation:
             self._restart_clients()
         self._knows_addresses = False
 
-    # --- Faults of a healthy store ------------------------------------------------------------------------------------
+    # --- Faults that require a healthy store --------------------------------------------------------------------------
 
     def _lose_disk(self, host: Host) -> None:
         self._fault("wiped", host)
@@ -403,7 +405,7 @@ class MachineSimulation:
         self._take_down(host)
 
     def _wipe(self) -> None:
-        """Lose a disk. Neither a leftover --new, nor --peers that do not answer, may lead to a second store."""
+        """Wipe a disk. Neither a leftover --new nor unresponsive --peers may cause a second store to be created."""
         self._recover()
         host = self.world.rng.choice((self.hosts[0], *self.hosts))
         if not self._has_peers and self.world.rng.random() < 0.4:
@@ -438,7 +440,7 @@ class MachineSimulation:
         self._take_down(host)
 
     def _lose_majority(self) -> None:
-        """Go on with one machine. The others are destroyed, or only cut off, and finally rejoin with empty disks."""
+        """Force a new cluster from one machine. The others are destroyed or isolated, and later rejoin empty."""
         self._recover()
         rng, survivor = self.world.rng, self.world.rng.choice(self.hosts)
         others, are_lost = [host for host in self.hosts if host is not survivor], rng.random() < 0.5
@@ -447,7 +449,7 @@ class MachineSimulation:
         self._isolate(survivor, len(others))
         for host in others if are_lost else ():
             host.kill()
-        # Only the writes that have reached the survivor are promised to the new store's clients.
+        # The new store guarantees only the writes that reached the survivor.
         applied = dict(survivor.replicas[0].pairs.pairs())
         survivor.kill()
         self._addresses[:] = [survivor.address]

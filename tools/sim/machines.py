@@ -1,7 +1,7 @@
 """Simulated hosts that run `madkv start`: the production start-up, nodes, peer links and multiplexer, without TLS.
 
-A data directory is a real one, with its locks and small files. Only the LMDB stores in it are fakes. Syncing a file
-does nothing, but is a point at which the process may crash.
+Data directories are real, including their locks and metadata files; only the LMDB stores are fakes. Syncing a file is a
+no-op, but serves as a crash point.
 """
 
 import copy
@@ -41,7 +41,7 @@ MEMORY = Path("/dev/shm")
 
 @attrs.define(eq=False)
 class Site:
-    """What all hosts of one simulation share."""
+    """The state shared by all hosts in one simulation."""
 
     world: World
     internet: Internet
@@ -49,7 +49,7 @@ class Site:
     created: Callable[["Host", Identity], None]
     """Called when a node has created its store."""
     exited: Callable[["Host", BaseException], None]
-    """Called when a process has exited by itself, or has crashed while syncing a file."""
+    """Called when a process has exited on its own, or has crashed while syncing a file."""
     root: Path = Path()
     current: "Process | None" = None
     """The process whose code is running, or ran last."""
@@ -58,7 +58,7 @@ class Site:
 
     @contextmanager
     def opened(self) -> Iterator[None]:
-        """Provide the directories, and replace the system's entropy, `fsync` and LMDB."""
+        """Create a temporary root directory, and replace the system's entropy, `fsync` and LMDB with fakes."""
         with (
             TemporaryDirectory(prefix="madkv-sim-", dir=MEMORY if MEMORY.is_dir() else None) as root,
             patch("os.urandom", self.world.rng.randbytes),
@@ -85,7 +85,7 @@ class Host:
     """A host with a data directory."""
 
     def __init__(self, site: Site, label: str, ip: str, name: str) -> None:
-        """`name` is the host name in its address. If it is empty, the address has the IP address."""
+        """`name` is the host name to advertise. If it is empty, the IP address is advertised instead."""
         self.site, self.label, self.ip, self.name = site, label, ip, name
         self.root = site.root / label
         self.root.mkdir()
@@ -93,11 +93,11 @@ class Host:
         """The contents of the LMDB files, by node."""
         self.process: Process | None = None
         self.has_served = False
-        """Whether a process has ever been ready on this directory."""
+        """Whether a process has ever become ready on this directory."""
 
     @property
     def address(self) -> Address:
-        """The address on its command line."""
+        """The address on the host's command line."""
         return self.name or self.ip, PORT
 
     @property
@@ -106,7 +106,10 @@ class Host:
         return [] if self.process is None else [node._host for node in self.process.nodes if node._host is not None]
 
     def start(self, crash_at_sync: int = 0, **options: Any) -> None:
-        """Start a process with these fields of `Request`. It crashes at the sync with this number, counted from 1."""
+        """Start a process. `options` are fields of `Request`.
+
+        If `crash_at_sync` is N, the process crashes at its Nth sync. If it is 0, no crash is injected.
+        """
         assert self.process is None
         self.site.internet.dark.discard(self.ip)
         self.process = Process(self, crash_at_sync)
@@ -163,7 +166,7 @@ class Process:
         self._site.current = self
 
     def start(self, request: Request) -> None:
-        """Run the start-up."""
+        """Run the start-up sequence."""
 
         async def serve() -> None:
             process: Any = self
@@ -195,7 +198,7 @@ class Process:
         return Dependencies(store, OverlaidPairs(store), self._disks[-1], site.world.rng.randrange, site.tuning)
 
     def sync(self) -> None:
-        """Crash if the time has come. A process that has exited writes nothing more."""
+        """Crash if this sync is the chosen crash point. Raise ProcessExited if dead, to prevent further writes."""
         self.crash_at_sync -= 1
         if self.crash_at_sync == 0:
             self.fail(ProcessExited("it crashes while syncing a file"))
@@ -203,7 +206,7 @@ class Process:
             raise ProcessExited
 
     def kill(self) -> None:
-        """End the process at once, and release its locks."""
+        """Terminate the process immediately, and release its locks."""
         if self.running:
             for replica in self.place.replicas:
                 replica.replica.halt()
@@ -234,7 +237,7 @@ class Process:
 
 class _Reactor(Reactor):
     def connectTCP(self, host: str, port: int, factory: Any, timeout: float = 30, bindAddress: Any = None) -> Any:
-        """Extend Reactor: the loopback address leads to this host."""
+        """Connect as Reactor does, but route the loopback address to this host."""
         return super().connectTCP(self.host if host == LOOPBACK else host, port, factory, timeout)
 
 
@@ -244,7 +247,7 @@ class _Disk(SimulatedDisk):
         self._reactor = reactor
 
     def run(self, work: Work, done: Done, *, is_short: bool = False) -> None:
-        """Extend SimulatedDisk to report to a process. Jobs of a process that has exited are dropped."""
+        """Run a job, and deliver its result on the process's reactor. Jobs are dropped once it has exited."""
         if self._reactor.is_alive:
             super().run(work, lambda result: self._reactor.run(done, result), is_short=is_short)
 
@@ -260,17 +263,17 @@ class _Store(FakeStorage):
         if is_new:
             try:
                 directory.made()
-            finally:  # The process may crash just after the store has come to exist.
+            finally:  # The process may crash just after the store has been created.
                 if (directory.path / IDENTITY_FILE).exists():
                     host.site.created(host, directory.identity)
 
     @property
     def identity(self) -> Identity:
-        """The owner of the directory."""
+        """The identity of the node that owns the directory."""
         return self._directory.identity
 
     def change_identity(self, identity: Identity) -> None:
-        """Give the directory another owner."""
+        """Overwrite the directory's identity."""
         write_durably(self._directory.path / IDENTITY_FILE, identity.to_json())
 
     def close(self) -> None:

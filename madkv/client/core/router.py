@@ -223,7 +223,7 @@ class Router:
             raise NotLeader(f"no machine has number {replica} now")  # the map lists another replica in its slot
         elif node not in (f"s{group}.{replica}", f"s{group}"):
             if self.map is not None and cluster == self.map.cluster and at in codec.take_managers(hello):
-                # It shares its address with a manager, so it is a machine, whose new address will be published.
+                # Sharing an address with a manager means that this is a machine, which will publish its new address.
                 raise ProtocolError(f"{node} has moved to {where}")
             raise Rejected(f"{where} is {node}, but the managers have it as s{group}.{replica}: check their --servers")
         if self.map is not None and cluster and self.map.cluster not in ("", cluster):

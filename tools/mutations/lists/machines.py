@@ -1,4 +1,4 @@
-"""Mutations of the start-up of `madkv start`, which the simulation of machines must catch by itself."""
+"""Mutations of the `madkv start` start-up logic, which the machine simulation alone must catch."""
 
 from tools.mutations.mutation import Mutation
 
