@@ -9,7 +9,7 @@ from contextlib import closing
 from typing import NamedTuple, Protocol
 
 from madkv.errors import Busy, InvalidArgument, Locked, WrongPartition, shown
-from madkv.levels import LeaseLimits, PrepareLimits
+from madkv.levels import STEPPED_EXPIRY_LEVEL, LeaseLimits, PrepareLimits
 from madkv.ranges import EVERYTHING, KeyRange, Ownership
 from madkv.state.leases import Leases
 from madkv.state.operations import Outcome
@@ -119,12 +119,12 @@ class Executor:
         if kind == GRANT:
             if len(leases) >= self._limits.leases_max:
                 return Busy(f"all {self._limits.leases_max:,} leases are in use")
-            return encode_number(leases.grant(number, now_ms))
+            return encode_number(leases.grant(number, now_ms, self.level >= STEPPED_EXPIRY_LEVEL))
         if kind in (RENEW, REVOKE):
             if not leases.is_alive(number, now_ms):
                 return False
             if kind == RENEW:
-                leases.renew(number, now_ms)
+                leases.renew(number, now_ms, self.level >= STEPPED_EXPIRY_LEVEL)
                 return True
             if self.prepared.transactions:  # the keys must be gone by the time the owner receives the response
                 if self._read_bytes_left <= 0:

@@ -5,7 +5,8 @@ Leases run on group time, which only log entries advance. A lease expires with t
 `expiry_ms`. The state machine then deletes its keys, a bounded number per entry.
 
 A key with a TTL is attached to an ownerless lease, marked by a `ttl_ms` of 0. All keys that expire in the same
-EXPIRY_STEP_MS share one such lease.
+EXPIRY_STEP_MS share one such lease. From format level 5, other leases expire in the same steps. Turns cannot defer an
+expiry, so transactions and snapshots need the interval between two steps.
 
 Rows. Counter: `n` -> token. Lease: `g`, number -> TTL, expiry. Attached key: `b`, token, position -> lease, key. Token
 and position identify the change that attached the key, because the key itself may be too long for a row key.
@@ -26,6 +27,8 @@ _ATTACHED = struct.Struct(">Q")  # lease number, followed by the key
 
 EXPIRY_STEP_MS = 500
 """The granularity of TTL expiry. It affects the replicated state, so it must never change."""
+EXACT_LEASES_MAX = 2
+"""So few leases cannot expire more often than the steps, and are not delayed. This must never change either."""
 
 Attachment = tuple[int, int]
 """The token of the transaction that attached a key, and the position of the change within it."""
@@ -87,12 +90,12 @@ class Leases:
 
     # --- Leases -------------------------------------------------------------------------------------------------------
 
-    def grant(self, ttl_ms: int, now_ms: int) -> int:
+    def grant(self, ttl_ms: int, now_ms: int, is_stepped: bool) -> int:
         """Create a lease and return its number."""
         number = self.next_token()
         self._leases[number] = Lease(ttl_ms, 0)
         self._by_expiry.add((0, number))
-        self.renew(number, now_ms)
+        self.renew(number, now_ms, is_stepped)
         return number
 
     def is_alive(self, number: int, now_ms: int) -> bool:
@@ -100,9 +103,11 @@ class Leases:
         lease = self._leases.get(number)
         return lease is not None and lease.ttl_ms > 0 and lease.expiry_ms > now_ms
 
-    def renew(self, number: int, now_ms: int) -> None:
-        """Restart a lease's TTL."""
-        self._set_expiry(number, now_ms + self._leases[number].ttl_ms + 1)
+    def renew(self, number: int, now_ms: int, is_stepped: bool) -> None:
+        """Restart a lease's TTL. With `is_stepped`, round its expiry up to a step, unless there are few leases."""
+        ttl_ms = self._leases[number].ttl_ms
+        is_stepped = is_stepped and len(self) > EXACT_LEASES_MAX
+        self._set_expiry(number, _step_after(now_ms + ttl_ms) if is_stepped else now_ms + ttl_ms + 1)
 
     def keys_of(self, number: int) -> Collection[bytes]:
         """Return the keys attached to a lease."""
@@ -174,7 +179,7 @@ class Leases:
 
     def set_ttl(self, key: bytes, ttl_ms: int, now_ms: int) -> None:
         """Make an unattached key expire after `ttl_ms`, or at most EXPIRY_STEP_MS later."""
-        expiry_ms = (now_ms + ttl_ms) // EXPIRY_STEP_MS * EXPIRY_STEP_MS + EXPIRY_STEP_MS
+        expiry_ms = _step_after(now_ms + ttl_ms)
         number = self._ownerless.get(expiry_ms)
         if number is None:
             number = self._ownerless[expiry_ms] = self.next_token()
@@ -236,6 +241,10 @@ class Leases:
         leases._ownerless = {lease.expiry_ms: number for number, lease in leases._leases.items() if not lease.ttl_ms}
         leases.changed_rows = {}
         return leases
+
+
+def _step_after(time_ms: int) -> int:
+    return time_ms // EXPIRY_STEP_MS * EXPIRY_STEP_MS + EXPIRY_STEP_MS
 
 
 def is_row(key: bytes) -> bool:

@@ -302,6 +302,24 @@ def test_attached_keys_expire_with_their_lease(group: Machine) -> None:
     assert b"k" not in group.pairs()
 
 
+@pytest.mark.parametrize(("level", "moments"), [(4, 100), (5, 2 + 8)])
+def test_many_leases_expire_in_steps_from_level_5(level: int, moments: int) -> None:
+    """Turns cannot defer an expiry, so a transaction needs the interval between two steps."""
+    group = Machine(level)
+    deadlines = {}
+    for number in range(100):
+        deadlines[b"%d" % number] = group.now_ms + 10_000
+        group.bind(b"%d" % number, group.grant(10))
+        group.pass_ms(40)
+    expiries = set()
+    while deadlines:
+        group.pass_ms(10)
+        for key in deadlines.keys() - group.pairs().keys():
+            assert 0 < group.now_ms - deadlines.pop(key) <= 500
+            expiries.add(group.now_ms)
+    assert len(expiries) == moments
+
+
 def test_a_renewal_restarts_the_ttl(group: Machine) -> None:
     lease = group.grant(10)
     group.bind(b"k", lease)
