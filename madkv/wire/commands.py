@@ -235,6 +235,8 @@ class Turn(amp.Command):
     Otherwise, a response without `outcomes` means that the turn has not started within a second: repeat the request.
     The values may be stale, or come from writes that later fail, so the transaction must validate them. A server
     supports this command if `writes` in its Hello response is at least 4.
+
+    While one request for a turn is outstanding, another for the same number is answered immediately, without a turn.
     """
 
     arguments, response, errors = _call(

@@ -12,11 +12,13 @@ from twisted.internet.defer import Deferred, gatherResults
 
 from madkv.client.aio import AsyncioDriver
 from madkv.client.api import TwistedClient
+from madkv.client.coordination.store_ops import ALL_KEYS
 from madkv.client.coordination.two_phase import TwoPhaseState
 from madkv.client.core.turns import Turns
 from madkv.errors import Abandoned, Busy, InvalidArgument, LockLost, NotLeader, Rejected
-from madkv.limits import SESSION_CALLS_MAX
+from madkv.limits import PREPARE_RANGES_MAX, SESSION_CALLS_MAX, TURN_RANGES_MAX
 from madkv.server.txn import lock_waits
+from madkv.server.txn.turns import TurnQueue
 from madkv.state.operations import Settle
 from madkv.wire.transactions import Change, Checks
 from madkv.wire.turns import key_range
@@ -397,3 +399,102 @@ async def test_concurrent_reads_share_one_turn(monkeypatch: pytest.MonkeyPatch) 
             await turn()
         await settled(cluster)
     assert taken == [[0, 2]]
+
+
+async def turns_taken(
+    monkeypatch: pytest.MonkeyPatch, attempts: list[list[bytes]], changed: list[bytes]
+) -> list[set[Any]]:
+    """Return the ranges of each turn of a transaction. Each attempt reads its keys; one of `changed` conflicts."""
+    taken: list[set[Any]] = []
+    take = Turns.take
+
+    def recording(turns: Turns, wanted: dict[int, Any]) -> Any:
+        taken.append({each for _, ranges in wanted.values() for each in ranges})
+        return take(turns, wanted)
+
+    async def update(txn: Any) -> None:
+        keys = attempts.pop(0)
+        for key in keys:
+            await txn.get(key)
+        txn.put(keys[0], b"")
+        if changed:  # directly, because a turn would defer it
+            key = changed.pop(0)
+            cluster.groups[0 if key < b"h" else 2].replica.propose(single(PUT, key, b"%d" % len(changed)), id)
+
+    monkeypatch.setattr(Turns, "take", recording)
+    async with Cluster(*THREE) as cluster:
+        client = TwistedClient(network, managers=cluster.managers_text)
+        await client.transact(update)
+        await client.close()
+        while any(group.servers[0].factory.turn_queue.turns for group in cluster.groups):
+            await turn()
+        await settled(cluster)
+    return taken
+
+
+@pytest_twisted.ensureDeferred
+async def test_the_first_turn_across_partitions_covers_all_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+    keys = [prefix + b"%d" % number for prefix in ACCOUNTS for number in range(TURN_RANGES_MAX)]
+    assert await turns_taken(monkeypatch, [keys] * 2, keys[-1:]) == [set(map(key_range, keys))]
+
+
+@pytest_twisted.ensureDeferred
+async def test_the_second_turn_in_one_partition_covers_all_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+    keys = [b"a", b"b", b"c"]
+    assert await turns_taken(monkeypatch, [keys] * 3, keys[:2]) == [{key_range(b"a")}, set(map(key_range, keys))]
+
+
+@pytest.mark.parametrize("is_moving", [False, True])
+@pytest_twisted.ensureDeferred
+async def test_only_conflicts_on_ever_new_keys_widen_a_turn(monkeypatch: pytest.MonkeyPatch, is_moving: bool) -> None:
+    keys = [b"b1", b"b2", b"b3", b"b4"]
+    taken = await turns_taken(monkeypatch, [[b"a", key] for key in keys], keys[:3] if is_moving else [b"a"] * 3)
+    assert [ALL_KEYS in ranges for ranges in taken] == [False, False, is_moving]
+
+
+@pytest_twisted.ensureDeferred
+async def test_no_turn_is_held_while_another_group_is_unreachable(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each queued client would block the healthy group for as long as it extends its turn."""
+    released: list[object] = []
+    extended: list[object] = []
+    release = TurnQueue.release
+
+    def recording(queue: TurnQueue, owner: Any, is_used: bool = False) -> None:
+        released.append(owner)
+        release(queue, owner, is_used)
+
+    monkeypatch.setattr(TurnQueue, "release", recording)
+    monkeypatch.setattr(TurnQueue, "extend", lambda queue, owner: extended.append(owner))
+    async with Cluster(*THREE) as cluster:
+        await cluster.groups[2].servers[0].down()
+        client = TwistedClient(network, managers=cluster.managers_text, notice=id)
+        ranges = dict.fromkeys(map(key_range, ACCOUNTS), True)
+        client._calls.contended.update(dict.fromkeys(ranges, (math.inf, ranges)))
+        moved = client.transact(moving("deferred"))
+        while not released:
+            await turn()
+        extensions = len(extended)
+        cluster.groups[2].servers[0].up()
+        assert await moved == 1
+        await client.close()
+        while any(group.servers[0].factory.turn_queue.turns for group in cluster.groups):
+            await turn()
+        await settled(cluster)
+    assert extensions == 0
+
+
+@pytest_twisted.ensureDeferred
+async def test_a_group_with_many_scans_coordinates() -> None:
+    """As a participant, it would need much of a limit that all transactions share."""
+
+    async def scan(txn: Any) -> None:
+        txn.put(b"a", b"")
+        await gatherResults([txn.scan(b"q%d" % each, b"q%d" % each) for each in range(PREPARE_RANGES_MAX // 8)])
+
+    async with Cluster(*THREE) as cluster:
+        committed = on_write(cluster.groups[2], COMMIT, lambda: None)
+        client = TwistedClient(network, managers=cluster.managers_text)
+        await client.transact(scan)
+        await client.close()
+        await settled(cluster)
+    assert committed

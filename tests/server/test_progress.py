@@ -201,6 +201,17 @@ class ProgressTest(SynchronousTestCase):
         self.wait(TURN_SECONDS_MAX)
         self.assertEqual(self.two.outcomes(), [False])
 
+    def test_a_turn_that_reads_a_range_waits_only_briefly_for_a_lock_within_it(self) -> None:
+        """The range may stand for many keys, of which none is locked."""
+        self.prepare(1, Checks(), b"k")
+        self.two.write((PUT, b"k", b"1"))
+        request = read_request(codec.TURN_VERSION, [b"a"], 1, {(b"a", b"z"): False})
+        assert request is not None
+        self.one.send(*request)
+        self.assertEqual(self.one.answers(), [])
+        self.wait(POLL_SECONDS)
+        self.assertEqual(self.one.outcomes(), [None])
+
     def test_only_a_turn_that_writes_refuses_readers(self) -> None:
         self.one.take_turn(b"k")
         self.two.take_turn(b"r", writes=False)

@@ -290,9 +290,19 @@ class TurnQueueTest(SynchronousTestCase):
         self.one.request_turn()
         self.two.request_turn()
         self.two.request_turn()
-        self.assertNotIn(b"outcomes", self.two.answers()[0])
+        self.assertEqual(self.two.outcomes(), [None])
         self.one.add(self.one.outcomes()[0])
-        self.two.outcomes()
+        self.assertEqual(self.two.outcomes(), [b"1"])
+
+    def test_concurrent_requests_do_not_displace_each_other(self) -> None:
+        """Older clients send one per concurrent read, and repeat each that is answered without values."""
+        self.one.request_turn(1, [*N, key_range(b"m")])
+        self.two.request_turn()
+        self.three.request_turn()
+        self.two.request_turn(1, [key_range(b"m")], b"m")
+        self.assertEqual(self.two.outcomes(), [None])
+        self.one.add(self.one.outcomes()[0])
+        self.assertEqual((self.two.outcomes(), self.three.answers()), ([b"1"], []))
 
     def test_a_client_that_does_not_read_gets_no_values(self) -> None:
         """Each response may be a mebibyte, and a thousand turns can start simultaneously."""

@@ -10,7 +10,7 @@ from tools.sim.liveness import LivenessSimulation
     ("victim", "adversary", "seed"),
     [
         pytest.param(Calls.put, Calls.read_at_participant, 1, marks=pytest.mark.ci),
-        pytest.param(Calls.long_function, Calls.write_at_coordinator, 4, marks=pytest.mark.ci),
+        pytest.param(Calls.long_function, Calls.write_at_coordinator, 0, marks=pytest.mark.ci),
         *[
             pytest.param(victim, adversary, seed, marks=pytest.mark.full)
             for victim, adversary in (
@@ -20,6 +20,7 @@ from tools.sim.liveness import LivenessSimulation
                 (Calls.lock, Calls.scan_at_participant),
                 (Calls.many_keys, Calls.put_any),
                 (Calls.long_function, Calls.write_blindly),
+                (Calls.follow_pointer, Calls.move_pointer),
             )
             for seed in (0, 1)
         ],

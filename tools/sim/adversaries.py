@@ -28,6 +28,7 @@ class Calls:
         self._own = self._rng.choice(prefixes[1:]) + b"own%d" % number
         # unique, because a killed client does not release its lock
         self._lock = self._here + LOCK + b"%d@%d" % (number, host.world.now_ns)
+        self._moves = number % 2 == 0
         self._many = [self._hot + b"%d" % each for each in range(MANY)]
 
     def _value(self) -> bytes:
@@ -113,6 +114,24 @@ class Calls:
         """Read more keys than a turn can list."""
         await self._update([*self._rng.choice(([], [self._own])), *self._many, self._hot], [self._many[-1]])
 
+    async def follow_pointer(self) -> None:
+        """Update the key that the hot key selects, so that each attempt may use another."""
+
+        async def update(txn: "DeferredTransaction") -> None:
+            key = self._hot + b"/" + (await txn.get(self._hot) or b"")
+            await txn.get(key)
+            await self._sleep(0.2 * TURN_SECONDS_MAX)
+            txn.put(key, self._value())
+
+        await self._host.client.transact(update)
+
+    async def move_pointer(self) -> None:
+        """Write the key that the hot key selects. Every other client then selects a new one."""
+        client = self._host.client
+        await client.put(self._hot + b"/" + (await client.get(self._hot) or b""), self._value())
+        if self._moves:  # always upwards, so that a range that spans the earlier keys does not cover the next
+            await client.put(self._hot, b"%020d" % self._host.world.now_ns)
+
     async def many_ranges(self) -> None:
         """Scan more ranges than a turn can list."""
 
@@ -193,5 +212,5 @@ QUICK: tuple[Call, ...] = (
     *(Calls.lock, Calls.lease),
 )
 """The calls that finish within one turn even on a slow client."""
-VICTIMS = (*QUICK, Calls.long_function, Calls.expire)
-ADVERSARIES = (*QUICK, Calls.long_function, Calls.too_long_function)
+VICTIMS = (*QUICK, Calls.long_function, Calls.follow_pointer, Calls.expire)
+ADVERSARIES = (*QUICK, Calls.long_function, Calls.too_long_function, Calls.move_pointer)

@@ -5,7 +5,8 @@ usually enough for a read-only transaction to succeed. One that writes also take
 during which the leader defers other writes to them (`madkv.server.txn.turns`). For CONTENDED_SECONDS afterwards, the
 client's transactions take a turn for these keys up front, rather than conflict again.
 
-A cross-partition transaction takes a turn for all its keys, and so does any other after several conflicts.
+A cross-partition transaction takes a turn for all its keys, and so does any other once a smaller turn has failed. If
+each attempt conflicts on a key that no earlier one has used, the turn covers whole partitions.
 """
 
 from collections import defaultdict
@@ -20,6 +21,7 @@ from madkv.errors import Abandoned, TimedOut
 from madkv.limits import (
     CONTENDED_MAX,
     CONTENDED_SECONDS,
+    KEY_BYTES_MAX,
     LOCK_ATTEMPT_SECONDS,
     LOCK_POLL_SECONDS,
     READ_KEYS_MAX,
@@ -35,9 +37,10 @@ from madkv.wire.writes import GRANT
 T = TypeVar("T")
 
 CONFLICTS_BEFORE_FULL_TURN = 3
-"""The conflicts after which a transaction takes a turn for everything that it accesses. Until then, a read-only one
+"""The conflicts after which every transaction takes a turn for everything that it accesses. Until then, a read-only one
 takes none: it usually succeeds without, which spares writers.
 """
+ALL_KEYS: Range = b"\0", b"\xff" * (KEY_BYTES_MAX + 1)
 
 BackgroundJob = Callable[["StoreOps"], Coroutine[Any, Any, object]]
 
@@ -101,6 +104,7 @@ class StoreOps:
                 return codec.take_value(await connection.call(codec.GET, fields))
             except calls.retryable:
                 pass
+        self.end_turn()  # the group may be down
         return await calls.get(key)
 
     async def write(self, kind: int, key: bytes, value: bytes) -> Any:
@@ -115,7 +119,7 @@ class StoreOps:
 
     async def execute_two_phase(self, rw_sets: dict[int, ReadWriteSet], recovery_seconds: int) -> Verdict:
         """Execute a cross-partition transaction. See `madkv.client.coordination.two_phase`."""
-        self._turns.keep_alive()
+        self._turns.keep_alive(rw_sets)
         try:
             return await execute_two_phase(self._calls, rw_sets, recovery_seconds, self._turns.numbers)
         finally:
@@ -256,13 +260,17 @@ class Turn:
             return await self._read(keys or [conflict[0]], {})
         contended = wanted = {conflict: True}
         if len({self._ops.group_of(start) for start, _ in footprint}) > 1:
-            wanted = dict(sorted(footprint.items())[:TURN_RANGES_MAX])
-            # Transactions that only read a key could run in parallel, but would keep queueing for it.
-            contended = {each: True for each, is_written in wanted.items() if is_written}
-        if conflicts >= CONFLICTS_BEFORE_FULL_TURN:
             wanted = footprint
+            # Transactions that only read a key could run in parallel, but would keep queueing for it.
+            contended = dict.fromkeys(sorted(filter(footprint.get, footprint))[:TURN_RANGES_MAX], True)
+        is_moving = False
+        if self._ranges or conflicts >= CONFLICTS_BEFORE_FULL_TURN:  # each further turn costs a wait in the queue
+            wanted = footprint
+        if self._ranges and conflicts >= CONFLICTS_BEFORE_FULL_TURN:
+            # The function derives keys from what it reads, so the next attempt will probably use yet another one.
+            is_moving = any(start <= conflict[0] < before for start, before in footprint.keys() - self._ranges.keys())
         self._ranges = self._ranges | {each: self._ranges.get(each) or mode for each, mode in wanted.items()}
-        prefetched = await self._read(keys, self._ranges)
+        prefetched = await self._read(keys, self._ranges, is_moving)
         self._remember(contended)
         return prefetched
 
@@ -273,8 +281,8 @@ class Turn:
             contended.clear()
         contended.update(dict.fromkeys(ranges, (self._ops.now() + CONTENDED_SECONDS, ranges)))
 
-    async def _read(self, keys: list[bytes], ranges: Footprint) -> Prefetched:
-        """Take a turn for the ranges in each group, and read keys."""
+    async def _read(self, keys: list[bytes], ranges: Footprint, is_wide: bool = False) -> Prefetched:
+        """Take a turn for the ranges in each group, or for all keys of these groups if `is_wide`, and read keys."""
         ops = self._ops
         by_group: defaultdict[int, tuple[list[bytes], Footprint]] = defaultdict(lambda: ([], {}))
         for each, is_written in ranges.items():
@@ -283,7 +291,10 @@ class Turn:
         for key in sorted(keys, key=lambda key: key_range(key) not in ranges):
             by_group[ops.group_of(key)][0].append(key)
         wanted = {
-            group: (own[:READ_KEYS_MAX] or [min(held)[0]], condensed(held))
+            group: (
+                own[:READ_KEYS_MAX] or [min(held)[0]],
+                {ALL_KEYS: any(held.values())} if is_wide else condensed(held),
+            )
             for group, (own, held) in by_group.items()
             if held
         }

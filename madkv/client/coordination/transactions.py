@@ -54,6 +54,10 @@ RECOVERY_SECONDS_MAX = 30
 """The upper bound of a cross-partition transaction's recovery timeout, which starts at one second and doubles."""
 CONFLICTS_BEFORE_NOTICE = 100
 """The number of conflicts at which the user is first notified; each further notice takes ten times as many."""
+RANGES_BEFORE_COORDINATING = PREPARE_RANGES_MAX // 10
+"""With more scanned ranges than this, a group becomes the coordinator, which needs no locks for them. A participant's
+limit is shared by all transactions, so one that needs most of it would wait for unrelated ones.
+"""
 
 
 _DEFERRED_CODE = (
@@ -304,9 +308,9 @@ class AsyncTransaction(Transaction):
             rw_sets[group_of(key)][1].append(Change(key, value, leases.get(key, 0)))
         if not any(coordinator):  # the function failed, so there are only reads
             del rw_sets[next(iter(rw_sets))]
-        for group, (checks, _) in rw_sets.items():
-            if checks.ranges > PREPARE_RANGES_MAX:  # only the coordinator needs no locks for them
-                return {group: rw_sets[group], **rw_sets}
+        ranges, group = max([(checks.ranges, group) for group, (checks, _) in rw_sets.items()], default=(0, 0))
+        if ranges > RANGES_BEFORE_COORDINATING:
+            return {group: rw_sets[group], **rw_sets}
         return rw_sets
 
     def keys_read(self) -> list[bytes]:

@@ -1,9 +1,9 @@
 """The client side of turns, in which a leader briefly defers other writes to some keys (`madkv.server.txn.turns`)."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any
 
-from madkv.client.core.groups import Groups
+from madkv.client.core.groups import Groups, ignore_result
 from madkv.errors import WrongPartition
 from madkv.limits import TURN_SECONDS_MAX, TURN_WAIT_SECONDS
 from madkv.wire import codec
@@ -30,6 +30,8 @@ class Turns:
         self.numbers: dict[int, int] = {}
         """Per group: the number that this client assigned to the turn."""
         self._held: list[Wanted] = []  # the turns that the last `take` has obtained
+        self._needed: Collection[int] = ()  # the groups without which the held turns are useless
+        self._awaited: int | None = None  # the group in which `take` is waiting for a later turn
         self._heard_at = 0.0  # when a group last responded to a request of `values`
         self._cancel_timer: Callable[[], object] = lambda: None
 
@@ -42,32 +44,57 @@ class Turns:
         if len(self.numbers) > 1:
             self.release()
         driver = self._groups.driver
-        first, *later = [wanted[group] for group in sorted(wanted)]
+        first, *later = self._needed = sorted(wanted)
         self._held = []
-        found = [await self.values(*first)]
-        self._held.append(first)
+        found = [await self.values(*wanted[first])]
+        self._held.append(wanted[first])
         if not later:
             return found
         granted_at = driver.now()
         self.keep_alive()
         try:
-            for each in later:
-                found.append(await self.values(*each))
-                self._held.append(each)
+            for group in later:
+                self._awaited = group
+                self._release_if_unreachable()
+                found.append(await self.values(*wanted[group]))
+                self._held.append(wanted[group])
             if driver.now() - granted_at <= FRESH_SECONDS:
                 return found
             return await driver.gather([self.values(*each, renews=True) for each in self._held])
         finally:
+            self._awaited = None
             self._cancel_timer()
 
-    def keep_alive(self) -> None:
-        """Extend the turns until their release, but only briefly: a group that is down must not block the others."""
+    def keep_alive(self, needed: Collection[int] = ()) -> None:
+        """Extend the turns until their release, but only briefly: a group that is down must not block the others.
+
+        `needed` are the groups that the client will wait for; by default, those of the last `take`.
+        """
+        self._needed = needed or self._needed
         if self.numbers:
             driver = self._groups.driver
             seconds = max(0.0, self._heard_at + EXTEND_SECONDS - driver.now())
             self._cancel_timer = driver.call_later(seconds, self._extend)
 
+    def _release_if_unreachable(self) -> bool:
+        """Release the held turns if a needed group is unreachable, and return whether one is.
+
+        Otherwise every queued client would in succession block the healthy groups until its turn has timed out.
+        """
+        if all(self._groups.ready_connection(group) is not None for group in self._needed):
+            return False
+        self.release(but=self._awaited)
+        return True
+
+    async def _ping(self, group: int) -> None:
+        """Release a turn that does not exist. If the server is silent, the request's timeout closes the connection."""
+        caller = self._groups.ready_connection(group)
+        if caller is not None and caller.takes_writes >= codec.TURN_VERSION:
+            await caller.call(codec.TURN, codec.integer(b"turn", 0))
+
     def _extend(self) -> None:
+        if self._release_if_unreachable():
+            return
         groups = self._groups
         for keys, ranges in self._held:
             group = groups.router.group_of(keys[0])
@@ -97,6 +124,9 @@ class Turns:
                 self._heard_at = groups.driver.now()
                 if values is not None or renews:
                     return values or {}
+                for later in self._needed:  # the queue is long, possibly because one of them is down
+                    if later > group:
+                        groups.driver.start(self._ping(later), ignore_result)
             return {}
 
         try:

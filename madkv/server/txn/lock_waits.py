@@ -167,9 +167,9 @@ class LockWaits:
         for retry in requests + turns:
             retry()
 
-    def _is_stalled(self, transaction: TransactionId) -> bool:
+    def _is_stalled(self, transaction: TransactionId, seconds: float = STALLED_SECONDS) -> bool:
         """Return whether a transaction is stalled. The first call starts the timeout."""
-        return self._clock.seconds() - self._waiters_of(transaction).since >= STALLED_SECONDS
+        return self._clock.seconds() - self._waiters_of(transaction).since >= seconds
 
     # --- Locks and claims ---------------------------------------------------------------------------------------------
 
@@ -192,12 +192,14 @@ class LockWaits:
         """
         if not self.prepared.transactions:
             return None
-        for transaction, claim, arrived in self._claims():
-            if arrived <= began and next(conflicts(turn, claim), None) is not None:
-                return transaction
         sees_commits = all(map(is_key, turn))  # unlike a scan, a Get sees the writes of a committed transaction
+        # A range may only span the keys that a reader needs. The reads themselves wait for the locks that matter.
+        seconds = STALLED_SECONDS if sees_commits or any(turn.values()) else POLL_SECONDS
+        for transaction, claim, arrived in self._claims():
+            if arrived <= began and not self._is_stalled(transaction, seconds) and [*conflicts(turn, claim)]:
+                return transaction
         for transaction in self._holders(turn):
-            if not (sees_commits and self.resolver.knows(transaction)) and not self._is_stalled(transaction):
+            if not (sees_commits and self.resolver.knows(transaction)) and not self._is_stalled(transaction, seconds):
                 return transaction
         return None
 

@@ -104,14 +104,17 @@ class TurnQueue:
         """Call `reply` with True when the client may run its transaction, or with False after TURN_WAIT_SECONDS.
 
         If the client then repeats the request, the turn keeps its place in the queue. If there are too many turns, the
-        client may proceed immediately, but no writes are deferred.
+        client may proceed immediately, but no writes are deferred. The same holds for a second concurrent request.
         """
         turn = self.turns.get(owner)
+        if turn is not None and turn.reply is not None:
+            # Older clients send one request per concurrent read. Each would displace the other, and be repeated.
+            reply(True)
+            return
         if turn is not None and turn.ranges != ranges:
             self.release(owner)
             turn = None
         if turn is not None:
-            self._notify(turn, False)  # the client has sent two concurrent requests
             turn.reply = reply
             if turn.may_try:
                 self._notify(turn, True)
@@ -235,19 +238,26 @@ class TurnQueue:
         if self.turns.get(turn.owner) is not turn or turn.is_over:
             return
         assert turn.began is not None
-        again = partial(self._drain, turn, False)
         if (transaction := self._locks.ahead_of(turn.ranges, turn.began)) is not None:
-            self._locks.wait_as_turn(transaction, again)
+            self._locks.wait_as_turn(transaction, partial(self._after_lock_wait, turn))
             if self._clock.seconds() - turn.began >= TURN_SECONDS_MAX:
                 self._flush(turn)  # the transaction may take seconds to recover, and locks only some of the keys
         elif (other := self._deferring_ahead_of(turn, turn.began)) is not None:
-            other.behind_deferred.append(again)
+            other.behind_deferred.append(partial(self._drain, turn, False))
         elif not sees_pending:
             self.pending.when_applied(partial(self._drain, turn, True))
         else:
             turn.may_try = True
             self._wait(turn, TURN_SECONDS_MAX)
             self._notify(turn, True)
+
+    def _after_lock_wait(self, turn: Turn) -> None:
+        """Continue draining. A reader's turn may now be granted despite the lock, and must not defer writes twice."""
+        assert turn.began is not None
+        is_reader = not (turn.is_over or any(turn.ranges.values()))
+        if is_reader and self._clock.seconds() - turn.began >= TURN_SECONDS_MAX:
+            self._flush(turn)
+        self._drain(turn, False)
 
     def _deferring_ahead_of(self, turn: Turn, began: float) -> Turn | None:
         """Return a granted turn that defers an earlier write to this turn's keys."""
