@@ -202,7 +202,7 @@ class ProgressTest(SynchronousTestCase):
         self.assertEqual(self.two.outcomes(), [False])
 
     def test_a_turn_that_reads_a_range_waits_only_briefly_for_a_lock_within_it(self) -> None:
-        """The range may stand for many keys, of which none is locked."""
+        """The range may be a summary of many keys, none of which is actually locked."""
         self.prepare(1, Checks(), b"k")
         self.two.write((PUT, b"k", b"1"))
         request = read_request(codec.TURN_VERSION, [b"a"], 1, {(b"a", b"z"): False})

@@ -115,7 +115,7 @@ class Calls:
         await self._update([*self._rng.choice(([], [self._own])), *self._many, self._hot], [self._many[-1]])
 
     async def follow_pointer(self) -> None:
-        """Update the key that the hot key selects, so that each attempt may use another."""
+        """Update the key that the hot key points to, so that each attempt may use a different key."""
 
         async def update(txn: "DeferredTransaction") -> None:
             key = self._hot + b"/" + (await txn.get(self._hot) or b"")
@@ -126,10 +126,10 @@ class Calls:
         await self._host.client.transact(update)
 
     async def move_pointer(self) -> None:
-        """Write the key that the hot key selects. Every other client then selects a new one."""
+        """Write the key that the hot key points to. Half of the clients then advance the pointer."""
         client = self._host.client
         await client.put(self._hot + b"/" + (await client.get(self._hot) or b""), self._value())
-        if self._moves:  # always upwards, so that a range that spans the earlier keys does not cover the next
+        if self._moves:  # the pointer only increases, so a range over earlier keys never covers the next one
             await client.put(self._hot, b"%020d" % self._host.world.now_ns)
 
     async def many_ranges(self) -> None:

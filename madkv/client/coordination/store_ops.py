@@ -1,12 +1,12 @@
 """The store operations that transactions and locks are built on, and a transaction's use of turns. No I/O.
 
 **Turns.** After a conflict, the client atomically prefetches all keys that the function read with `get`, which is
-usually enough for a read-only transaction to succeed. One that writes also takes a turn for the conflicting keys,
-during which the leader defers other writes to them (`madkv.server.txn.turns`). For CONTENDED_SECONDS afterwards, the
-client's transactions take a turn for these keys up front, rather than conflict again.
+usually enough for a read-only transaction to succeed. A read-write transaction also takes a turn for the conflicting
+keys, during which the leader defers other writes to those keys (`madkv.server.txn.turns`). For the next
+CONTENDED_SECONDS, the client's transactions take a turn for these keys up front, rather than conflict again.
 
-A cross-partition transaction takes a turn for all its keys, and so does any other once a smaller turn has failed. If
-each attempt conflicts on a key that no earlier one has used, the turn covers whole partitions.
+A cross-partition transaction takes a turn for all its keys, as does any transaction that has failed with a smaller
+turn. If every attempt conflicts on a key that no earlier attempt used, the turn is widened to whole partitions.
 """
 
 from collections import defaultdict
@@ -37,8 +37,9 @@ from madkv.wire.writes import GRANT
 T = TypeVar("T")
 
 CONFLICTS_BEFORE_FULL_TURN = 3
-"""The conflicts after which every transaction takes a turn for everything that it accesses. Until then, a read-only one
-takes none: it usually succeeds without, which spares writers.
+"""The number of conflicts after which any transaction takes a turn for everything that it accesses.
+
+Until then, a read-only transaction takes no turn at all, because it usually succeeds without delaying writers.
 """
 ALL_KEYS: Range = b"\0", b"\xff" * (KEY_BYTES_MAX + 1)
 
@@ -104,7 +105,7 @@ class StoreOps:
                 return codec.take_value(await connection.call(codec.GET, fields))
             except calls.retryable:
                 pass
-        self.end_turn()  # the group may be down
+        self.end_turn()  # do not hold turns while waiting for a group that may be down
         return await calls.get(key)
 
     async def write(self, kind: int, key: bytes, value: bytes) -> Any:
@@ -261,13 +262,15 @@ class Turn:
         contended = wanted = {conflict: True}
         if len({self._ops.group_of(start) for start, _ in footprint}) > 1:
             wanted = footprint
-            # Transactions that only read a key could run in parallel, but would keep queueing for it.
+            # Remember only written keys. Readers of a key can run in parallel, and would otherwise keep queueing for
+            # it.
             contended = dict.fromkeys(sorted(filter(footprint.get, footprint))[:TURN_RANGES_MAX], True)
         is_moving = False
-        if self._ranges or conflicts >= CONFLICTS_BEFORE_FULL_TURN:  # each further turn costs a wait in the queue
+        # Request the whole footprint now, because each additional turn means another wait in the queue.
+        if self._ranges or conflicts >= CONFLICTS_BEFORE_FULL_TURN:
             wanted = footprint
         if self._ranges and conflicts >= CONFLICTS_BEFORE_FULL_TURN:
-            # The function derives keys from what it reads, so the next attempt will probably use yet another one.
+            # If the function derives its keys from what it reads, the next attempt will probably use a new key again.
             is_moving = any(start <= conflict[0] < before for start, before in footprint.keys() - self._ranges.keys())
         self._ranges = self._ranges | {each: self._ranges.get(each) or mode for each, mode in wanted.items()}
         prefetched = await self._read(keys, self._ranges, is_moving)
@@ -282,7 +285,7 @@ class Turn:
         contended.update(dict.fromkeys(ranges, (self._ops.now() + CONTENDED_SECONDS, ranges)))
 
     async def _read(self, keys: list[bytes], ranges: Footprint, is_wide: bool = False) -> Prefetched:
-        """Take a turn for the ranges in each group, or for all keys of these groups if `is_wide`, and read keys."""
+        """Take a turn for the ranges in each group, and read `keys`. With `is_wide`, the turns cover whole groups."""
         ops = self._ops
         by_group: defaultdict[int, tuple[list[bytes], Footprint]] = defaultdict(lambda: ([], {}))
         for each, is_written in ranges.items():

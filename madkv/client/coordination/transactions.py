@@ -53,10 +53,12 @@ T = TypeVar("T")
 RECOVERY_SECONDS_MAX = 30
 """The upper bound of a cross-partition transaction's recovery timeout, which starts at one second and doubles."""
 CONFLICTS_BEFORE_NOTICE = 100
-"""The number of conflicts at which the user is first notified; each further notice takes ten times as many."""
+"""The number of conflicts after which the user is first notified. The threshold then grows tenfold each time."""
 RANGES_BEFORE_COORDINATING = PREPARE_RANGES_MAX // 10
-"""With more scanned ranges than this, a group becomes the coordinator, which needs no locks for them. A participant's
-limit is shared by all transactions, so one that needs most of it would wait for unrelated ones.
+"""A group with more scanned ranges than this becomes the coordinator, which does not have to lock them.
+
+All transactions share a participant's range limit, so a transaction that needed most of it would have to wait for
+unrelated transactions.
 """
 
 

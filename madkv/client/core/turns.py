@@ -32,7 +32,7 @@ class Turns:
         self._held: list[Wanted] = []  # the turns that the last `take` has obtained
         self._needed: Collection[int] = ()  # the groups without which the held turns are useless
         self._awaited: int | None = None  # the group in which `take` is waiting for a later turn
-        self._heard_at = 0.0  # when a group last responded to a request of `values`
+        self._heard_at = 0.0  # when a group last responded to a request sent by `values`
         self._cancel_timer: Callable[[], object] = lambda: None
 
     async def take(self, wanted: dict[int, Wanted]) -> list[Values]:
@@ -66,9 +66,9 @@ class Turns:
             self._cancel_timer()
 
     def keep_alive(self, needed: Collection[int] = ()) -> None:
-        """Extend the turns until their release, but only briefly: a group that is down must not block the others.
+        """Extend the turns until they are released, up to a time limit, so that a failed group cannot block others.
 
-        `needed` are the groups that the client will wait for; by default, those of the last `take`.
+        `needed` lists the groups that the client is going to wait for. It defaults to the groups of the last `take`.
         """
         self._needed = needed or self._needed
         if self.numbers:
@@ -77,9 +77,9 @@ class Turns:
             self._cancel_timer = driver.call_later(seconds, self._extend)
 
     def _release_if_unreachable(self) -> bool:
-        """Release the held turns if a needed group is unreachable, and return whether one is.
+        """Release the held turns if a needed group is unreachable, and return whether that was the case.
 
-        Otherwise every queued client would in succession block the healthy groups until its turn has timed out.
+        Otherwise each queued client would block the healthy groups until its turn timed out, one after another.
         """
         if all(self._groups.ready_connection(group) is not None for group in self._needed):
             return False
@@ -87,7 +87,7 @@ class Turns:
         return True
 
     async def _ping(self, group: int) -> None:
-        """Release a turn that does not exist. If the server is silent, the request's timeout closes the connection."""
+        """Probe a group by releasing a nonexistent turn. If the request times out, the connection is closed."""
         caller = self._groups.ready_connection(group)
         if caller is not None and caller.takes_writes >= codec.TURN_VERSION:
             await caller.call(codec.TURN, codec.integer(b"turn", 0))
@@ -124,7 +124,7 @@ class Turns:
                 self._heard_at = groups.driver.now()
                 if values is not None or renews:
                     return values or {}
-                for later in self._needed:  # the queue is long, possibly because one of them is down
+                for later in self._needed:  # the queue is long, possibly because a later group is down
                     if later > group:
                         groups.driver.start(self._ping(later), ignore_result)
             return {}
