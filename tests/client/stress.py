@@ -303,7 +303,7 @@ def stress(address: str, seed: int, is_secure: bool) -> None:
     assert len(set(run.adds_done)) == len(run.adds_done) <= total <= len(run.adds_started), "the counter is wrong"
     run.close()
     join(background_threads())
-    gc.collect()  # If a signal interrupts a constructor, its socket is referenced only by the exception's traceback.
+    gc.collect()  # A signal can interrupt the creation of a Background, whose socket pair is then garbage.
     assert not (left := psutil.Process().net_connections("all")), f"a socket is left: {left}"
     with BlockingClient(address) as other:
         assert list(other.pairs(prefix=run.prefix + b"locks/")) == [], "a lock is left"

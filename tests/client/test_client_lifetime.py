@@ -2,6 +2,8 @@
 
 import pickle
 import signal
+import subprocess
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -13,7 +15,7 @@ from madkv.client.io.tls import secure
 from madkv.errors import Abandoned
 from tests.client.test_shared_client import other, pool, run_program, store
 from tests.needs import need
-from tests.processes import ServerProcess
+from tests.processes import ROOT, ServerProcess
 
 __all__ = ["other", "pool", "store"]
 
@@ -51,6 +53,8 @@ def test_a_child_has_nothing_left_to_import(server: ServerProcess) -> None:
     """Otherwise the child would deadlock on a module that another thread was importing at the time of the fork."""
     program = """
 import os, sys, threading, warnings
+from madkv.client.blocking import BlockingClient
+store = BlockingClient(sys.argv[1])
 warnings.simplefilter("ignore", DeprecationWarning)
 threading.Thread(target=threading.Event().wait, daemon=True).start()
 if not os.fork():
@@ -62,7 +66,9 @@ if not os.fork():
     os._exit(0)
 os.wait()
 """
-    assert run_program(server, program) == "[]\n"
+    command = [sys.executable, "-c", program, server.address]  # `run_program` imports everything
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60)
+    assert (done.stdout, done.stderr) == ("[]\n", "")
 
 
 def test_a_block_that_outlasts_the_first_one_spares_a_lock(store: BlockingClient, pool: ThreadPoolExecutor) -> None:

@@ -100,13 +100,13 @@ def test_an_interrupted_call_leaves_no_code_for_the_collector_to_run(
         patched.setattr(Connection, "on_events", interrupt)
         store.get(b"shared.none")
     ran: list[str] = []
-    sys.setprofile(lambda frame, event, _: event == "call" and ran.append(frame.f_code.co_qualname))
+    sys.setprofile(lambda frame, event, _: event == "call" and ran.append(frame.f_globals.get("__name__", "")))
     try:
         del raised
         gc.collect()
     finally:
         sys.setprofile(None)
-    assert ran == []
+    assert [module for module in ran if module.startswith("madkv.client")] == []
 
 
 def test_an_interrupted_call_closes_the_socket_that_it_has_just_connected(
@@ -117,6 +117,24 @@ def test_an_interrupted_call_closes_the_socket_that_it_has_just_connected(
         patched.setattr(Connection, "__init__", lambda _, loop, sock, seconds: (sockets.append(sock), interrupt()))
         store.get(b"shared.none")
     assert [each.fileno() for each in sockets] == [-1]
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+def test_the_exception_of_an_interrupted_call_keeps_no_unstarted_coroutine(
+    store: BlockingClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its finaliser issues a warning, in Python code."""
+    coroutines: list[weakref.ref[object]] = []
+
+    def track(loop: object, work: object) -> None:
+        coroutines.append(weakref.ref(work))
+        del work
+        interrupt()
+
+    with monkeypatch.context() as patched, pytest.raises(KeyboardInterrupt) as raised:
+        patched.setattr(event_loop.Loop, "_track", track)
+        store.get(b"shared.none")
+    assert raised.tb is not None and [each() for each in coroutines] == [None]
 
 
 def test_a_discarded_loop_closes_its_coroutines_even_if_one_fails() -> None:

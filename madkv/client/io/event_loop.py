@@ -42,6 +42,7 @@ _SOCKET_PACKAGES = "madkv", "socket", "ssl", "gevent", "eventlet"
 TYPE_CHECKING = False
 if TYPE_CHECKING:  # importing typing would take as long as half of all other imports here
     from collections.abc import Callable, Coroutine, Generator
+    from types import FrameType, TracebackType
     from typing import Any, TypeVar
 
     from madkv.addresses import Address
@@ -69,8 +70,24 @@ def is_from_system(error: OSError) -> bool:
     trace = error.__traceback__
     while trace is not None and trace.tb_next is not None:
         trace = trace.tb_next
-    module = "" if trace is None else str(trace.tb_frame.f_globals.get("__name__"))
-    return module.split(".")[0] in _SOCKET_PACKAGES
+    return trace is not None and _is_own(trace.tb_frame)
+
+
+def clear_own_frames(trace: TracebackType | None) -> None:
+    """Drop the locals of an interrupted call, up to the first frame of the program's code.
+
+    They may hold a coroutine or a socket that the call had no time to register. See `Loop.discard`.
+    """
+    while trace is not None and _is_own(trace.tb_frame):
+        try:
+            trace.tb_frame.clear()
+        except RuntimeError:
+            pass  # it is still running
+        trace = trace.tb_next
+
+
+def _is_own(frame: FrameType) -> bool:
+    return str(frame.f_globals.get("__name__")).split(".")[0] in _SOCKET_PACKAGES
 
 
 class Waiter:

@@ -14,6 +14,7 @@ from collections import deque
 from itertools import count
 
 from madkv.client.core.groups import CLOSED
+from madkv.client.io.event_loop import clear_own_frames
 from madkv.errors import Abandoned, InUse, MadKVError
 from madkv.limits import POOL_IDLE_MIN
 
@@ -74,6 +75,8 @@ class Pool:
             if not isinstance(error, MadKVError) or path.loop.is_abandoned:
                 path.discard()
                 taken.pop(user, None)
+                if not isinstance(error, MadKVError):
+                    clear_own_frames(error.__traceback__)
             else:
                 taken.pop(user, None)
                 idle.append(path)
