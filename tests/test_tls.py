@@ -17,6 +17,7 @@ from twisted.internet.defer import CancelledError
 from twisted.internet.endpoints import HostnameEndpoint
 from twisted.internet.protocol import Factory, Protocol
 from twisted.internet.task import Clock, deferLater
+from twisted.internet.testing import MemoryReactorClock, StringTransport
 
 from madkv import cli
 from madkv.client.aio import AsyncClient
@@ -28,6 +29,7 @@ from madkv.errors import InvalidArgument, Rejected, TimedOut, TLSError
 from madkv.limits import VALUE_BYTES_MAX
 from madkv.pki import authority as making
 from madkv.pki.authority import CertificatesError
+from madkv.rpc.endpoint import endpoint_to
 from madkv.rpc.tls import Credentials
 from madkv.tls import (
     VARIABLES,
@@ -384,6 +386,18 @@ async def test_a_cancelled_attempt_leaves_no_timer(certificates: Certificates) -
         connecting.cancel()
         assert clock.getDelayedCalls() == []
         await deferLater(network, 0)  # the reactor closes the socket
+
+
+def test_an_attempt_cancelled_just_after_connecting_leaves_no_timer(certificates: Certificates) -> None:
+    fake, address = MemoryReactorClock(), ("127.0.0.1", 1)
+    secured = Credentials(certificates.of("client")).connecting(endpoint_to(address, fake, 1), fake, address)
+    connecting = secured.connect(Factory.forProtocol(Protocol))
+    connecting.addErrback(lambda failure: failure.trap(CancelledError))
+    transport = StringTransport()
+    transport.setTcpNoDelay = lambda enabled: None
+    fake.tcpClients[0][2].buildProtocol(None).makeConnection(transport)
+    connecting.cancel()
+    assert fake.getDelayedCalls() == []
 
 
 def test_a_running_client_reloads_its_files(server: ServerProcess, tmp_path: Path, certificates: Certificates) -> None:

@@ -199,14 +199,14 @@ class _Transport(TLSMemoryBIOProtocol):
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         """Report the closure to the protocol, as a TLSError if TLS failed."""
-        self._stop_waiting()
+        self.stop_waiting()
         if self._reason is not None and self._reason.check(SSL.Error):
             self._reason = Failure(TLSError(self._fault or explain(reason_of(self._reason.value))))
         super().connectionLost(reason)
 
     def abortConnection(self) -> None:
         """Abort the connection. The reactor calls `connectionLost` later."""
-        self._stop_waiting()
+        self.stop_waiting()
         super().abortConnection()
 
     def established(self) -> None:
@@ -220,7 +220,7 @@ class _Transport(TLSMemoryBIOProtocol):
             self._fault = "it presented no certificate"
             self.abortConnection()
             return
-        self._stop_waiting()
+        self.stop_waiting()
         self.wrappedProtocol = self._protocol
         self._protocol.makeConnection(self)
         if self._awaited is not None:
@@ -238,7 +238,8 @@ class _Transport(TLSMemoryBIOProtocol):
         self._fault = why
         self.abortConnection()
 
-    def _stop_waiting(self) -> None:
+    def stop_waiting(self) -> None:
+        """Cancel the handshake timeout."""
         self.factory.unauthenticated.pop(self, None)
         if self._timeout is not None and self._timeout.active():
             self._timeout.cancel()
@@ -344,4 +345,11 @@ class TLSEndpoint:
         """Connect. The Deferred may also fail with TLSError."""
         factory = _Factory(self._credentials, self._reactor, self._expected, protocolFactory, is_client=True)
         connecting: Deferred[Any] = self._endpoint.connect(factory)
-        return connecting.addCallback(lambda transport: transport.when_established())
+
+        def failed(failure: Failure) -> Failure:
+            # A cancellation may arrive after the TCP connection was made, but before the endpoint has reported it.
+            for transport in list(factory.unauthenticated):
+                transport.stop_waiting()
+            return failure
+
+        return connecting.addCallbacks(lambda transport: transport.when_established(), failed)
