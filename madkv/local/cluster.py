@@ -161,7 +161,7 @@ class Cluster:
 
     def start(self, node: NodeId) -> None:
         """Start a node on its existing directory, without waiting for it."""
-        assert not self.is_running(node), f"{node} runs already"
+        assert not self.is_running(node), f"{node} is already running"
         self.root.mkdir(parents=True, exist_ok=True)
         if not self._is_prepared:
             self.prepare()

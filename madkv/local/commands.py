@@ -150,7 +150,7 @@ def up(options: argparse.Namespace) -> int:
         cluster.terminate(*started)
         if started:
             left = "its files stay" if is_new else "the others still run"
-            tell(f"madkv cluster: ended the nodes that were started ({listed(started)}); {left} in {root}")
+            tell(f"madkv cluster: stopped the nodes that were started ({listed(started)}); {left} in {root}")
         elif is_new and root.exists():
             # On a full disk the state file may be missing, and the next `up` would reject the leftovers.
             cluster.remove_files()
@@ -186,7 +186,7 @@ def start_node(options: argparse.Namespace) -> int:
     cluster = _load(options.root)
     node = cluster.shape.node(options.node)
     if cluster.is_running(node):
-        raise ClusterError(f"{node} runs already")
+        raise ClusterError(f"{node} is already running")
     cluster.start(node)
     group = cluster.shape.nodes(node.group)
     if 2 * sum(map(cluster.is_running, group)) <= len(group):

@@ -209,7 +209,7 @@ def test_an_interrupted_start_stops_its_processes(root: Path, number: signal.Sig
     out, err = tool.communicate(timeout=SECONDS_MAX)
     assert (tool.returncode, out) == (130, "")
     ended, last = err.splitlines()
-    assert ended.startswith("madkv cluster: ended the nodes that were started (m.0")
+    assert ended.startswith("madkv cluster: stopped the nodes that were started (m.0")
     assert ended.endswith(f"; its files stay in {root}") and last == "madkv cluster: interrupted"
     assert processes_of(root) == []
 
@@ -225,7 +225,7 @@ def test_a_failed_start_stops_only_its_own_processes(root: Path, capsys: pytest.
     assert operate.main(["up", f"root={root}"]) == 1
     said = capsys.readouterr()
     assert said.out == "the cluster exists already: partitions=1 rf=0 managers=1; started again: s0\n"
-    assert f"ended the nodes that were started (s0); the others still run in {root}\n" in said.err
+    assert f"stopped the nodes that were started (s0); the others still run in {root}\n" in said.err
     assert Cluster.load(root).is_running(manager)
 
 
