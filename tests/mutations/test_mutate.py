@@ -25,6 +25,10 @@ class CatalogueTest(SynchronousTestCase):
     def test_every_mutation_belongs_to_a_required_class(self) -> None:
         self.assertEqual(set(entries()), {name for names in REQUIRED.values() for name in names})
 
+    def test_the_suites_name_existing_tests(self) -> None:
+        for path in re.findall(r'"(tests/[^"]+)"', (ROOT / "tools/mutations/catalogue.py").read_text()):
+            self.assertTrue((ROOT / path.partition("::")[0]).exists(), path)
+
     def test_names_are_unique(self) -> None:
         self.assertEqual(len(entries()), sum(len(each.mutations) for each in LISTS))
 

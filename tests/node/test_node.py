@@ -140,6 +140,7 @@ def test_a_manager_does_not_reconfigure_from_stale_state() -> None:
     manager.setup = SimpleNamespace(ports=(1, 2))
     manager._settings = SimpleNamespace(difference=lambda other, **_: None)
     manager._has_warned = True
+    manager.observe_state = lambda state: None
     machine.settings, machine.addresses, machine.level = None, {}, 1
     manager.learn = lambda addresses, left: None
     manager._reconcile()

@@ -13,6 +13,7 @@ from madkv import errors
 from madkv.errors import WIRE_ERRORS, InvalidArgument, ProtocolError, WrongPartition, from_code
 from madkv.limits import AMP_NAME_BYTES_MAX, AMP_VALUE_BYTES_MAX, BOX_BYTES_MAX, BOX_FIELDS_MAX, KEY_BYTES_MAX, MIB
 from madkv.manager.bootstrap import IntroduceRequest, IntroduceResponse
+from madkv.node.clones import Incarnation
 from madkv.raft.configuration import Configuration, Member
 from madkv.server.registration import Claim
 from madkv.settings import Settings
@@ -285,7 +286,7 @@ def test_infrequent_messages_match_their_declarations() -> None:
         (commands.Register.arguments, claim.fields("c", True, False)),
         (commands.Introduce.arguments, introducing.fields()),
         (commands.Introduce.response, introduced.fields()),
-        (commands.PeerHello.arguments, hello_fields()),
+        (commands.PeerHello.arguments, hello_fields(address="host:3777") + Incarnation(b"id", 1.0).fields(2.0)),
     ):
         box = parsed_whole(fields + b"\0\0")
         assert box.keys() == {name for name, _ in declared}

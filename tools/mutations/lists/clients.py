@@ -23,12 +23,12 @@ MUTATIONS: list[Mutation] = [
     (
         "a watch survives close",
         "shared.py",
-        [("            if not is_kept(pool.serial, None):\n", "            if False:\n")],
+        [("            if since is None or pool.serial >= since:\n", "            if False:\n")],
     ),
     (
         "an inner with block releases locks",
         "shared.py",
-        [("        elif self._is_used:\n", "        elif False:\n")],
+        [("self.pool.in_use()) if self._is_used else", "self.pool.in_use()) if False else")],
     ),
     (
         "a TLS socket cannot be shut down",
