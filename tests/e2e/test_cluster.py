@@ -23,6 +23,8 @@ from tests.e2e.clusters import command, refusal
 from tests.processes import free_address, madkv
 from tools.harness.cluster import Cluster
 
+pytestmark = pytest.mark.ci
+
 PREFIXES = ("0", "M", "Zebra", "usertable_user7", "z")
 """Key prefixes that cover all partitions."""
 ENDS = (b"0-swapped", b"z-swapped")

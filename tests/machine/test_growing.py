@@ -25,6 +25,8 @@ from tools.harness.cluster import Cluster
 from tools.linearizability.checker import Verdict, check
 from tools.linearizability.history import Operation
 
+pytestmark = pytest.mark.ci
+
 CALL_SECONDS_MAX = 10.0
 POLL_SECONDS = 0.01
 KEYS = [b"key%05d" % number for number in range(5)]

@@ -41,6 +41,8 @@ from tests.processes import (
 )
 from tools.fixtures.dialogue import Dialogue
 
+pytestmark = pytest.mark.ci
+
 CALL_SECONDS_MAX = 10.0
 USED = "this invitation was used already: `madkv invite` prints a new one"
 EXPIRED = "this invitation has expired: `madkv invite` prints a new one"

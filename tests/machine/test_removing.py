@@ -5,11 +5,15 @@ import signal
 from contextlib import ExitStack
 from pathlib import Path
 
+import pytest
+
 from madkv.client.blocking import BlockingClient
 from madkv.machine.data_directory import JOINING
 from madkv.node.process import EXIT_REMOVED
 from madkv.storage.directory import IDENTITY_FILE
 from tests.processes import StoreProcess, madkv, madkv_refusal, status, wait_until_it_survives
+
+pytestmark = pytest.mark.ci
 
 
 def test_removed_machines_cannot_return(tmp_path: Path) -> None:

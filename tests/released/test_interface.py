@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.ci
+
 HERE = Path(__file__).resolve().parent
 RECORDS = {commit: json.loads((HERE / f"{commit}.json").read_text()) for commit in ("0e996ea", "846bc90")}
 

@@ -14,6 +14,8 @@ from tests.released import content
 from tests.released.stores import BACKUP, MANIFEST, STORES, archive_of, with_prefixes
 from tests.released.test_directories import unpack
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.mark.parametrize("name", STORES)
 def test_madkv_check_finds_no_damage(name: str, tmp_path: Path) -> None:
@@ -24,7 +26,6 @@ def test_madkv_check_finds_no_damage(name: str, tmp_path: Path) -> None:
         assert [node["node"] for node in json.loads(done.stdout)["nodes"]] == [f"m.{number}", f"s0.{number}"]
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("name", STORES)
 def test_every_machine_serves_all_pairs_sessions_locks_and_leases(name: str, tmp_path: Path) -> None:
     need("network namespaces")
