@@ -16,7 +16,7 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
-from madkv.errors import Interrupted, MadKVError, NotLeader, Rejected
+from madkv.errors import Busy, Interrupted, MadKVError, NotLeader, Rejected
 from madkv.levels import LATEST
 from madkv.replica.proposals import result_of
 from madkv.replica.replica import Replica
@@ -52,6 +52,8 @@ class GroupLevel:
     def __attrs_post_init__(self) -> None:
         self.following: Callable[[int], Writes | None] = lambda level: None
         """Returns the writes to append directly after the entry that raises the group to this level."""
+        self.is_new: Callable[[], bool] = lambda: False
+        """Returns whether the group is still empty, so that its initial level may be undecided."""
         self._is_initialised = False
         self._is_initialising = False
         # For `require`: the cached responses, their expiry, whether a query is in progress, and its waiters.
@@ -94,7 +96,7 @@ class GroupLevel:
 
         The error says that `what` needs the level, and how to upgrade. It names the members that do not support the
         level, if they respond within `seconds_max`. Raises NotLeader or Interrupted if this replica cannot determine
-        the level.
+        the level, and Busy if the group is new.
         """
         if self.level >= level:
             return
@@ -106,6 +108,8 @@ class GroupLevel:
             return
         if isinstance(result, (NotLeader, Interrupted)):
             raise result
+        if self.is_new():
+            raise Busy(f"group {self._group} is new, and has not chosen its format level yet")
         blockers = await self._cached_blockers(level, seconds_max)
         first = f"{'; '.join(blockers)}. Then" if blockers else "first"
         has = f"group {self._group} has level {self.level}"

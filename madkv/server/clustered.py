@@ -133,6 +133,7 @@ class ClusteredServer(Node):
         self._service.backups = Backups(self.reactor, host, self._owned, self._service.lock_waits, deferToThread)
         self._service.transfer_leader = host.transfer_leader
         self._service.raise_level, host.level.following = host.level.raise_to, self._skipped_tokens
+        host.level.is_new = lambda: not self._owned().epoch
 
     def driver(self) -> ReactorDriver:
         """Return the driver for requests to other partitions."""
