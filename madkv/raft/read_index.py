@@ -15,7 +15,7 @@ from madkv.raft.state import ReplicaState
 
 
 class ReadIndex:
-    """The pending reads of one term as the leader, and the heartbeat rounds that confirm them."""
+    """A leader's pending reads for one term, and the heartbeat rounds that confirm them."""
 
     def __init__(
         self,

@@ -49,7 +49,7 @@ async def test_a_whole_group_has_moved(face: str, monkeypatch: pytest.MonkeyPatc
 async def test_calls_with_short_timeouts_find_a_group_that_has_moved(
     face: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The user cancels each call before it has waited long enough to ask the managers."""
+    """The user cancels each call before it can trigger a partition map refresh."""
     monkeypatch.setattr(retry, "MAP_REFRESH_SECONDS_MIN", 1.0)
     given = {"timeout": 0.2} if face == "blocking" else {}
     async with Cluster(*THREE) as cluster, ClientOf(face, managers=cluster.managers_text, **given) as store:

@@ -28,7 +28,7 @@ from tools.fixtures.managers import ME, Manager
 
 class RemovalTest(GrowingTestCase):
     def setUp(self) -> None:
-        """Set up three voting machines, the first of which bootstrapped the cluster."""
+        """Set up three machines as voters; the first bootstraps the cluster."""
         super().setUp()
         self.assertIsNone(self.group.apply(Move(((0, 0, at(0)), (1, 0, at(0)), (MANAGERS, 0, at(0))))))
         self.join(1, 2)

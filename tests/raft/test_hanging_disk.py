@@ -98,7 +98,7 @@ class HangingDiskTest(SynchronousTestCase):
         self.assertIs(self.leader.core.role, Role.LEADER)
 
     def test_any_completed_disk_job_counts_as_progress(self) -> None:
-        """The driver may give the disk jobs that the core does not know about."""
+        """The driver may submit disk jobs that the core does not know about."""
         for _ in range(8):
             self.advance(STALLED_TICKS - 2)
             self.leader.core.stalled_ticks = 0

@@ -82,7 +82,7 @@ def test_the_level_is_raised_when_all_members_support_it() -> None:
     ],
 )
 def test_an_old_or_unreachable_member_blocks_the_level(known: tuple[int | str, ...], why: str) -> None:
-    """Learners count too: they would be stuck on their new disks."""
+    """Learners count too: on an older version, they could never catch up."""
     members = Members(*known)
     error = members.result(members.group_level.raise_to(2))
     assert (type(error), str(error)) == (Rejected, why)

@@ -207,7 +207,7 @@ class Loop(Driver):
             try:
                 if each is not None:
                     each.close()
-            except Exception as error:  # the coroutine's cleanup code failed on the inconsistent state
+            except Exception as error:  # cleanup can fail in the state that the interrupt left
                 if is_from_signal_handler(error):
                     raise
 
