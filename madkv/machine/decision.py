@@ -117,6 +117,8 @@ class Plan:
 
     source: Source
     queried: tuple[Address, ...]
+    awaits_members: bool = False
+    """Whether to wait first for connections from a cluster that still has a member at this address."""
 
 
 class Peer(Enum):
@@ -148,6 +150,10 @@ class Answer:
     """The address of the managers' leader, if the NODE knows one."""
     unrecorded: int = 0
     """The number of managers whose addresses the cluster does not know."""
+    machines: int = 0
+    """The number of machines that the NODE knows its cluster to have."""
+    is_starting: bool = False
+    """Whether a SILENT peer is a machine that has not started its nodes yet."""
 
 
 Answers = Mapping[Address, Answer]
@@ -196,7 +202,20 @@ def plan(request: Request, local: Local) -> Plan:
             raise Rejected(
                 f"there is no store in {local.root}: add --new to begin an empty one, or --join to join another"
             )
-    return Plan(_source(request, local), tuple(dict.fromkeys(queried)))
+    source = _source(request, local)
+    # No wait is needed with a new CA, because no existing replica or client would trust this store.
+    awaits_members = request.new and local.phase is Phase.EMPTY and not queried and source is not Source.NEW_CA
+    return Plan(source, tuple(dict.fromkeys(queried)), awaits_members)
+
+
+def may_be_outdated(request: Request, local: Local) -> bool:
+    """Return whether the directory may be a copy of the founder's, made before its --peers joined.
+
+    Such a copy is the sole voter of its groups, so it would serve old data without contacting any peer.
+    """
+    if local.phase is not Phase.MEMBER or local.record is None or request.alone:
+        return False
+    return local.record.is_founder and 1 + len(local.record.peers) < min(len(request.peers), 3)
 
 
 def seeds(request: Request, local: Local) -> tuple[Address, ...]:
@@ -220,7 +239,13 @@ def _source(request: Request, local: Local) -> Source:
     if request.insecure:
         return Source.NONE
     secret = request.invitation or request.shared_secret
+    is_member = local.phase is Phase.MEMBER
     if local.authority is not None and (had is not TLSMode.PROVIDED or request.secure or secret):
+        if is_member and had is TLSMode.OFF and not (request.secure or secret):
+            raise Rejected(
+                f"this store last ran without TLS, but has certificates in {tls}: pass --secure to use them. "
+                f"To keep TLS off, pass --insecure or delete {tls}"
+            )
         is_leftover = request.invitation is not None and _is_leftover_invitation(request, local)
         if secret is not None and secret.authority != local.authority and not is_leftover:
             what = "this invitation" if request.invitation else "--secret-file"
@@ -231,7 +256,6 @@ def _source(request: Request, local: Local) -> Source:
         return Source.EXISTING_CA
     if secret is not None:
         return Source.INVITATION if request.invitation else Source.SHARED_SECRET
-    is_member = local.phase is Phase.MEMBER
     follows = bool(request.peers or (request.join if is_member else seeds(request, local)))
     if request.secure:
         if follows and not (is_member and _is_leftover_join(request, local)):
@@ -245,7 +269,8 @@ def _source(request: Request, local: Local) -> Source:
         return Source.NONE
     if not follows:
         return Source.NEW_CA
-    if is_member or request.peers:
+    # The managers keep an advertised address out of a loopback store, but they never see the listen address.
+    if is_member or request.peers or is_loopback(request.advertised[0]):
         raise Rejected("other machines can reach this address: add a secret or --tls-ca for TLS, or --insecure")
     return Source.NONE  # Without credentials, the machine can only join a store that was started with --insecure.
 
@@ -356,6 +381,8 @@ def _decide_for_member(request: Request, local: Local, answers: Answers) -> Deci
                 f"this machine is not alone: {where} answers. If this machine and those that run are a majority, "
                 "start it without --alone, and `madkv remove` the lost ones. Otherwise stop the others first"
             )
+    if may_be_outdated(request, local) and (why := _why_not_resume(request, local, answers)):
+        return Decision(Action.WAIT, why)
     if local.is_inferred and source is Source.NONE and not request.insecure:
         # The directory alone does not show whether TLS was off or the certificates were lost, so check the peers.
         known = [answers[address].peer for address in local.record.peers.values()]
@@ -375,6 +402,22 @@ def _decide_for_member(request: Request, local: Local, answers: Answers) -> Deci
         return Decision(Action.WAIT, f"nothing answers at {_show(answers)}", STARTING_SECONDS_MAX)
     action = Action.FORCE_NEW_CLUSTER if request.alone else Action.RESUME
     return Decision(action, warning, is_join_confirmed=is_confirmed or is_leftover)
+
+
+def _why_not_resume(request: Request, local: Local, answers: Answers) -> str:
+    """Return why a founder must still wait for its --peers; empty if none of them has later data. Raises Rejected."""
+    assert local.record is not None
+    others = {address: answers[address] for address in request.peers if address != request.advertised}
+    for address, answer in others.items():
+        if answer.cluster == local.record.cluster and answer.machines > 1 + len(local.record.peers):
+            raise Rejected(
+                f"{local.root} is an outdated copy: {show_address(address)} knows of machines that joined after it was "
+                "made. Start this machine on an empty directory"
+            )
+    for address, answer in others.items():
+        if answer.peer in (Peer.SILENT, Peer.INCOMPATIBLE) and not answer.is_starting:
+            return f"{show_address(address)} does not answer, and may have later data. If it has left, fix --peers"
+    return ""
 
 
 def _other_store(local: Local, ours: str, theirs: str, otherwise: str = "") -> Rejected:

@@ -6,6 +6,7 @@ import attrs
 
 from madkv.addresses import Address, show_address, show_nodes
 from madkv.errors import MadKVError
+from madkv.levels import LATEST
 from madkv.limits import ATTEMPT_SECONDS_MAX
 from madkv.machine.peer_queries import Peers
 from madkv.node_id import parse_node
@@ -28,7 +29,9 @@ async def join(peers: Peers, leader: Address, disk: bytes, address: Address, *, 
 
     With `replaces`, the disk replaces any disk that is already registered at that address.
     """
-    fields = codec.fields(to="m", disk=disk, address=show_address(address), replaces=replaces or None)
+    fields = codec.fields(
+        to="m", disk=disk, address=show_address(address), replaces=replaces or None, known_level=LATEST
+    )
     response = await peers.call(leader, codec.JOIN, fields, 2 * ATTEMPT_SECONDS_MAX)
     return Joined(
         codec.take_answer_integer(response, b"replica"),

@@ -11,7 +11,7 @@ from madkv.local_addresses import LOOPBACK
 from madkv.machine.data_directory import DataDirectory, lost_node
 from madkv.machine.decision import Action, Request
 from madkv.machine.join import Joined
-from madkv.manager.cluster_state import ClusterState
+from madkv.manager.cluster_state import VOTERS_MAX, ClusterState
 from madkv.manager.tap import Manager
 from madkv.monitor.option import http_port
 from madkv.monitor.probes import process_not_ready
@@ -20,6 +20,7 @@ from madkv.node.options import Setup
 from madkv.node.process import Process
 from madkv.os_errors import explain
 from madkv.partitions import MANAGERS, group_name
+from madkv.raft.configuration import Configuration
 from madkv.rpc.mux import Mux
 from madkv.server.clustered import ClusteredServer
 from madkv.settings import Settings
@@ -28,6 +29,8 @@ from madkv.tls import TLSFiles
 
 POLL_SECONDS = 0.02
 """The poll interval while waiting for the nodes to become ready."""
+QUIET_SECONDS = 10.0
+"""How long a new store waits for its --peers before it logs that."""
 
 
 class Machine:
@@ -59,6 +62,9 @@ class Machine:
         settings = Settings(1, (request.advertised,)) if record.is_founder else None
         self.manager = self.create_manager(self._setup(MANAGERS), settings, None if joined is None else joined.first)
         self.manager.observe_state = self._state_observed
+        if request.peers:
+            for server in self.servers:
+                server.may_begin_serving = self._have_peers_joined
         self.nodes: list[Node] = [*self.servers, self.manager]
         """The nodes in start order. A server is first, as the port must be open before the manager bootstraps."""
         services: dict[bytes, Any] = {node.setup.group.encode(): node.client_factory for node in self.nodes}
@@ -110,6 +116,7 @@ class Machine:
 
         Raises OSError.
         """
+        warn_at = self._process.reactor.seconds() + QUIET_SECONDS
         while self._process.running:  # The stores may be closed once the process stops.
             if not process_not_ready([node.internals() for node in self.nodes]):
                 request = self.request
@@ -119,8 +126,23 @@ class Machine:
                 )
                 self._directory.end_join()
                 return True
+            if self.request.peers and self.file.record.is_founder and self._process.reactor.seconds() >= warn_at:
+                warn_at = float("inf")
+                self.log.warn("waiting: the store serves once all its --peers have joined, and a majority is running")
             await deferLater(self._process.reactor, POLL_SECONDS)
         return False
+
+    def _have_peers_joined(self, ready: Configuration) -> bool:
+        """Return whether the --peers have joined and vote, given the caught-up members of one partition.
+
+        Until then, the loss of the founder's disk would lose acknowledged writes, and the empty peers would bootstrap a
+        second store.
+        """
+        listed, manager = len(self.request.peers), self.manager.internals().replica
+        if manager is None or not manager.core.has_stable_configuration or len(ready.members) < listed:
+            return False
+        voters = min(listed if listed % 2 else listed - 1, VOTERS_MAX)
+        return min(len(ready.voters), len(manager.core.configuration.voters)) >= voters
 
     def _state_observed(self, state: ClusterState) -> None:
         """Record the peers' addresses. They change rarely, so a blocking write is acceptable."""

@@ -97,7 +97,7 @@ class Peers:
         if listed := status.get("empty_among"):
             return Answer(Peer.EMPTY, peers=tuple(parse_addresses(str(listed))))
         if "token" in status:
-            return Answer(Peer.SILENT, "it is starting")
+            return Answer(Peer.SILENT, "it is starting", is_starting=True)
         slots = {parse_node(name): slot["address"] for name, slot in status.get("nodes", {}).items()}
         managers = {node.replica or 0: at for node, at in slots.items() if node.partition is None}
         leader = managers.get(status.get("leader", -1))
@@ -111,6 +111,7 @@ class Peers:
             if leader
             else None,
             unrecorded=list(managers.values()).count(""),
+            machines=len(managers),
         )
 
 

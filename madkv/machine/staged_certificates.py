@@ -11,6 +11,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.threads import deferToThreadPool
 
 from madkv.errors import MadKVError
+from madkv.limits import REPLICAS_MAX
 from madkv.machine.decision import Request, Source
 from madkv.machine.enrol import redeem, release
 from madkv.machine.enrol_service import serve_enrolment
@@ -51,7 +52,9 @@ class StagedCertificates:
             make_authority(staging, request.shared_secret.text if request.shared_secret else None)
         temporary = MachineCertificates(staging, self._hosts)
         # Peers accept only node certificates, but this machine may not have a replica number yet.
-        temporary.certify(["m"])
+        # Replicas that still expect a member at this address check for its number before they identify themselves.
+        former = [f"m.{number}" for number in range(REPLICAS_MAX)] if request.new else []
+        temporary.certify(["m", *former])
         return temporary.files
 
     async def discard(self) -> None:

@@ -16,7 +16,20 @@ from twisted.logger import Logger
 from madkv.errors import InvalidArgument, MadKVError, Rejected, Removed
 from madkv.limits import RETRY_SECONDS_MAX
 from madkv.machine.data_directory import DataDirectory, node_names
-from madkv.machine.decision import Action, Answers, Decision, Local, Peer, Phase, Request, Source, decide, plan, seeds
+from madkv.machine.decision import (
+    Action,
+    Answers,
+    Decision,
+    Local,
+    Peer,
+    Phase,
+    Request,
+    Source,
+    decide,
+    may_be_outdated,
+    plan,
+    seeds,
+)
 from madkv.machine.join import Joined, join, publish_separate_managers
 from madkv.machine.machine import Machine
 from madkv.machine.peer_queries import Peers, StartupPort
@@ -88,11 +101,10 @@ class Startup:
             port.listen(bind, number, None)  # Fail early if a port is in use.
             await port.close()
         peers = Peers(reactor, await self._credentials(), port.token)
-        if local.phase is not Phase.MEMBER:
+        if local.phase is not Phase.MEMBER or may_be_outdated(request, local):
             port.listen(request.bind, request.port, peers.tls)
-            if request.new and not planned.queried and self._source in (Source.NONE, Source.PROVIDED):
-                # No wait is needed with a new CA, because no existing replica or client would trust this store.
-                await deferLater(reactor, GRACE_SECONDS)
+        if planned.awaits_members:
+            await deferLater(reactor, GRACE_SECONDS)
         began, logged = reactor.seconds(), dict[str, float]()
         while True:
             port.empty_among = request.peers if local.phase is Phase.EMPTY else ()

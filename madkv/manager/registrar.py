@@ -22,7 +22,8 @@ from madkv.addresses import (
     show_address,
     show_nodes,
 )
-from madkv.errors import Busy, InvalidArgument, Rejected, shown
+from madkv.errors import Busy, InvalidArgument, NotLeader, Rejected, shown
+from madkv.levels import LATEST
 from madkv.limits import REPLICAS_MAX
 from madkv.manager.address_order import SLOW, Place, Probe, check_order
 from madkv.manager.bootstrap import IntroduceRequest, IntroduceResponse
@@ -134,6 +135,8 @@ class Registrar:
     """Called when a machine has joined or left."""
     _own_address: Address | None = None
     """This manager's client address, if it shares one with the servers on its machine."""
+    _outdated: Callable[[str], None] = lambda why: None
+    """Called with the evidence that this manager runs on an outdated copy of its directory."""
     _found: dict[tuple[int, Place], Address] = attrs.field(init=False, factory=dict)
     """Servers that respond at their --servers address but not at their address in the map, keyed by the map's epoch and
     the server's place.
@@ -177,6 +180,13 @@ class Registrar:
             )
         state.check_disk(register.disk)
         place = partition, _ = register.partition, register.replica
+        if request.cluster and request.address is not None and place not in state.addresses.keys() | state.left:
+            # A machine gets data only after its admission is committed, so this manager has lost committed entries.
+            # The server must try the other managers, rather than take a refusal as final.
+            why = f"it was made before the machine at {show_address(request.address)} joined"
+            if state.votes(MANAGERS) == 1:
+                self._outdated(why)
+            raise NotLeader(f"the directory of m.{self._member.replica} is an outdated copy: {why}")
         learns_peers = not register.ports and bool(request.p2p_port)  # it learns its peers' addresses from the managers
         if partition in state.first_configurations:  # once the group has started, its ports may change
             known = state.slots.get(place)
@@ -342,18 +352,26 @@ class Registrar:
             raise InvalidArgument(f"{name} has {size} replicas: name one of them, such as {name}.1")
         return partition, node.replica or 0
 
-    async def join(self, join: Join, check: Callable[[str], None], *, replaces: bool = False) -> bytes:
+    async def join(
+        self, join: Join, check: Callable[[str], None], *, replaces: bool = False, known_level: int = LATEST
+    ) -> bytes:
         """Add a machine, and return the response fields. The machine's port must already accept connections, although
         no node responds on it yet.
 
         `check` receives the name that the machine's manager will have, and raises Rejected if the machine's certificate
-        does not match. With `replaces`, any other disk at the same address is assumed to be lost.
+        does not match. With `replaces`, any other disk at the same address is assumed to be lost. `known_level` is the
+        highest format level that the machine supports.
 
         Raises Rejected, NotLeader, Busy, Interrupted.
         """
         await self._require_level(SINCE[Join], "adding a machine")
         await self._read_barrier()
         state = self._founded()
+        if known_level < state.level:
+            raise Rejected(
+                f"this store has format level {state.level}, but the joining machine's version of MadKV knows levels "
+                f"up to {known_level}: upgrade it"
+            )
         for place, address in state.addresses.items():
             if address[0] in WILDCARDS or (is_loopback(address[0]) and not is_loopback(join.address[0])):
                 raise Rejected(

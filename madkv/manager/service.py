@@ -12,7 +12,7 @@ from madkv.histogram import Histogram
 from madkv.manager.registrar import RegisterRequest, Registrar
 from madkv.raft.configuration import DISK_ID_BYTES
 from madkv.rpc.server import RPCServerFactory, RPCServerProtocol
-from madkv.state.operations import Join, Remove
+from madkv.state.operations import SINCE, Join, Remove
 from madkv.tls import check_claim, check_joining
 from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field
@@ -66,8 +66,11 @@ class ManagerProtocol(RPCServerProtocol):
 
     async def _join(self, box: Box) -> bytes:
         join = Join(_disk_in(box), parse_address(take_text(box, b"address")))
+        # Release 846bc90, which introduced Join, does not send its level.
+        known_level = codec.take_integer(box, b"known_level") if b"known_level" in box else SINCE[Join]
+        check = partial(self._check, "machine", check_joining)
         return await self._registrar.join(
-            join, partial(self._check, "machine", check_joining), replaces=box.get(b"replaces") == b"True"
+            join, check, replaces=box.get(b"replaces") == b"True", known_level=known_level
         )
 
     async def _remove(self, box: Box) -> bytes:

@@ -182,6 +182,7 @@ class Manager(Node):
             self.setup.backer,
             self._reconcile_soon,
             self._settings.servers[0] if self._settings and self.client_factory is None else None,
+            self.clone_guard.exit,
         )
         self._next_reconcile = self.reactor.callLater(0, self._reconcile)
 

@@ -9,6 +9,8 @@ from madkv.node_id import NodeId, parse_node
 from madkv.raft.bounds import ELECTION_TICKS, SLOW_TICKS_MAX
 from madkv.replica.interfaces import TICK_SECONDS
 
+_STARTING = "it is starting, and waits for other nodes"
+
 
 def unhealthy(internals: NodeInternals) -> list[str]:
     """Return the reasons why the process itself is unhealthy.
@@ -25,15 +27,15 @@ def unhealthy(internals: NodeInternals) -> list[str]:
 def not_ready(internals: NodeInternals) -> list[str]:
     """Return the reasons why this node is not ready to serve clients."""
     if internals.replica is None:
-        return ["it is starting, and waits for other nodes"]
+        return [_STARTING]
     core, status = internals.replica.core, internals.service.status()
     reasons = unhealthy(internals)
     if core.leader is None:
         reasons.append("it knows no leader of its group")
     elif core.led_term is None and core.elapsed >= ELECTION_TICKS:
         reasons.append(f"it has not heard of its leader for {core.elapsed * TICK_SECONDS:.1f} s")
-    if not core.is_voter and not status.get("standby"):
-        reasons.append("its disk has no vote yet: it is catching up")
+    if lacks_vote := _lacks_vote(internals):
+        reasons += lacks_vote
     elif (lag := core.lag_entries) > READY_LAG_ENTRIES_MAX:
         reasons.append(f"it is {lag:,} entries behind: it is catching up")
     if "ranges" in status and not status["ranges"]:
@@ -41,6 +43,17 @@ def not_ready(internals: NodeInternals) -> list[str]:
     if waiting := status.get("waiting"):
         reasons.append(f"the cluster is waiting {waiting.removeprefix('waiting ')}")
     return reasons
+
+
+def _lacks_vote(internals: NodeInternals) -> list[str]:
+    """Return a reason if the node should vote, but its group could not yet rely on it after another failure."""
+    if internals.replica is None:
+        return [_STARTING]
+    core = internals.replica.core
+    # A joint configuration also needs a majority of the old voters, to which an entering voter does not belong.
+    if (core.is_voter and core.member not in core.configuration.entering) or internals.service.status().get("standby"):
+        return []
+    return ["its disk has no vote yet: it is catching up"]
 
 
 def process_unhealthy(nodes: Sequence[NodeInternals]) -> list[str]:
@@ -51,12 +64,15 @@ def process_unhealthy(nodes: Sequence[NodeInternals]) -> list[str]:
 def process_not_ready(nodes: Sequence[NodeInternals]) -> list[str]:
     """Return the reasons why a process is not ready. A machine is ready once all of its servers are.
 
-    Its manager only has to be healthy, because servers keep serving while the managers have no leader.
+    Its manager needs no leader, because servers keep serving without one. It does need its vote, or replacing one ready
+    machine after another would destroy the managers' majority.
     """
     first, *others = nodes
-    reasons = _of_each(
-        nodes, lambda node: (unhealthy if node is not first and _id(node).group == "m" else not_ready)(node)
-    )
+
+    def reasons_of(node: NodeInternals) -> list[str]:
+        return unhealthy(node) + _lacks_vote(node) if node is not first and _id(node).group == "m" else not_ready(node)
+
+    reasons = _of_each(nodes, reasons_of)
     running = {_id(node).place for node in nodes}
     for node in others:
         for slot in map(parse_node, node.service.status().get("nodes", ())):

@@ -1,13 +1,14 @@
 """Keeps a clone, which is a process on a copy of a machine's directory, from acting as that machine.
 
 Both have the same disk id, so they could vote twice in a term, and the copy lacks entries that the original has
-acknowledged. A node of a machine concludes that it is a clone in three cases:
+acknowledged. A node of a machine concludes that it is a clone in four cases:
 
 * It has a new address, and another process with its disk id responds at the previous one. It checks this before it
   talks to any peer, so older versions are protected too.
 * A peer is connected to an older process with its disk id (`Link.rival_of`).
 * The leader finds that it has lost acknowledged entries, and it either has a new address or has already encountered
   another process with its disk id. This catches a copy that starts while the original is down.
+* It is the sole voting manager, and a machine that it never admitted registers with this cluster's data.
 
 The clone then writes the COPY file and exits. Without that file, a supervisor would keep restarting the clone, and one
 restart would eventually succeed while the original was briefly down.

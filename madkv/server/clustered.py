@@ -80,6 +80,8 @@ class ClusteredServer(Node):
         service.may_announce_map = self._may_announce_map
         self._removed_at: float | None = None  # when it learnt that its machine was removed
         self._is_known = False  # whether a manager has accepted this server since the process started
+        self.may_begin_serving: Callable[[Configuration], bool] = lambda ready: True
+        """Whether a new group may take its first ranges, given its voters and its caught-up standbys."""
 
     # --- Lifecycle ----------------------------------------------------------------------------------------------------
 
@@ -247,7 +249,9 @@ class ClusteredServer(Node):
                     self._update_ownership(is_current=True)
 
             host.replica.read(b"", on_read)
-        elif self._owned().epoch or host.level.is_initialised(self._update_ownership):
+        elif self._owned().epoch or (
+            host.level.is_initialised(self._update_ownership) and self.may_begin_serving(self._reported)
+        ):
             host.replica.propose(Own(assignment.ownership), lambda outcome: None)
 
     def _update_group(self) -> None:
@@ -267,7 +271,8 @@ class ClusteredServer(Node):
         # Poll frequently while a learner awaits promotion, or while the managers do not yet know that it has caught up
         # or been promoted. The learner then falls only slightly behind between polls.
         is_known = host.replica.core.configuration == self._reported
-        self._registration.hurry = bool(stepped or assignment.missed) or not is_known
+        is_held = not self._owned().epoch and not self.may_begin_serving(self._reported)
+        self._registration.hurry = bool(stepped or assignment.missed) or not is_known or is_held
 
     # --- Status -------------------------------------------------------------------------------------------------------
 

@@ -360,10 +360,12 @@ class Join(amp.Command):
     already accept connections at that address, but must not respond on them yet. The response contains the replica
     number of its nodes, the number of partitions, and the managers' initial configuration, encoded as in
     `madkv.raft.configuration`. With `replaces`, the disk takes the place of a lost one at the same address.
+    `known_level` is the highest format level that the machine supports, by default 4.
     """
 
     arguments, response, errors = _call(
-        "disk, address, replaces: Boolean? -> cluster, replica: Integer, partitions: Integer, first",
+        "disk, address, replaces: Boolean?, known_level: Integer? "
+        "-> cluster, replica: Integer, partitions: Integer, first",
         errors.Rejected,
         errors.Removed,
     )

@@ -80,6 +80,7 @@ PLANS: Table = [
     ({"ca": "yes", "option": "used-invitation", "directory": "joining joined forcing"}, "EXISTING_CA"),
     ({"ca": "yes", "option": INVITATIONS, "directory": "old", "mode": "join"}, "EXISTING_CA"),
     ({"ca": "yes", "option": "foreign-invitation used-invitation foreign-secret"}, "is for another CA"),
+    ({"ca": "yes", "option": "none", "had": "off", "directory": MEMBERS}, "last ran without TLS"),
     ({"ca": "yes", "option": "none", "had": "provided"}, "--tls-key are missing"),
     ({"ca": "yes"}, "EXISTING_CA"),
     # The directory has no CA.
@@ -106,6 +107,7 @@ DECISIONS: Table = [
     ({"directory": "single", "mode": "plain new"}, "RESUME"),
     ({"directory": MEMBERS, "answer": "successor"}, "has forced the new cluster"),
     ({"mode": "alone", "answer": "starting leaderless ours"}, "this machine is not alone"),
+    ({"directory": "single", "mode": PEERS, "answer": "silent incompatible"}, "WAIT"),
     ({"directory": "old", "option": "none", "answer": "incompatible"}, "the other machines of this store use TLS"),
     ({"mode": "alone"}, "FORCE_NEW_CLUSTER"),
     ({"directory": "joined old", "mode": "join", "option": "none insecure"}, "RESUME"),
@@ -207,3 +209,36 @@ def test_only_the_first_peer_bootstraps_and_only_if_all_others_are_empty(own: Ad
         clusters = {answer.cluster for answer in answers.values()} - {""}
         assert (action is Action.BOOTSTRAP) == (own == EARLIER and names == ("empty", "empty")), names
         assert (action is Action.JOIN) == (len(clusters) == 1 and any(each.leader for each in answers.values())), names
+
+
+@pytest.mark.parametrize("option", ["none", "insecure", "secure", "files", "secret"])
+@pytest.mark.parametrize("authority", [None, b"our CA"])
+def test_new_waits_for_old_members_unless_its_ca_is_new(option: str, authority: bytes | None) -> None:
+    request = Request(OWN, OWN, new=True, **OPTIONS[option])  # type: ignore[arg-type]
+    is_ca_new = authority is None and option in ("none", "secure")
+    assert plan(request, Local("data", authority=authority)).awaits_members is not is_ca_new
+
+
+@pytest.mark.parametrize("directory", ["empty", "joining"])
+def test_a_listen_address_does_not_expose_a_loopback_store(directory: str) -> None:
+    request = Request(LOOPBACK, LOOPBACK, listen=("0.0.0.0", 1), join=(("127.0.0.1", 2),))
+    with pytest.raises(Rejected, match="other machines can reach this address"):
+        plan(request, DIRECTORIES[directory])
+    assert plan(attrs.evolve(request, insecure=True), DIRECTORIES[directory]).source.name == "NONE"
+
+
+@pytest.mark.parametrize("known", [{}, {1: PEER}])
+def test_a_founder_that_may_be_the_sole_voter_first_asks_its_peers(known: dict[int, Address]) -> None:
+    request = Request(OWN, OWN, peers=(OWN, PEER, STRANGER), insecure=True)
+
+    def action_of(answer: Answer, peers: dict[int, Address] = known) -> Action:
+        local = Local("data", Phase.MEMBER, attrs.evolve(FOUNDER, peers=peers))
+        return decide(request, local, {OWN: ANSWERS["silent"], PEER: ANSWERS["empty"], STRANGER: answer}).action
+
+    assert action_of(ANSWERS["silent"]) is action_of(ANSWERS["incompatible"]) is Action.WAIT
+    assert action_of(ANSWERS["silent"], {1: PEER, 2: STRANGER}) is Action.RESUME
+    joining = Answer(Peer.SILENT, is_starting=True)
+    for answer in (ANSWERS["empty"], joining, Answer(Peer.NODE, cluster="ours", machines=1 + len(known))):
+        assert action_of(answer) is Action.RESUME
+    with pytest.raises(Rejected, match="is an outdated copy"):
+        action_of(Answer(Peer.NODE, cluster="ours", machines=3))

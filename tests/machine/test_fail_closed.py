@@ -96,10 +96,16 @@ def test_one_command_line_bootstraps_once_and_replaces_lost_disks(
 
 
 @pytest.mark.full
-def test_new_is_refused_where_a_store_still_has_a_machine(tmp_path: Path) -> None:
-    with StoreProcess(tmp_path / "0") as first, StoreProcess(tmp_path / "1", "--join", first.address) as second:
+@pytest.mark.parametrize("has_tls", [False, True])
+def test_new_is_refused_where_a_store_still_has_a_machine(tmp_path: Path, has_tls: bool) -> None:
+    (tmp_path / "secret").write_text("0123456789abcdef" * 2)
+    tls = ("--secret-file", str(tmp_path / "secret")) if has_tls else ()
+    with (
+        StoreProcess(tmp_path / "0", *tls) as first,
+        StoreProcess(tmp_path / "1", "--join", first.address, *tls) as second,
+    ):
         second.stop()
-        line = madkv_refusal(1, "start", second.address, "--new", "--dir", tmp_path / "empty")
+        line = madkv_refusal(1, "start", second.address, "--new", "--dir", tmp_path / "empty", *tls)
         assert f"cluster {first.cluster} has a machine at this address" in line
         assert not (tmp_path / "empty").exists()
 

@@ -205,6 +205,13 @@ class JoinRequestTest(SynchronousTestCase):
             self.assertEqual(answer[b"cluster"].decode(), self.manager.machine.cluster)
             self.assertEqual(Configuration.decode(answer[b"first"]), Configuration(frozenset([ME])))
 
+    def test_a_machine_must_know_the_format_level(self) -> None:
+        self.manager.apply(RaiseLevel(5))
+        self.assertRegex(self.refusal(1), "has format level 5, but .* up to 4: upgrade it")
+        self.assertEqual(self.manager.machine.epoch, 1)
+        fields = codec.fields(disk=disk("kv1"), address="10.0.0.1:3777", known_level=5)
+        self.assertEqual(self.manager.client.call(codec.JOIN, fields)[b"replica"], b"1")
+
     def test_a_joining_machine_must_be_reachable(self) -> None:
         self.assertEqual(self.refusal(3), "m.0 cannot reach it at 10.0.0.3:3777: nobody is there")
         self.manager.answering[at(3)] = 0, 0

@@ -8,6 +8,7 @@ from madkv.limits import READY_LAG_ENTRIES_MAX
 from madkv.monitor.daemon import NodeInternals
 from madkv.monitor.probes import not_ready, probe_body, process_not_ready, unhealthy
 from madkv.raft.bounds import ELECTION_TICKS, SLOW_TICKS_MAX
+from madkv.raft.configuration import Configuration
 from madkv.server.service import ServerFactory
 from tests.replica.stepped import ELECTION_TICKS_MAX, Machine, ReplicaTestCase, put
 
@@ -113,3 +114,19 @@ class ProbesTest(ReplicaTestCase):
             ["s1.1: it is starting, and waits for other nodes"],
         )
         self.assertEqual(process_not_ready([manager]), [], "a separate manager hosts no servers")
+
+    def test_a_machine_needs_the_vote_of_its_manager(self) -> None:
+        group = self.make(3)
+        group.elect(0)
+        group.tick(2)
+        server, replica = self.internals(group.machines[0]), group.machines[1].replica
+        status: dict[str, Any] = {}
+        manager = NodeInternals(ServerFactory(Clock(), replica, b"m.0", b"", lambda: status), replica)
+        self.assertEqual(process_not_ready([server, manager]), [])
+        own, voters = frozenset([replica.core.member]), replica.core.configuration.voters
+        learning = Configuration(voters - own, own)
+        for configuration in (learning.enter_joint(voters), learning):
+            replica.core.configuration, replica.core.is_voter = configuration, own <= configuration.voters
+            self.assertEqual(process_not_ready([server, manager]), ["m.0: its disk has no vote yet: it is catching up"])
+        status["standby"] = True
+        self.assertEqual(process_not_ready([server, manager]), [])

@@ -85,27 +85,34 @@ class Machine:
             0, self.number, PORT, PORT, address=show_address(self.address), seeds=seeds, moved_from=moved_from
         )
         settings = None if self.number else Settings(1, (self.address,))
-        self.nodes = [
+        nodes = [
             ClusteredServer(setup, [self.address, *seeds], reactor),
             Manager(attrs.evolve(setup, partition=MANAGERS), settings, reactor, self.first),
         ]
-        self.store.retired += self.nodes
-        groups = {node.setup.group.encode(): node for node in self.nodes}
+        groups = {node.setup.group.encode(): node for node in nodes}
         services = {group: node.client_factory for group, node in groups.items()}
         mux = Mux(reactor, services, {group: node.peer_service for group, node in groups.items()})
-        for node, factory in zip(self.nodes, (mux, None), strict=True):
-            self._wire(node, factory)
-        for node in self.nodes:
-            reactor.run(node.startService)
+        nodes[0].client_factory, nodes[1].client_factory = mux, None
+        self.host(nodes)
 
-    def _wire(self, node: Any, factory: Mux | None) -> None:
+    def host(self, nodes: list[Any]) -> None:
+        """Start these nodes on fake stores."""
+        assert self.reactor is not None
+        self.nodes = nodes
+        self.store.retired += nodes
+        for node in nodes:
+            self._wire(node)
+        for node in nodes:
+            self.reactor.run(node.startService)
+
+    def _wire(self, node: Any) -> None:
         directory = self.directories[node.setup.partition]
 
         def open_dependencies(first: Configuration) -> Dependencies:
             storage = FakeStorage(directory.disk, first)
             return Dependencies(storage, OverlaidPairs(storage), InlineDisk(), self.store.world.rng.randrange, Tuning())
 
-        node.process, node.client_factory = self, factory
+        node.process = self
         node.open_directory, node.open_dependencies = lambda: directory, open_dependencies
 
     def kill(self) -> None:
@@ -155,14 +162,18 @@ class Store:
         self.internet = Internet(self.world)
         self.retired: list[Node] = []  # garbage-collecting them would run their coroutines
         self.machines = [Machine(self, each, f"10.0.0.{each + 1}", f"kv{each}" * named) for each in range(count)]
+        if not count:
+            return
         founder, *others = self.machines
         founder.start()
         self.until(lambda: bool(founder.hosts[1:]) and founder.hosts[0].fsm.ownership.epoch > 0)
         for machine in others:
-            self._join(machine, founder)
-        self.until_healthy()
+            self.join(machine, founder)
+        if others:
+            self.until_healthy()
 
-    def _join(self, machine: Machine, founder: Machine) -> None:
+    def join(self, machine: Machine, founder: Machine) -> None:
+        """Have the founder admit a machine, and start it."""
         self.internet.names[machine.name] = machine.ip
         silent = Reactor(self.internet, machine.ip, LocalClock(self.world, lambda: None), lambda: None)
         silent.listenTCP(PORT, Factory.forProtocol(Protocol))

@@ -164,7 +164,8 @@ class GrowthSimulation(ClusterSimulation):
         while True:
             where = self._manager_at(at)
             try:
-                answer = await operator._ask(where, codec.JOIN, codec.fields(disk=disk, address=f"{host}:{API_PORT}"))
+                fields = codec.fields(disk=disk, address=f"{host}:{API_PORT}", known_level=LATEST)
+                answer = await operator._ask(where, codec.JOIN, fields)
                 break
             except Rejected as error:
                 if "`madkv remove " in str(error):

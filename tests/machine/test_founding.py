@@ -1,0 +1,58 @@
+"""The founder of a store, which is its sole voter until other machines join, on the simulator's reactor."""
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from madkv.machine import machine
+from madkv.machine.data_directory import DataDirectory
+from madkv.machine.decision import Action, Request
+from madkv.storage.machine_record import MachineRecord, RecordFile, TLSMode
+from tests.node.simulated_machines import PORT, Machine, Store
+from tools.sim.reactor import Reactor
+from tools.sim.world import LocalClock
+
+
+def join(store: Store, number: int) -> None:
+    store.machines.append(Machine(store, number, f"10.0.0.{number + 1}"))
+    store.join(store.machines[-1], store.machines[0])
+
+
+@pytest.mark.parametrize(("count", "voters"), [(1, 1), (2, 1), (3, 3), (4, 3)])
+def test_a_new_store_owns_no_keys_until_its_peers_have_joined(tmp_path: Path, count: int, voters: int) -> None:
+    store = Store(tmp_path, 0)
+    founder: Any = Machine(store, 0, "10.0.0.1")
+    store.machines.append(founder)
+    founder.reactor = Reactor(store.internet, founder.ip, LocalClock(store.world, lambda: None), lambda: None)
+    peers = tuple((f"10.0.0.{number + 1}", PORT) for number in range(count))
+    request = Request(founder.address, founder.address, founder.ip, peers=peers)
+    file = RecordFile(None, MachineRecord(founder.address, TLSMode.OFF))
+    nodes = machine.Machine(founder, DataDirectory(founder.root), file, request, Action.BOOTSTRAP, None, None).nodes
+    founder.host(nodes)
+    for number in range(1, count):
+        store.run(5)
+        assert not founder.hosts[0].fsm.ownership.ranges
+        join(store, number)
+    store.until(lambda: bool(founder.hosts[1:] and founder.hosts[0].fsm.ownership.ranges))
+    assert [len(host.replica.core.configuration.voters) for host in founder.hosts] == [voters, voters]
+
+
+def test_a_copy_from_before_the_others_joined_exits_and_they_do_not(tmp_path: Path) -> None:
+    store = Store(tmp_path, 1)
+    founder = store.machines[0]
+    early = founder.clone("10.0.1.1")
+    for number in (1, 2):
+        join(store, number)
+    store.until_healthy()
+    for each in store.machines:
+        each.kill()
+    early.ip = founder.ip
+    early.start()
+    store.run(2)
+    for each in store.machines[1:]:
+        each.start()
+        store.run(5)
+    assert [each.exit_message for each in store.machines[1:]] == ["", ""]
+    assert "it was made before the machine at 10.0.0.2:3777 joined" in early.exit_message
+    store.until_healthy(founder)
