@@ -128,7 +128,7 @@ def test_a_history_can_be_checked_again(server: ServerProcess, tmp_path: Path) -
     changed = fuzz("--check-only", f"history={path}")
     assert (changed.returncode, changed.stdout.splitlines()[-1]) == (1, FAILED)
     assert f"HTML report: {path.with_suffix('.html')}" in changed.stdout
-    assert "Answers that no order of the calls explains" in path.with_suffix(".html").read_text()
+    assert "A history that is not linearizable" in path.with_suffix(".html").read_text()
     path.write_text("{}")
     strange = fuzz("--check-only", f"history={path}")
     assert (strange.returncode, strange.stdout.splitlines()[-1]) == (1, FAILED)

@@ -171,7 +171,9 @@ class MachineSimulation:
         first.loops, second.loops = first.loops[:2], [second.loops[0], self._ledger]
         self._loops = [*first.loops, *second.loops]
         if not self._has_peers:
-            self._remove_lost(Peers(Reactor(self.internet, "10.4.0.1", LocalClock(world, bool), bool), None, ""))
+            self._remove_lost(
+                Peers(Reactor(self.internet, "10.4.0.1", LocalClock(world, lambda: None), lambda: None), None, "")
+            )
 
     def _call(self, count: int) -> None:
         for loop in self._loops:
