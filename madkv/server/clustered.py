@@ -131,7 +131,7 @@ class ClusteredServer(Node):
         self._service.since_leader_contact = lambda: host.replica.core.elapsed * TICK_SECONDS
         assert isinstance(host.fsm, StateMachine)
         others = OtherPartitions(self.driver(), self._known_managers)
-        self._recovery = Recovery(self.reactor, host.replica, host.fsm.prepared, self.setup.partition, others)
+        self._recovery = Recovery(self.reactor, host.replica, self._service.lock_waits, self.setup.partition, others)
         self._service.backups = Backups(self.reactor, host, self._owned, self._service.lock_waits, deferToThread)
         self._service.transfer_leader = host.transfer_leader
         self._service.raise_level, host.level.following = host.level.raise_to, self._skipped_tokens

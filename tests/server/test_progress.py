@@ -9,6 +9,8 @@ from madkv.errors import Busy, InvalidArgument
 from madkv.limits import PREPARE_RANGES_MAX, TURN_RENEWED_SECONDS_MAX, TURN_SECONDS_MAX
 from madkv.server.service import ServerFactory
 from madkv.server.txn.lock_waits import POLL_SECONDS, STALLED_SECONDS, WAIT_SECONDS
+from madkv.server.txn.recovery import POLL_SECONDS as RECOVERY_POLL_SECONDS
+from madkv.server.txn.recovery import Recovery
 from madkv.storage.memory import MemoryStore
 from madkv.wire import codec
 from madkv.wire.boxes import blob, field
@@ -26,6 +28,7 @@ from madkv.wire.two_phase import (
     encode_steps,
 )
 from madkv.wire.writes import COMMIT, GRANT, PREPARE, PUT, REVOKE, TRANSACT, encode_writes, turns_field
+from tests.server.test_recovery import Others
 from tools.fixtures.connections import Client
 from tools.fixtures.replicas import started_replica
 
@@ -211,6 +214,39 @@ class ProgressTest(SynchronousTestCase):
         self.assertEqual(self.one.answers(), [])
         self.wait(POLL_SECONDS)
         self.assertEqual(self.one.outcomes(), [None])
+
+    def turn_delay(self, *, writes: bool) -> float:
+        """Request a turn for a wide range, and return how long it takes to be granted."""
+        began, granted = self.clock.seconds(), list[bool]()
+        while True not in granted:
+            self.factory.turn_queue.request((self, 1), {(b"a", b"z"): writes}, granted.append)
+            answers = len(granted)
+            while True not in granted and len(granted) == answers:
+                self.wait(POLL_SECONDS)
+        self.factory.turn_queue.release((self, 1), is_used=True)
+        return self.clock.seconds() - began
+
+    def prepare_many(self) -> None:
+        for number in range(1, 13):
+            self.assertIsNone(self.prepare(number, Checks(), b"k%d" % number))
+
+    def test_a_writing_turn_waits_once_for_all_stalled_transactions(self) -> None:
+        self.prepare_many()
+        self.assertEqual(self.turn_delay(writes=True), STALLED_SECONDS)
+
+    def test_a_reading_turn_waits_once_for_all_stalled_transactions(self) -> None:
+        self.prepare_many()
+        self.assertEqual(self.turn_delay(writes=False), POLL_SECONDS)
+
+    def test_a_turn_does_not_wait_for_transactions_that_stalled_before_it(self) -> None:
+        unreachable: Any = Others()
+        recovery = Recovery(self.clock, self.replica, self.factory.lock_waits, 0, unreachable)
+        self.addCleanup(lambda: self.successResultOf(recovery.stop()))
+        self.prepare_many()
+        self.wait(RECOVERY_POLL_SECONDS + STALLED_SECONDS)
+        self.assertEqual(self.turn_delay(writes=True), 0)
+        self.prepare(99, Checks(), b"recent")
+        self.assertEqual(self.turn_delay(writes=True), STALLED_SECONDS)
 
     def test_only_a_turn_that_writes_refuses_readers(self) -> None:
         self.one.take_turn(b"k")

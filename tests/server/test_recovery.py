@@ -7,6 +7,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock
 
 from madkv.errors import Interrupted
+from madkv.server.txn.lock_waits import LockWaits
 from madkv.server.txn.recovery import COMMIT_RECORD_SECONDS, POLL_SECONDS, Recovery
 from madkv.state.operations import OpenSession
 from madkv.storage.memory import MemoryStore
@@ -49,7 +50,9 @@ class Group:
         self.replica: Any = started_replica(self.store, self.clock)
         self.prepared = self.replica.state_machine.prepared
         self.others = Others()
-        self.recovery = Recovery(self.clock, self.replica, self.prepared, 3, self.others)  # type: ignore[arg-type]
+        locks = LockWaits(self.clock)
+        locks.attach(self.replica.state_machine)
+        self.recovery = Recovery(self.clock, self.replica, locks, 3, self.others)  # type: ignore[arg-type]
         self.session = self.done(OpenSession(b"c" * 16))
         self.number = 0
 

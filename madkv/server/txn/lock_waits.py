@@ -33,9 +33,9 @@ WAIT_SECONDS = 1.0
 POLL_SECONDS = 0.25
 """The interval at which waiting requests check their deadline."""
 STALLED_SECONDS = 3.0
-"""How long requests wait for a transaction before it counts as stalled. Recovery resolves an abandoned transaction
-sooner than this, so the coordinator of a stalled one is probably down. The waiters' claims then lapse, so that their
-other keys remain usable.
+"""How long after the leader first saw a transaction it counts as stalled. Recovery resolves an abandoned transaction
+sooner than this, so the coordinator of a stalled one is probably down. Turns then ignore it and its waiters' claims
+lapse, so that other keys remain usable.
 """
 STARVATION_WAITS = 1
 """The number of transactions that a read waits for before it claims its keys."""
@@ -69,8 +69,6 @@ def check_free(prepared: PreparedTransactions, *ranges: Range) -> None:
 class _Waiters:
     """The requests waiting for one transaction to be resolved."""
 
-    since: float
-    """When the first of them started waiting."""
     retry: list[Callable[[], None]] = attrs.Factory(list)
     turns: list[Callable[[], None]] = attrs.Factory(list)
     """The callbacks of turns. They run last, because a turn must see the effect of the requests ahead of it."""
@@ -91,6 +89,7 @@ class LockWaits:
         self.resolver = Resolver(clock)
         self._machine: StateMachine | None = None
         self._waiters: dict[TransactionId, _Waiters] = {}
+        self._first_seen: dict[TransactionId, float] = {}
 
     def attach(self, machine: FSM) -> None:
         """Track the prepared transactions of this state machine."""
@@ -141,7 +140,8 @@ class LockWaits:
             # A snapshot removes transactions without resolving them.
             prepared = self.prepared.transactions
             self._waiters = {each: its for each, its in self._waiters.items() if its.timer or each in prepared}
-            self._waiters[transaction] = _Waiters(self._clock.seconds())
+            self._waiters[transaction] = _Waiters()
+            self.observe()
         return self._waiters[transaction]
 
     def _poll(self, transaction: TransactionId) -> None:
@@ -167,9 +167,20 @@ class LockWaits:
         for retry in requests + turns:
             retry()
 
+    def observe(self, leads: bool = True) -> None:
+        """Start the stall timeouts of all new prepared transactions, and drop those of resolved ones.
+
+        They start together, or a turn would sit them out one by one. Lock waits and recovery's poll call this, so an
+        uncontended PREPARE pays nothing. A follower keeps no timeouts: as leader, it would need time for recovery.
+        """
+        now, seen = self._clock.seconds(), self._first_seen
+        self._first_seen = {each: seen.get(each, now) for each in self.prepared.transactions} if leads else {}
+
     def _is_stalled(self, transaction: TransactionId, seconds: float = STALLED_SECONDS) -> bool:
-        """Return whether a transaction is stalled. The first call starts the timeout."""
-        return self._clock.seconds() - self._waiters_of(transaction).since >= seconds
+        """Return whether this leader first saw a prepared transaction at least `seconds` ago."""
+        if transaction not in self._first_seen:
+            self.observe()
+        return self._clock.seconds() - self._first_seen[transaction] >= seconds
 
     # --- Locks and claims ---------------------------------------------------------------------------------------------
 

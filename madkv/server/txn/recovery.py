@@ -22,8 +22,9 @@ from madkv.errors import MadKVError
 from madkv.limits import SETTLE_STEPS_MAX
 from madkv.replica.proposals import result_of
 from madkv.replica.replica import Replica
+from madkv.server.txn.lock_waits import LockWaits
 from madkv.state.operations import Settle
-from madkv.state.prepared import CommitId, PreparedTransactions
+from madkv.state.prepared import CommitId
 from madkv.wire import codec
 from madkv.wire.boxes import blob
 from madkv.wire.two_phase import FORGET, QUERY_STATUS, RESOLVE_ABORT, RESOLVE_COMMIT, Step, TransactionId, encode_steps
@@ -76,11 +77,12 @@ class Recovery:
 
     _clock: IReactorTime
     _replica: Replica
-    _prepared: PreparedTransactions
+    _locks: LockWaits
     _partition: int
     _others: OtherPartitions
 
     def __attrs_post_init__(self) -> None:
+        self._prepared = self._locks.prepared
         self._next: IDelayedCall | None = None
         self._seen: dict[TransactionId | CommitId, float] = {}  # when this leader first saw each one
         self._tasks: dict[tuple[str, int], Deferred[None]] = {}  # by kind and partition
@@ -122,6 +124,7 @@ class Recovery:
     def _poll(self) -> None:
         self._next = None
         prepared, now = self._prepared, self._clock.seconds()
+        self._locks.observe(self._replica.leads)
         if not self._replica.leads:
             self._seen.clear()
             return
