@@ -47,7 +47,8 @@ def _madkv_server() -> Iterator[str]:
     from madkv.ports import free_ports
 
     address = f"127.0.0.1:{free_ports(1)[0]}"
-    command = [sys.executable, "-c", SERVER % os.getpid(), "-n", "--pidfile=", "madkv-server", "--listen", address]
+    python = [sys.executable, "-P"]  # the project's modules must not shadow the standard library's
+    command = [*python, "-c", SERVER % os.getpid(), "-n", "--pidfile=", "madkv-server", "--listen", address]
     with _without_tls():
         server = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
     try:

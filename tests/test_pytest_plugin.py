@@ -91,6 +91,15 @@ def test_the_fixtures_work_with_exported_certificates_a_forked_pool_and_warnings
 
 
 @pytest.mark.ci
+def test_the_server_ignores_the_modules_of_the_project(tmp_path: Path) -> None:
+    (project := tmp_path / "project").mkdir()
+    (project / "queue.py").write_text("raise SystemExit('shadowed')")
+    python, *words = pytest_command(tmp_path, "def test_it(madkv_store): madkv_store.get(b'key')")
+    done = subprocess.run([python, "-P", *words], cwd=project, capture_output=True, text=True, timeout=120, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.mark.ci
 def test_the_server_exits_with_a_killed_test_run_whose_forked_child_survives(tmp_path: Path) -> None:
     command = pytest_command(tmp_path, KILLED, "-s")
     with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True, start_new_session=True) as run:

@@ -6,6 +6,7 @@ Each client defines its public methods as plain functions with their own docstri
 
 from __future__ import annotations
 
+import madkv.client.io.inherited  # noqa: F401  (its fork hook makes lazy imports safe)
 from madkv.client.core.topology import KnownAddresses
 
 TYPE_CHECKING = False

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import _thread
 import atexit
-import os
 import sys
 from _weakref import proxy, ref
 from functools import partial
@@ -17,6 +16,7 @@ from functools import partial
 from madkv.client.core.inflight import CallsInFlight
 from madkv.client.core.topology import KnownAddresses, Topology
 from madkv.client.io.fast_path import FastPath
+from madkv.client.io.inherited import close_inherited
 from madkv.client.io.pool import Pool, WatchPool, is_caller, next_serial
 from madkv.client.io.system import Finalised, is_from_signal_handler, is_in_signal_handler, process_mark
 from madkv.errors import Abandoned
@@ -33,9 +33,6 @@ if TYPE_CHECKING:  # importing `typing` would double the line client's start-up 
 
     Scope = tuple[int | None, Container[FastPath]]
     """The arguments of `SharedState._close`."""
-
-_LAZY_MODULES = "coordination.blocking", "coordination.operations", "core.pairs", "core.turns", "io.trimmer"
-"""The modules of `madkv.client` that calls import on first use."""
 
 
 class SharedState(Finalised):
@@ -67,13 +64,8 @@ class SharedState(Finalised):
             return self
         new = SharedState(self._topology.addresses, self._new_loop, self._notice)
         new._is_used = self._is_used
-        child = self._children.setdefault(new.process, new)
-        if child is new:
-            for pool in (self.pool, *self._watches.copy().values()):
-                pool.close_inherited()
-            if (background := self._background_slot().get(None)) is not None:
-                background.close_sockets()
-        return child
+        close_inherited()
+        return self._children.setdefault(new.process, new)
 
     def new_path(self) -> FastPath:
         """Return a new FastPath, initialised with the client's current routing information."""
@@ -188,17 +180,6 @@ def _current_slot(slot: dict[None, Background]) -> dict[None, Background]:
 def _close_soon(slot: dict[None, Background]) -> None:
     if (background := _current_slot(slot).get(None)) is not None:
         background.close_soon()
-
-
-def _import_before_fork() -> None:
-    """Finish the lazy imports. Forking during another thread's import would deadlock the child on the import lock."""
-    if _thread._count():
-        for name in _LAZY_MODULES:
-            __import__(f"madkv.client.{name}")
-
-
-if hasattr(os, "register_at_fork"):  # not on Windows
-    os.register_at_fork(before=_import_before_fork)
 
 
 @atexit.register  # registered at import time, so that it runs after the program's own exit handlers

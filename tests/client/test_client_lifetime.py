@@ -5,12 +5,14 @@ import signal
 import subprocess
 import sys
 import threading
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
 
 from madkv.client.blocking import BlockingClient, plain
+from madkv.client.io.system import is_in_signal_handler
 from madkv.client.io.tls import secure
 from madkv.errors import Abandoned
 from tests.client.test_shared_client import other, pool, run_program, store
@@ -49,26 +51,95 @@ def test_a_program_under_gevent_exits_quietly(server: ServerProcess, program: st
 
 
 @pytest.mark.ci
-def test_a_child_has_nothing_left_to_import(server: ServerProcess) -> None:
-    """Otherwise the child would deadlock on a module that another thread was importing at the time of the fork."""
-    program = """
-import os, sys, threading, warnings
-from madkv.client.blocking import BlockingClient
-store = BlockingClient(sys.argv[1])
-warnings.simplefilter("ignore", DeprecationWarning)
-threading.Thread(target=threading.Event().wait, daemon=True).start()
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("client", "module", "use"),
+    [
+        ("blocking", "madkv.client.coordination.operations", "client.BlockingClient(address).add(b'shared.import')"),
+        ("blocking", "logging", "client.BlockingClient(address)._notice('')"),
+        ("blocking", "asyncio.tasks", "__import__('asyncio').run"),
+        ("aio", "madkv.client.coordination.aio", "client.AsyncClient(address).lock(b'shared.import')"),
+    ],
+)
+def test_a_fork_during_another_threads_import(server: ServerProcess, client: str, module: str, use: str) -> None:
+    program = f"""
+import madkv.client.{client} as client
+importing, forked = threading.Event(), threading.Event()
+def pause(frame, *_):
+    if frame.f_globals.get("__name__") == "{module}":
+        importing.set(), forked.wait()
+thread = threading.Thread(target=lambda: (sys.settrace(pause), {use}))
+thread.start(), importing.wait()
+before = set(sys.modules)
 if not os.fork():
-    before = set(sys.modules)
-    with store, store.lock(b"shared.import"), store.live_copy(prefix=b"shared.import"):
-        store.add(b"shared.import.n"), list(store.pairs(limit=1)), next(store.watch(prefix=b"shared.import"))
-        store.transact(lambda _: store.transact(lambda _: store.delete_range(prefix=b"shared.import.")))
-    print(sorted(set(sys.modules) - before), flush=True)
+    signal.alarm(30)
+    {use}
     os._exit(0)
-os.wait()
+imported = set(sys.modules) - before  # a fork hook would swallow a signal handler's exception meanwhile
+forked.set(), thread.join()
+assert (os.wait()[1], imported) == (0, set())
 """
-    command = [sys.executable, "-c", program, server.address]  # `run_program` imports everything
+    run_bare(server, program)
+
+
+def run_bare(server: ServerProcess, program: str) -> None:
+    """Run a program that, unlike those of `run_program`, has imported no client yet."""
+    prelude = "import os, signal, sys, threading; address = sys.argv[1]\n"
+    command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", prelude + program, server.address]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60)
-    assert (done.stdout, done.stderr) == ("[]\n", "")
+    assert (done.returncode, done.stderr.strip()) == (0, "")
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("fork", "then"),
+    [("os", "store.get(b'k')"), ("os", "del store, lock"), ("ctypes.PyDLL(None)", "store.get(b'k')")],
+)
+def test_a_daemon_keeps_the_files_that_reuse_inherited_descriptors(server: ServerProcess, fork: str, then: str) -> None:
+    program = f"""
+import ctypes, gc, madkv
+store = madkv.BlockingClient(address)
+store.get(b"k")
+lock = store.lock(b"shared.descriptors").acquire() if {fork} is os else None  # a bare fork is unsafe with threads
+if not {fork}.fork():
+    os.closerange(3, 64)
+    files = [os.open(os.devnull, os.O_RDONLY) for _ in range(3, 64)]
+    {then}
+    gc.collect()
+    os._exit(not all(os.path.samestat(os.fstat(fd), os.stat(os.devnull)) for fd in files))
+assert os.wait()[1] == 0
+"""
+    run_bare(server, program)
+
+
+@pytest.mark.ci
+def test_a_multiprocessing_child_exits_if_its_thread_joins_all_others(server: ServerProcess) -> None:
+    program = """
+import madkv, multiprocessing
+def supervise():
+    threading.main_thread().join()
+    for thread in threading.enumerate():
+        if thread is not threading.current_thread() and not thread.daemon:
+            thread.join()
+    lock.check()
+def work():
+    global lock
+    signal.alarm(30)
+    lock = madkv.BlockingClient(address).lock(b"shared.joins", 600).acquire()
+    threading.Thread(target=supervise).start()
+child = multiprocessing.get_context("fork").Process(target=work)
+child.start(), child.join()
+assert (child.exitcode, madkv.BlockingClient(address, timeout=30).lock_holder(b"shared.joins")) == (0, None)
+"""
+    run_bare(server, program)
+
+
+def test_looking_for_a_signal_handler_keeps_no_variable_alive() -> None:
+    dropped = threading.Event()
+    alive = weakref.ref(dropped)
+    assert not is_in_signal_handler()
+    del dropped
+    assert alive() is None
 
 
 def test_a_block_that_outlasts_the_first_one_spares_a_lock(store: BlockingClient, pool: ThreadPoolExecutor) -> None:

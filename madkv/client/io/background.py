@@ -16,9 +16,10 @@ from weakref import WeakKeyDictionary
 from madkv.client.core.groups import CLOSED, ignore_result
 from madkv.client.io.event_loop import ABANDON_POLL_SECONDS, READ_BYTES, Loop, Waiter, is_from_system
 from madkv.client.io.fast_path import FastPath
+from madkv.client.io.inherited import close_in_children
 from madkv.client.io.pool import is_caller, next_serial
 from madkv.client.io.system import READABLE, process_mark
-from madkv.client.io.threads import Thread, block_signals, start_daemon
+from madkv.client.io.threads import block_signals, start_daemon
 from madkv.errors import Abandoned, InUse, TimedOut
 from madkv.limits import RELEASE_SECONDS_MAX
 
@@ -242,8 +243,9 @@ class Waker:
     def __init__(self, loop: Loop) -> None:
         self._loop = loop
         self.socket, self._wake_socket = socket.socketpair()
-        self.socket.setblocking(False)
-        self._wake_socket.setblocking(False)
+        for sock in (self.socket, self._wake_socket):
+            close_in_children(sock)
+            sock.setblocking(False)
         self._waiting: deque[Callable[[], object]] = deque()
         loop.files[self.socket.fileno()] = self
 
@@ -296,20 +298,16 @@ def _close_all_after_other_threads() -> None:
 
     `multiprocessing` runs its finalisers before joining those threads, which may still need their locks.
     """
-    exiting = threading.current_thread()
-
-    def others() -> list[threading.Thread]:
-        return [each for each in _other_threads() if not each.daemon and each is not exiting]
+    from multiprocessing.util import Finalize
 
     def close() -> None:
-        while running := others():
-            running[0].join()
+        threading._shutdown()  # type: ignore[attr-defined]  # the next step of `multiprocessing`, which joins them
         close_all()
 
-    if others():
-        Thread(target=close, name="madkv exit", daemon=False).start()
-    else:
+    if all(each.daemon for each in _other_threads()):
         close_all()
+    else:
+        Finalize(None, close, exitpriority=-sys.maxsize)  # after all other finalisers
 
 
 def _raise(error: BaseException) -> None:

@@ -19,6 +19,7 @@ from functools import partial
 
 from madkv.client.core.driver import Driver
 from madkv.client.core.groups import CLOSED, FORKED
+from madkv.client.io.inherited import close_in_children
 from madkv.client.io.system import (
     READABLE,
     READER_GONE,
@@ -379,6 +380,7 @@ class Loop(Driver):
             raise _unreachable(error) from None
         try:
             self._track(sock)
+            close_in_children(sock)
             sock.setblocking(False)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)

@@ -146,11 +146,6 @@ class Pool:
                 return
             path.close(time.monotonic() - began)
 
-    def close_inherited(self) -> None:
-        """Close a forked child's copies of the sockets, which does not affect the parent's connections."""
-        for path in [*self.idle, *self.in_use()]:
-            path.loop.close()
-
 
 class WatchPool(Pool):
     """The connections of one watch. They are not shared, because a long poll can outlast the call that started it."""

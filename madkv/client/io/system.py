@@ -127,12 +127,27 @@ def _has_signal_handler(frames: "list[FrameType]") -> bool:
     handlers = [signal.getsignal(number) for number in signal.valid_signals()]
     codes = [getattr(handler, "__code__", None) for handler in handlers]
     for at, frame in enumerate(frames[1:]):
-        values = list(frame.f_locals.values())
+        values = _local_values(frame)
         # The frame may have been passed in `*args`
         values += [each[-1] for each in values if type(each) is tuple and each]
         if frame.f_code in codes or any(each is frames[at] for each in values):
             return True
     return False
+
+
+def _local_values(frame: "FrameType") -> list[object]:
+    """Return the values of a frame's variables, without prolonging their lives.
+
+    Before Python 3.13, reading `f_locals` leaves a snapshot in a function's frame, which would keep a dropped lock
+    alive. The snapshot is emptied, unless the program holds it too, as the result of `locals()`.
+    """
+    snapshot, code = frame.f_locals, frame.f_code
+    values = list(snapshot.values())
+    is_function = code.co_flags & 0x1  # inspect.CO_OPTIMIZED, without the import
+    if is_function and type(snapshot) is dict and sys.getrefcount(snapshot) <= 3:  # the frame, the name, the argument
+        for name in code.co_varnames + code.co_cellvars + code.co_freevars:
+            snapshot.pop(name, None)
+    return values
 
 
 class Finalised:

@@ -7,7 +7,7 @@ MUTATIONS: list[Mutation] = [
         "each thread of a child creates its own state",
         "shared.py",
         [
-            ("child = self._children.setdefault(new.process, new)", "child = new"),
+            ("return self._children.setdefault(new.process, new)", "return new"),
         ],
     ),
     (

@@ -1,0 +1,78 @@
+"""Cleans up what a forked child inherits: the blocking client's sockets, and unfinished imports.
+
+Imports are kept light for the line client's start-up.
+"""
+
+from __future__ import annotations
+
+import _thread
+import os
+import sys
+from _weakref import ref
+
+from madkv.client.io.system import is_from_signal_handler, process_mark
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    import socket
+
+_CAN_FORK = hasattr(os, "register_at_fork")  # not on Windows
+_sockets: dict[ref[socket.socket], tuple[object, object]] = {}
+"""The process that opened each socket, and the socket's identity."""
+
+
+def close_in_children(sock: socket.socket) -> None:
+    """Register a new socket with `close_inherited`."""
+    if _CAN_FORK:
+        _sockets[ref(sock, _sockets.pop)] = process_mark(), _identity(sock.fileno())
+
+
+def close_inherited() -> None:
+    """Close this process's copies of its parent's sockets, which does not affect the parent's connections.
+
+    This runs at the fork, because a daemon goes on to close all descriptors and to reuse their numbers. After a fork
+    that bypasses Python's hooks it runs later, so each descriptor is closed only if it is still the same socket.
+    """
+    for alive, (process, identity) in _sockets.copy().items():
+        if process != process_mark() and (sock := alive()) is not None and sock.fileno() >= 0:
+            fd = sock.detach()
+            try:
+                if _identity(fd) == identity:
+                    (_replace_with_null if hasattr(sock, "hub") else os.close)(fd)
+            except OSError as error:  # the program has closed it
+                if is_from_signal_handler(error):
+                    raise
+
+
+def _replace_with_null(fd: int) -> None:
+    """Close a gevent socket, but keep its descriptor valid. The hub may be polling it, and would abort the process."""
+    with open(os.devnull, "rb", buffering=0) as null:
+        os.dup2(null.fileno(), fd, inheritable=False)
+
+
+def _identity(fd: int) -> object:
+    status = os.fstat(fd)
+    return status.st_mode, status.st_dev, status.st_ino
+
+
+def _forget_unfinished_imports() -> None:
+    """Let the child import afresh the modules of MadKV and the standard library that other threads were importing.
+
+    All clients import lazily. Those threads do not exist in the child, which would wait for their module locks forever.
+    Waiting for the imports before the fork could deadlock, since `logging` holds its own lock by then.
+    """
+    locks = getattr(sys.modules.get("_frozen_importlib"), "_module_locks", {})
+    for name, alive in locks.copy().items():
+        package = name.partition(".")[0]
+        is_foreign = package != "madkv" and package not in sys.stdlib_module_names
+        if is_foreign or getattr(alive(), "owner", None) == _thread.get_ident():
+            continue
+        locks.pop(name, None)
+        if getattr(getattr(sys.modules.get(name), "__spec__", None), "_initializing", False):
+            for each in [each for each in sys.modules.copy() if f"{each}.".startswith(f"{name}.")]:
+                del sys.modules[each]
+
+
+if _CAN_FORK:
+    os.register_at_fork(after_in_child=close_inherited)
+    os.register_at_fork(after_in_child=_forget_unfinished_imports)
