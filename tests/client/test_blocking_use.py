@@ -790,6 +790,13 @@ def test_a_process_without_open_files(server: ServerProcess, monkeypatch: pytest
         assert client.put(b"use.files", b"2") is False
 
 
+def test_a_first_lock_without_open_files(server: ServerProcess) -> None:
+    with BlockingClient(server.address) as client, client.lock(b"use.files.imports"):
+        pass
+    with BlockingClient(server.address) as client, no_open_files(), pytest.raises(OutOfFiles):
+        client.lock(b"use.files.lock").acquire()
+
+
 def test_the_line_client_waits_for_open_files(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
     """The line client retries indefinitely, so this test gives it a timeout."""
     monkeypatch.setattr(retry, "OUT_OF_FILES_SECONDS", 0.0)

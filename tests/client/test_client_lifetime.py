@@ -134,6 +134,20 @@ assert (child.exitcode, madkv.BlockingClient(address, timeout=30).lock_holder(b"
     run_bare(server, program)
 
 
+def test_a_finaliser_closes_a_watching_client_at_exit(server: ServerProcess) -> None:
+    program = """
+import madkv
+class App:
+    def __del__(self):
+        self.store.close()
+app = App()
+app.store = madkv.BlockingClient(sys.argv[1])
+app.watch = app.store.watch(prefix=b"at exit")
+next(app.watch)
+"""
+    run_bare(server, program)
+
+
 def test_looking_for_a_signal_handler_keeps_no_variable_alive() -> None:
     dropped = threading.Event()
     alive = weakref.ref(dropped)

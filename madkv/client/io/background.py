@@ -18,7 +18,7 @@ from madkv.client.io.event_loop import ABANDON_POLL_SECONDS, READ_BYTES, Loop, W
 from madkv.client.io.fast_path import FastPath
 from madkv.client.io.inherited import close_in_children
 from madkv.client.io.pool import is_caller, next_serial
-from madkv.client.io.system import READABLE, process_mark
+from madkv.client.io.system import READABLE, process_mark, raise_if_out_of_files
 from madkv.client.io.threads import block_signals, start_daemon
 from madkv.errors import Abandoned, InUse, TimedOut
 from madkv.limits import RELEASE_SECONDS_MAX
@@ -242,7 +242,11 @@ class Waker:
 
     def __init__(self, loop: Loop) -> None:
         self._loop = loop
-        self.socket, self._wake_socket = socket.socketpair()
+        try:
+            self.socket, self._wake_socket = socket.socketpair()
+        except OSError as error:
+            raise_if_out_of_files(error)
+            raise
         for sock in (self.socket, self._wake_socket):
             close_in_children(sock)
             sock.setblocking(False)

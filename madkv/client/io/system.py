@@ -120,8 +120,8 @@ def _has_signal_handler(frames: "list[FrameType]") -> bool:
     A frame counts as a handler if it runs an installed handler, or if it received its caller's frame as an argument.
     The second test covers handlers that uninstall themselves.
     """
-    if len(frames) < 2:
-        return False  # skip the import, which fails if the process is out of file descriptors
+    if len(frames) < 2 or sys.is_finalizing():
+        return False  # skip the import, which fails without a free file descriptor, and at interpreter shutdown
     import signal
 
     handlers = [signal.getsignal(number) for number in signal.valid_signals()]
@@ -187,8 +187,13 @@ def check_files() -> None:
     except OSError as error:
         if is_from_signal_handler(error):
             raise
-        if error.errno in (errno.EMFILE, errno.ENFILE):
-            raise OutOfFiles(f"cannot connect: {error.strerror}; see `ulimit -n`") from None
+        raise_if_out_of_files(error)
+
+
+def raise_if_out_of_files(error: OSError) -> None:
+    """Raise OutOfFiles if the error means that the process or the system has no free file descriptor."""
+    if error.errno in (errno.EMFILE, errno.ENFILE):
+        raise OutOfFiles(f"cannot connect: {error.strerror}; see `ulimit -n`") from None
 
 
 def is_quiet(fd: int) -> bool:
