@@ -331,7 +331,10 @@ MUTATIONS: list[tuple[str, str, list[tuple[str, str]]]] = [
     (
         "the last vote is removed",
         "madkv/manager/cluster_state.py",
-        [("            if self.votes(partition) == 1:\n", "            if False:\n")],
+        [
+            ("            if self.votes(partition) == 1:\n", "            if False:\n"),
+            ("if has_only_vote or self.votes(partition) % 2 == 0:", "if self.votes(partition) % 2 == 0:"),
+        ],
     ),
     (
         "a removed disk votes",
