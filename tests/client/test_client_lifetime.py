@@ -51,19 +51,25 @@ def test_a_program_under_gevent_exits_quietly(server: ServerProcess, program: st
 
 
 @pytest.mark.ci
-@pytest.mark.ci
 @pytest.mark.parametrize(
     ("client", "module", "use"),
     [
         ("blocking", "madkv.client.coordination.operations", "client.BlockingClient(address).add(b'shared.import')"),
         ("blocking", "logging", "client.BlockingClient(address)._notice('')"),
         ("blocking", "asyncio.tasks", "__import__('asyncio').run"),
+        ("blocking", "asyncio.streams", "(a := __import__('asyncio')).run(times_out(a))"),
         ("aio", "madkv.client.coordination.aio", "client.AsyncClient(address).lock(b'shared.import')"),
     ],
 )
 def test_a_fork_during_another_threads_import(server: ServerProcess, client: str, module: str, use: str) -> None:
     program = f"""
 import madkv.client.{client} as client
+async def times_out(asyncio):
+    try:
+        async with asyncio.timeout(0):
+            await asyncio.Future()
+    except TimeoutError:
+        pass
 importing, forked = threading.Event(), threading.Event()
 def pause(frame, *_):
     if frame.f_globals.get("__name__") == "{module}":
@@ -132,6 +138,43 @@ child.start(), child.join()
 assert (child.exitcode, madkv.BlockingClient(address, timeout=30).lock_holder(b"shared.joins")) == (0, None)
 """
     run_bare(server, program)
+
+
+@pytest.mark.ci
+def test_a_multiprocessing_child_reports_its_exception_before_joining_threads(server: ServerProcess) -> None:
+    program = """
+import madkv, multiprocessing
+def work():
+    signal.alarm(30)
+    reported = threading.Event()
+    sys.stderr = type("Stream", (), {"write": lambda *_: reported.set(), "flush": lambda _: None})()
+    threading.Thread(target=reported.wait).start()
+    madkv.BlockingClient(address).lock(b"shared.reports").acquire()
+    raise ValueError
+child = multiprocessing.get_context("fork").Process(target=work)
+child.start(), child.join()
+assert child.exitcode == 1
+"""
+    run_bare(server, program)
+
+
+def test_looking_for_a_signal_handler_keeps_the_variables_of_a_traced_frame() -> None:
+    def trace(frame: Any, event: str, _: object) -> Any:
+        if frame.f_code is traced.__code__:
+            is_in_signal_handler()
+            return trace
+        return None
+
+    def traced() -> int:
+        variable = 1
+        return variable + 0
+
+    before = sys.gettrace()
+    sys.settrace(trace)
+    try:
+        assert traced() == 1
+    finally:
+        sys.settrace(before)
 
 
 def test_a_finaliser_closes_a_watching_client_at_exit(server: ServerProcess) -> None:

@@ -288,30 +288,21 @@ def _other_threads() -> list[threading.Thread]:
 
 
 def _register_with_multiprocessing() -> None:
-    """Register `close_all` as a finaliser in a `multiprocessing` child, which does not run `atexit` handlers."""
+    """Run `close_all` at the exit of a `multiprocessing` child, which does not run `atexit` handlers.
+
+    Its finalisers run too early: before it reports the target's exception, and before it joins the other threads, which
+    may still need their locks. Joining them is its last step.
+    """
     module = sys.modules.get("multiprocessing")
     if module is not None and module.parent_process() is not None and process_mark() not in _exit_hooks:
-        from multiprocessing.util import Finalize
-
         _exit_hooks.add(process_mark())
-        Finalize(None, _close_all_after_other_threads, exitpriority=0)
+        join_threads = threading._shutdown  # type: ignore[attr-defined]
 
+        def shut_down() -> None:
+            join_threads()
+            close_all()
 
-def _close_all_after_other_threads() -> None:
-    """Run `close_all` once the other non-daemon threads have exited.
-
-    `multiprocessing` runs its finalisers before joining those threads, which may still need their locks.
-    """
-    from multiprocessing.util import Finalize
-
-    def close() -> None:
-        threading._shutdown()  # type: ignore[attr-defined]  # the next step of `multiprocessing`, which joins them
-        close_all()
-
-    if all(each.daemon for each in _other_threads()):
-        close_all()
-    else:
-        Finalize(None, close, exitpriority=-sys.maxsize)  # after all other finalisers
+        threading._shutdown = shut_down  # type: ignore[attr-defined]
 
 
 def _raise(error: BaseException) -> None:

@@ -15,6 +15,7 @@ from madkv.client.io.system import is_from_signal_handler, process_mark
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     import socket
+    from typing import Any
 
 _CAN_FORK = hasattr(os, "register_at_fork")  # not on Windows
 _sockets: dict[ref[socket.socket], tuple[object, object]] = {}
@@ -62,6 +63,7 @@ def _forget_unfinished_imports() -> None:
     Waiting for the imports before the fork could deadlock, since `logging` holds its own lock by then.
     """
     locks = getattr(sys.modules.get("_frozen_importlib"), "_module_locks", {})
+    packages = []
     for name, alive in locks.copy().items():
         package = name.partition(".")[0]
         is_foreign = package != "madkv" and package not in sys.stdlib_module_names
@@ -69,8 +71,15 @@ def _forget_unfinished_imports() -> None:
             continue
         locks.pop(name, None)
         if getattr(getattr(sys.modules.get(name), "__spec__", None), "_initializing", False):
-            for each in [each for each in sys.modules.copy() if f"{each}.".startswith(f"{name}.")]:
-                del sys.modules[each]
+            if hasattr(sys.modules[name], "__path__"):
+                packages.append(name)
+            else:
+                del sys.modules[name]
+    # A package is completed in place, to keep its finished submodules: C extensions may refer to their classes.
+    for name in sorted(packages, key=len, reverse=True):
+        spec: Any = sys.modules[name].__spec__
+        spec._initializing = False
+        spec.loader.exec_module(sys.modules[name])
 
 
 if _CAN_FORK:

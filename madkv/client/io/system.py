@@ -144,6 +144,8 @@ def _local_values(frame: "FrameType") -> list[object]:
     snapshot, code = frame.f_locals, frame.f_code
     values = list(snapshot.values())
     is_function = code.co_flags & 0x1  # inspect.CO_OPTIMIZED, without the import
+    if sys.gettrace() or sys.getprofile():
+        return values  # a tracer writes the snapshot back to the frame
     if is_function and type(snapshot) is dict and sys.getrefcount(snapshot) <= 3:  # the frame, the name, the argument
         for name in code.co_varnames + code.co_cellvars + code.co_freevars:
             snapshot.pop(name, None)
