@@ -208,11 +208,12 @@ def test_values_are_unique() -> None:
 
 
 @pytest.mark.parametrize("partitions", [2, 5, 20, PARTITIONS_MAX])
-def test_each_partition_is_called(partitions: int) -> None:
+@pytest.mark.parametrize("keys", [None, 4])
+def test_each_partition_is_called(partitions: int, keys: int | None) -> None:
     starts, owners = zip(*initial_ranges(partitions), strict=True)
     partition_map = PartitionMap(1, "", list(starts), list(owners), [[("h", 1)]] * partitions)
     for seed in range(20):
-        plan = Plan(5, True, 1, seed, "123456789012", None, partition_map)
+        plan = Plan(5, True, 1, seed, "123456789012", keys, partition_map)
         assert {partition_map.partition_of(key) for key in plan.keys} == set(range(partitions))
 
 

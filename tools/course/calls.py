@@ -100,7 +100,7 @@ class Plan:
         keys: int | None,
         partition_map: PartitionMap | None = None,
     ) -> None:
-        """Choose the keys. Given a `partition_map` and no `keys` count, cover every partition."""
+        """Choose the keys. Given a `partition_map`, add some if necessary to cover every partition."""
         self.mark = run.encode()
         """A substring that identifies this run's keys."""
         self._conflict = conflict
@@ -111,7 +111,7 @@ class Plan:
         usual = SHARED_GROUPS + clients // CLIENTS_PER_HOT_GROUP if conflict else GROUPS_PER_CLIENT * clients
         count = usual if keys is None else max(least, -(-keys // KEYS_PER_GROUP))
         self.groups = make_groups(count, run, rng.randrange(len(ALPHANUMERIC)))
-        if keys is None and partition_map is not None:
+        if partition_map is not None:
             self.groups += groups_for_uncovered_partitions(self.groups, run, partition_map)
         self._order = rng.sample(self.groups, len(self.groups))
         self._hot = min(len(self.groups), -(-clients // CLIENTS_PER_HOT_GROUP))

@@ -255,7 +255,8 @@ def fuzz(
     partition_map: PartitionMap | None = None
 
     def plan() -> Plan:
-        return Plan(options.nclis, conflict, calls, options.seed, run_id, options.keys, partition_map)
+        covered = partition_map if options.keys is None or beside else None  # faults need calls in every partition
+        return Plan(options.nclis, conflict, calls, options.seed, run_id, options.keys, covered)
 
     command = [options.just, f"{options.module}::client", options.address]
     shared = "the same keys" if conflict else "keys of its own" if options.nclis == 1 else "keys of their own"
