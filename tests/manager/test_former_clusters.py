@@ -62,7 +62,7 @@ def test_a_former_member_exits_although_its_link_to_the_survivor_is_idle(tmp_pat
     """Only leaders send to a standby, so a follower does not notice that its connection to the standby is half-open."""
     store = Store(tmp_path, 3)
     standby = Machine(store, 3, "10.0.0.4")
-    store._join(standby, store.machines[0])
+    store.join(standby, store.machines[0])
     store.until(lambda: all(host.links.connected.get(3) for each in store.machines for host in each.hosts))
     store.run(1)
     store.internet.dark.add(standby.ip)

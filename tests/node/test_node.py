@@ -47,6 +47,7 @@ class Leading:
         self.server._assignment = SimpleNamespace(ownership=NOTHING, wanted=wanted, left=(), missed="", found=())
         self.server._reachability = SimpleNamespace(answered=lambda missed, found: None)
         self.server._registration = SimpleNamespace(hurry=False)
+        self.server.may_begin_serving = lambda ready: True
 
     def check(self, committed: int, matched: int) -> bool:
         """Run the check that follows each registration, and return whether the learner was promoted."""
