@@ -200,7 +200,9 @@ class Schedule:
         """Check that once the faults stop, a leader is elected, serves requests, and catches up all members."""
         group = self.group
         group.settle()
-        for _ in range(12 * ELECTION):
+        # A candidate whose disk was slow allows the other voters three times as long before it retries.
+        slow_disk_ticks = max(node.core._voting_ticks for node in group.nodes.values())
+        for _ in range(12 * ELECTION + slow_disk_ticks):
             group.tick()
             group.settle()
             if group.leaders and group.leader.core.commit_index == group.leader.core.log.last_index:
