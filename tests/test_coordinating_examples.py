@@ -16,6 +16,8 @@ from tests.processes import ROOT, Process, StoreProcess
 from tests.test_examples import example
 from tools.harness.cluster import Cluster
 
+pytestmark = pytest.mark.ci
+
 SECONDS_MAX = 60
 ROUNDS, ROUND_SECONDS = 12, 5
 """Each round ends by killing a partition leader and two example processes."""

@@ -19,6 +19,8 @@ from tests.client.proxy import Fate
 from tests.client.test_coordinating_clients import ONE, run
 from tests.processes import ServerProcess
 
+pytestmark = pytest.mark.ci
+
 SECONDS_MAX = 20
 
 

@@ -23,6 +23,8 @@ from tests.processes import StoreProcess, madkv_refusal, wait_until_it_survives
 from tests.released.directories import JOINED
 from tests.released.test_directories import unpack
 
+pytestmark = pytest.mark.ci
+
 NOBODY = Configuration(frozenset())
 
 

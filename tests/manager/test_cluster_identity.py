@@ -18,6 +18,8 @@ from madkv.wire.boxes import field
 from tests.manager.test_tap import Cluster, until
 from tests.processes import free_address
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.fixture(scope="module")
 def clusters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Cluster]]:

@@ -30,6 +30,8 @@ from tests.hosts import port_that
 from tests.processes import Process, madkv
 from tools.fixtures.managers import register_fields
 
+pytestmark = pytest.mark.ci
+
 SECONDS_MAX = 60.0
 
 # --- Options ----------------------------------------------------------------------------------------------------------

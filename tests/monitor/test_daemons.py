@@ -27,6 +27,8 @@ from tests.monitor.daemons import ONLY_WITH_TLS, Samples, get, get_json, samples
 from tests.processes import ROOT, ServerProcess, free_address, madkv, server_command
 from tools.harness.cluster import Cluster
 
+pytestmark = pytest.mark.ci
+
 WAIT_SECONDS_MAX = 60.0
 PUTS, GETS = 30, 50
 PAGES = ("/", "/page.css", "/page.js", "/icon.svg", "/cluster.json", "/metrics", "/healthz", "/readyz")

@@ -4,6 +4,7 @@ from collections.abc import Callable, Mapping
 from random import Random
 
 import attrs
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.raft.bounds import ELECTION_TICKS, SLOW_TICKS_MAX, STALLED_TICKS
@@ -11,6 +12,8 @@ from madkv.raft.core import Role
 from madkv.raft.messages import PreVoteReply, VoteReply
 from tests.raft.group import Group, Node, make_message, member
 from tests.raft.test_elections import pre_vote, vote
+
+pytestmark = pytest.mark.ci
 
 SLOW = 70
 """Commit latency in ticks: 4 s."""

@@ -18,6 +18,8 @@ from tests.needs import need
 from tests.processes import ROOT, Process, ServerProcess, free_address, madkv_command
 from tests.shell.test_shell import Terminal
 
+pytestmark = pytest.mark.ci
+
 NAME = "lock-command"
 IN_OWN_SESSION = sys.executable, "-c", "import os, sys; os.setsid(); os.execv(sys.argv[1], sys.argv[1:])"
 """Starts a command in its own session with no terminal, as a service manager does."""

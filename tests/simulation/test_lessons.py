@@ -12,6 +12,8 @@ from tools.mutations.lessons import LESSONS, SANDBOX_SCRIPTS
 from tools.mutations.mutation import ROOT
 from tools.mutations.replay import SCENES, attempt, choose, main, name_of
 
+pytestmark = pytest.mark.ci
+
 
 def replay(*arguments):
     command = [sys.executable, "-m", "tools.mutations.replay", *arguments]

@@ -23,6 +23,8 @@ from tools.fixtures.writes import entry
 from tools.model.model import MUTATIONS, World
 from tools.model.search import KNOWN, SCENES, explore, initial_state, random_schedules, random_walk
 
+pytestmark = pytest.mark.ci
+
 KEY = b"key"
 
 
