@@ -58,6 +58,7 @@ def test_a_program_under_gevent_exits_quietly(server: ServerProcess, program: st
         ("blocking", "logging", "client.BlockingClient(address)._notice('')"),
         ("blocking", "asyncio.tasks", "__import__('asyncio').run"),
         ("blocking", "asyncio.streams", "(a := __import__('asyncio')).run(times_out(a))"),
+        ("blocking", "logging", "__import__('concurrent.futures').futures.Future"),
         ("aio", "madkv.client.coordination.aio", "client.AsyncClient(address).lock(b'shared.import')"),
     ],
 )
@@ -154,6 +155,25 @@ def work():
 child = multiprocessing.get_context("fork").Process(target=work)
 child.start(), child.join()
 assert child.exitcode == 1
+"""
+    run_bare(server, program)
+
+
+@pytest.mark.ci
+def test_a_multiprocessing_child_releases_its_locks_before_joining_its_children(server: ServerProcess) -> None:
+    program = """
+import madkv, multiprocessing
+def successor():
+    signal.alarm(30)
+    madkv.BlockingClient(address).lock(b"shared.successor", 600).acquire()
+def work():
+    global lock
+    lock = madkv.BlockingClient(address).lock(b"shared.successor", 600).acquire()
+    multiprocessing.get_context("fork").Process(target=lambda: (successor(), done.set())).start()
+done = multiprocessing.Event()
+child = multiprocessing.get_context("fork").Process(target=work)
+child.start(), child.join()
+assert done.is_set()
 """
     run_bare(server, program)
 

@@ -290,19 +290,29 @@ def _other_threads() -> list[threading.Thread]:
 def _register_with_multiprocessing() -> None:
     """Run `close_all` at the exit of a `multiprocessing` child, which does not run `atexit` handlers.
 
-    Its finalisers run too early: before it reports the target's exception, and before it joins the other threads, which
-    may still need their locks. Joining them is its last step.
+    Its finalisers run before it joins its own children, which may be waiting for these locks. Other threads may still
+    need their locks, though, so if there are any, the locks are released once those threads have been joined.
     """
     module = sys.modules.get("multiprocessing")
     if module is not None and module.parent_process() is not None and process_mark() not in _exit_hooks:
+        from multiprocessing.util import Finalize
+
         _exit_hooks.add(process_mark())
+        Finalize(None, _close_all_if_last_thread, exitpriority=0)
         join_threads = threading._shutdown  # type: ignore[attr-defined]
 
         def shut_down() -> None:
-            join_threads()
-            close_all()
+            try:
+                join_threads()
+            finally:
+                close_all()
 
         threading._shutdown = shut_down  # type: ignore[attr-defined]
+
+
+def _close_all_if_last_thread() -> None:
+    if all(each.daemon for each in _other_threads()):
+        close_all()
 
 
 def _raise(error: BaseException) -> None:

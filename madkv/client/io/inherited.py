@@ -76,10 +76,13 @@ def _forget_unfinished_imports() -> None:
             else:
                 del sys.modules[name]
     # A package is completed in place, to keep its finished submodules: C extensions may refer to their classes.
-    for name in sorted(packages, key=len, reverse=True):
+    for name in reversed(packages):  # innermost import first
         spec: Any = sys.modules[name].__spec__
         spec._initializing = False
         spec.loader.exec_module(sys.modules[name])
+        parent, _, attribute = name.rpartition(".")
+        if parent:
+            setattr(sys.modules[parent], attribute, sys.modules[name])
 
 
 if _CAN_FORK:
