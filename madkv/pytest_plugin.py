@@ -19,7 +19,7 @@ from twisted.scripts.twistd import run
 
 def exit_with_parent():
     while os.getppid() == %d:
-        time.sleep(0.5)
+        time.sleep(0.5)  # There is no portable notification of the parent's exit.
     os._exit(0)
 
 threading.Thread(target=exit_with_parent, daemon=True).start()

@@ -72,7 +72,7 @@ def until(condition: Callable[[], object]) -> None:
     deadline = time.monotonic() + 30
     while not condition():
         assert time.monotonic() < deadline
-        time.sleep(0.001)
+        time.sleep(0.001)  # poll interval: another thread makes the condition true
 
 
 def meet_in(monkeypatch: pytest.MonkeyPatch, kind: type, threads: int) -> None:

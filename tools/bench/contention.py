@@ -87,7 +87,7 @@ def transact_until_stopped(managers: str, accounts: list[bytes], shared: bytes, 
         working = [pool.submit(work) for _ in range(threads)]
         try:
             while store.get(STOP) is None:
-                time.sleep(0.2)
+                time.sleep(0.2)  # poll rarely, so as not to add load
         finally:
             is_stopped.set()
         return sum([each.result() for each in working])
@@ -134,7 +134,7 @@ def measure(cluster: Cluster, options: argparse.Namespace) -> bool:
         loads = [processes.submit(transact_until_stopped, managers, accounts, shared, each, ready) for each in shares]
         try:
             while int(store.get(ready) or b"0") < options.threads and not any(each.done() for each in loads):
-                time.sleep(0.1)
+                time.sleep(0.1)  # poll until the other processes have started their threads
             started = time.monotonic()
             durations = processes.submit(read_from_afar, managers, accounts, options.repeats).result()
             durations["put"] = [timed(partial(store.put, shared, b"%d" % each)) for each in range(options.repeats)]

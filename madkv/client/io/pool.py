@@ -134,7 +134,7 @@ class Pool:
         for user, (frame, path) in running.items():
             if path not in keep:
                 while _is_running(frame) and not is_caller(frame) and time.monotonic() < deadline:
-                    time.sleep(POLL_SECONDS)
+                    time.sleep(POLL_SECONDS)  # The fast path does not signal the end of a call.
                 if _is_running(frame):
                     path.loop.abandon()
                 self._reclaim(user)

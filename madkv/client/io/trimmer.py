@@ -35,7 +35,7 @@ class Trimmer:
         """Wait for any trim in progress, then wake the thread so that it exits. Call after closing the pool."""
         deadline = time.monotonic() + CLOSE_SECONDS_MAX
         while self._is_trimming and time.monotonic() < deadline:
-            time.sleep(POLL_SECONDS)
+            time.sleep(POLL_SECONDS)  # This native thread cannot be joined.
         if (alarm := self._alarm.get(None)) is not None:
             with suppress(RuntimeError):  # another thread has already woken the trimmer
                 alarm.release()
