@@ -63,7 +63,7 @@ def test_help_documents_the_clients() -> None:
     ("statement", "unwanted"),
     [
         ("import madkv", "madkv.errors madkv.client typing"),
-        ("from madkv import BlockingClient, MadKVError", "asyncio twisted madkv.client.coordination"),
+        ("from madkv import BlockingClient, MadKVError", "asyncio ssl twisted"),
         ("from madkv import AsyncClient, Change, Lock, Transaction", "twisted madkv.client.blocking"),
     ],
 )

@@ -7,11 +7,17 @@ import sys
 
 EXIT_INTERRUPTED = 130
 try:
-    from madkv.client.blocking import BlockingClient, plain
+    from madkv.arguments import check_key, check_scan, check_value
+    from madkv.client.certificates import default_tls_files
+    from madkv.client.connector import connector, plain
+    from madkv.client.core.inflight import CallsInFlight
+    from madkv.client.core.topology import KnownAddresses, Topology
     from madkv.client.io.event_loop import Loop, Unreachable
+    from madkv.client.io.fast_path import FastPath
     from madkv.client.io.system import check_files, reports_reader_loss
     from madkv.client.line import EXIT_FAILED, STDIN, LineInterface, StdoutGone
     from madkv.errors import Abandoned, MadKVError, OutOfFiles
+    from madkv.wire.writes import DELETE, PUT, SWAP
 except KeyboardInterrupt:  # imports account for most of the start-up time
     sys.exit(EXIT_INTERRUPTED)
 
@@ -28,40 +34,61 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     import socket
     from collections.abc import Callable
-    from typing import Any, TypeVar
+    from typing import TypeVar
 
     from madkv.addresses import Address
     from madkv.client.io.connection import Connection
+    from madkv.wire.codec import Pair
 
     Answer = TypeVar("Answer")
 
 
-class _Client(BlockingClient):
-    """A client for a single-threaded process with no timeouts, forks, or signal handlers that return.
+class _Client:
+    """A single FastPath, without the imports and bookkeeping that BlockingClient needs for threads, forks and locks.
 
     It waits indefinitely for free file descriptors, because the line interface promises to retry forever.
     """
 
-    def _loop_factory(self) -> Callable[[], Loop]:
-        connect, abandon_fd = _connected if self._connect is plain else self._connect, self._abandon_fd
+    def __init__(self, server: str | None, managers: str | None, abandon_fd: int | None = None) -> None:
+        topology = Topology(KnownAddresses(server, managers))
+        connect = connector(default_tls_files(server, managers))
+        loop = Loop(_connected if connect is plain else connect, abandon_fd)
+        loop.check_files = _check_files
+        self.path = FastPath(loop, CallsInFlight(loop, topology, None, _notice))
+        self._is_interrupted = False
 
-        def new_loop() -> Loop:
-            loop = Loop(connect, abandon_fd)
-            loop.check_files = _check_files
-            return loop
-
-        return new_loop
-
-    def _call(self, operation: Callable[..., Answer], *arguments: Any, user: object = None) -> Answer:
-        """Run an operation like `BlockingClient._call`, without the bookkeeping for threads and forks."""
-        idle = self._process_state.pool.idle
-        if not idle:
-            idle.append(self._process_state.new_path())
+    def _call(self, operation: Callable[..., Answer], *arguments: object) -> Answer:
         try:
-            return operation(idle[0], *arguments)
-        except KeyboardInterrupt:
-            idle.pop().discard()
+            return operation(*arguments)
+        except KeyboardInterrupt:  # it may have left the FastPath inconsistent
+            self._is_interrupted = True
             raise
+
+    def close(self) -> None:
+        (self.path.discard if self._is_interrupted else self.path.close)()
+
+    def get(self, key: bytes) -> bytes | None:
+        check_key(key)
+        return self._call(self.path.get, key)
+
+    def put(self, key: bytes, value: bytes) -> bool:
+        check_key(key)
+        check_value(value)
+        return bool(self._call(self.path.write, PUT, key, value))
+
+    def swap(self, key: bytes, value: bytes) -> bytes | None:
+        check_key(key)
+        check_value(value)
+        old: bytes | None = self._call(self.path.write, SWAP, key, value)
+        return old
+
+    def delete(self, key: bytes) -> bool:
+        check_key(key)
+        return bool(self._call(self.path.write, DELETE, key, b""))
+
+    def scan(self, start: bytes, end: bytes) -> list[Pair]:
+        check_scan(start, end)
+        return self._call(self.path.scan, start, end) if start <= end else []
 
 
 async def _connected(loop: Loop, sock: socket.socket, address: Address, try_seconds: float) -> Connection:
@@ -135,15 +162,17 @@ def main(arguments: list[str]) -> int:
             raise MadKVError(USAGE)
         server, managers = (words[1], None) if words[0] == "--server" else (None, words[1])
         abandon_fd = 1 if reports_reader_loss(1) else None
-        client = _Client(server, managers=managers, notice=_notice, abandon_fd=abandon_fd)
+        client = _Client(server, managers, abandon_fd)
     except MadKVError as error:
         _notice(str(error))
         return EXIT_USAGE
     try:
         if os.isatty(STDIN):
             _notice(HELLO.format(words[1]))
-        with client:
+        try:
             return LineInterface(client, exit_on_error=exit_on_error).run()
+        finally:
+            client.close()
     except (StdoutGone, Abandoned):
         return EXIT_FAILED
     except (MadKVError, OSError) as error:  # only stdio errors and fatal errors get here; the client retries all others

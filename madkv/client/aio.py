@@ -13,24 +13,29 @@ import os
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar
+from typing import Any, Literal, Self, TypeVar
 
 from madkv.addresses import Address
 from madkv.client.base import InFlightClient
 from madkv.client.certificates import default_tls_files
+from madkv.client.coordination.aio import AsyncioLease, AsyncioLock, AsyncioSemaphore
+from madkv.client.coordination.locks import lock_holder
+from madkv.client.coordination.operations import add, compare_and_swap, delete_range, put_for
+from madkv.client.coordination.transactions import AsyncTransaction, transact
 from madkv.client.core.driver import Driver
 from madkv.client.core.groups import call_back
 from madkv.client.core.inflight import CallsInFlight
 from madkv.client.core.topology import Topology
 from madkv.client.io.aio_connection import AsyncConnection, connect, fail, succeed
+from madkv.client.io.imports import IMPORT_LOCK
 from madkv.client.io.system import check_files, is_quiet, monotonic_seconds, new_client_id, process_mark
+from madkv.client.io.tls import ssl_context
 from madkv.errors import InUse
 from madkv.tls import TLSFiles, tls_files
 from madkv.wire.writes import DELETE, PUT, SWAP
 
-if TYPE_CHECKING:
-    from madkv.client.coordination.aio import AsyncioLease, AsyncioLock, AsyncioSemaphore
-    from madkv.client.coordination.transactions import AsyncTransaction
+with suppress(RuntimeError):  # the main thread has exited
+    import concurrent.futures.thread  # noqa: F401  (asyncio would import it to resolve the first host name)
 
 T = TypeVar("T")
 
@@ -69,7 +74,8 @@ class AsyncClient(InFlightClient):
     ) -> None:
         """Raises InvalidArgument for an invalid address or unusable TLS files."""
         super().__init__(server, managers, notice or logging.getLogger("madkv").warning)
-        self._driver = AsyncioDriver(tls or default_tls_files(self._server, self._managers))
+        with IMPORT_LOCK:
+            self._driver = AsyncioDriver(tls or default_tls_files(self._server, self._managers))
         self._begin()
 
     def _begin(self) -> None:
@@ -126,8 +132,6 @@ class AsyncClient(InFlightClient):
         See `BlockingClient.put` for the errors, which all writes share.
         """
         if seconds is not None:
-            from madkv.client.coordination.operations import put_for
-
             return await put_for(self._current_calls(), key, value, seconds)
         return bool(await self._current_calls().execute_write(PUT, key, value))
 
@@ -150,8 +154,6 @@ class AsyncClient(InFlightClient):
         If this call creates the key, `seconds` is its TTL. Raises InvalidArgument unless both the key's value and the
         result are signed 64-bit integers in decimal text.
         """
-        from madkv.client.coordination.operations import add
-
         return await add(self._current_calls(), key, number, seconds)
 
     async def compare_and_swap(self, key: bytes, expected: bytes | None, value: bytes | None) -> bool:
@@ -159,8 +161,6 @@ class AsyncClient(InFlightClient):
 
         None stands for a missing key: `expected=None` creates the key, and `value=None` deletes it.
         """
-        from madkv.client.coordination.operations import compare_and_swap
-
         return await compare_and_swap(self._ops(), key, expected, value)
 
     async def get_many(self, keys: Iterable[bytes]) -> dict[bytes, bytes | None]:
@@ -181,8 +181,6 @@ class AsyncClient(InFlightClient):
 
         This is not atomic. At least one argument is required; `prefix=b""` deletes everything.
         """
-        from madkv.client.coordination.operations import delete_range
-
         return await delete_range(self._ops(), start, end, prefix)
 
     async def transact(self, function: "Callable[[AsyncTransaction], Awaitable[T]]") -> T:
@@ -191,8 +189,6 @@ class AsyncClient(InFlightClient):
         Await `txn.get` and `txn.scan`; `txn.put` and `txn.delete` are buffered until the commit. After a conflict the
         function is called again, so it must have no side effects. If it raises an exception, nothing is written.
         """
-        from madkv.client.coordination.transactions import transact
-
         return await transact(self._ops(), function)
 
     def lock(
@@ -209,8 +205,6 @@ class AsyncClient(InFlightClient):
         raises LockTaken after `wait` seconds. `on_lost` is called if the lock is lost; `on_lost="cancel"` cancels the
         block, which then raises LockLost. `lock.token` is a fencing token. See `BlockingClient.lock` for details.
         """
-        from madkv.client.coordination.aio import AsyncioLock
-
         return AsyncioLock(self._lock_ops, name, seconds, value, wait, on_lost)
 
     def semaphore(
@@ -227,14 +221,10 @@ class AsyncClient(InFlightClient):
         At most `count` clients hold a permit at a time, and waiters are served in FIFO order. The other arguments are
         the same as for `lock`.
         """
-        from madkv.client.coordination.aio import AsyncioSemaphore
-
         return AsyncioSemaphore(self._lock_ops, name, count, seconds, value, wait, on_lost)
 
     async def lock_holder(self, name: bytes) -> tuple[int, bytes] | None:
         """Return the fencing token and the value of a lock's current holder, or None if the lock is free."""
-        from madkv.client.coordination.locks import lock_holder
-
         return await lock_holder(self._ops(), name)
 
     def lease(
@@ -245,8 +235,6 @@ class AsyncClient(InFlightClient):
         Keys written by `lease.put` are deleted when the block exits, or if no renewal reaches the store for `seconds`.
         See `lock` for `on_lost`.
         """
-        from madkv.client.coordination.aio import AsyncioLease
-
         return AsyncioLease(self._lock_ops, seconds, on_lost)
 
     async def close(self) -> None:
@@ -293,8 +281,6 @@ class AsyncioDriver(Driver):
     def __init__(self, tls: TLSFiles | None = None) -> None:
         self._tls = tls or tls_files(None, None, None, os.environ)
         if self._tls is not None:
-            from madkv.client.io.tls import ssl_context
-
             ssl_context(self._tls)
 
     async def connect(self, address: Address, try_seconds: float) -> AsyncConnection:

@@ -6,22 +6,19 @@ Each client defines its public methods as plain functions with their own docstri
 
 from __future__ import annotations
 
-import madkv.client.io.inherited  # noqa: F401  (its fork hook makes lazy imports safe)
+from collections.abc import Callable, Iterable
+from copy import copy
+from typing import Any, Self
+
+from madkv.addresses import Address
+from madkv.client.coordination.live_copy import AsyncLiveCopy
+from madkv.client.coordination.locks import AsyncLease, AsyncLock
+from madkv.client.coordination.semaphores import AsyncSemaphore
+from madkv.client.coordination.store_ops import StoreOps
+from madkv.client.coordination.watches import BatchedChanges, Change, SingleChanges, Watch
+from madkv.client.core.inflight import CallsInFlight
+from madkv.client.core.pairs import AsyncPairs, Pages
 from madkv.client.core.topology import KnownAddresses
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:  # importing `typing` would double the line client's start-up time
-    from collections.abc import Callable, Iterable
-    from typing import Any, Self
-
-    from madkv.addresses import Address
-    from madkv.client.coordination.live_copy import AsyncLiveCopy
-    from madkv.client.coordination.locks import AsyncLease, AsyncLock
-    from madkv.client.coordination.semaphores import AsyncSemaphore
-    from madkv.client.coordination.store_ops import StoreOps
-    from madkv.client.coordination.watches import Change, Watch
-    from madkv.client.core.inflight import CallsInFlight
-    from madkv.client.core.pairs import AsyncPairs
 
 
 class BaseClient:
@@ -58,8 +55,6 @@ class BaseClient:
         self._begin()
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Self:
-        from copy import copy
-
         return copy(self)  # settings such as a reactor or a callback are shared
 
 
@@ -71,13 +66,9 @@ class InFlightClient(BaseClient):
         raise NotImplementedError
 
     def _ops(self) -> StoreOps:
-        from madkv.client.coordination.store_ops import StoreOps
-
         return StoreOps(self._current_calls())
 
     def _lock_ops(self) -> StoreOps:
-        from madkv.client.coordination.store_ops import StoreOps
-
         return StoreOps(self._current_calls(), is_for_locks=True)
 
     def pairs(
@@ -94,8 +85,6 @@ class InFlightClient(BaseClient):
         It yields at most `limit` pairs in key order, descending if `reverse` is true, and holds only one page in
         memory. Pages are read at different points in time; use `scan` for a consistent snapshot.
         """
-        from madkv.client.core.pairs import AsyncPairs, Pages
-
         return AsyncPairs(Pages(start, end, prefix, limit, reverse), self._current_calls)
 
     def watch(
@@ -107,8 +96,6 @@ class InFlightClient(BaseClient):
         received so far: all current pairs follow. A cancelled wait can be resumed later without a gap. See
         `BlockingClient.watch` for the ordering guarantees.
         """
-        from madkv.client.coordination.watches import SingleChanges, Watch
-
         return Watch(self._current_calls, SingleChanges(start, end, prefix))
 
     def live_copy(
@@ -119,9 +106,6 @@ class InFlightClient(BaseClient):
         Its `pairs` is an immutable mapping, consistent within each partition. `await copy.newer_than(pairs)` waits for
         the next change.
         """
-        from madkv.client.coordination.live_copy import AsyncLiveCopy
-        from madkv.client.coordination.watches import BatchedChanges
-
         return AsyncLiveCopy(self._current_calls, BatchedChanges(start, end, prefix))
 
     def lock(
@@ -138,8 +122,6 @@ class InFlightClient(BaseClient):
         raises LockTaken after `wait` seconds. `on_lost` is called if the lock is lost. `lock.token` is a fencing token.
         See `BlockingClient.lock` for details.
         """
-        from madkv.client.coordination.locks import AsyncLock
-
         return AsyncLock(self._lock_ops, name, seconds, value, wait, on_lost)
 
     def semaphore(
@@ -156,8 +138,6 @@ class InFlightClient(BaseClient):
         At most `count` clients hold a permit at a time, and waiters are served in FIFO order. The other arguments are
         the same as for `lock`.
         """
-        from madkv.client.coordination.semaphores import AsyncSemaphore
-
         return AsyncSemaphore(self._lock_ops, name, count, seconds, value, wait, on_lost)
 
     def lease(self, seconds: float = 10, on_lost: Callable[[], object] | None = None) -> AsyncLease:
@@ -166,6 +146,4 @@ class InFlightClient(BaseClient):
         Keys written by `lease.put` are deleted when the block exits, or if no renewal reaches the store for `seconds`.
         See `lock` for `on_lost`.
         """
-        from madkv.client.coordination.locks import AsyncLease
-
         return AsyncLease(self._lock_ops, seconds, on_lost)

@@ -3,52 +3,52 @@
     with BlockingClient("127.0.0.1:3777") as store:
         store.put(b"key", b"value")
 
-Imports are kept light, so that programs that use it start quickly.
+Its methods import nothing, so that any thread may fork at any time; see `madkv.client.io.imports`.
 """
 
 from __future__ import annotations
 
-import os
+import logging
+from collections.abc import Callable, Coroutine, Iterable
 from functools import partial
 from types import CoroutineType
+from typing import Any, Self, TypeVar
 
+from madkv.addresses import Address
 from madkv.arguments import check_key, check_scan, check_value
 from madkv.client.base import BaseClient
-from madkv.client.certificates import VARIABLES, default_tls_files
-from madkv.client.io.connection import Connection
+from madkv.client.certificates import default_tls_files
+from madkv.client.connector import connector
+from madkv.client.connector import plain as plain  # pickles of earlier releases refer to it
+from madkv.client.coordination.blocking import (
+    BlockingLease,
+    BlockingLiveCopy,
+    BlockingLock,
+    BlockingSemaphore,
+    BlockingTransaction,
+    BlockingWatch,
+    call_in_thread,
+    transact_blocking,
+)
+from madkv.client.coordination.locks import lock_holder
+from madkv.client.coordination.operations import add, compare_and_swap, delete_range, put_for
+from madkv.client.coordination.store_ops import StoreOps
+from madkv.client.coordination.watches import BatchedChanges, Change, SingleChanges
+from madkv.client.core.inflight import CallsInFlight
+from madkv.client.core.pairs import Pages, PairsIterator
+from madkv.client.io.background import Background
 from madkv.client.io.event_loop import Loop
 from madkv.client.io.fast_path import FastPath
+from madkv.client.io.imports import IMPORT_LOCK
+from madkv.client.io.pool import WatchPool
 from madkv.client.io.system import process_mark
 from madkv.client.shared import SharedState
 from madkv.errors import InUse, InvalidArgument
+from madkv.tls import TLSFiles
 from madkv.wire.codec import Pair
 from madkv.wire.writes import DELETE, PUT, SWAP
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:  # importing typing would take as long as all other imports here
-    import socket
-    from collections.abc import Callable, Coroutine, Iterable
-    from typing import Any, Self, TypeVar
-
-    from madkv.addresses import Address
-    from madkv.client.coordination.blocking import (
-        BlockingLease,
-        BlockingLiveCopy,
-        BlockingLock,
-        BlockingSemaphore,
-        BlockingTransaction,
-        BlockingWatch,
-    )
-    from madkv.client.coordination.store_ops import StoreOps
-    from madkv.client.coordination.watches import Change
-    from madkv.client.core.inflight import CallsInFlight
-    from madkv.client.core.pairs import PairsIterator
-    from madkv.client.io.background import Background
-    from madkv.client.io.event_loop import Connector
-    from madkv.client.io.pool import WatchPool
-    from madkv.tls import TLSFiles
-
-    Result = TypeVar("Result")
+Result = TypeVar("Result")
 
 
 class BlockingClient(BaseClient):
@@ -87,16 +87,15 @@ class BlockingClient(BaseClient):
     ) -> None:
         """Raises InvalidArgument for an invalid address or timeout, or unusable TLS files."""
         super().__init__(server, managers, notice or _log)
-        self._connect = connector(tls or default_tls_files(self._server, self._managers))
+        with IMPORT_LOCK:
+            self._connect = connector(tls or default_tls_files(self._server, self._managers))
         self._abandon_fd = abandon_fd
         self._timeout = timeout if timeout is None else _seconds(timeout)
         self._begin()
 
     def _begin(self) -> None:
-        self._process_state = SharedState(self._known_addresses, self._loop_factory(), partial(_notify, self._notice))
-
-    def _loop_factory(self) -> Callable[[], Loop]:
-        return partial(Loop, self._connect, self._abandon_fd)
+        new_loop = partial(Loop, self._connect, self._abandon_fd)
+        self._process_state = SharedState(self._known_addresses, new_loop, partial(_notify, self._notice))
 
     # Some private methods are name-mangled, because subclasses written for earlier releases may use the same names.
 
@@ -129,8 +128,6 @@ class BlockingClient(BaseClient):
 
     def __run_ops(self, work: Callable[[StoreOps], Coroutine[Any, Any, Result]]) -> Result:
         """Run the coroutine `work(ops)` as one call, and return its result."""
-        from madkv.client.coordination.store_ops import StoreOps
-
         return self.__run(lambda calls: work(StoreOps(calls)))
 
     # --- Operations ---------------------------------------------------------------------------------------------------
@@ -159,8 +156,6 @@ class BlockingClient(BaseClient):
         * TimedOut: the client's `timeout` elapsed; WriteTimedOut if the write had already been sent.
         """
         if seconds is not None:
-            from madkv.client.coordination.operations import put_for
-
             return self.__run(partial(put_for, key=key, value=value, seconds=seconds))
         check_key(key)
         check_value(value)
@@ -190,8 +185,6 @@ class BlockingClient(BaseClient):
         and changes nothing if the key holds any other value, or if the result would overflow a signed 64-bit integer.
         Otherwise raises the same errors as `put`.
         """
-        from madkv.client.coordination.operations import add
-
         return self.__run(lambda calls: add(calls, key, number, seconds))
 
     def compare_and_swap(self, key: bytes, expected: bytes | None, value: bytes | None) -> bool:
@@ -200,8 +193,6 @@ class BlockingClient(BaseClient):
         None stands for a missing key: `expected=None` creates the key, and `value=None` deletes it. Raises the same
         errors as `put`.
         """
-        from madkv.client.coordination.operations import compare_and_swap
-
         return self.__run_ops(lambda ops: compare_and_swap(ops, key, expected, value))
 
     def get_many(self, keys: Iterable[bytes]) -> dict[bytes, bytes | None]:
@@ -236,8 +227,6 @@ class BlockingClient(BaseClient):
 
         Raises the same errors as `get`. The client's `timeout` applies to each page.
         """
-        from madkv.client.core.pairs import Pages, PairsIterator
-
         pages = Pages(start, end, prefix, limit, reverse)
         return PairsIterator(pages, lambda: self._call(FastPath.read_page, pages, user=pages))
 
@@ -257,9 +246,6 @@ class BlockingClient(BaseClient):
         Raises InvalidArgument immediately, and the same errors as `get` during iteration. The client's `timeout` limits
         the wait for a server, not the wait for a change.
         """
-        from madkv.client.coordination.blocking import BlockingWatch
-        from madkv.client.coordination.watches import SingleChanges
-
         return BlockingWatch(SingleChanges(start, end, prefix), self._timeout, self._watch_pool)
 
     def live_copy(
@@ -273,9 +259,6 @@ class BlockingClient(BaseClient):
         `settings.pairs` is an immutable mapping, consistent within each partition. Reading it involves no request, and
         is safe from any thread. `settings.newer_than(pairs)` waits for the next change.
         """
-        from madkv.client.coordination.blocking import BlockingLiveCopy
-        from madkv.client.coordination.watches import BatchedChanges
-
         return BlockingLiveCopy(self._in_background, BatchedChanges(start, end, prefix))
 
     def delete_range(self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None) -> int:
@@ -284,8 +267,6 @@ class BlockingClient(BaseClient):
         This is not atomic: pairs are deleted in batches of up to 1,000, and other clients can observe the intermediate
         states. At least one argument is required; `prefix=b""` deletes everything. Raises the same errors as `put`.
         """
-        from madkv.client.coordination.operations import delete_range
-
         return self.__run_ops(lambda ops: delete_range(ops, start, end, prefix))
 
     def transact(self, function: Callable[[BlockingTransaction], Result]) -> Result:
@@ -296,8 +277,6 @@ class BlockingClient(BaseClient):
         function has read, the function is called again, so it must have no side effects. If it raises an exception,
         nothing is written, and the exception propagates.
         """
-        from madkv.client.coordination.blocking import transact_blocking
-
         # The transaction counts as a separate pool user, because the function may make other calls on this client.
         answer: tuple[Result, Exception | None] = self._call(transact_blocking, function, user=object())
         result, error = answer
@@ -331,8 +310,6 @@ class BlockingClient(BaseClient):
         `lock.token` is a fencing token, which increases with each new holder. A resource that rejects lower tokens is
         safe from a holder that has lost the lock without noticing.
         """
-        from madkv.client.coordination.blocking import BlockingLock
-
         return BlockingLock(self._in_background, name, seconds, value, wait, on_lost)
 
     def semaphore(
@@ -349,14 +326,10 @@ class BlockingClient(BaseClient):
         Waiting clients are served in FIFO order. Each holder and waiter owns a key under `name/`. The other arguments,
         and the permit's methods, are the same as for `lock`.
         """
-        from madkv.client.coordination.blocking import BlockingSemaphore
-
         return BlockingSemaphore(self._in_background, name, count, seconds, value, wait, on_lost)
 
     def lock_holder(self, name: bytes) -> tuple[int, bytes] | None:
         """Return the fencing token and the value of a lock's current holder, or None if the lock is free."""
-        from madkv.client.coordination.locks import lock_holder
-
         return self.__run_ops(lambda ops: lock_holder(ops, name))
 
     def lease(self, seconds: float = 10, on_lost: Callable[[], object] | None = None) -> BlockingLease:
@@ -365,8 +338,6 @@ class BlockingClient(BaseClient):
         The lease is revoked when the block exits. It expires if no renewal reaches the store for `seconds`, because the
         process or its network has failed. See `lock` for `on_lost`.
         """
-        from madkv.client.coordination.blocking import BlockingLease
-
         return BlockingLease(self._in_background, seconds, on_lost)
 
     def _watch_pool(self, key: object) -> WatchPool:
@@ -387,14 +358,10 @@ class BlockingClient(BaseClient):
 def _notify(notice: Callable[[str], object], line: str) -> None:
     """Call `notice`. A returned coroutine runs in a new thread, as this thread may already have an event loop."""
     if isinstance(work := notice(line), CoroutineType):
-        from madkv.client.coordination.blocking import call_in_thread
-
         call_in_thread(lambda: work, "madkv notice")
 
 
 def _log(text: str) -> None:
-    import logging  # imported lazily, because it takes as long to import as everything else here
-
     logging.getLogger("madkv").warning(text)
 
 
@@ -406,25 +373,3 @@ def _seconds(timeout: float) -> float:
     except (TypeError, ValueError, OverflowError):
         pass
     raise InvalidArgument(f"timeout must be a number of seconds above 0, or None for no limit; it is {timeout!r}")
-
-
-async def plain(loop: Loop, sock: socket.socket, address: Address, try_seconds: float) -> Connection:
-    """Return a connection without TLS."""
-    return Connection(loop, sock, try_seconds)
-
-
-def connector(tls: TLSFiles | None) -> Connector:
-    """Return a connection factory. It uses TLS if `tls` or the environment variables name the files.
-
-    Raises InvalidArgument if the files are unusable, or if only some of the three are given.
-    """
-    if tls is None and not any(variable in os.environ for variable in VARIABLES):
-        return plain
-    from madkv.client.io.tls import secure, ssl_context
-    from madkv.tls import tls_files
-
-    files = tls or tls_files(None, None, None, os.environ)
-    if files is None:
-        return plain
-    ssl_context(files)
-    return partial(secure, files)  # unlike a lambda, a partial can be pickled

@@ -8,31 +8,26 @@ race discards its own instance.
 from __future__ import annotations
 
 import _thread
-import atexit
 import sys
-from _weakref import proxy, ref
+from collections.abc import Callable, Container
 from functools import partial
+from types import FrameType
+from weakref import proxy, ref
 
 from madkv.client.core.inflight import CallsInFlight
 from madkv.client.core.topology import KnownAddresses, Topology
+from madkv.client.io.background import Background
+from madkv.client.io.event_loop import Loop
 from madkv.client.io.fast_path import FastPath
 from madkv.client.io.inherited import close_inherited
 from madkv.client.io.pool import Pool, WatchPool, is_caller, next_serial
-from madkv.client.io.system import Finalised, is_from_signal_handler, is_in_signal_handler, process_mark
+from madkv.client.io.system import Finalised, is_in_signal_handler, process_mark
+from madkv.client.io.trimmer import Trimmer
 from madkv.errors import Abandoned
 from madkv.limits import CLOSE_SECONDS_MAX, POOL_IDLE_MIN
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:  # importing `typing` would double the line client's start-up time
-    from collections.abc import Callable, Container
-    from types import FrameType
-
-    from madkv.client.io.background import Background
-    from madkv.client.io.event_loop import Loop
-    from madkv.client.io.trimmer import Trimmer
-
-    Scope = tuple[int | None, Container[FastPath]]
-    """The arguments of `SharedState._close`."""
+Scope = tuple[int | None, Container[FastPath]]
+"""The arguments of `SharedState._close`."""
 
 
 class SharedState(Finalised):
@@ -47,7 +42,7 @@ class SharedState(Finalised):
         self._topology = Topology(addresses)
         self._abandoned_sessions: dict[tuple[int, int], bytes | None] = {}  # see `Groups.abandoned_sessions`
         # A reference cycle would keep an unreferenced client's sockets open.
-        self._new_path = partial(SharedState.new_path, proxy(self))
+        self._new_path = partial(SharedState._open_path, proxy(self))
         self.pool = Pool(self._new_path)
         self._trimmer: dict[None, Trimmer] = {}  # empty until the first burst
         self._watches: dict[ref[object], WatchPool] = {}
@@ -67,16 +62,10 @@ class SharedState(Finalised):
         close_inherited()
         return self._children.setdefault(new.process, new)
 
-    def new_path(self) -> FastPath:
+    def _open_path(self) -> FastPath:
         """Return a new FastPath, initialised with the client's current routing information."""
         if len(self.pool.taken) >= POOL_IDLE_MIN and not sys.is_finalizing():
-            try:
-                from madkv.client.io.trimmer import Trimmer
-            except OSError as error:  # the process is out of file descriptors
-                if is_from_signal_handler(error):
-                    raise
-            else:
-                self._trimmer.setdefault(None, Trimmer(self.pool)).start()
+            self._trimmer.setdefault(None, Trimmer(self.pool)).start()
         return self._path(self._notice)
 
     def _path(self, notice: Callable[[str], object]) -> FastPath:
@@ -98,8 +87,6 @@ class SharedState(Finalised):
         """Return the background thread, starting it on first use. `timeout`, if set, limits its waits for servers."""
         if sys.is_finalizing():
             raise Abandoned("the interpreter is shutting down, and runs no background thread any more")
-        from madkv.client.io.background import Background
-
         slot = self._background_slot()
         if (background := slot.get(None)) is None:
             self._finalise = partial(_close_soon, slot)
@@ -180,9 +167,3 @@ def _current_slot(slot: dict[None, Background]) -> dict[None, Background]:
 def _close_soon(slot: dict[None, Background]) -> None:
     if (background := _current_slot(slot).get(None)) is not None:
         background.close_soon()
-
-
-@atexit.register  # registered at import time, so that it runs after the program's own exit handlers
-def _at_exit() -> None:
-    if (background := sys.modules.get("madkv.client.io.background")) is not None:
-        background.close_all()

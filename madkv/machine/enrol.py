@@ -12,8 +12,8 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
 
 from madkv.addresses import Address, parse_addresses, show_address
-from madkv.client.blocking import connector
 from madkv.client.certificates import DIRECTORY_VARIABLE
+from madkv.client.connector import connector
 from madkv.client.io.event_loop import Loop, Unreachable
 from madkv.console import fail, say
 from madkv.errors import InvalidArgument, MadKVError, Rejected

@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 from typing import Any, TypeVar
 
 from madkv.addresses import Address
-from madkv.client.blocking import connector
+from madkv.client.connector import connector
 from madkv.client.core.inflight import CallsInFlight
 from madkv.client.core.router import Router
 from madkv.client.core.scan import RangeRead

@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any
 
 from madkv.addresses import parse_address
-from madkv.client.blocking import connector
+from madkv.client.connector import connector
 from madkv.client.io.event_loop import Loop, Unreachable
 from madkv.errors import MadKVError, ProtocolError, TimedOut
 from madkv.node_id import is_node

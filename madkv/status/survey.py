@@ -7,7 +7,7 @@ from itertools import zip_longest
 import attrs
 
 from madkv.addresses import WILDCARDS, is_loopback, parse_address, parse_addresses, show_address
-from madkv.client.blocking import connector
+from madkv.client.connector import connector
 from madkv.errors import ClusterUnreachable, InvalidArgument
 from madkv.node_id import NodeId, parse_node
 from madkv.partitions import PartitionMap

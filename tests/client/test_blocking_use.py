@@ -791,8 +791,6 @@ def test_a_process_without_open_files(server: ServerProcess, monkeypatch: pytest
 
 
 def test_a_first_lock_without_open_files(server: ServerProcess) -> None:
-    with BlockingClient(server.address) as client, client.lock(b"use.files.imports"):
-        pass
     with BlockingClient(server.address) as client, no_open_files(), pytest.raises(OutOfFiles):
         client.lock(b"use.files.lock").acquire()
 
@@ -800,11 +798,11 @@ def test_a_first_lock_without_open_files(server: ServerProcess) -> None:
 def test_the_line_client_waits_for_open_files(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
     """The line client retries indefinitely, so this test gives it a timeout."""
     monkeypatch.setattr(retry, "OUT_OF_FILES_SECONDS", 0.0)
-    monkeypatch.setattr(_Client, "_call", BlockingClient._call)  # the base class's `_call` supports timeouts
-    with _Client(server.address, notice=len, timeout=2 * SECONDS) as client:
+    with closing(_Client(server.address, None)) as client:
+        client.path.loop.deadline = time.monotonic() + 2 * SECONDS
         with no_open_files(), pytest.raises(TimedOut, match="Too many open files"):
             client.get(b"use.files")
-        client._timeout = None
+        client.path.loop.deadline = None
         client.get(b"use.files")
 
 

@@ -80,7 +80,7 @@ def test_a_terminal_gets_a_line_of_help(server: ServerProcess) -> None:
     assert b"STOP or Ctrl-D exits" in result.stderr and result.stderr.count(b"\n") == 1
 
 
-@pytest.mark.parametrize("module", ["madkv.client.blocking", "madkv.errors"])
+@pytest.mark.parametrize("module", ["madkv.client.io.fast_path", "madkv.errors"])
 def test_ctrl_c_while_it_starts(module: str) -> None:
     script = f"""
 import runpy, sys
@@ -140,7 +140,8 @@ def test_it_imports_few_modules() -> None:
     """This includes modules imported by the first call, because they also delay the first response."""
     script = (
         "import sys; from madkv.client import __main__ as m\n"
-        "try: m.BlockingClient('127.0.0.1:1', timeout=0.01, notice=len).put(b'k', b'')\n"
+        "import time; client = m._Client('127.0.0.1:1', None); client.path.loop.deadline = time.monotonic() + 0.01\n"
+        "try: client.put(b'k', b'')\n"
         "except m.MadKVError: print(*sys.modules)"
     )
     loaded = subprocess.run(

@@ -89,8 +89,8 @@ def meet_in(monkeypatch: pytest.MonkeyPatch, kind: type, threads: int) -> None:
 def run_program(server: ServerProcess, text: str) -> str:
     """Run a program with a predefined blocking client, `store`, and return its output."""
     start = (
-        "from madkv import *; from madkv.client.core import inflight; inflight.CLOSE_SECONDS_MAX = 30\n"
         "from madkv import limits; limits.RELEASE_SECONDS_MAX = 30\n"
+        "from madkv import *; from madkv.client.core import inflight; inflight.CLOSE_SECONDS_MAX = 30\n"
         f"address = {server.address!r}; store = BlockingClient(address)\n"
     )
     done = subprocess.run([sys.executable, "-c", start + text], cwd=ROOT, capture_output=True, text=True, timeout=60)

@@ -21,8 +21,8 @@ from madkv.client.core.groups import FORKED, SingleFlight
 from madkv.client.core.inflight import CallsInFlight
 from madkv.client.io.background import Background
 from madkv.client.io.fast_path import FastPath
+from madkv.client.io.imports import IMPORT_LOCK
 from madkv.client.io.pool import WatchPool
-from madkv.client.io.threads import Thread
 from madkv.errors import Abandoned, InUse, InvalidArgument, MadKVError, TimedOut
 from madkv.limits import RELEASE_SECONDS_MAX
 from madkv.wire.codec import Pair
@@ -185,11 +185,12 @@ def call_in_thread(callback: Callable[[], object], name: str) -> None:
 
     def call() -> None:
         if isinstance(work := callback(), Coroutine):
-            import asyncio
+            with IMPORT_LOCK:
+                import asyncio  # it imports `ssl`, which gevent must patch first
 
             asyncio.run(work)
 
-    Thread(target=call, name=name, daemon=True).start()
+    threading.Thread(target=call, name=name, daemon=True).start()
 
 
 class _Exit:

@@ -2,16 +2,15 @@
 
 import asyncio
 import socket
-from typing import TYPE_CHECKING, Any
+import ssl
+from typing import Any
 
 from madkv.addresses import Address, show_address
+from madkv.client.io.tls import fresh_context, names_of, why_failed, why_lost
 from madkv.errors import ProtocolError, TLSError
 from madkv.limits import CONNECT_SECONDS_MAX, NEXT_ADDRESS_SECONDS
 from madkv.tls import TLSFiles
 from madkv.wire.pending_calls import Caller
-
-if TYPE_CHECKING:
-    import ssl
 
 
 class CallLost(ConnectionError):
@@ -81,8 +80,6 @@ class AsyncConnection(asyncio.Protocol, Caller):
         """Fail all outstanding requests."""
         self.open = False
         if self.certified is not None and isinstance(why, OSError):
-            from madkv.client.io.tls import why_lost
-
             why = TLSError(why_lost(why))
         self.fail_all(self._why_closed or str(why or "the connection was lost"))
         self._is_lost.set_result(None)
@@ -177,10 +174,6 @@ async def _connect_socket(resolved: Any) -> socket.socket:
 
 
 async def _connect_with_tls(address: Address, try_seconds: float, tls: TLSFiles) -> AsyncConnection:
-    import ssl
-
-    from madkv.client.io.tls import fresh_context, names_of, why_failed
-
     try:
         transport, connection = await _connected(address, try_seconds, fresh_context(tls))
     except (ssl.SSLError, ConnectionResetError) as error:

@@ -1,6 +1,7 @@
 """The blocking client's background thread. It renews locks and leases, and follows live copies."""
 
 import _thread
+import atexit
 import signal
 import socket
 import sys
@@ -19,7 +20,7 @@ from madkv.client.io.fast_path import FastPath
 from madkv.client.io.inherited import close_in_children
 from madkv.client.io.pool import is_caller, next_serial
 from madkv.client.io.system import READABLE, process_mark, raise_if_out_of_files
-from madkv.client.io.threads import block_signals, start_daemon
+from madkv.client.io.threads import block_signals, join, start_daemon
 from madkv.errors import Abandoned, InUse, TimedOut
 from madkv.limits import RELEASE_SECONDS_MAX
 
@@ -169,7 +170,7 @@ class Background:
         deadline = time.monotonic() + RELEASE_SECONDS_MAX
         self.finish(self._close(is_kept), RELEASE_SECONDS_MAX)
         if self.is_closed and self._thread is not None and self._can_join():
-            self._thread.join(max(0.0, deadline - time.monotonic()))
+            join(self._thread, max(0.0, deadline - time.monotonic()))
 
     def close_since(self, since: int | None) -> None:
         """Close the users opened from serial number `since` onwards, or all users if it is None.
@@ -233,6 +234,8 @@ class Background:
             _running.discard(self)
             for finished in list(self._waiting):
                 self._wake(finished)
+        if self.calls.is_forked():  # `threading` has forgotten this greenlet, and would print a KeyError if it exited
+            threading.Event().wait()
 
 
 class Waker:
@@ -273,6 +276,7 @@ class Waker:
         self._wake_socket.close()
 
 
+@atexit.register  # at import time, so that it runs after the program's own exit handlers
 def close_all() -> None:
     """Release the locks and leases of all clients, because the process is exiting.
 
@@ -288,30 +292,29 @@ def _other_threads() -> list[threading.Thread]:
 
 
 def _register_with_multiprocessing() -> None:
-    """Run `close_all` at the exit of a `multiprocessing` child, which does not run `atexit` handlers.
-
-    Its finalisers run before it joins its own children, which may be waiting for these locks. Other threads may still
-    need their locks, though, so if there are any, the locks are released once those threads have been joined.
-    """
-    module = sys.modules.get("multiprocessing")
-    if module is not None and module.parent_process() is not None and process_mark() not in _exit_hooks:
-        from multiprocessing.util import Finalize
-
+    """Run `close_all` at the exit of a `multiprocessing` child, which does not run inherited `atexit` handlers."""
+    util = sys.modules.get("multiprocessing.util")  # every child has imported it
+    if util and sys.modules["multiprocessing"].parent_process() is not None and process_mark() not in _exit_hooks:
         _exit_hooks.add(process_mark())
-        Finalize(None, _close_all_if_last_thread, exitpriority=0)
-        join_threads = threading._shutdown  # type: ignore[attr-defined]
-
-        def shut_down() -> None:
-            try:
-                join_threads()
-            finally:
-                close_all()
-
-        threading._shutdown = shut_down  # type: ignore[attr-defined]
+        util.Finalize(None, _close_all_after_threads, exitpriority=0)  # runs before the child joins its own children
 
 
-def _close_all_if_last_thread() -> None:
+def _close_all_after_threads() -> None:
     if all(each.daemon for each in _other_threads()):
+        close_all()
+    else:  # Python 3.11 runs the finalisers before it joins the threads, which may still need their locks
+        _LastThread(name="madkv exit", daemon=False).start()
+
+
+class _LastThread(threading.Thread):
+    """A thread that delays the exit until it has joined all non-daemon threads and run `close_all`."""
+
+    # Once started, it reports itself as a daemon. Otherwise a thread that joins all non-daemon threads would deadlock.
+    daemon = property(threading.Thread.is_alive)
+
+    def run(self) -> None:
+        while running := [each for each in _other_threads() if not each.daemon]:
+            running[0].join()
         close_all()
 
 

@@ -1,21 +1,18 @@
-"""Cleans up what a forked child inherits: the blocking client's sockets, and unfinished imports.
+"""Closes the blocking client's sockets in a forked child.
 
 Imports are kept light for the line client's start-up.
 """
 
 from __future__ import annotations
 
-import _thread
 import os
-import sys
-from _weakref import ref
+from weakref import ref
 
 from madkv.client.io.system import is_from_signal_handler, process_mark
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     import socket
-    from typing import Any
 
 _CAN_FORK = hasattr(os, "register_at_fork")  # not on Windows
 _sockets: dict[ref[socket.socket], tuple[object, object]] = {}
@@ -56,35 +53,5 @@ def _identity(fd: int) -> object:
     return status.st_mode, status.st_dev, status.st_ino
 
 
-def _forget_unfinished_imports() -> None:
-    """Let the child import afresh the modules of MadKV and the standard library that other threads were importing.
-
-    All clients import lazily. Those threads do not exist in the child, which would wait for their module locks forever.
-    Waiting for the imports before the fork could deadlock, since `logging` holds its own lock by then.
-    """
-    locks = getattr(sys.modules.get("_frozen_importlib"), "_module_locks", {})
-    packages = []
-    for name, alive in locks.copy().items():
-        package = name.partition(".")[0]
-        is_foreign = package != "madkv" and package not in sys.stdlib_module_names
-        if is_foreign or getattr(alive(), "owner", None) == _thread.get_ident():
-            continue
-        locks.pop(name, None)
-        if getattr(getattr(sys.modules.get(name), "__spec__", None), "_initializing", False):
-            if hasattr(sys.modules[name], "__path__"):
-                packages.append(name)
-            else:
-                del sys.modules[name]
-    # A package is completed in place, to keep its finished submodules: C extensions may refer to their classes.
-    for name in reversed(packages):  # innermost import first
-        spec: Any = sys.modules[name].__spec__
-        spec._initializing = False
-        spec.loader.exec_module(sys.modules[name])
-        parent, _, attribute = name.rpartition(".")
-        if parent:
-            setattr(sys.modules[parent], attribute, sys.modules[name])
-
-
 if _CAN_FORK:
     os.register_at_fork(after_in_child=close_inherited)
-    os.register_at_fork(after_in_child=_forget_unfinished_imports)

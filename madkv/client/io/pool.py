@@ -5,16 +5,18 @@ may patch the process after it was created. It relies on atomic deque and dict o
 exception can abort a call at any line, so each call records its frame, which shows whether it is still running.
 """
 
-from __future__ import annotations
-
 import _thread  # not `from _thread import`: gevent replaces the module's attributes
 import sys
 import time
 from collections import deque
+from collections.abc import Callable, Container
 from itertools import count
+from types import FrameType
+from typing import Any, TypeVar
 
 from madkv.client.core.groups import CLOSED
 from madkv.client.io.event_loop import clear_own_frames
+from madkv.client.io.fast_path import FastPath
 from madkv.errors import Abandoned, InUse, MadKVError
 from madkv.limits import POOL_IDLE_MIN
 
@@ -23,15 +25,8 @@ POLL_SECONDS = 0.01
 next_serial = count().__next__
 """Returns increasing serial numbers, which show whether a lock or watch was opened before a `with client:` block."""
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:  # importing `typing` would double the line client's start-up time
-    from collections.abc import Callable, Container
-    from types import FrameType
-    from typing import Any, TypeVar
 
-    from madkv.client.io.fast_path import FastPath
-
-    T = TypeVar("T")
+T = TypeVar("T")
 
 
 class Pool:

@@ -11,7 +11,9 @@ import os
 import select
 import sys
 import time
-from _operator import attrgetter
+from functools import partial
+from itertools import pairwise
+from operator import attrgetter
 
 from madkv.errors import OutOfFiles
 from madkv.limits import CLIENT_ID_BYTES
@@ -97,59 +99,39 @@ def process_mark() -> tuple[int, int]:
 
 
 def is_from_signal_handler(error: BaseException) -> bool:
-    """Return whether a signal handler raised this exception."""
+    """Return whether a signal handler raised this exception.
+
+    A handler that has uninstalled itself is recognised by its last argument, which is the frame that it interrupted.
+    """
     frames, trace = [], error.__traceback__
     while trace is not None:
         frames.append(trace.tb_frame)
         trace = trace.tb_next
-    return _has_signal_handler(frames)
+    for caller, frame in pairwise(frames):
+        values = list(frame.f_locals.values())  # free of side effects, because the exception has left this frame
+        values += [each[-1] for each in values if type(each) is tuple and each]  # `*args`
+        if any(each is caller for each in values):
+            return True
+    return _runs_installed_handler(frames[1:])
 
 
 def is_in_signal_handler() -> bool:
-    """Return whether the caller is a signal handler, or was called by one."""
+    """Return whether the caller is an installed signal handler, or was called by one."""
     frames, frame = [], sys._getframe().f_back
     while frame is not None:
         frames.append(frame)
         frame = frame.f_back
-    return _has_signal_handler(frames[::-1])
+    return _runs_installed_handler(frames)
 
 
-def _has_signal_handler(frames: "list[FrameType]") -> bool:
-    """Return whether a stack, outermost frame first, contains a signal handler.
-
-    A frame counts as a handler if it runs an installed handler, or if it received its caller's frame as an argument.
-    The second test covers handlers that uninstall themselves.
-    """
-    if len(frames) < 2 or sys.is_finalizing():
-        return False  # skip the import, which fails without a free file descriptor, and at interpreter shutdown
-    import signal
-
+def _runs_installed_handler(frames: "list[FrameType]") -> bool:
+    signal = sys.modules.get("signal")  # the line client installs no handler, and does not import it
+    if signal is None or not frames or sys.is_finalizing():
+        return False
     handlers = [signal.getsignal(number) for number in signal.valid_signals()]
-    codes = [getattr(handler, "__code__", None) for handler in handlers]
-    for at, frame in enumerate(frames[1:]):
-        values = _local_values(frame)
-        # The frame may have been passed in `*args`
-        values += [each[-1] for each in values if type(each) is tuple and each]
-        if frame.f_code in codes or any(each is frames[at] for each in values):
-            return True
-    return False
-
-
-def _local_values(frame: "FrameType") -> list[object]:
-    """Return the values of a frame's variables, without prolonging their lives.
-
-    Before Python 3.13, reading `f_locals` leaves a snapshot in a function's frame, which would keep a dropped lock
-    alive. The snapshot is emptied, unless the program holds it too, as the result of `locals()`.
-    """
-    snapshot, code = frame.f_locals, frame.f_code
-    values = list(snapshot.values())
-    is_function = code.co_flags & 0x1  # inspect.CO_OPTIMIZED, without the import
-    if sys.gettrace() or sys.getprofile():
-        return values  # a tracer writes the snapshot back to the frame
-    if is_function and type(snapshot) is dict and sys.getrefcount(snapshot) <= 3:  # the frame, the name, the argument
-        for name in code.co_varnames + code.co_cellvars + code.co_freevars:
-            snapshot.pop(name, None)
-    return values
+    functions = [each.func if isinstance(each, partial) else each for each in handlers if callable(each)]
+    codes = [getattr(each, "__code__", None) or getattr(type(each).__call__, "__code__", None) for each in functions]
+    return any(frame.f_code in codes for frame in frames)
 
 
 class Finalised:

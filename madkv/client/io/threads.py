@@ -5,19 +5,7 @@ import signal
 import sys
 import threading
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from typing import Any
-
-
-class Thread(threading.Thread):
-    """A thread that exits quietly after `threading` has lost track of it.
-
-    That happens to a greenlet in a forked child, and to a thread that predates gevent's patching.
-    """
-
-    def _delete(self) -> None:
-        with suppress(KeyError):
-            super()._delete()  # type: ignore[misc]
 
 
 def native(name: str) -> Any:
@@ -32,7 +20,7 @@ def start_daemon(function: Callable[[], object], name: str) -> None:
     Under gevent, the new thread is a greenlet. Only the main thread's hub is guaranteed to keep running, so when called
     from any other thread, this gives the greenlet its own native thread and hub.
     """
-    thread = Thread(target=function, name=name, daemon=True)
+    thread = threading.Thread(target=function, name=name, daemon=True)
     start_native = native("start_new_thread")
     if start_native is _thread.start_new_thread or sys.modules["gevent"].get_hub().main_hub:
         thread.start()
@@ -40,11 +28,17 @@ def start_daemon(function: Callable[[], object], name: str) -> None:
         start_native(_run_hub, (thread,))
 
 
-def _run_hub(thread: Thread) -> None:
+def _run_hub(thread: threading.Thread) -> None:
     gevent = sys.modules["gevent"]
     thread.start()
     gevent.wait()  # this also waits for any greenlets that it starts
     gevent.get_hub().destroy(destroy_loop=True)
+
+
+def join(thread: threading.Thread, seconds: float) -> None:
+    """Wait for a thread to exit, unless it is a greenlet of another native thread, which gevent cannot join."""
+    if native("start_new_thread") is _thread.start_new_thread or thread.native_id == threading.get_native_id():
+        thread.join(seconds)
 
 
 def block_signals() -> Iterable[int] | None:

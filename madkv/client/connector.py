@@ -1,0 +1,39 @@
+"""Connection factories for the blocking event loop. Imports are kept light for the line client's start-up."""
+
+from __future__ import annotations
+
+import os
+from functools import partial
+
+from madkv.client.certificates import VARIABLES
+from madkv.client.io.connection import Connection
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    import socket
+
+    from madkv.addresses import Address
+    from madkv.client.io.event_loop import Connector, Loop
+    from madkv.tls import TLSFiles
+
+
+async def plain(loop: Loop, sock: socket.socket, address: Address, try_seconds: float) -> Connection:
+    """Return a connection without TLS."""
+    return Connection(loop, sock, try_seconds)
+
+
+def connector(tls: TLSFiles | None) -> Connector:
+    """Return a connection factory. It uses TLS if `tls` or the environment variables name the files.
+
+    Raises InvalidArgument if the files are unusable, or if only some of the three are given.
+    """
+    if tls is None and not any(variable in os.environ for variable in VARIABLES):
+        return plain
+    from madkv.client.io.tls import secure, ssl_context  # gevent must patch the process before `ssl` is loaded
+    from madkv.tls import tls_files
+
+    files = tls or tls_files(None, None, None, os.environ)
+    if files is None:
+        return plain
+    ssl_context(files)
+    return partial(secure, files)  # unlike a lambda, a partial can be pickled
