@@ -42,7 +42,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     if options.command in CLIENTS and options.server is not None and options.managers is not None:
         parser.error("give either a server or the managers")
     if getattr(options, "secret", None) and not options.join:
-        parser.error("--secret goes with --join: copy the whole line of `madkv invite`")
+        parser.error("--secret requires --join: copy the whole line that `madkv invite` printed")
     try:
         if options.command not in (*WITHOUT_TLS, "start"):
             _locate_store(options)

@@ -33,7 +33,7 @@ def request_of(options: argparse.Namespace, record: MachineRecord | None) -> Req
         (peers and (options.new or options.join), "--peers replaces --new and --join: omit them"),
         (len(peers) > REPLICAS_MAX, f"--peers: a store has at most {REPLICAS_MAX} machines"),
         (options.secret_file and (files or options.secret), "--secret-file replaces --secret and --tls-ca: omit them"),
-        (options.allow_partial_transactions and not options.alone, "--allow-partial-transactions goes with --alone"),
+        (options.allow_partial_transactions and not options.alone, "--allow-partial-transactions requires --alone"),
     ):
         if is_wrong:
             raise InvalidArgument(why)
@@ -72,8 +72,8 @@ def _own_among(peers: tuple[Address, ...], record: MachineRecord | None) -> Addr
         return found[0]
     if record is not None:
         return record.address
-    which = f"{', '.join(map(show_address, found))} all are" if found else "none of them is"
-    raise Rejected(f"--peers: {which} on this machine ({name}): pass its own address too")
+    which = f"several entries ({', '.join(map(show_address, found))}) match" if found else "no entry matches"
+    raise Rejected(f"--peers: {which} this machine ({name}): pass its address explicitly")
 
 
 def _bind(host: str, listen: Address | None, *, may_be_unpublished: bool) -> str:
@@ -93,7 +93,7 @@ def _bind(host: str, listen: Address | None, *, may_be_unpublished: bool) -> str
     found = resolve(host)
     advice = "" if listen else "; behind NAT, add --listen"
     if not found:
-        raise Rejected(f"cannot find the address of {host}{advice}")
+        raise Rejected(f"cannot resolve {host}{advice}")
     if not (local := list(filter(is_local, found))):
         raise Rejected(f"{host} is not an address of this machine{advice}")
     return host if is_ip else local[0] if listen or is_loopback(host) else ""
@@ -113,7 +113,7 @@ def _shared_secret(path: Path) -> Secret:
         text = file.read(SECRET_CHARACTERS.stop).strip().decode("latin-1")
     if len(text) not in SECRET_CHARACTERS:
         raise InvalidArgument(
-            f"--secret-file: {path} must hold {SECRET_CHARACTERS.start} to {SECRET_CHARACTERS[-1]} random characters, "
-            "such as the output of `openssl rand -hex 32`"
+            f"--secret-file: {path} must contain {SECRET_CHARACTERS.start} to {SECRET_CHARACTERS[-1]} random "
+            "characters, such as the output of `openssl rand -hex 32`"
         )
     return Secret(text, "", fingerprint(derive_authority(text)[0]))

@@ -57,7 +57,7 @@ def node_names(record: MachineRecord) -> list[str]:
 
 def lost_node(root: Path, node: str) -> Rejected:
     """Return the error for a machine that has lost one of its nodes."""
-    return Rejected(f"{root} has no {node} any more: put it back, or start the machine on an empty directory")
+    return Rejected(f"{node} is missing from {root}: restore it, or start the machine on an empty directory")
 
 
 class DataDirectory:
@@ -75,7 +75,7 @@ class DataDirectory:
         root = self.root
         try:
             if (root / IDENTITY_FILE).exists():
-                raise Rejected(f"{root} is the directory of a single node, which twistd runs: choose another --dir")
+                raise Rejected(f"{root} is the directory of a single node run by twistd: choose another --dir")
             missing = [path for path in (root, *root.parents) if not path.exists()]
             make_directory(root)
             self._lock = os.open(root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
@@ -87,7 +87,7 @@ class DataDirectory:
             assert self._lock is not None
             raise Rejected(
                 f"the directory {root} is in use by {holder_of_lock(self._lock)}: this machine is already running, or "
-                "the other one needs a --dir of its own"
+                "the second machine needs its own --dir"
             ) from None
         except OSError as error:
             why = "it is a file" if root.is_file() else reason(error, root)
@@ -118,7 +118,9 @@ class DataDirectory:
         if record is None or not (stores or record.cluster):
             others = {name for name in os.listdir(root) if name.removesuffix(".new") not in _OWN_FILES}
             if others := others - {LOST_AND_FOUND, *nodes}:
-                raise Rejected(f"{root} has other files, such as {min(others)}: choose an empty --dir for a new store")
+                raise Rejected(
+                    f"{root} contains unrelated files, such as {min(others)}: choose an empty --dir for a new store"
+                )
             return local
         *servers, manager = names = node_names(record)
         missing = [node for node in names if node not in stores]

@@ -16,9 +16,9 @@ from madkv.storage.machine_record import MachineRecord, TLSMode
 from madkv.tls import TLSFiles
 
 STARTING_SECONDS_MAX = 10.0
-"""How long --join waits for a store that may still be starting."""
+"""How long --join waits for a first response from the store."""
 LEADERLESS_SECONDS_MAX = 30.0
-"""How long --join waits for the store's managers to elect a leader."""
+"""How long --join waits for a store that responds to finish starting and elect a leader."""
 
 
 @attrs.frozen
@@ -189,18 +189,18 @@ def plan(request: Request, local: Local) -> Plan:
     if local.phase is Phase.MEMBER:
         assert local.record is not None
         if request.alone and not local.is_going_alone and not local.record.peers:
-            raise Rejected("no other machine belongs to this store: start it without --alone")
+            raise Rejected("this is already the store's only machine: start it without --alone")
         moved = local.last_reached if request.alone else ()
         queried = (*request.join, *local.record.peers.values(), *request.peers, *moved)
     else:
         queried = (*seeds(request, local), *([request.advertised] if request.peers else []))
         if request.alone:
-            raise Rejected(f"there is no copy of a store in {local.root}, with which this machine could go on alone")
+            raise Rejected(f"--alone needs an existing replica, but there is no store in {local.root}")
         if not queried and local.phase is Phase.JOINING:
             raise Rejected(f"the machine in {local.root} has not finished joining: repeat its --join")
         if not queried and not request.new and _is_exposed(request.address, request.listen):
             raise Rejected(
-                f"there is no store in {local.root}: add --new to begin an empty one, or --join to join another"
+                f"there is no store in {local.root}: add --new to create one, or --join to join an existing one"
             )
     source = _source(request, local)
     # No wait is needed with a new CA, because no existing replica or client would trust this store.
@@ -250,7 +250,7 @@ def _source(request: Request, local: Local) -> Source:
         if secret is not None and secret.authority != local.authority and not is_leftover:
             what = "this invitation" if request.invitation else "--secret-file"
             raise Rejected(
-                f"{what} is for another CA than the one in {tls}: choose an empty --dir to join another store. "
+                f"{what} does not match the CA in {tls}: choose an empty --dir to join another store. "
                 f"If this store's CA is being replaced, delete {tls}"
             )
         return Source.EXISTING_CA
@@ -259,7 +259,7 @@ def _source(request: Request, local: Local) -> Source:
     follows = bool(request.peers or (request.join if is_member else seeds(request, local)))
     if request.secure:
         if follows and not (is_member and _is_leftover_join(request, local)):
-            raise Rejected("--secure would create a CA that the other machines do not trust: add a secret")
+            raise Rejected("--secure would create a CA that the other machines do not trust: pass a secret")
         return Source.NEW_CA
     if had is not TLSMode.OFF:
         missing = f"{tls} is missing" if had is TLSMode.MANAGED else "--tls-ca, --tls-cert and --tls-key are missing"
@@ -271,7 +271,7 @@ def _source(request: Request, local: Local) -> Source:
         return Source.NEW_CA
     # The managers keep an advertised address out of a loopback store, but they never see the listen address.
     if is_member or request.peers or is_loopback(request.advertised[0]):
-        raise Rejected("other machines can reach this address: add a secret or --tls-ca for TLS, or --insecure")
+        raise Rejected("other machines can reach this address: pass a secret or --tls-ca to enable TLS, or --insecure")
     return Source.NONE  # Without credentials, the machine can only join a store that was started with --insecure.
 
 
@@ -309,7 +309,7 @@ def decide(request: Request, local: Local, answers: Answers, expected_by: str = 
         return _decide_for_member(request, local, answers)
     if request.peers and answers[request.advertised].peer is not Peer.SELF:
         # Otherwise a second machine with the same name would replace a healthy member, or bootstrap a second store.
-        return Decision(Action.WAIT, f"{show_address(request.advertised)} does not lead to this process")
+        return Decision(Action.WAIT, f"this process is not reachable at {show_address(request.advertised)}")
     if any(answer.peer is Peer.NODE for answer in answers.values()):
         return _decide_to_join(request, local, answers)
     if request.peers:
@@ -319,13 +319,16 @@ def decide(request: Request, local: Local, answers: Answers, expected_by: str = 
         for address, answer in answers.items():
             if answer.peer is Peer.INCOMPATIBLE:
                 raise Rejected(f"cannot join {show_address(address)}: {answer.why}")
+        for address, answer in answers.items():
+            if answer.is_starting or answer.peer is Peer.EMPTY:
+                return Decision(Action.WAIT, f"{show_address(address)} is still starting", LEADERLESS_SECONDS_MAX)
         why = next((f" ({answer.why})" for answer in answers.values() if answer.why), "")
-        line = f"nothing answers at {_show(answers)}{why}: start the store there first"
+        line = f"no response from {_show(answers)}{why}: start the store there first"
         return Decision(Action.WAIT, line, STARTING_SECONDS_MAX)
     if expected_by:
         raise Rejected(
             f"cluster {expected_by} has a machine at this address, so {local.root} may be lost or not mounted. If it "
-            f"is lost for good, run `madkv remove {show_address(request.advertised)}` there, and use --join"
+            f"is permanently lost, run `madkv remove {show_address(request.advertised)}` on a member, then use --join"
         )
     return Decision(Action.BOOTSTRAP)
 
@@ -336,13 +339,13 @@ def _why_not_bootstrap(request: Request, local: Local, answers: Answers) -> str:
     Only the first machine in --peers bootstraps, and only if all the peers have the same list and none has a store.
     """
     if local.phase is Phase.JOINING:
-        return "no machine of its store answers"
+        return "no member of the store that it was joining responds"
     for address in request.peers:
         answer = answers[address]
         if answer.peer in (Peer.SILENT, Peer.INCOMPATIBLE):
-            return f"{show_address(address)} does not answer, and may have the data{answer.why and f': {answer.why}'}"
+            return f"{show_address(address)} is unreachable and may hold data{answer.why and f': {answer.why}'}"
         if answer.peer is Peer.EMPTY and answer.peers != request.peers:
-            return f"{show_address(address)} has other --peers"
+            return f"{show_address(address)} has a different --peers list"
     first = request.peers[0]
     return "" if answers[first].peer is Peer.SELF else f"{show_address(first)} is about to bootstrap the store"
 
@@ -352,12 +355,12 @@ def _decide_to_join(request: Request, local: Local, answers: Answers) -> Decisio
     clusters = sorted({answer.cluster for answer in nodes.values()} - {""})
     seconds_max = float("inf") if request.peers else LEADERLESS_SECONDS_MAX
     if len(clusters) > 1:
-        why = f"{_show(nodes)} belong to several clusters: {', '.join(clusters)}"
+        why = f"{_show(nodes)} belong to different clusters: {', '.join(clusters)}"
         return Decision(Action.WAIT, why, seconds_max if request.peers else 0.0)
     if local.phase is Phase.JOINING and local.record is not None and clusters not in ([], [local.record.cluster]):
         raise _other_store(local, local.record.cluster, clusters[0])
     if (count := max(answer.unrecorded for answer in nodes.values())) > len(seeds(request, local)):
-        raise Rejected(f"--join: name all {count} managers of this cluster")
+        raise Rejected(f"--join must list all {count} managers of this cluster")
     leaders = [answer.leader for answer in nodes.values() if answer.leader is not None]
     if not leaders:
         return Decision(Action.WAIT, f"the store at {_show(nodes)} has no leader", seconds_max)
@@ -378,8 +381,8 @@ def _decide_for_member(request: Request, local: Local, answers: Answers) -> Deci
             )
         if request.alone and answer.peer is Peer.NODE and answer.cluster in ("", ours):
             raise Rejected(
-                f"this machine is not alone: {where} answers. If this machine and those that run are a majority, "
-                "start it without --alone, and `madkv remove` the lost ones. Otherwise stop the others first"
+                f"--alone refused: {where} is still running. If the surviving machines form a majority, start this one "
+                "without --alone and `madkv remove` the lost ones. Otherwise stop the other survivors first"
             )
     if may_be_outdated(request, local) and (why := _why_not_resume(request, local, answers)):
         return Decision(Action.WAIT, why)
@@ -397,15 +400,15 @@ def _decide_for_member(request: Request, local: Local, answers: Answers) -> Deci
         if answer.cluster not in ("", ours) or answer.peer is Peer.INCOMPATIBLE:
             if not is_leftover:
                 raise _other_store(local, ours, answer.cluster, f"the store at {where} ({answer.why})")
-            warning = f"ignoring --join: another store answers at {where} now"
+            warning = f"ignoring --join: {where} now belongs to another store"
     if source is Source.INVITATION and not is_confirmed:
-        return Decision(Action.WAIT, f"nothing answers at {_show(answers)}", STARTING_SECONDS_MAX)
+        return Decision(Action.WAIT, f"no response from {_show(answers)}", STARTING_SECONDS_MAX)
     action = Action.FORCE_NEW_CLUSTER if request.alone else Action.RESUME
     return Decision(action, warning, is_join_confirmed=is_confirmed or is_leftover)
 
 
 def _why_not_resume(request: Request, local: Local, answers: Answers) -> str:
-    """Return why a founder must still wait for its --peers; empty if none of them has later data. Raises Rejected."""
+    """Return why a founder must still wait for its --peers; empty if none of them has newer data. Raises Rejected."""
     assert local.record is not None
     others = {address: answers[address] for address in request.peers if address != request.advertised}
     for address, answer in others.items():
@@ -416,7 +419,7 @@ def _why_not_resume(request: Request, local: Local, answers: Answers) -> str:
             )
     for address, answer in others.items():
         if answer.peer in (Peer.SILENT, Peer.INCOMPATIBLE) and not answer.is_starting:
-            return f"{show_address(address)} does not answer, and may have later data. If it has left, fix --peers"
+            return f"{show_address(address)} is unreachable and may hold newer data. If it was removed, update --peers"
     return ""
 
 

@@ -43,7 +43,7 @@ def redeem(staging: Path, address: Address, secret: str, *, is_machine: bool) ->
     authority = fetch_last_certificate(address, mine)
     if fingerprint(authority) != invitation.authority:
         raise Rejected(
-            f"{show_address(address)} does not belong to the store of this invitation, so the secret was not sent"
+            f"{show_address(address)} is not in the store that issued this invitation, so the secret was not sent"
         )
     write_durably(staging / f"{CA}.pem", authority.public_bytes(Encoding.PEM).decode())
     response = _ask(address, mine, codec.fields(password=invitation.password, machine=is_machine))
@@ -72,7 +72,7 @@ def wait_for(address: Address) -> None:
             socket.create_connection(address, ATTEMPT_SECONDS_MAX).close()
             return
         if time.monotonic() >= deadline:
-            raise Rejected(f"nothing answers at {show_address(address)}: start the store there first")
+            raise Rejected(f"no response from {show_address(address)}: start the store there first")
         time.sleep(POLL_SECONDS)  # There is no notification when another process starts listening.
 
 
@@ -80,9 +80,9 @@ def run(options: argparse.Namespace) -> int:
     """Run `madkv certificates --join`, and return the exit status."""
     try:
         if not options.secret:
-            raise InvalidArgument("--join goes with --secret: copy the whole line of `madkv invite`")
+            raise InvalidArgument("--join requires --secret: copy the whole line that `madkv invite` printed")
         if options.dir.exists():
-            raise Rejected(f"{options.dir} exists already, and nothing is overwritten: choose another directory")
+            raise Rejected(f"{options.dir} already exists and will not be overwritten: choose another directory")
         address, staging = parse_addresses(options.join)[0], begin(options.dir)
         redeem(staging, address, options.secret, is_machine=False)
         staging.rename(options.dir)

@@ -43,27 +43,25 @@ class _EnrolmentProtocol(BoxProtocol):
             self.send(codec.answer(tag, field(b"pem", self._pem(box))))
         except (MadKVError, OSError) as error:
             refusal = error if isinstance(error, MadKVError) else Rejected(str(error))
-            self.log.info("refused the newcomer {peer}: {why}", peer=self.peer, why=refusal)
+            self.log.info("refused to enrol {peer}: {why}", peer=self.peer, why=refusal)
             self.send(codec.answer_error(tag, refusal))
 
     def _pem(self, box: Box) -> bytes:
         """Return the CA key for a machine, or a certificate for a program."""
         if box.get(COMMAND) != codec.CERTIFY:
-            raise Rejected(
-                "this side's certificate is not one of the store: `madkv invite` lets machines and programs in"
-            )
+            raise Rejected("this certificate was not issued by the store's CA: enrol with `madkv invite`")
         key = self.transport.getPeerCertificate().to_cryptography().public_key()
         if not isinstance(key, ec.EllipticCurvePublicKey):
-            raise Rejected("the key of a newcomer must be an elliptic curve key")
+            raise Rejected("enrolment requires an elliptic curve key")
         encoded = key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
         is_machine = box.get(b"machine") == b"True"
         password = codec.take_bytes(box, b"password")
         if box.get(b"release") == b"True":
             restore(self._certificates, password, encoded)
-            self.log.info("{peer} has returned an invitation", peer=self.peer)
+            self.log.info("{peer} released an invitation", peer=self.peer)
             return b""
         invitation = use(self._certificates, password, encoded, is_machine=is_machine)
-        self.log.info("{peer} has used an invitation", peer=self.peer)
+        self.log.info("{peer} redeemed an invitation", peer=self.peer)
         if is_machine:
             return (self._certificates / f"{CA}.key").read_bytes()
         uri = f"{SCHEME}{CLIENT}/{invitation.program}"

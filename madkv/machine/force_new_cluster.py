@@ -47,8 +47,8 @@ def force_new_cluster(root: Path, number: int, allow_partial: bool = False) -> N
     marker, manager, servers = root / ALONE, root / f"m.{number}", sorted(root.glob(f"s*.{number}"))
     if len(servers) > 1 and not allow_partial and not marker.exists():
         raise Rejected(
-            f"this machine's copies of the {len(servers)} partitions may end at different times, so cross-partition "
-            "transactions may be only partly applied. Restore a backup instead, or accept that with "
+            f"this machine's {len(servers)} partitions may have stopped at different times, so cross-partition "
+            "transactions may be partially applied. Restore a backup instead, or accept the risk with "
             "--allow-partial-transactions"
         )
     disk = (parse_disk_id(marker.read_text()) if marker.exists() else None) or new_disk_id()

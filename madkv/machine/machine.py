@@ -128,7 +128,7 @@ class Machine:
                 return True
             if self.request.peers and self.file.record.is_founder and self._process.reactor.seconds() >= warn_at:
                 warn_at = float("inf")
-                self.log.warn("waiting: the store serves once all its --peers have joined, and a majority is running")
+                self.log.warn("waiting for all --peers to join and for a majority to be running")
             await deferLater(self._process.reactor, POLL_SECONDS)
         return False
 

@@ -42,13 +42,13 @@ class Peers:
     reactor: Any
     tls: "Credentials | None"
     token: str
-    """A random id for this process, which lets it detect that an address leads back to itself."""
+    """A random id for this process, which lets it detect that an address is its own."""
 
     def call(self, address: Address, command: bytes, fields: bytes, seconds_max: float) -> Deferred[Box]:
         """Return the response to a request. Fails with NoResponse, TLSError, or the error in the response."""
 
         def timed_out(result: object, seconds: float) -> Any:
-            raise NoResponse("no answer in time")
+            raise NoResponse("timed out")
 
         calling = Deferred.fromCoroutine(self._call(address, command, fields, seconds_max))
         return calling.addTimeout(seconds_max, self.reactor, timed_out)
@@ -77,7 +77,7 @@ class Peers:
         response = await self.call(address, codec.STATUS, codec.fields(to=group, starting=True), QUERY_SECONDS_MAX)
         status = read_status(codec.take_answer_blob(response, b"status"))
         if status is None:
-            raise ProtocolError("its answer is not the status of a node")
+            raise ProtocolError("its response is not a node status")
         return status
 
     async def query(self, addresses: Sequence[Address]) -> dict[Address, Answer]:
@@ -86,6 +86,11 @@ class Peers:
         return {address: await answer for address, answer in queries.items()}
 
     async def _query(self, address: Address) -> Answer:
+        answer = await self._query_once(address)
+        # A machine aborts handshakes when it closes its StartupPort, which looks the same as a peer without TLS.
+        return await self._query_once(address) if answer.peer is Peer.INCOMPATIBLE else answer
+
+    async def _query_once(self, address: Address) -> Answer:
         try:
             return self._answer_in(await self.status(address, "m"), address)
         except MadKVError as failure:

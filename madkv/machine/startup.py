@@ -13,7 +13,7 @@ import attrs
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
-from madkv.errors import InvalidArgument, MadKVError, Rejected, Removed
+from madkv.errors import Busy, InvalidArgument, MadKVError, Rejected, Removed
 from madkv.limits import RETRY_SECONDS_MAX
 from madkv.machine.data_directory import DataDirectory, node_names
 from madkv.machine.decision import (
@@ -153,7 +153,7 @@ class Startup:
                     raise
                 # This disk id was removed after an interrupted join. There is no data yet, so retry with a new id.
                 self._may_be_admitted = False
-            elif not is_refused:
+            elif not is_refused and not isinstance(error, Busy):
                 self._may_be_admitted |= is_sent
             if not self._may_be_admitted:
                 directory.end_join()

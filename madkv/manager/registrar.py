@@ -367,6 +367,8 @@ class Registrar:
         await self._require_level(SINCE[Join], "adding a machine")
         await self._read_barrier()
         state = self._founded()
+        if waiting := state.waiting_message():  # The bootstrap is still in progress.
+            raise Busy(waiting)
         if known_level < state.level:
             raise Rejected(
                 f"this store has format level {state.level}, but the joining machine's version of MadKV knows levels "

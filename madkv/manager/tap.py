@@ -168,6 +168,7 @@ class Manager(Node):
     def attach(self, host: ReplicaHost) -> None:
         """Serve requests from this replica, and start periodic reconciliation."""
         self._service.transfer_leader, self._service.raise_level = host.transfer_leader, host.level.raise_to
+        host.level.is_new = lambda: self._fsm.founded is None
         self._logged = LoggedState(host, self._fsm)
         self._service.why_unavailable = self._logged.why_unavailable
         self._service.registrar = Registrar(

@@ -12,7 +12,19 @@ import pytest
 
 from madkv.addresses import Address
 from madkv.errors import Rejected
-from madkv.machine.decision import Action, Answer, Local, Peer, Phase, Request, Secret, decide, plan
+from madkv.machine.decision import (
+    LEADERLESS_SECONDS_MAX,
+    Action,
+    Answer,
+    Decision,
+    Local,
+    Peer,
+    Phase,
+    Request,
+    Secret,
+    decide,
+    plan,
+)
 from madkv.storage.machine_record import MachineRecord, TLSMode
 from madkv.tls import TLSFiles
 
@@ -71,15 +83,15 @@ JOIN, PEERS = "join join-stranger", "first-peer later-peer"
 INVITATIONS = "invitation foreign-invitation used-invitation"
 
 PLANS: Table = [
-    ({"directory": NEWCOMERS, "mode": "alone"}, "there is no copy of a store"),
-    ({"directory": "single", "mode": "alone"}, "no other machine belongs"),
+    ({"directory": NEWCOMERS, "mode": "alone"}, "--alone needs an existing replica"),
+    ({"directory": "single", "mode": "alone"}, "already the store's only machine"),
     ({"directory": "empty", "mode": "plain", "address": "exposed"}, "add --new"),
     ({"option": "files"}, "PROVIDED"),
     ({"option": "insecure"}, "NONE"),
     # The directory has a CA.
     ({"ca": "yes", "option": "used-invitation", "directory": "joining joined forcing"}, "EXISTING_CA"),
     ({"ca": "yes", "option": INVITATIONS, "directory": "old", "mode": "join"}, "EXISTING_CA"),
-    ({"ca": "yes", "option": "foreign-invitation used-invitation foreign-secret"}, "is for another CA"),
+    ({"ca": "yes", "option": "foreign-invitation used-invitation foreign-secret"}, "does not match the CA"),
     ({"ca": "yes", "option": "none", "had": "off", "directory": MEMBERS}, "last ran without TLS"),
     ({"ca": "yes", "option": "none", "had": "provided"}, "--tls-key are missing"),
     ({"ca": "yes"}, "EXISTING_CA"),
@@ -106,7 +118,7 @@ DECISIONS: Table = [
     # A machine that is already a member
     ({"directory": "single", "mode": "plain new"}, "RESUME"),
     ({"directory": MEMBERS, "answer": "successor"}, "has forced the new cluster"),
-    ({"mode": "alone", "answer": "starting leaderless ours"}, "this machine is not alone"),
+    ({"mode": "alone", "answer": "starting leaderless ours"}, "--alone refused"),
     ({"directory": "single", "mode": PEERS, "answer": "silent incompatible"}, "WAIT"),
     ({"directory": "old", "option": "none", "answer": "incompatible"}, "the other machines of this store use TLS"),
     ({"mode": "alone"}, "FORCE_NEW_CLUSTER"),
@@ -242,3 +254,9 @@ def test_a_founder_that_may_be_the_sole_voter_first_asks_its_peers(known: dict[i
         assert action_of(answer) is Action.RESUME
     with pytest.raises(Rejected, match="is an outdated copy"):
         action_of(Answer(Peer.NODE, cluster="ours", machines=3))
+
+
+@pytest.mark.parametrize("answer", [Answer(Peer.SILENT, is_starting=True), Answer(Peer.EMPTY, peers=(PEER, STRANGER))])
+def test_a_join_waits_for_a_starting_founder_as_long_as_for_an_election(answer: Answer) -> None:
+    decision = decide(Request(OWN, OWN, join=(PEER,), insecure=True), DIRECTORIES["empty"], {PEER: answer})
+    assert decision == Decision(Action.WAIT, "kv2:1 is still starting", LEADERLESS_SECONDS_MAX)

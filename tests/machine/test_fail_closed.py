@@ -45,7 +45,7 @@ def test_refused_starts_change_nothing_and_consume_no_invitation(tmp_path: Path)
         certificate = (store / "tls" / "client.pem").read_bytes()
         for words, why in (
             (("--dir", others / "plain", *invitation), f"choose an empty --dir to join cluster {first.cluster}"),
-            (("--dir", others / "secure", *invitation), "this invitation is for another CA"),
+            (("--dir", others / "secure", *invitation), "this invitation does not match the CA"),
             (("--dir", others / "secure", *invitation[:2]), "choose an empty --dir to join the store at"),
             ((first.address, "--dir", others / "a" / "b", *invitation), "cannot listen on"),
             ((free_address(), "--dir", others / "a", "--secure", *invitation[:2]), "--secure would create a CA"),
@@ -75,7 +75,7 @@ def test_one_command_line_bootstraps_once_and_replaces_lost_disks(
             return stack.enter_context(Process(command))
 
         first, second = start(0), start(1)
-        first.wait_for(f"waiting: {addresses[2]} does not answer")
+        first.wait_for(f"waiting: {addresses[2]} is unreachable")
         assert not list(tmp_path.glob("*/m.*"))
         third = start(2)
         started = [machine.wait_for(SERVING).groups() for machine in (first, second, third)]
@@ -117,7 +117,7 @@ def test_a_leftover_join_does_not_stop_a_member(tmp_path: Path) -> None:
     with Process(madkv_command("start", first.address, "--dir", tmp_path / "other")) as other:
         other.wait_for(SERVING)
         with Process(madkv_command("start", "--dir", tmp_path / "1", "--join", first.address)) as member:
-            member.wait_for(f"ignoring --join: another store answers at {first.address}")
+            member.wait_for(f"ignoring --join: {first.address} now belongs to another store")
 
 
 @pytest.mark.full

@@ -136,7 +136,7 @@ def test_one_machine_continues_and_the_others_cannot_return(tmp_path: Path) -> N
         second.wait()
         words = "start", "--dir", tmp_path / "1"
         line = madkv_refusal(1, *words, "--alone")
-        assert f"this machine is not alone: {first.address} answers" in line
+        assert f"--alone refused: {first.address} is still running" in line
         first.signal(signal.SIGKILL)
         first.wait()
         again = start(1, "--alone")

@@ -4,11 +4,20 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from twisted.internet.defer import Deferred
+from twisted.python.failure import Failure
 
+from madkv.addresses import Address
+from madkv.errors import Busy, TLSError
 from madkv.machine import machine
 from madkv.machine.data_directory import DataDirectory
-from madkv.machine.decision import Action, Request
+from madkv.machine.decision import Action, Answer, Peer, Request
+from madkv.machine.peer_queries import NoResponse, Peers
+from madkv.replica.group_level import GroupLevel
+from madkv.state.operations import Join
+from madkv.status.query import Status
 from madkv.storage.machine_record import MachineRecord, RecordFile, TLSMode
+from madkv.tls import NO_TLS
 from tests.node.simulated_machines import PORT, Machine, Store
 from tools.sim.reactor import Reactor
 from tools.sim.world import LocalClock
@@ -56,3 +65,32 @@ def test_a_copy_from_before_the_others_joined_exits_and_they_do_not(tmp_path: Pa
     assert [each.exit_message for each in store.machines[1:]] == ["", ""]
     assert "it was made before the machine at 10.0.0.2:3777 joined" in early.exit_message
     store.until_healthy(founder)
+
+
+def test_a_manager_asks_for_a_retry_until_it_has_chosen_its_format_level(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(GroupLevel, "is_initialised", lambda self, then: False)  # like a slow first commit
+    store = Store(tmp_path, 0)
+    founder = Machine(store, 0, "10.0.0.1")
+    founder.start()
+    store.until(lambda: any(host.replica.leads for host in founder.hosts))
+    errors: list[Failure] = []
+    joining = founder.nodes[1]._service.registrar.join(Join(b"d" * 16, ("10.0.0.2", PORT)), lambda name: None)
+    Deferred.fromCoroutine(joining).addErrback(errors.append)
+    store.until(lambda: bool(errors))
+    assert errors[0].check(Busy), errors
+
+
+@pytest.mark.parametrize(("closed", "peer"), [(1, Peer.SILENT), (2, Peer.INCOMPATIBLE)])
+def test_one_aborted_handshake_does_not_make_a_peer_incompatible(closed: int, peer: Peer) -> None:
+    """A founder closes its start-up port, including connections in mid-handshake, before its nodes listen."""
+    failures = [*[TLSError(NO_TLS)] * closed, NoResponse("")]
+
+    class Failing(Peers):
+        async def status(self, address: Address, group: str) -> Status:
+            raise failures.pop(0)
+
+    answers: list[dict[Address, Answer]] = []
+    Deferred.fromCoroutine(Failing(None, None, "token").query([("kv0", PORT)])).addBoth(answers.append)
+    assert answers[0]["kv0", PORT].peer is peer

@@ -193,7 +193,7 @@ def test_an_uninvited_client_is_rejected(store: StoreProcess, root: Path, tmp_pa
     assert len(commands) > 20
     for command in commands:
         fields = codec.fields(version=1, key=b"k", value=b"x", password=b"p", machine=True, to="m")
-        why = "has not made this invitation" if command == codec.CERTIFY else "is not one of the store"
+        why = "has not made this invitation" if command == codec.CERTIFY else "was not issued by the store's CA"
         with Dialogue(where, certificates_in(tmp_path)) as connection, pytest.raises(Rejected, match=why):
             connection.ask(command, fields, CALL_SECONDS_MAX)
     no_certificate = "this side has no certificate: run `madkv invite` on a machine of the store"
@@ -216,7 +216,7 @@ def test_the_secret_is_sent_only_to_the_inviting_store(store: StoreProcess, root
     with StoreProcess(tmp_path / "other", "--secure") as other:
         words[1] = other.address
         refusal = madkv_refusal(1, "start", free_address(), "--dir", tmp_path / "1", *words)
-    assert refusal == f"{other.address} does not belong to the store of this invitation, so the secret was not sent"
+    assert refusal == f"{other.address} is not in the store that issued this invitation, so the secret was not sent"
 
 
 # --- The steps of docs/deploy.md --------------------------------------------------------------------------------------

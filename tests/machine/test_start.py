@@ -64,7 +64,7 @@ def test_usage_errors_are_one_line(store: StoreProcess, tmp_path: Path) -> None:
         ((free_address(), "--dir", directory), rf"the directory {directory} is in use by {process}"),
         ((store.address, "--dir", tmp_path / "a"), f"cannot listen on {store.address}: .* in use by {process}"),
         ((free_address(), "--dir", directory / "s0.0"), "is the directory of a single node"),
-        ((free_address(), "--dir", directory.parent.parent), "has other files, such as new"),
+        ((free_address(), "--dir", directory.parent.parent), "contains unrelated files, such as new"),
     ):
         assert re.search(line, madkv_refusal(1, "start", *words)), line
     with BlockingClient(store.address) as client:
@@ -108,5 +108,5 @@ def test_a_store_requires_both_of_its_nodes(store: StoreProcess, tmp_path: Path)
     assert "m.0" in madkv_refusal(1, "start", "--dir", tmp_path), "the server does not continue without its manager"
     for node in ("m.0", "s0.0"):
         os.rename(tmp_path / node, tmp_path / "away")
-        assert f"has no {node} any more" in madkv_refusal(1, "start", "--new", "--dir", tmp_path)
+        assert f"{node} is missing from" in madkv_refusal(1, "start", "--new", "--dir", tmp_path)
         os.rename(tmp_path / "away", tmp_path / node)

@@ -205,6 +205,14 @@ class JoinRequestTest(SynchronousTestCase):
             self.assertEqual(answer[b"cluster"].decode(), self.manager.machine.cluster)
             self.assertEqual(Configuration.decode(answer[b"first"]), Configuration(frozenset([ME])))
 
+    def test_a_machine_is_asked_to_retry_until_the_founders_server_has_registered(self) -> None:
+        answering, self.manager = self.manager.answering, Manager(self.manager.settings, self.manager.managers)
+        self.manager.apply(RaiseLevel(4))
+        self.manager.found().answering = answering
+        self.assertEqual(self.join(1)[b"_error_code"], b"BUSY")
+        self.manager.register_all(0)
+        self.assertEqual(self.join(1)[b"replica"], b"1")
+
     def test_a_machine_must_know_the_format_level(self) -> None:
         self.manager.apply(RaiseLevel(5))
         self.assertRegex(self.refusal(1), "has format level 5, but .* up to 4: upgrade it")

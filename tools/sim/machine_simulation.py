@@ -438,7 +438,7 @@ class MachineSimulation:
         host = self.world.rng.choice(self.hosts)
         self._fault("--alone by mistake", host)
         why = self._start_by_hand(host, alone=True)
-        assert "is not alone" in str(why), f"{host} has gone on alone beside a reachable majority: {why}"
+        assert "--alone refused" in str(why), f"{host} forced a new cluster beside a reachable majority: {why}"
         self._take_down(host)
 
     def _lose_majority(self) -> None:
@@ -464,7 +464,7 @@ class MachineSimulation:
             why = self._start_by_hand(survivor, alone=True)
             if "start it without --alone" in str(why):
                 why = self._start_by_hand(survivor)
-        assert why is None, f"{survivor} cannot go on alone: {why}"
+        assert why is None, f"{survivor} cannot force a new cluster: {why}"
         assert survivor.replicas[0].links.cluster != self._cluster, f"{survivor} has kept the id of its cluster"
         self._cluster, self._joins = survivor.replicas[0].links.cluster, {}
         self._heal()
