@@ -13,9 +13,9 @@ import errno
 import os
 import socket
 import time
+from _weakref import ref  # `weakref` would add a millisecond to the line client's start-up
 from collections import deque
 from functools import partial
-from weakref import ref
 
 from madkv.client.core.driver import Driver
 from madkv.client.core.groups import CLOSED, FORKED

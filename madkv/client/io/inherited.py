@@ -6,7 +6,7 @@ Imports are kept light for the line client's start-up.
 from __future__ import annotations
 
 import os
-from weakref import ref
+from _weakref import ref  # `weakref` would add a millisecond to the line client's start-up
 
 from madkv.client.io.system import is_from_signal_handler, process_mark
 
