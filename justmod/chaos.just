@@ -61,3 +61,9 @@ grow *options:
 [positional-arguments]
 machine *options:
     @exec {{ python }} -m tools.faults.machine --just {{ just }} "$@"
+
+# restart, readdress, clone and wipe three machines that share one command line (Linux, root); options: seconds=60 rate=50 clients=3 seed=
+[no-exit-message]
+[positional-arguments]
+pods *options:
+    @exec {{ python }} -m tools.faults.pods --just {{ just }} "$@"

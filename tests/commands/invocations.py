@@ -116,6 +116,7 @@ INVOCATIONS = {
     "chaos::grow": until("meanwhile: ", options="seconds=1 clients=1"),
     "chaos::killall": completes(HISTORY_CHECKED, f"rounds=1 {SMALL_CLUSTER}"),
     "chaos::machine": completes(HISTORY_CHECKED, "cases=frozen seconds=3 clients=2"),
+    "chaos::pods": until("recovered after ", options="seconds=0 clients=1"),
     "chaos::rolling": completes(HISTORY_CHECKED, "partitions=1 clients=2"),
     "chaos::run": completes(HISTORY_CHECKED, f"seconds=3 {SMALL_CLUSTER}"),
     "chaos::watch": Invocation("changes=1000"),

@@ -10,6 +10,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from tests.needs import need
 from tests.processes import ROOT
 from tests.wrong_clients import just_script
 
@@ -95,3 +96,11 @@ def test_a_cluster_survives_growing_and_losing_machines(tmp_path: Path) -> None:
     done = run("tools.faults.growing", tmp_path, "nothing", "seconds=0")
     assert done.returncode == 0, done.stdout
     assert "killed, including the leader: m." in done.stdout and done.stdout.endswith("\nGrowing result: PASSED\n")
+
+
+def test_pods_survive_every_kind_of_fault(tmp_path: Path) -> None:
+    need("network namespaces")
+    done = run("tools.faults.pods", tmp_path, "nothing", "seconds=0", "rate=500")
+    assert done.returncode == 0, done.stdout
+    assert done.stdout.count("recovered after") == 7 and done.stdout.count(": 0 served") == 4
+    assert done.stdout.endswith("\nPods result: PASSED\n")

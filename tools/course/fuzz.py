@@ -71,6 +71,8 @@ class Run:
         self._out = out
         self.enough = False
         """Set by another thread to stop the run after each client's current call."""
+        self.pause_seconds = 0.0
+        """The pause before each call, which throttles all clients together."""
         self.broken = ""
         """A failure reason, set by another thread to abort the run."""
 
@@ -98,6 +100,8 @@ class Run:
         for number in range(len(self._upcoming)):
             self._send_next(number)
         for number in self._answers():
+            if self.pause_seconds:
+                time.sleep(self.pause_seconds)
             self._send_next(number)
             if not len(self.history) % 100:
                 of = f" of {self._calls_expected}" if self._calls_expected else ""

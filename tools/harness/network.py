@@ -8,6 +8,7 @@ directions, as when a switch loses power.
 import shutil
 import subprocess
 from collections.abc import Callable, Iterable, Sequence
+from itertools import cycle
 from pathlib import Path
 
 import attrs
@@ -50,6 +51,8 @@ class Network:
     def __init__(self, nodes: Iterable[NodeId]) -> None:
         assert is_entered(), "enter() first"
         self._numbers = {node: number for number, node in enumerate(nodes)}
+        self._pool = cycle(f"10.77.0.{number}" for number in range(10, 255))
+        self._hosts = {node: next(self._pool) for node in self._numbers}
         _ip("link", "add", BRIDGE, "type", "bridge")
         _ip("addr", "add", f"{HUB}/24", "dev", BRIDGE)
         _ip("link", "set", BRIDGE, "up")
@@ -63,7 +66,13 @@ class Network:
 
     def host(self, node: NodeId) -> str:
         """Return the address of a node."""
-        return f"10.77.0.{self._numbers[node] + 10}"
+        return self._hosts[node]
+
+    def change_address(self, node: NodeId) -> None:
+        """Move a node to the next free address."""
+        _ip("-n", str(node), "addr", "del", f"{self.host(node)}/24", "dev", "eth0")
+        self._hosts[node] = next(host for host in self._pool if host not in self._hosts.values())
+        _ip("-n", str(node), "addr", "add", f"{self.host(node)}/24", "dev", "eth0")
 
     def command(self, node: NodeId) -> list[str]:
         """Return a command prefix that runs a command in the namespace of a node."""
