@@ -34,6 +34,8 @@ JOINT_CONSENSUS_LEVEL = 5
 """The lowest level at which a group's log may contain joint configurations."""
 FORMER_ADDRESSES_LEVEL = 5
 """The lowest level at which a forced new cluster records the addresses of the lost machines."""
+REMOVED_ALONE_LEVEL = 5
+"""From this level on, a removed machine can force a new cluster. Earlier versions would not recreate its slots."""
 STEPPED_EXPIRY_LEVEL = 5
 """The lowest level at which leases expire in steps, as keys with a TTL do."""
 

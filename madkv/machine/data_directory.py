@@ -221,9 +221,9 @@ class DataDirectory:
             assert not self._has_store(node)
             rmtree(self.root / node)
 
-    def force_new_cluster(self, number: int, allow_partial: bool) -> None:
+    def force_new_cluster(self, number: int, address: Address, allow_partial: bool) -> None:
         """Turn this machine's replicas into a new cluster."""
-        force_new_cluster(self.root, number, allow_partial)
+        force_new_cluster(self.root, number, address, allow_partial)
 
     def save(self, record: MachineRecord) -> RecordFile:
         """Write the record, and return it for later updates."""

@@ -11,13 +11,15 @@ from pathlib import Path
 
 import attrs
 
+from madkv.addresses import Address
 from madkv.errors import Rejected
-from madkv.levels import LATEST
+from madkv.levels import LATEST, REMOVED_ALONE_LEVEL
 from madkv.manager.cluster_state import cluster_id
 from madkv.manager.logged_state import state_in
+from madkv.partitions import MANAGERS
 from madkv.raft.configuration import Configuration, Member
 from madkv.raft.messages import Entry, EntryKind, HardState
-from madkv.state.operations import GoAlone, Operation, WriteBatch, encode
+from madkv.state.operations import GoAlone, Move, Operation, WriteBatch, encode
 from madkv.storage.batch import Batch
 from madkv.storage.directory import (
     ADDRESSES_FILE,
@@ -35,8 +37,10 @@ from madkv.wire.writes import RAISE_TOKEN, single
 ALONE = "ALONE"
 
 
-def force_new_cluster(root: Path, number: int, allow_partial: bool = False) -> None:
+def force_new_cluster(root: Path, number: int, address: Address, allow_partial: bool = False) -> None:
     """Turn the replicas in this directory into a new cluster. Safe to repeat after a crash.
+
+    If the machine was removed, the managers' state lacks its address, and gets `address`.
 
     A store with several partitions requires `allow_partial`. Each replica's log ends at a different point in time, so
     one partition may contain a transaction that another lacks. This cannot be detected, because a resolved transaction
@@ -59,16 +63,26 @@ def force_new_cluster(root: Path, number: int, allow_partial: bool = False) -> N
             for at, place in enumerate((manager, *servers))
         }
         fsm = state_in(stores[manager])
-        if fsm.founded is None or not all(store.last_index for store in stores.values()):
+        if fsm.founded is None or not all(_has_caught_up(store, number) for store in stores.values()):
             raise Rejected(f"{root} has no complete copy of the data: this machine was still joining")
+        if len(servers) != fsm.settings.partitions:
+            raise Rejected(f"{root} has {len(servers)} of {fsm.settings.partitions} partitions: put the others back")
+        for_manager: list[Operation] = [GoAlone(*me)]
+        if (MANAGERS, number) not in fsm.slots:
+            if fsm.level < REMOVED_ALONE_LEVEL:
+                raise Rejected(
+                    f"this machine was removed, and at format level {fsm.level} it cannot force a new cluster: use "
+                    "another machine's directory, or restore a backup"
+                )
+            for_manager.append(Move(tuple((group, number, address) for group in (*range(len(servers)), MANAGERS))))
         write_durably(marker, f"{disk.hex()}\n")
         token = encode_number(token_at(time.time()))
         for place, store in stores.items():
-            operation: Operation = GoAlone(*me)
+            operations = for_manager
             if place != manager:  # Skip past the old cluster's fencing tokens, which external resources have seen.
                 start = fsm.ownership_of(int(place.name[1:].partition(".")[0])).ranges[0].start
-                operation = WriteBatch((single(RAISE_TOKEN, start or b"\0", token),))
-            _separate(store, me, operation)
+                operations = [WriteBatch((single(RAISE_TOKEN, start or b"\0", token),))]
+            _separate(store, me, operations)
             (place / ADDRESSES_FILE).unlink(missing_ok=True)
     marker.unlink()
 
@@ -88,17 +102,26 @@ def _opened(place: Path, me: Member, shares: int) -> DurableStorage:
         return DurableStorage(directory, empty, shares=shares)
 
 
+def _has_caught_up(store: DurableStorage, number: int) -> bool:
+    """Return whether a replica's log has reached its own admission, and hence all writes from before it joined."""
+    member = Member(number, store.identity.disk)
+    return bool(store.last_index) and any(member in each.members for _, each in store.configurations)
+
+
 def _identity_of(me: Member, before: Identity) -> Identity:
     return attrs.evolve(before, cluster=cluster_id(Configuration(frozenset((me,)))), disk=me.disk)
 
 
-def _separate(store: DurableStorage, me: Member, operation: Operation) -> None:
-    """Make `me` the sole member of a replica's group, in a new term, and append an operation to the log."""
+def _separate(store: DurableStorage, me: Member, operations: list[Operation]) -> None:
+    """Make `me` the sole member of a replica's group, in a new term, and append the operations to the log."""
     index, term = store.last_index, store.hard_state.term + 1
     configuration = Configuration(frozenset((me,))).encode()
     entries = (
         Entry(index + 1, term, EntryKind.CONFIGURATION, configuration),
-        Entry(index + 2, term, EntryKind.OPERATION, encode(0, operation, LATEST)),
+        *(
+            Entry(at, term, EntryKind.OPERATION, encode(0, each, LATEST))
+            for at, each in enumerate(operations, index + 2)
+        ),
     )
     batch = Batch(HardState(term, me), entries)
     store.write(batch)

@@ -180,7 +180,7 @@ class Startup:
         if files is not None:
             _check_certificate(files, node_names(record))
         if decision.action is Action.FORCE_NEW_CLUSTER:
-            directory.force_new_cluster(record.number, request.allow_partial)
+            directory.force_new_cluster(record.number, request.advertised, request.allow_partial)
         if local.phase is Phase.EMPTY:
             directory.clear()
         if decision.action is Action.BOOTSTRAP:

@@ -296,6 +296,8 @@ class ClusterFSM(ClusterState):
                 self._free(place)
         for partition in (*range(self.settings.partitions), MANAGERS):
             self._set_first(partition, first)
+            if (partition, me.replica) not in self.slots:  # It was removed. A `Move` follows with its address.
+                self._set_slot(partition, me.replica, Slot(me.disk))
 
     def _dismiss(self, partition: int, replica: int) -> None:
         slot = self.slots.get((partition, replica))

@@ -2,7 +2,7 @@
 
 import signal
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -16,7 +16,11 @@ from madkv.machine.force_new_cluster import ALONE, force_new_cluster
 from madkv.node.process import EXIT_REMOVED
 from madkv.partitions import MANAGERS
 from madkv.raft.configuration import Configuration, Member
+from madkv.raft.messages import Entry, EntryKind, HardState
+from madkv.settings import Settings
+from madkv.state.operations import Found, Join, Operation, RaiseLevel, Register, Remove, Tick, encode
 from madkv.storage import durable
+from madkv.storage.batch import Batch
 from madkv.storage.directory import Directory
 from madkv.storage.durable import DurableStorage
 from tests.processes import StoreProcess, madkv_refusal, wait_until_it_survives
@@ -26,6 +30,7 @@ from tests.released.test_directories import unpack
 pytestmark = pytest.mark.ci
 
 NOBODY = Configuration(frozenset())
+ADDRESS = "kv0", 3777
 
 
 class Killed(Exception):
@@ -68,11 +73,11 @@ def test_the_copy_is_a_new_store_after_a_crash_at_any_step(tmp_path: Path, monke
             patch.setattr(DurableStorage, "write", killed_at(last, DurableStorage.write))
             patch.setattr(DurableStorage, "change_identity", killed_at(last, DurableStorage.change_identity))
             try:
-                force_new_cluster(root, 0)
+                force_new_cluster(root, 0, ADDRESS)
                 break
             except Killed:
                 pass
-        force_new_cluster(root, 0)
+        force_new_cluster(root, 0, ADDRESS)
         check(root, before)
     assert last > 12, "it has that many steps"
     check(root, before)
@@ -99,8 +104,80 @@ def test_a_machine_that_was_still_joining_has_no_copy(tmp_path: Path) -> None:
     (tmp_path / "s0.0" / "IDENTITY").unlink()
     (tmp_path / "s0.0" / "CREATING").touch()
     with pytest.raises(Rejected, match="was still joining"):
-        force_new_cluster(tmp_path, 0)
+        force_new_cluster(tmp_path, 0, ADDRESS)
     assert not (tmp_path / ALONE).exists()
+
+
+FOUNDER, JOINER = Member(0, b"0" * 16), Member(1, b"1" * 16)
+FIRST = Configuration(frozenset((FOUNDER,)))
+ADMITTED = Configuration(FIRST.voters, frozenset((JOINER,)))
+JOIN, REMOVE = Join(JOINER.disk, ("kv1", 3777)), Remove(JOINER.disk)
+Log = list[Operation | Configuration]
+
+
+def write_joiner(root: Path, manager: Log, server: Log, level: int = 5, partitions: int = 1) -> None:
+    """Create the stores m.1 and s0.1, whose logs end with these entries after those of the bootstrap."""
+    settings = Settings(1, tuple(("kv0", 3777 + each) for each in range(partitions)))
+    ranges = tuple((b"k" * each, each) for each in range(partitions))
+    registered = [Register(each, *FOUNDER, ()) for each in range(partitions)]
+    logs = {
+        "m.1": [RaiseLevel(level), Found(settings, FIRST, ranges), *registered, *manager],
+        "s0.1": [Tick(), *server],
+    }
+    for name, log in logs.items():
+        directory = Directory(root / name, None, name, JOINER.disk)
+        directory.join("c" * 16)
+        store = DurableStorage(directory, FIRST)
+        entries = tuple(
+            Entry(index, 1, EntryKind.CONFIGURATION, each.encode())
+            if isinstance(each, Configuration)
+            else Entry(index, 1, EntryKind.OPERATION, encode(0, each, level))
+            for index, each in enumerate(log, 1)
+        )
+        batch = Batch(HardState(1, None), entries)
+        store.write(batch)
+        store.written(batch)
+        store.close()
+
+
+@pytest.mark.parametrize("server", [[ADMITTED], [ADMITTED, FIRST]])
+@pytest.mark.parametrize("removal", [[], [REMOVE], [REMOVE, FIRST]])
+def test_a_machine_can_continue_at_any_stage_of_its_removal(tmp_path: Path, removal: Log, server: Log) -> None:
+    write_joiner(tmp_path, [JOIN, ADMITTED, *removal], server)
+    force_new_cluster(tmp_path, 1, JOIN.address)
+    with closing(opened(tmp_path / "m.1")) as store:
+        state, me = module.state_in(store), Configuration(frozenset((Member(1, store.identity.disk),)))
+    assert state.wanted(0) == state.wanted(MANAGERS) == me
+    assert state.addresses == {(0, 1): JOIN.address, (MANAGERS, 1): JOIN.address}
+    assert state.numbers_left(0) == state.numbers_left(MANAGERS) == (0,)
+
+
+@pytest.mark.parametrize(
+    ("manager", "server", "options", "why"),
+    [
+        ([], [ADMITTED], {}, "still joining"),
+        ([JOIN, ADMITTED], [], {}, "still joining"),
+        ([JOIN, ADMITTED, REMOVE], [], {}, "still joining"),
+        ([JOIN, ADMITTED, REMOVE], [ADMITTED], {"level": 4}, "was removed, and at format level 4"),
+        ([JOIN, ADMITTED], [ADMITTED], {"partitions": 2}, "has 1 of 2 partitions"),
+    ],
+)
+def test_an_unusable_copy_is_left_unchanged(
+    tmp_path: Path, manager: Log, server: Log, options: dict[str, int], why: str
+) -> None:
+    def contents() -> dict[Path, bytes]:
+        files = (path for path in tmp_path.rglob("*") if path.is_file() and "lock" not in path.name)
+        return {path: read_start(path) for path in files}
+
+    def read_start(path: Path) -> bytes:
+        with path.open("rb") as file:
+            return file.read(1 << 20)  # The rest of a data file is a hole.
+
+    write_joiner(tmp_path, manager, server, **options)
+    before = contents()
+    with pytest.raises(Rejected, match=why):
+        force_new_cluster(tmp_path, 1, JOIN.address)
+    assert contents() == before
 
 
 def test_several_partitions_need_consent_to_partial_transactions(tmp_path: Path) -> None:
@@ -108,13 +185,13 @@ def test_several_partitions_need_consent_to_partial_transactions(tmp_path: Path)
     (tmp_path / "s1.0").mkdir()
     before = {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()}
     with pytest.raises(Rejected, match=r"copies of the 2 partitions .* --allow-partial-transactions"):
-        force_new_cluster(tmp_path, 0)
+        force_new_cluster(tmp_path, 0, ADDRESS)
     assert {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()} == before
     with pytest.raises(Rejected, match=r"s1\.0 has no data"):  # the next check
-        force_new_cluster(tmp_path, 0, allow_partial=True)
+        force_new_cluster(tmp_path, 0, ADDRESS, allow_partial=True)
     (tmp_path / ALONE).write_text("00" * 16)  # An interrupted attempt had the consent.
     with pytest.raises(Rejected, match=r"s1\.0 has no data"):
-        force_new_cluster(tmp_path, 0)
+        force_new_cluster(tmp_path, 0, ADDRESS)
 
 
 def test_one_machine_continues_and_the_others_cannot_return(tmp_path: Path) -> None:

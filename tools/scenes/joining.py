@@ -118,7 +118,7 @@ def copy_goes_on_alone(sandbox: Sandbox) -> None:
         ids.append(Identity.from_json((sandbox.path / "s0.0" / IDENTITY_FILE).read_text()).cluster)
         sandbox.tell(f"{what} the id {ids[-1]}", who="kv0")
         if len(ids) == 1:
-            force_new_cluster(sandbox.path, 0)
+            force_new_cluster(sandbox.path, 0, ("kv0", 3777))
     if ids[0] == ids[1]:
         raise GuaranteeViolated("Cluster ids are unique", "clients and machines confuse the two clusters")
 
