@@ -240,7 +240,7 @@ def _of_raft(core: RaftCore, leader_changes: int) -> Iterator[Metric]:
     yield _gauge("raft_term", "Current term.", core.term)
     yield _gauge("raft_is_leader", "1 while this replica leads its group.", core.led_term is not None)
     yield _gauge("raft_has_leader", "1 while this replica knows a leader.", core.leader is not None)
-    yield _gauge("raft_is_voter", "1 while this replica is a voter.", core.is_voter)
+    yield _gauge("raft_is_voter", "1 while this replica is a voter.", core.is_voter and not core.lost_index)
     yield _counter("raft_leader_changes", "Leader changes seen, including the loss of a leader.", leader_changes)
     yield _counter("raft_campaigns", "Elections that this replica started.", core.campaigns)
     yield _counter("raft_elections_won", "Elections that this replica won.", core.elections_won)

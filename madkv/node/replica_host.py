@@ -89,6 +89,8 @@ class ReplicaHost:
         self.fsm = node.create_fsm(dependencies.pairs)
         self._close_disk = dependencies.close_disk
         self._guard = node.clone_guard
+        self._setup = setup
+        self._has_reported_loss = False
         self._discovery: Discovery | None = None
         self.links = dependencies.links(
             reactor,
@@ -129,8 +131,19 @@ class ReplicaHost:
 
     def _receive(self, message: Message) -> None:
         self.replica.receive(message)
-        if self._guard.is_suspect and self.replica.core.lost_index:
+        if not self.replica.core.lost_index:
+            return
+        if self._guard.is_suspect:
             self._guard.exit("it lacks writes that the original has acknowledged")
+        elif not self._has_reported_loss:
+            # Do not exit: after a restart, the replica could vote before it noticed the loss again.
+            self._has_reported_loss = True
+            self.log.error(
+                "{node} has lost entries that it had acknowledged, so it neither votes nor serves: an old copy of its "
+                "directory may have been restored. Stop it, run `madkv {command}`, and start it on an empty directory",
+                node=self._setup.node,
+                command=f"remove {self._setup.address}" if self._setup.address else f"replace-disk {self._setup.node}",
+            )
 
     def start(self, peer_service: PeerFactory) -> None:
         """Connect to the peers, accept their connections, and start the replica."""

@@ -13,8 +13,8 @@ from madkv.errors import ClusterUnreachable, MadKVError
 from madkv.node_id import NodeId, parse_node
 from madkv.operate.groups import LEADERLESS_SECONDS_MAX, POLL_SECONDS, Groups
 from madkv.partitions import MANAGERS
-from madkv.status.health import Statuses, group_of, leader_of, slot_state, slots_of, spare_machines, why_needed
-from madkv.status.machines import with_outages
+from madkv.status.health import Statuses, group_of, leader_of, slot_state, slots_of, why_needed
+from madkv.status.machines import spare_machines, with_outages
 from madkv.status.survey import ClusterStatus, survey_cluster
 from madkv.wire import codec
 from madkv.wire.boxes import field

@@ -187,18 +187,11 @@ def voters_in(status: Status) -> set[int]:
     return {int(member.partition("/")[0]) for member in status.get("voters", ())}
 
 
-def spare_machines(statuses: Statuses) -> int | None:
-    """Return how many machines may fail without any group losing its quorum; None if a group has no leader."""
-    spare = []
-    for group in dict.fromkeys(node.group for node in statuses):
-        members = group_of(statuses, group)
-        leader = leader_of(members)
-        if leader is None:
-            return None
-        voters = voters_in(members[leader] or {})
-        live_voters = [node for node, status in members.items() if status is not None and (node.replica or 0) in voters]
-        spare.append(len(live_voters) - len(voters) // 2 - 1)
-    return min(spare)
+def can_vote(status: Status | None) -> bool:
+    """Return whether a node is fit to count towards a quorum: it responds, and has an intact, working disk."""
+    if status is None or status.get("role") == "starting":
+        return False
+    return not status.get("forgotten") and not status.get("stalled_seconds")
 
 
 def _leaderless(group: str, replicas: int, down: int) -> str:
@@ -294,7 +287,7 @@ def why_needed(node: NodeId, group: Statuses) -> str | None:
     live_voters = [
         each
         for each in others
-        if each.place[1] in voters and (status := group[each]) is not None and status.get("leader") is not None
+        if each.place[1] in voters and can_vote(group[each]) and known_leader(each, group) is not None
     ]
     needed = len(voters) // 2 + 1
     if len(live_voters) < needed:

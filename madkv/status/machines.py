@@ -6,7 +6,7 @@ from typing import Any
 import attrs
 
 from madkv.node_id import NodeId, parse_node
-from madkv.status.health import Statuses, StatusMap, group_of, leader_of, spare_machines, voters_in
+from madkv.status.health import Statuses, StatusMap, can_vote, group_of, leader_of, voters_in
 
 DISASTER = "see docs/operations.md#recover-from-a-disaster"
 
@@ -45,8 +45,15 @@ def machines_of(statuses: Statuses) -> list[Machine]:
 
 def tolerance(statuses: Statuses) -> int | None:
     """Return how many more machines may fail; None if a group lacks a quorum, or if the store has no machines."""
-    if not machines_of(statuses):
-        return None
+    return _spare(statuses) if machines_of(statuses) else None
+
+
+def spare_machines(statuses: Statuses) -> int | None:
+    """Return how many more machines may fail; None unless every group has a quorum and a leader."""
+    return _spare(statuses) if all(leader_of(group_of(statuses, group)) for group in _groups(statuses)) else None
+
+
+def _spare(statuses: Statuses) -> int | None:
     spare = min(_spare_voters(statuses, group) for group in _groups(statuses))
     return spare if spare >= 0 else None
 
@@ -155,15 +162,19 @@ def _silent_voters(statuses: Statuses, group: str) -> list[NodeId]:
 
 
 def _spare_voters(statuses: Statuses, group: str) -> int:
-    """Return the number of responding voters in excess of a quorum; negative if there is no quorum."""
-    count = len(_voters(statuses, group))
-    return count - len(_silent_voters(statuses, group)) - (count // 2 + 1)
+    """Return the number of working voters in excess of a quorum; negative if there is no quorum."""
+    voters = _voters(statuses, group)
+    working = {node.place[1] for node, status in group_of(statuses, group).items() if can_vote(status)}
+    return len(voters & working) - (len(voters) // 2 + 1)
 
 
 def _has_lost_quorum(statuses: Statuses, group: str) -> bool:
     """Return whether a group has lost its quorum.
 
-    As long as any member knows of a leader, the missing voters may merely be unreachable from here.
+    As long as any member knows of a leader, the missing voters may merely be unreachable from here. But a replica
+    that has lost entries keeps a leader in office without letting it commit.
     """
-    knows_leader = any(status and status.get("leader") is not None for status in group_of(statuses, group).values())
-    return not knows_leader and bool(_silent_voters(statuses, group)) and _spare_voters(statuses, group) < 0
+    members = [status for status in group_of(statuses, group).values() if status]
+    knows_leader = any(status.get("leader") is not None for status in members)
+    may_commit = knows_leader and not any(status.get("forgotten") for status in members)
+    return not may_commit and bool(_silent_voters(statuses, group)) and _spare_voters(statuses, group) < 0

@@ -105,6 +105,28 @@ def test_a_machine_that_refuses_the_connection_is_not_called_down() -> None:
     assert cluster.ailments[0] == "kv2:1 is unreachable; the store survives no further loss"
 
 
+@pytest.mark.parametrize("fault", [{"forgotten": 61}, {"stalled_seconds": 7}, {"role": "starting"}])
+def test_a_voter_that_cannot_vote_is_no_survivor(fault: dict[str, Any]) -> None:
+    store = Store(3, 3)
+    store.change("s0@kv2:1", **fault)
+    cluster = store.poll()
+    assert (machines.survival(cluster.statuses)[1:], facts(cluster)["survives"]) == (
+        ["survives no loss of a machine"],
+        0,
+    )
+    servers = health.group_of(cluster.statuses, "s0")
+    assert str(health.why_needed(parse_node("s0.1"), servers)).endswith("without it only s0.0 can")
+    assert health.why_needed(parse_node("s0.2"), servers) is None
+
+
+def test_a_leader_and_an_old_copy_are_no_majority() -> None:
+    store = Store(3, 3)
+    store.change("s0@kv2:1", forgotten=61)
+    cluster = store.poll([1])
+    assert cluster.ailments[0] == f"kv1:1 is down; the store has no majority: start kv1:1{ALONE}"
+    assert (machines.survival(cluster.statuses)[1:], facts(cluster)["survives"]) == ([], None)
+
+
 def test_a_healthy_store_has_no_problems() -> None:
     cluster = Store(4, 3).poll()
     assert (cluster.ailments, machines.tolerance(cluster.statuses)) == ([], 1)

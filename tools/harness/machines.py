@@ -7,7 +7,8 @@ from pathlib import Path
 from madkv.local.cluster import LOOPBACK, ClusterError
 from madkv.pki import authority as certificates
 from madkv.ports import free_ports
-from madkv.status.health import group_of, leader_of, slots_of, spare_machines
+from madkv.status.health import group_of, leader_of, slots_of
+from madkv.status.machines import spare_machines
 from madkv.status.query import Status, ask_map
 from madkv.status.survey import survey_cluster
 from madkv.tls import OPERATOR, SCHEME, name_of

@@ -6,7 +6,7 @@ MUTATIONS: list[Mutation] = [
     (
         "a new cluster advised although the survivor follows a leader",
         "status/machines.py",
-        [("return not knows_leader and bool(", "return bool(")],
+        [("return not may_commit and bool(", "return bool(")],
     ),
     (
         "a machine is ready without one of its partitions",
