@@ -27,6 +27,7 @@ from madkv.storage.directory import (
     Identity,
     new_disk_id,
     parse_disk_id,
+    read_identity,
     write_durably,
 )
 from madkv.storage.durable import DurableStorage
@@ -63,7 +64,7 @@ def force_new_cluster(root: Path, number: int, address: Address, allow_partial: 
             for at, place in enumerate((manager, *servers))
         }
         fsm = state_in(stores[manager])
-        if fsm.founded is None or not all(_has_caught_up(store, number) for store in stores.values()):
+        if fsm.founded is None or not all(_has_caught_up(store, place, number) for place, store in stores.items()):
             raise Rejected(f"{root} has no complete copy of the data: this machine was still joining")
         if len(servers) != fsm.settings.partitions:
             raise Rejected(f"{root} has {len(servers)} of {fsm.settings.partitions} partitions: put the others back")
@@ -102,9 +103,9 @@ def _opened(place: Path, me: Member, shares: int) -> DurableStorage:
         return DurableStorage(directory, empty, shares=shares)
 
 
-def _has_caught_up(store: DurableStorage, number: int) -> bool:
+def _has_caught_up(store: DurableStorage, place: Path, number: int) -> bool:
     """Return whether a replica's log has reached its own admission, and hence all writes from before it joined."""
-    member = Member(number, store.identity.disk)
+    member = Member(number, read_identity(place).disk)
     return bool(store.last_index) and any(member in each.members for _, each in store.configurations)
 
 
