@@ -184,7 +184,7 @@ def test_several_partitions_need_consent_to_partial_transactions(tmp_path: Path)
     unpack(JOINED, tmp_path)
     (tmp_path / "s1.0").mkdir()
     before = {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()}
-    with pytest.raises(Rejected, match=r"copies of the 2 partitions .* --allow-partial-transactions"):
+    with pytest.raises(Rejected, match=r"2 partitions may have stopped .* --allow-partial-transactions"):
         force_new_cluster(tmp_path, 0, ADDRESS)
     assert {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()} == before
     with pytest.raises(Rejected, match=r"s1\.0 has no data"):  # the next check
