@@ -32,12 +32,16 @@ from madkv.manager.slot import Slot
 from madkv.node_id import parse_node
 from madkv.partitions import MANAGERS, PartitionMap
 from madkv.raft.configuration import DISK_ID_BYTES, Configuration, Member
+from madkv.replica.interfaces import TICK_SECONDS
 from madkv.replica.proposals import result_of
 from madkv.replica.replica import Replica
 from madkv.settings import Settings
 from madkv.state.operations import SINCE, FillManager, Join, Move, Operation, Register, Remove, Vacate
 from madkv.wire import codec
 from madkv.wire.boxes import Box
+
+LOST_SECONDS = 5.0
+"""How long a disk must be silent before an empty one replaces it. Peer discovery finds a moved machine sooner."""
 
 
 @attrs.frozen
@@ -290,7 +294,8 @@ class Registrar:
         before = state.addresses[place]
         # A machine that listens on all interfaces still responds at an address that no other machine can use.
         is_local = before[0] in WILDCARDS or (is_loopback(before[0]) and not is_loopback(address[0]))
-        if await self._probe(address) != place or (not is_local and await self._is_at(place, before)):
+        # A slow response at the old address does not count: an empty machine may be waiting there to join.
+        if await self._probe(address) != place or (not is_local and await self._probe(before) == place):
             return
         if state.addresses.get(place) == before:  # otherwise it was removed or moved in the meantime
             swap = {before: address, address: before}
@@ -402,7 +407,7 @@ class Registrar:
         )
 
     async def _retire_disks_at(self, join: Join, check: Callable[[str], None]) -> None:
-        """Retire the disks that are registered at a joining machine's address, unless a node still responds there.
+        """Retire the disks that are registered at a joining machine's address, if they are lost. Raises Busy.
 
         The joining machine then takes over the old machine's number and vote, so the groups never shrink to a single
         copy.
@@ -413,6 +418,12 @@ class Registrar:
         managers = [place for place in disks if place[0] == MANAGERS]
         if managers and await self._probe(join.address) == SLOW:
             check(f"m.{managers[0][1]}")
+            # The disk may be running at an address that is not published yet. If it has been silent since before the
+            # read barrier, the other voters have also proved to be a quorum without it.
+            core, old = self._replica.core, Member(managers[0][1], disks[managers[0]])
+            progress = core.progress.get(old)
+            if old == self._member or (progress and (core.ticks - progress.heard_tick) * TICK_SECONDS < LOST_SECONDS):
+                raise Busy(f"m.{old.replica}, which was at this address, may still be running elsewhere")
             for place in (*managers, *sorted(disks.keys() - managers)):
                 slot = state.slots.get(place)  # A concurrent retry of this request may have replaced it already.
                 if slot is not None and slot.disk == disks[place] and not slot.is_vacant:

@@ -51,7 +51,7 @@ MUST_HAPPEN = tuple(
     for each in (
         *("bootstrap", "join", "resume", "force_new_cluster", "crash", "crash in a write", "cut off", "moved"),
         *("swapped", "all moved", "cloned", "wiped", "--new on a lost disk", "removed", "--alone by mistake"),
-        *("majority lost", "majority cut off"),
+        *("majority lost", "majority cut off", "disks shuffled"),
     )
 )
 
@@ -131,6 +131,7 @@ class MachineSimulation:
         self._set_up()
         faults = {self._crash: 5, self._crash_all: 1, self._cut_off: 3, self._move: 2, self._swap: 2, self._move_all: 2}
         faults |= {self._heal: 2, self._wipe: 3, self._clone: 1, self._alone_by_mistake: 1, self._lose_majority: 1}
+        faults |= {self._wipe_and_shuffle: 2}
         self._run_for(rng.uniform(0, 4))
         if rng.random() < 0.2:
             self._lose_disk(rng.choice(self.hosts[1:]))  # The founder may still have the only copy.
@@ -279,7 +280,7 @@ class MachineSimulation:
 
     def _options(self, host: Host) -> dict[str, Any]:
         if self._has_peers:
-            return {"peers": tuple(each.address for each in self.hosts)}
+            return {"peers": tuple(sorted(each.address for each in self.hosts))}
         if host is self.hosts[0] and not self._cluster:
             return {"new": True}
         if not host.has_served:
@@ -417,6 +418,18 @@ class MachineSimulation:
         self._lose_disk(host)
         if self.world.rng.random() < 0.4:
             self._isolate(host, len(self.hosts) - 1)
+
+    def _wipe_and_shuffle(self) -> None:
+        """Lose one disk, and restart all disks under each other's host names and addresses."""
+        self._wipe()
+        if len(self.hosts) > VOTERS:
+            return  # A quorum without a moved disk cannot distinguish it from a lost one while it is down.
+        places = self.world.rng.sample([(host.name, host.ip) for host in self.hosts], len(self.hosts))
+        self._heal()
+        for host, (name, _) in zip(self.hosts, places, strict=True):
+            host.kill()
+            host.name = name
+        self._readdress("disks shuffled", {host: ip for host, (_, ip) in zip(self.hosts, places, strict=True)})
 
     def _clone(self) -> None:
         """Start a copy of a running machine. It must exit, and must not take over when the original is down."""
