@@ -2,14 +2,17 @@
 
 import os
 import socket
+from contextlib import suppress
 from pathlib import Path
+
+import attrs
 
 from madkv.addresses import WILDCARDS, Address, parse_address, show_address
 from madkv.cli.options import DEFAULT_SERVER
 from madkv.client.certificates import DIRECTORY, FILES, PLACES, VARIABLES, default_tls_files
 from madkv.errors import MadKVError, Rejected
 from madkv.os_errors import explain
-from madkv.storage.directory import ADDRESSES_FILE
+from madkv.storage.directory import ADDRESSES_FILE, IDENTITY_FILE, read_identity
 from madkv.storage.machine_record import MachineRecord, TLSMode, read_record
 from madkv.tls import TLSFiles
 
@@ -21,7 +24,7 @@ def locate(directory: Path | None, given: str | None) -> tuple[str, TLSFiles | N
 
     `directory` is the value of --dir, and `given` the value of --server or --managers. If neither is set, a store at
     the default address takes precedence over stores in the documented directories. Raises MadKVError if `directory`
-    holds no readable store.
+    holds no readable store, or if another store has taken its address.
     """
     if directory is not None:
         record = _record_in(directory)
@@ -42,14 +45,19 @@ def locate(directory: Path | None, given: str | None) -> tuple[str, TLSFiles | N
 
 def _record_in(root: Path) -> MachineRecord:
     """Return a directory's machine record. Release 846bc90 wrote none, so derive one from its address file."""
-    if (record := read_record(root)) is not None:
-        return record
+    record = read_record(root)
     try:
-        return MachineRecord(parse_address((root / ADDRESSES_FILE).read_text(errors="replace")), TLSMode.MANAGED)
+        record = record or MachineRecord(
+            parse_address((root / ADDRESSES_FILE).read_text(errors="replace")), TLSMode.MANAGED
+        )
     except (FileNotFoundError, NotADirectoryError, MadKVError):
         raise Rejected(f"there is no store in {root}: --dir is the data directory of `madkv start`") from None
     except OSError as error:
         raise Rejected(explain(error)) from None
+    with suppress(OSError, MadKVError):  # The record's cluster id is outdated after --alone, until the machine serves.
+        for path in root.glob(f"m.*/{IDENTITY_FILE}"):
+            return attrs.evolve(record, cluster=read_identity(path.parent).cluster)
+    return record
 
 
 def _files_in(root: Path, record: MachineRecord) -> TLSFiles | None:
@@ -63,20 +71,30 @@ def _files_in(root: Path, record: MachineRecord) -> TLSFiles | None:
 
 def _choose(records: list[MachineRecord], files: TLSFiles | None) -> str:
     """Return the address of the first running machine, falling back to a running peer and then to the first machine."""
-    own = [_dialled(each) for record in records for each in (record.address, record.listen) if each is not None]
-    if len(own) == 1 and not records[0].peers:
-        return show_address(own[0])
-    for address in own:
+    own = [(record, _dialled(at)) for record in records for at in (record.address, record.listen) if at is not None]
+    taken = {}
+    for record, address in own:
         if _accepts(address):
-            return show_address(address)
+            found = _cluster_at(address, files) if record.cluster else None
+            if found in (None, record.cluster):
+                return show_address(address)
+            taken[address] = record.cluster
+    for record in records:
+        for peer in record.peers.values():
+            if _cluster_at(peer, files) == record.cluster:  # the address may have been reused
+                return show_address(peer)
+    for address, cluster in taken.items():
+        raise Rejected(f"cluster {cluster} is not running: {show_address(address)} now belongs to another store")
+    return show_address(own[0][1])
+
+
+def _cluster_at(address: Address, files: TLSFiles | None) -> str | None:
+    """Return the cluster id of the node at an address, or None if none responds."""
     from madkv.status.query import ask_status
 
-    for record in records:
-        for peer in map(show_address, record.peers.values()):
-            status = ask_status(peer, files or default_tls_files(peer, None))
-            if isinstance(status, dict) and status.get("cluster") == record.cluster:  # the address may have been reused
-                return peer
-    return show_address(own[0])
+    where = show_address(address)
+    status = ask_status(where, files or default_tls_files(where, None))
+    return str(status.get("cluster", "")) if isinstance(status, dict) else None
 
 
 def _dialled(address: Address) -> Address:

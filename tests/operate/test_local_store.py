@@ -13,7 +13,9 @@ from madkv.addresses import parse_address
 from madkv.cli import local_store
 from madkv.cli.local_store import locate
 from madkv.client import certificates
+from madkv.errors import Rejected
 from madkv.status import query
+from madkv.storage.directory import Directory
 from madkv.storage.machine_record import MachineRecord, RecordFile, TLSMode
 from tests.processes import ROOT, free_address, madkv_refusal
 
@@ -83,7 +85,10 @@ def test_dir_names_any_other_directory(root: Path, monkeypatch: pytest.MonkeyPat
     assert f"there is no store in {root / 'tls'}" in madkv_refusal(2, "status", "--dir", root / "tls")
 
 
-def test_the_listen_address_is_used_if_the_advertised_one_is_unreachable(root: Path, listening: str) -> None:
+def test_the_listen_address_is_used_if_the_advertised_one_is_unreachable(
+    root: Path, listening: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(query, "ask_status", lambda address, files: {"cluster": "c"})
     record(root, free_address(), listen=parse_address(listening))
     assert located(root) == located(None) == (listening, root)
 
@@ -97,6 +102,24 @@ def test_a_peer_of_the_same_cluster_stands_in_for_a_stopped_machine(
     assert located(root) == located(None) == ("kv3:1", root)
     responses["kv3:1"] = ""
     assert located(root) == (address, root)
+
+
+@pytest.mark.parametrize("stranger", [{"cluster": "other"}, {"role": "solo"}])
+def test_another_store_at_the_recorded_address_is_not_used(
+    root: Path, listening: str, monkeypatch: pytest.MonkeyPatch, stranger: dict[str, str]
+) -> None:
+    responses = {listening: stranger, "kv1:1": {"cluster": "c"}}
+    monkeypatch.setattr(query, "ask_status", lambda address, files: responses[address])
+    (root / "ADDRESSES").write_text(f"{listening}\n")  # as written by release 846bc90
+    manager = Directory(root / "m.0", "c", "m.0", b"d" * 16)
+    manager.made()
+    manager.close()
+    for directory in (root, None, root):
+        with pytest.raises(Rejected, match=f"cluster c is not running: {listening} now belongs to another store"):
+            locate(directory, None)
+        record(root, listening)
+    record(root, listening, peers={1: ("kv1", 1)})
+    assert located(root) == ("kv1:1", root)
 
 
 def test_every_command_that_calls_a_store_accepts_dir() -> None:
