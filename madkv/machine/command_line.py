@@ -40,7 +40,7 @@ def request_of(options: argparse.Namespace, record: MachineRecord | None) -> Req
     address, listen, names = options.address, options.listen, tuple(options.tls_name)
     if peers and (address is None or address[0] in WILDCARDS):
         address, listen = _own_among(peers, record), listen or address
-    elif address is None and record is not None:
+    if options.address is None and record is not None and address in (None, record.address):
         address, listen, names = record.address, listen or record.listen, names or record.names
     address = address or DEFAULT_ADDRESS
     return Request(

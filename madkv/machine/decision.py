@@ -227,6 +227,14 @@ def seeds(request: Request, local: Local) -> tuple[Address, ...]:
     return request.join or request.peers or interrupted or ()
 
 
+def is_insecure(request: Request, local: Local) -> bool:
+    """Return whether the operator has accepted plain text at a reachable address, now or at an earlier start."""
+    record = local.record
+    if local.phase is not Phase.MEMBER or record is None or record.tls is not TLSMode.OFF:
+        return request.insecure
+    return request.insecure or record.is_insecure or _is_exposed(record.address, record.listen)
+
+
 def _is_exposed(address: Address, listen: Address | None) -> bool:
     return not is_loopback(address[0]) or (listen is not None and not is_loopback(listen[0]))
 
@@ -264,10 +272,9 @@ def _source(request: Request, local: Local) -> Source:
     if had is not TLSMode.OFF:
         missing = f"{tls} is missing" if had is TLSMode.MANAGED else "--tls-ca, --tls-cert and --tls-key are missing"
         raise Rejected(f"this store uses TLS, but {missing}. {_TLS_CHOICES}")
-    was_exposed = is_member and record is not None and _is_exposed(record.address, record.listen)
-    if was_exposed or not _is_exposed(request.address, request.listen):
+    if is_insecure(request, local) or not _is_exposed(request.address, request.listen):
         return Source.NONE
-    if not follows:
+    if not follows and (record is None or not record.peers or request.alone):
         return Source.NEW_CA
     # The managers keep an advertised address out of a loopback store, but they never see the listen address.
     if is_member or request.peers or is_loopback(request.advertised[0]):
@@ -282,7 +289,7 @@ _TLS_CHOICES = (
 
 
 def _is_leftover_join(request: Request, local: Local) -> bool:
-    """Return whether --join has the same value as when this machine originally joined.
+    """Return whether --join has led to this store at an earlier start.
 
     Release 846bc90 did not record that value, so for its directories any --join that names a known peer matches.
     """
@@ -290,13 +297,13 @@ def _is_leftover_join(request: Request, local: Local) -> bool:
         return False
     if local.record.join is None:
         return not set(request.join).isdisjoint(local.record.peers.values())
-    return set(request.join) == set(local.record.join)
+    return set(request.join) <= set(local.record.join)
 
 
 def _is_leftover_invitation(request: Request, local: Local) -> bool:
     assert request.invitation is not None
     if local.record is not None and local.record.join is not None:
-        return request.invitation.digest == local.record.invitation
+        return request.invitation.digest in local.record.invitations
     return _is_leftover_join(request, local)
 
 
@@ -372,6 +379,7 @@ def _decide_for_member(request: Request, local: Local, answers: Answers) -> Deci
     if local.is_going_alone:
         return Decision(Action.FORCE_NEW_CLUSTER)
     ours, source = local.record.cluster, _source(request, local)
+    members = {*local.record.peers.values(), *request.peers, *local.last_reached}
     for address, answer in answers.items():
         where = show_address(address)
         if ours in answer.former:
@@ -383,6 +391,11 @@ def _decide_for_member(request: Request, local: Local, answers: Answers) -> Deci
             raise Rejected(
                 f"--alone refused: {where} is still running. If the surviving machines form a majority, start this one "
                 "without --alone and `madkv remove` the lost ones. Otherwise stop the other survivors first"
+            )
+        if request.alone and answer.peer is Peer.INCOMPATIBLE and address in members:
+            raise Rejected(
+                f"--alone refused: {where} may be a running member with other TLS settings ({answer.why}). Use the "
+                "store's TLS settings. If it belongs to another store, stop it or block its address for this start"
             )
     if may_be_outdated(request, local) and (why := _why_not_resume(request, local, answers)):
         return Decision(Action.WAIT, why)

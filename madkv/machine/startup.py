@@ -26,6 +26,7 @@ from madkv.machine.decision import (
     Request,
     Source,
     decide,
+    is_insecure,
     may_be_outdated,
     plan,
     seeds,
@@ -199,9 +200,12 @@ class Startup:
         `Machine` adds the cluster id and the address once the nodes are serving.
         """
         request, local, joined, mode = self._request, self._local, self._joined, self._source.mode
-        digest = "" if request.invitation is None else request.invitation.digest
+        digests = () if request.invitation is None else (request.invitation.digest,)
+        insecure = self._source is Source.NONE and is_insecure(request, local)
         if local.phase is not Phase.MEMBER:
-            record = MachineRecord(request.address, mode, listen=request.listen, names=request.names)
+            record = MachineRecord(
+                request.address, mode, listen=request.listen, names=request.names, is_insecure=insecure
+            )
             if joined is None:
                 return record
             through = seeds(request, local)
@@ -211,12 +215,17 @@ class Startup:
                 partitions=joined.partitions,
                 is_founder=False,
                 join=through,
-                invitation=digest,
+                invitations=digests,
             )
         assert local.record is not None
-        record = attrs.evolve(local.record, tls=mode)
-        if decision.is_join_confirmed:
-            record = attrs.evolve(record, join=request.join, invitation=digest or record.invitation)
+        record = attrs.evolve(local.record, tls=mode, is_insecure=insecure)
+        # A supervisor may still pass any earlier --join. If the original is unknown, a fresh invitation is not it.
+        if decision.is_join_confirmed and not (record.join is None and self._source is Source.INVITATION):
+            record = attrs.evolve(
+                record,
+                join=tuple(dict.fromkeys((*(record.join or ()), *request.join))),
+                invitations=tuple(dict.fromkeys((*record.invitations, *digests))),
+            )
         if decision.action is Action.FORCE_NEW_CLUSTER:
             record = attrs.evolve(record, is_founder=False, peers={})
         if not local.is_complete:

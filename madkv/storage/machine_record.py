@@ -53,11 +53,13 @@ class MachineRecord:
     is_founder: bool = attrs.field(default=True, validator=instance_of(bool))
     """Whether this machine bootstrapped its cluster."""
     join: tuple[Address, ...] | None = ()
-    """The --join addresses that the machine joined with; None if they are unknown because it joined under release
-    846bc90.
+    """The addresses of every --join that has led to this store; None if the original one is unknown because the machine
+    joined under release 846bc90.
     """
-    invitation: str = attrs.field(default="", validator=instance_of(str))
-    """A digest of the invitation that the machine joined with."""
+    invitations: tuple[str, ...] = attrs.field(default=(), validator=deep_iterable(instance_of(str)))
+    """The digests of the invitations that came with them."""
+    is_insecure: bool = attrs.field(default=False, validator=instance_of(bool))
+    """Whether TLS stays off at any address."""
 
     def to_json(self) -> str:
         """Return the content of the file."""
@@ -80,6 +82,7 @@ class MachineRecord:
                 "peers": {int(number): parse_address(address) for number, address in facts["peers"].items()},
                 "listen": None if facts["listen"] is None else parse_address(facts["listen"]),
                 "names": tuple(facts["names"]),
+                "invitations": tuple(facts.get("invitations", ())),
                 "join": None if facts["join"] is None else tuple(map(parse_address, facts["join"])),
             }
             return cls(**facts)

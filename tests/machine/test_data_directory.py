@@ -14,8 +14,9 @@ from madkv.storage.directory import Directory
 from madkv.storage.machine_record import RECORD_FILE, MachineRecord, TLSMode, read_record
 
 RECORD = MachineRecord(
-    ("kv1", 3777), TLSMode.PROVIDED, "ours", 1, 2, {0: ("::1", 1)}, ("0.0.0.0", 1), ("kv",), False, (("kv0", 1),), "x"
+    ("kv1", 3777), TLSMode.PROVIDED, "ours", 1, 2, {0: ("::1", 1)}, ("0.0.0.0", 1), ("kv",), False, (("kv0", 1),)
 )
+RECORD = attrs.evolve(RECORD, invitations=("x", "y"), is_insecure=True)
 
 
 @pytest.fixture

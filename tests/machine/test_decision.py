@@ -32,15 +32,15 @@ Case = dict[str, str]
 Table = list[tuple[Case, str]]
 
 OWN, LOOPBACK, PEER, STRANGER, EARLIER = ("kv1", 1), ("127.0.0.1", 1), ("kv2", 1), ("kv9", 1), ("kv0", 1)
-JOINED = MachineRecord(OWN, TLSMode.OFF, "ours", 1, peers={0: PEER}, is_founder=False, join=(PEER,), invitation="used")
-FOUNDER = attrs.evolve(JOINED, is_founder=True, join=(), invitation="")
+JOINED = MachineRecord(OWN, TLSMode.OFF, "ours", 1, 1, {0: PEER}, is_founder=False, join=(PEER,), invitations=("used",))
+FOUNDER = attrs.evolve(JOINED, is_founder=True, join=(), invitations=())
 DIRECTORIES = {
     "empty": Local("data"),
     "joining": Local("data", Phase.JOINING, JOINED),
     "single": Local("data", Phase.MEMBER, attrs.evolve(FOUNDER, address=LOOPBACK, peers={})),
     "founder": Local("data", Phase.MEMBER, FOUNDER),
     "joined": Local("data", Phase.MEMBER, JOINED),
-    "old": Local("data", Phase.MEMBER, attrs.evolve(JOINED, join=None, invitation=""), is_inferred=True),
+    "old": Local("data", Phase.MEMBER, attrs.evolve(JOINED, join=None, invitations=()), is_inferred=True),
     "forcing": Local("data", Phase.MEMBER, JOINED, is_going_alone=True),
 }
 """The directory states.
@@ -119,6 +119,7 @@ DECISIONS: Table = [
     ({"directory": "single", "mode": "plain new"}, "RESUME"),
     ({"directory": MEMBERS, "answer": "successor"}, "has forced the new cluster"),
     ({"mode": "alone", "answer": "starting leaderless ours"}, "--alone refused"),
+    ({"mode": "alone", "answer": "incompatible"}, "may be a running member with other TLS settings"),
     ({"directory": "single", "mode": PEERS, "answer": "silent incompatible"}, "WAIT"),
     ({"directory": "old", "option": "none", "answer": "incompatible"}, "the other machines of this store use TLS"),
     ({"mode": "alone"}, "FORCE_NEW_CLUSTER"),
@@ -237,6 +238,15 @@ def test_a_listen_address_does_not_expose_a_loopback_store(directory: str) -> No
     with pytest.raises(Rejected, match="other machines can reach this address"):
         plan(request, DIRECTORIES[directory])
     assert plan(attrs.evolve(request, insecure=True), DIRECTORIES[directory]).source.name == "NONE"
+
+
+@pytest.mark.parametrize("moved", [Request(OWN, OWN), Request(LOOPBACK, LOOPBACK, listen=("0.0.0.0", 1))])
+def test_a_member_of_a_loopback_store_creates_no_ca_of_its_own(moved: Request) -> None:
+    local = Local("data", Phase.MEMBER, attrs.evolve(JOINED, address=LOOPBACK))
+    with pytest.raises(Rejected, match="other machines can reach this address"):
+        plan(moved, local)
+    for option in ("secure", "alone"):
+        assert plan(attrs.evolve(moved, **{option: True}), local).source.name == "NEW_CA"  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("known", [{}, {1: PEER}])
