@@ -2,10 +2,7 @@
 
 import os
 import socket
-from contextlib import suppress
 from pathlib import Path
-
-import attrs
 
 from madkv.addresses import WILDCARDS, Address, parse_address, show_address
 from madkv.cli.options import DEFAULT_SERVER
@@ -45,19 +42,16 @@ def locate(directory: Path | None, given: str | None) -> tuple[str, TLSFiles | N
 
 def _record_in(root: Path) -> MachineRecord:
     """Return a directory's machine record. Release 846bc90 wrote none, so derive one from its address file."""
-    record = read_record(root)
+    if (record := read_record(root)) is not None:
+        return record
     try:
-        record = record or MachineRecord(
-            parse_address((root / ADDRESSES_FILE).read_text(errors="replace")), TLSMode.MANAGED
-        )
+        address = parse_address((root / ADDRESSES_FILE).read_text(errors="replace"))
     except (FileNotFoundError, NotADirectoryError, MadKVError):
         raise Rejected(f"there is no store in {root}: --dir is the data directory of `madkv start`") from None
     except OSError as error:
         raise Rejected(explain(error)) from None
-    with suppress(OSError, MadKVError):  # The record's cluster id is outdated after --alone, until the machine serves.
-        for path in root.glob(f"m.*/{IDENTITY_FILE}"):
-            return attrs.evolve(record, cluster=read_identity(path.parent).cluster)
-    return record
+    managers = (path for path in root.glob("m.*") if os.access(path / IDENTITY_FILE, os.R_OK))
+    return MachineRecord(address, TLSMode.MANAGED, next((read_identity(path).cluster for path in managers), ""))
 
 
 def _files_in(root: Path, record: MachineRecord) -> TLSFiles | None:
