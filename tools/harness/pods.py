@@ -13,7 +13,7 @@ from madkv.errors import ClusterUnreachable
 from madkv.local.cluster import ClusterError
 from madkv.pki.authority import DEFAULT_CLIENT, environment, files
 from madkv.pki.machine_certificates import MachineCertificates, make_authority
-from madkv.status.health import spare_machines
+from madkv.status.machines import spare_machines
 from madkv.status.survey import survey_cluster
 from madkv.storage.directory import IDENTITY_FILE, read_identity
 from madkv.tls import TLSFiles
