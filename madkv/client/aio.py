@@ -27,7 +27,6 @@ from madkv.client.core.groups import call_back
 from madkv.client.core.inflight import CallsInFlight
 from madkv.client.core.topology import Topology
 from madkv.client.io.aio_connection import AsyncConnection, connect, fail, succeed
-from madkv.client.io.imports import IMPORT_LOCK
 from madkv.client.io.system import check_files, is_quiet, monotonic_seconds, new_client_id, process_mark
 from madkv.client.io.tls import ssl_context
 from madkv.errors import InUse
@@ -74,8 +73,7 @@ class AsyncClient(InFlightClient):
     ) -> None:
         """Raises InvalidArgument for an invalid address or unusable TLS files."""
         super().__init__(server, managers, notice or logging.getLogger("madkv").warning)
-        with IMPORT_LOCK:
-            self._driver = AsyncioDriver(tls or default_tls_files(self._server, self._managers))
+        self._driver = AsyncioDriver(tls or default_tls_files(self._server, self._managers))
         self._begin()
 
     def _begin(self) -> None:

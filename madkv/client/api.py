@@ -27,7 +27,6 @@ from madkv.client.core.driver import Driver
 from madkv.client.core.groups import FORKED, call_back
 from madkv.client.core.inflight import CallsInFlight, ReplicaRef
 from madkv.client.core.topology import Topology
-from madkv.client.io.imports import IMPORT_LOCK
 from madkv.client.io.system import check_files, is_quiet, monotonic_seconds, new_client_id, process_mark
 from madkv.errors import Abandoned, InvalidArgument, TLSError
 from madkv.limits import CONNECT_SECONDS_MAX
@@ -71,8 +70,7 @@ class TwistedClient(InFlightClient):
     ) -> None:
         """Raises InvalidArgument for an invalid address or unusable TLS files."""
         super().__init__(server, managers, notice or _log)
-        with IMPORT_LOCK:
-            self._driver = ReactorDriver(reactor, tls or default_tls_files(self._server, self._managers))
+        self._driver = ReactorDriver(reactor, tls or default_tls_files(self._server, self._managers))
         self._begin()
 
     def _begin(self) -> None:

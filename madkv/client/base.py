@@ -6,6 +6,8 @@ Each client defines its public methods as plain functions with their own docstri
 
 from __future__ import annotations
 
+import encodings.idna  # `socket` and `ssl` would import these codecs on first use, which is unsafe next to a fork
+import encodings.punycode  # noqa: F401
 from collections.abc import Callable, Iterable
 from copy import copy
 from typing import Any, Self

@@ -3,7 +3,7 @@
     with BlockingClient("127.0.0.1:3777") as store:
         store.put(b"key", b"value")
 
-Its methods import nothing, so that any thread may fork at any time; see `madkv.client.io.imports`.
+Its methods import nothing, because a child forked during another thread's import hangs on the same import.
 """
 
 from __future__ import annotations
@@ -39,7 +39,6 @@ from madkv.client.core.pairs import Pages, PairsIterator
 from madkv.client.io.background import Background
 from madkv.client.io.event_loop import Loop
 from madkv.client.io.fast_path import FastPath
-from madkv.client.io.imports import IMPORT_LOCK
 from madkv.client.io.pool import WatchPool
 from madkv.client.io.system import process_mark
 from madkv.client.shared import SharedState
@@ -87,8 +86,7 @@ class BlockingClient(BaseClient):
     ) -> None:
         """Raises InvalidArgument for an invalid address or timeout, or unusable TLS files."""
         super().__init__(server, managers, notice or _log)
-        with IMPORT_LOCK:
-            self._connect = connector(tls or default_tls_files(self._server, self._managers))
+        self._connect = connector(tls or default_tls_files(self._server, self._managers))
         self._abandon_fd = abandon_fd
         self._timeout = timeout if timeout is None else _seconds(timeout)
         self._begin()

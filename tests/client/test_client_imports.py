@@ -1,4 +1,4 @@
-"""No client method imports a module, and a fork waits for the imports that remain."""
+"""No client method imports a module, and no client takes a lock that a fork waits for."""
 
 import ast
 from pathlib import Path
@@ -60,7 +60,7 @@ def test_no_method_imports_a_module(server: ServerProcess, tmp_path: Path, clien
 
 
 def test_the_imports_inside_functions_are_loaded_with_the_client() -> None:
-    """This covers the paths that only contention or failures reach. The exceptions run under IMPORT_LOCK."""
+    """This covers the paths that only contention or failures reach."""
     late = {
         (path.stem, module)
         for path in (ROOT / "madkv/client").rglob("*.py")
@@ -75,33 +75,15 @@ def test_the_imports_inside_functions_are_loaded_with_the_client() -> None:
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize(
-    ("module", "use"),
-    [
-        ("ssl", "BlockingClient(address, tls=TLSFiles(*files))"),
-        ("asyncio.streams", "BlockingClient(address, notice=notice)._process_state._notice(''), noticed.acquire()"),
-    ],
-    ids=["constructor", "callback"],
-)
-def test_a_fork_waits_for_another_threads_import(server: ServerProcess, tmp_path: Path, module: str, use: str) -> None:
-    files = Certificates(tmp_path, []).of("client")
-    program = f"""
-from madkv import BlockingClient, TLSFiles
-files = {files.ca, files.certificate, files.key}
-importing, forking, noticed = threading.Event(), threading.Event(), threading.Semaphore(0)
-async def notice(line):
-    noticed.release()
-def pause(frame, *_):
-    if frame.f_globals.get("__name__") == "{module}" and not forking.is_set():
-        importing.set(), forking.wait()
-threading.settrace(pause)
-threading.Thread(target=lambda: ({use})).start()
-importing.wait()
-os.register_at_fork(before=forking.set)
+def test_a_client_can_be_created_under_a_lock_that_a_fork_waits_for(server: ServerProcess) -> None:
+    program = """
+signal.alarm(30)
+mutex, forking = threading.Lock(), threading.Event()
+os.register_at_fork(before=lambda: (forking.set(), mutex.acquire()), after_in_parent=mutex.release)
+from madkv import BlockingClient
+mutex.acquire()
+threading.Thread(target=lambda: (forking.wait(), BlockingClient(address), mutex.release())).start()
 if not os.fork():
-    signal.alarm(30)
-    noticed = threading.Semaphore(0)
-    {use}
     os._exit(0)
 assert os.wait()[1] == 0
 """

@@ -234,3 +234,26 @@ def test_the_names_in_pickles_of_released_clients_resolve() -> None:
     assert pickle.loads(b"cmadkv.client.connection\nBlockingConnection\n.") is plain
     assert pickle.loads(b"cmadkv.client.secure\nSecureConnection\n.") is secure
     assert pickle.loads(b"cmadkv.client.secure\nsecure\n.") is secure
+
+
+@pytest.mark.ci
+def test_a_child_keeps_its_lock_while_its_threads_hand_over_to_each_other(server: ServerProcess) -> None:
+    need("gevent")
+    program = f"""
+{PATCH}
+import madkv, multiprocessing
+store, held = madkv.BlockingClient(address), []
+def work(successors):
+    if successors:
+        threading.Thread(target=work, args=[successors - 1]).start()
+    else:
+        store.get(b"shared.relay")  # gives an early release the time to happen
+        store.put(b"shared.relay.held", b"%d" % held[0].is_held)
+def child():
+    held.append(store.lock(b"shared.relay", 600).acquire())
+    work(20)
+process = multiprocessing.get_context("fork").Process(target=child)
+process.start(), process.join()
+assert (store.get(b"shared.relay.held"), store.lock_holder(b"shared.relay")) == (b"1", None)
+"""
+    run_bare(server, program)

@@ -21,7 +21,6 @@ from madkv.client.core.groups import FORKED, SingleFlight
 from madkv.client.core.inflight import CallsInFlight
 from madkv.client.io.background import Background
 from madkv.client.io.fast_path import FastPath
-from madkv.client.io.imports import IMPORT_LOCK
 from madkv.client.io.pool import WatchPool
 from madkv.errors import Abandoned, InUse, InvalidArgument, MadKVError, TimedOut
 from madkv.limits import RELEASE_SECONDS_MAX
@@ -185,8 +184,7 @@ def call_in_thread(callback: Callable[[], object], name: str) -> None:
 
     def call() -> None:
         if isinstance(work := callback(), Coroutine):
-            with IMPORT_LOCK:
-                import asyncio  # it imports `ssl`, which gevent must patch first
+            import asyncio  # it imports `ssl`, which gevent must patch first
 
             asyncio.run(work)
 

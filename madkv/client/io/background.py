@@ -288,7 +288,11 @@ def close_all() -> None:
 
 
 def _other_threads() -> list[threading.Thread]:
-    return [each for each in threading.enumerate() if each is not threading.current_thread() and each.is_alive()]
+    while True:
+        listed = threading.enumerate()
+        alive = [each for each in listed if each is not threading.current_thread() and each.is_alive()]
+        if set(threading.enumerate()) <= set(listed):  # otherwise a thread may have started a successor and exited
+            return alive
 
 
 def _register_with_multiprocessing() -> None:
