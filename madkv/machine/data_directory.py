@@ -27,6 +27,7 @@ from madkv.errors import InvalidArgument, Rejected
 from madkv.local_addresses import LOOPBACK
 from madkv.machine.decision import Local, Phase
 from madkv.machine.force_new_cluster import ALONE, force_new_cluster
+from madkv.manager.logged_state import removed_machines
 from madkv.node.address_cache import AddressCache
 from madkv.os_errors import holder_of_lock, reason
 from madkv.storage.directory import (
@@ -134,11 +135,14 @@ class DataDirectory:
         if record.cluster:  # Release 846bc90 may have run here at another address since the record was written.
             record = attrs.evolve(record, address=self._copied_address() or record.address)
         record = attrs.evolve(record, cluster=stores[manager].cluster)
+        cached = self._cached_peers(record.number, "m")
+        # The caches may list a removed machine indefinitely, and the record lags a removal.
+        removed = removed_machines(root / manager) if cached or record.peers else set()
+        peers, cached = ({n: at for n, at in each.items() if n not in removed} for each in (record.peers, cached))
         # The machine may have crashed after a node cached its first peer, but before that peer was recorded.
-        if saved is not None and not record.peers:
-            record = attrs.evolve(record, peers=self._cached_peers(record.number, "m"))
+        record = attrs.evolve(record, peers=peers or cached)
         phase = Phase.JOINING if missing and is_joining else Phase.MEMBER
-        reached = tuple(self._cached_peers(record.number, "m").values())
+        reached = tuple(cached.values())
         return attrs.evolve(local, phase=phase, record=record, is_complete=not missing, last_reached=reached)
 
     def _nodes(self) -> list[str]:

@@ -4,15 +4,20 @@ A restarted replica applies nothing until a leader tells it the commit index. Wi
 only record of which nodes the cluster has.
 """
 
+from collections.abc import Iterable
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 from madkv.addresses import show_address
+from madkv.errors import MadKVError
 from madkv.manager.placement import ClusterFSM
 from madkv.node.replica_host import ReplicaHost
 from madkv.partitions import MANAGERS
-from madkv.raft.messages import EntryKind
+from madkv.raft.configuration import Configuration
+from madkv.raft.messages import Entry, EntryKind
 from madkv.state.operations import decode
+from madkv.storage.read_only import read_stopped_manager
 from madkv.storage.records import Damaged
 
 READ_BYTES = 1 << 20
@@ -23,12 +28,34 @@ def state_in(store: Any) -> ClusterFSM:
     fsm = ClusterFSM()
     fsm.restore(store.sessions(), store.applied_index)
     while fsm.last_applied < store.last_index:
-        for entry in store.entries(fsm.last_applied + 1, store.last_index, READ_BYTES):
-            if entry.kind in (EntryKind.OPERATION, EntryKind.LEVEL):
-                fsm.apply(entry.index, *decode(entry.payload))
-            else:
-                fsm.skip(entry.index)
+        _replay(fsm, store.entries(fsm.last_applied + 1, store.last_index, READ_BYTES))
     return fsm
+
+
+def removed_machines(directory: Path) -> set[int]:
+    """Return the numbers of the removed machines, according to a stopped manager's store. No file is modified.
+
+    A machine that still votes is not included, because its removal may be uncommitted. The result is empty if the store
+    is unreadable; the manager reports that when it starts.
+    """
+    fsm = ClusterFSM()
+    try:
+        meta, sessions, entries = read_stopped_manager(directory)
+        fsm.restore(sessions, meta.applied_index)
+        _replay(fsm, entries)
+        changes = [Configuration.decode(entry.payload) for entry in entries if entry.kind is EntryKind.CONFIGURATION]
+    except (MadKVError, OSError, ValueError):
+        return set()
+    voters = [meta.applied_configuration, *changes][-1].voters
+    return set(fsm.numbers_left(MANAGERS)) - {voter.replica for voter in voters}
+
+
+def _replay(fsm: ClusterFSM, entries: Iterable[Entry]) -> None:
+    for entry in entries:
+        if entry.kind in (EntryKind.OPERATION, EntryKind.LEVEL):
+            fsm.apply(entry.index, *decode(entry.payload))
+        else:
+            fsm.skip(entry.index)
 
 
 class LoggedState:

@@ -1,5 +1,6 @@
 """Locking and reading `madkv start` data directories, including those written by release 846bc90."""
 
+import os
 from collections.abc import Iterator
 from pathlib import Path
 from shutil import rmtree
@@ -10,8 +11,11 @@ import pytest
 from madkv.errors import MadKVError, Rejected
 from madkv.machine.data_directory import JOINING, DataDirectory
 from madkv.machine.decision import Phase, Request, plan
-from madkv.storage.directory import Directory
+from madkv.raft.configuration import Configuration, Member
+from madkv.state.operations import Join, Remove
+from madkv.storage.directory import DATA_FILE, Directory
 from madkv.storage.machine_record import RECORD_FILE, MachineRecord, TLSMode, read_record
+from tests.machine.test_force_new_cluster import ADMITTED, FOUNDER, JOIN, Log, write_joiner
 
 RECORD = MachineRecord(
     ("kv1", 3777), TLSMode.PROVIDED, "ours", 1, 2, {0: ("::1", 1)}, ("0.0.0.0", 1), ("kv",), False, (("kv0", 1),)
@@ -103,6 +107,48 @@ def test_alone_queries_the_peers_where_the_nodes_last_reached_them(directory: Da
     (directory.root / "m.1" / "ADDRESSES").write_text("arguments \nm.0 192.0.2.9:1\n")
     request = Request(RECORD.address, RECORD.address, alone=True, insecure=True)
     assert plan(request, directory.read()).queried == (("::1", 1), ("192.0.2.9", 1))
+
+
+THIRD = Member(2, b"2" * 16)
+GROWN: Log = [JOIN, Join(THIRD.disk, ("kv2", 3777))]
+
+
+def write_stale_peer(directory: DataDirectory, log: Log, recorded: list[int] | None) -> None:
+    """Create machine 1, whose caches list machines 0 and 2. Without `recorded` peers, it has no record."""
+    write_joiner(directory.root, [*GROWN, *log], [], level=4)
+    directory.copy_address(JOIN.address)
+    for node in ("m.1", "s0.1"):
+        (directory.root / node / "ADDRESSES").write_text("arguments \nm.0 kv0:3777\nm.2 kv2:3777\n")
+    if recorded is not None:
+        peers = {number: (f"kv{number}", 3777) for number in recorded}
+        directory.save(MachineRecord(JOIN.address, TLSMode.OFF, "c" * 16, 1, peers=peers))
+
+
+@pytest.mark.parametrize("recorded", [None, [], [0], [0, 2]])
+@pytest.mark.parametrize(
+    ("log", "peers"),
+    [
+        ([Remove(THIRD.disk), ADMITTED], {0}),
+        ([Remove(THIRD.disk), ADMITTED, Join(b"3" * 16, ("kv2", 3777))], {0, 2}),  # the number was reused
+        ([Configuration(frozenset((FOUNDER, THIRD))), Remove(THIRD.disk)], {0, 2}),  # it may be uncommitted
+    ],
+)
+def test_a_removed_machine_is_not_a_peer(
+    directory: DataDirectory, recorded: list[int] | None, log: Log, peers: set[int]
+) -> None:
+    write_stale_peer(directory, log, recorded)
+    before = {path: path.stat().st_mtime_ns for path in directory.root.rglob("*")}
+    local = directory.read()
+    assert local.record is not None and set(local.record.peers) == peers & set(recorded or peers)
+    assert set(local.last_reached) == {(f"kv{number}", 3777) for number in peers}
+    assert {path: path.stat().st_mtime_ns for path in directory.root.rglob("*")} == before
+
+
+@pytest.mark.parametrize("size", [0, 100, 8192])
+def test_a_truncated_store_is_left_for_its_node_to_report(directory: DataDirectory, size: int) -> None:
+    write_stale_peer(directory, [], None)
+    os.truncate(directory.root / "m.1" / DATA_FILE, size)
+    assert len(directory.read().last_reached) == 2
 
 
 def test_only_one_process_has_the_directory(directory: DataDirectory) -> None:
