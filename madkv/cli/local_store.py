@@ -1,7 +1,9 @@
 """Finds the address and certificate of a store from a local data directory, for commands that connect to it."""
 
 import os
+import re
 import socket
+from contextlib import suppress
 from pathlib import Path
 
 from madkv.addresses import WILDCARDS, Address, parse_address, show_address
@@ -41,17 +43,34 @@ def locate(directory: Path | None, given: str | None) -> tuple[str, TLSFiles | N
 
 
 def _record_in(root: Path) -> MachineRecord:
-    """Return a directory's machine record. Release 846bc90 wrote none, so derive one from its address file."""
-    if (record := read_record(root)) is not None:
+    """Return a directory's addresses, TLS mode and cluster id. Release 846bc90 wrote no record, so infer them there."""
+    record = read_record(root)
+    if record is None:
+        try:
+            address = parse_address((root / ADDRESSES_FILE).read_text(errors="replace"))
+        except (FileNotFoundError, NotADirectoryError, MadKVError):
+            raise Rejected(f"there is no store in {root}: --dir is the data directory of `madkv start`") from None
+        except OSError as error:
+            raise Rejected(explain(error)) from None
+        record = MachineRecord(address, TLSMode.MANAGED, peers=_cached_peers(root, address))
+    elif not record.cluster:  # The machine has not served yet.
         return record
-    try:
-        address = parse_address((root / ADDRESSES_FILE).read_text(errors="replace"))
-    except (FileNotFoundError, NotADirectoryError, MadKVError):
-        raise Rejected(f"there is no store in {root}: --dir is the data directory of `madkv start`") from None
-    except OSError as error:
-        raise Rejected(explain(error)) from None
-    managers = (path for path in root.glob("m.*") if os.access(path / IDENTITY_FILE, os.R_OK))
-    return MachineRecord(address, TLSMode.MANAGED, next((read_identity(path).cluster for path in managers), ""))
+    # The record's cluster id is outdated after an --alone start that has not served yet, or that release 846bc90 ran.
+    with suppress(OSError, MadKVError):
+        for path in root.glob(f"m.*/{IDENTITY_FILE}"):
+            cluster = read_identity(path.parent).cluster
+            return MachineRecord(record.address, record.tls, cluster, peers=record.peers, listen=record.listen)
+    return record
+
+
+def _cached_peers(root: Path, own: Address) -> dict[int, Address]:
+    """Return the other machines in the nodes' address caches. A server's cache wins, as it preserves host names."""
+    peers = {}
+    with suppress(OSError, MadKVError):
+        for path in sorted(root.glob(f"[ms]*/{ADDRESSES_FILE}")):
+            for number, address in re.findall(r"(?m)^m\.([0-9]) (.+)$", path.read_text(errors="replace")):
+                peers[int(number)] = parse_address(address)
+    return {number: address for number, address in peers.items() if address != own}
 
 
 def _files_in(root: Path, record: MachineRecord) -> TLSFiles | None:
@@ -69,17 +88,25 @@ def _choose(records: list[MachineRecord], files: TLSFiles | None) -> str:
     taken = {}
     for record, address in own:
         if _accepts(address):
-            found = _cluster_at(address, files) if record.cluster else None
-            if found in (None, record.cluster):
+            found = _cluster_at(address, files) if record.cluster else ""
+            if found is None:  # This may be another store, with a different CA.
+                return _running_peer([record], files) or show_address(address)
+            if found == record.cluster:
                 return show_address(address)
             taken[address] = record.cluster
+    if peer := _running_peer(records, files):
+        return peer
+    for address, cluster in taken.items():
+        raise Rejected(f"cluster {cluster} is not running: {show_address(address)} now belongs to another store")
+    return show_address(own[0][1])
+
+
+def _running_peer(records: list[MachineRecord], files: TLSFiles | None) -> str | None:
     for record in records:
         for peer in record.peers.values():
             if _cluster_at(peer, files) == record.cluster:  # the address may have been reused
                 return show_address(peer)
-    for address, cluster in taken.items():
-        raise Rejected(f"cluster {cluster} is not running: {show_address(address)} now belongs to another store")
-    return show_address(own[0][1])
+    return None
 
 
 def _cluster_at(address: Address, files: TLSFiles | None) -> str | None:

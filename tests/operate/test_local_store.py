@@ -122,6 +122,44 @@ def test_another_store_at_the_recorded_address_is_not_used(
     assert located(root) == ("kv1:1", root)
 
 
+def test_a_peer_stands_in_if_the_handshake_at_the_recorded_address_fails(
+    root: Path, listening: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    responses = {listening: "its certificate was not issued by the CA", "kv1:1": {"cluster": "c"}}
+    monkeypatch.setattr(query, "ask_status", lambda address, files: responses[address])
+    record(root, listening, peers={1: ("kv1", 1)})
+    assert located(root) == located(None) == ("kv1:1", root)
+    responses["kv1:1"] = ""
+    assert located(root) == (listening, root), "the command reports the failed handshake"
+
+
+def test_a_cluster_id_forced_by_the_release_overrides_the_record(
+    root: Path, listening: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    responses = {listening: {"cluster": "forced"}, "kv1:1": {"cluster": "c"}}
+    monkeypatch.setattr(query, "ask_status", lambda address, files: responses[address])
+    record(root, listening, peers={1: ("kv1", 1)})
+    manager = Directory(root / "m.0", "forced", "m.0", b"d" * 16)
+    manager.made()
+    manager.close()
+    assert located(root) == (listening, root)
+    (root / "m.0" / "IDENTITY").write_text("damaged")
+    assert located(root) == ("kv1:1", root)
+
+
+def test_the_peers_of_a_released_directory_come_from_its_address_cache(
+    root: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    responses = {"kv1:1": {"cluster": "other"}, "kv2:1": {"cluster": "c"}}
+    monkeypatch.setattr(query, "ask_status", lambda address, files: responses[address])
+    (root / "ADDRESSES").write_text(f"{(address := free_address())}\n")
+    manager = Directory(root / "m.0", "c", "m.0", b"d" * 16)
+    manager.made()
+    manager.close()
+    (root / "m.0" / "ADDRESSES").write_text(f"arguments \nm.0 {address}\nm.1 kv1:1\nm.2 kv2:1\n")
+    assert located(root) == ("kv2:1", root)
+
+
 def test_every_command_that_calls_a_store_accepts_dir() -> None:
     (commands,) = (action.choices for action in cli._parser()._actions if isinstance(action.choices, dict))
     helps = {name: command.format_help() for name, command in commands.items()}
