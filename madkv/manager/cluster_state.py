@@ -193,8 +193,8 @@ class ClusterState:
         settings, size = self.settings, self.group_size(partition)
         if not size or partition == MANAGERS:
             raise Rejected(
-                f"there is no partition {partition}: the managers' --servers are {len(settings.servers)} with "
-                f"--server-rf {settings.rf}, so partitions go from 0 to {settings.partitions - 1}"
+                f"there is no partition {partition}: the managers have {len(settings.servers)} --servers with "
+                f"--server-rf {settings.rf}, so partitions are numbered 0 to {settings.partitions - 1}"
             )
         if replica not in self.replicas(partition):
             raise Rejected(f"there is no replica {replica}: the managers' --server-rf is {size}")
@@ -231,23 +231,23 @@ class ClusterState:
             return attrs.evolve(
                 claimed, is_catching_up=current.is_catching_up and not claim.has_vote, is_standby=current.is_standby
             )
-        replaced = f"this disk of {name} was replaced by another one: start it on"
+        replaced = f"this disk of {name} has been replaced: start it on"
         if current.is_vacant:
             if claim.has_vote or has_data:  # a former voter, whose log ends before it was replaced
                 raise Rejected(f"{replaced} an empty directory")
             return attrs.evolve(claimed, is_catching_up=not current.is_standby, is_standby=current.is_standby)
         if self.votes(partition) == 1 and not current.is_standby:
             raise Rejected(
-                f"{name} is registered on another disk, which has all of its data: start it on the directory it had"
+                f"{name} is registered on another disk, which holds its only copy: start it on its original directory"
             )
         if has_data:
             raise Rejected(
-                f"{replaced} the directory of that one. If that is lost, too: "
-                f"`madkv replace-disk {name} --managers …`, then start this on an empty directory"
+                f"{replaced} the replacement's directory. If that is also lost: "
+                f"`madkv replace-disk {name} --managers …`, then start this process on an empty directory"
             )
         raise Rejected(
-            f"{name} is registered on another disk. If that disk is lost for good: "
-            f"`madkv replace-disk {name} --managers …`, then start this again"
+            f"{name} is registered on another disk. If that disk is permanently lost: "
+            f"`madkv replace-disk {name} --managers …`, then restart this process"
         )
 
     def check_move(self, move: Move) -> None:
@@ -282,13 +282,13 @@ class ClusterState:
         known = self.number_of(join.disk)
         used = {replica for (_, replica), slot in self.slots.items() if not slot.is_vacant}
         if known is not None and (known not in used or (MANAGERS, known) not in self.addresses):
-            raise Rejected("the disk of this machine was retired: start it on an empty directory")
+            raise Rejected("this machine's disk was retired: start it on an empty directory")
         there = {place for place, address in self.addresses.items() if address == join.address and place[1] != known}
         if taken := sorted(place for place in there if known is not None or not self.slots[place].is_vacant):
             name = self.name_of(*taken[0])
             raise Rejected(
-                f"{name} is at {show_address(join.address)} on another disk. If that disk is lost for good: "
-                f"`madkv remove {show_address(join.address)} --managers …`, then start this again"
+                f"{name} is at {show_address(join.address)} on another disk. If that disk is permanently lost: "
+                f"`madkv remove {show_address(join.address)} --managers …`, then restart this process"
             )
         free = [number for number in range(REPLICAS_MAX) if number not in used]
         if known is None and not free:

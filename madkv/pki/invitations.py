@@ -26,7 +26,8 @@ from madkv.console import fail, say, tell
 from madkv.errors import InvalidArgument, MadKVError, Rejected
 from madkv.local_addresses import advertised
 from madkv.pki.authority import CA, DIRECTORY, check_client_name
-from madkv.storage.directory import ADDRESSES_FILE, write_durably
+from madkv.storage.directory import ADDRESSES_FILE, READERS_FILE, write_durably
+from madkv.storage.files import is_locked
 
 SECONDS_MAX = 3600
 """How long an invitation is valid."""
@@ -36,7 +37,7 @@ INVITATIONS = "invitations"
 _PASSWORD_BYTES = 16
 _SECRET = re.compile(r"1([\w-]{64})", re.ASCII)
 """A version digit, then the password and the CA fingerprint in base64."""
-_NEW = "`madkv invite` prints a new one"
+_NEW = "run `madkv invite` for a new one"
 
 
 @attrs.frozen
@@ -56,7 +57,7 @@ class Secret:
         """Parse a secret. Raises InvalidArgument."""
         match = _SECRET.fullmatch(text)
         if match is None:
-            raise InvalidArgument("--secret is not complete: copy the whole line of `madkv invite`")
+            raise InvalidArgument("--secret is incomplete: copy the whole line that `madkv invite` printed")
         both = urlsafe_b64decode(match[1])
         return cls(both[:_PASSWORD_BYTES], both[_PASSWORD_BYTES:])
 
@@ -104,14 +105,14 @@ def use(certificates: Path, password: bytes, key: bytes, *, is_machine: bool) ->
     try:
         invitation = Invitation(**json.loads(path.read_text()))
     except FileNotFoundError:
-        raise Rejected(f"this machine has not made this invitation: {_NEW}") from None
+        raise Rejected(f"this machine did not issue this invitation: {_NEW}") from None
     key_hash = sha256(key).hexdigest()
     if invitation.key not in ("", key_hash):
-        raise Rejected(f"this invitation was used already: {_NEW}")
+        raise Rejected(f"this invitation has already been used: {_NEW}")
     if invitation.ends < time.time():
         raise Rejected(f"this invitation has expired: {_NEW}")
     if is_machine is bool(invitation.program):
-        raise Rejected(f"this invitation is for {'a program' if is_machine else 'a machine'}: copy the line as it is")
+        raise Rejected(f"this invitation is for {'a program' if is_machine else 'a machine'}: use the printed command")
     if not invitation.key:
         attrs.evolve(invitation, key=key_hash).write(path)
     return invitation
@@ -135,16 +136,20 @@ def run(options: argparse.Namespace) -> int:
         if options.program:
             check_client_name(options.program)
         if not (root / ADDRESSES_FILE).exists():
-            raise Rejected(f"there is no store in {root}: run this on a machine of the store, and name its --dir")
+            raise Rejected(f"there is no store in {root}: run this on one of the store's machines, and pass its --dir")
         if not (root / DIRECTORY).exists():
-            raise Rejected(f"the store in {root} has no certificates of its own: see docs/tls.md")
+            raise Rejected(f"the store in {root} does not issue its own certificates: see docs/tls.md")
         if (root / DIRECTORY).stat().st_uid != os.geteuid():
             raise Rejected(f"{root} belongs to another user: run this as the user of the store")
         here = show_address(advertised(parse_address((root / ADDRESSES_FILE).read_text())))
         secret = invite(root / DIRECTORY, options.program)
     except (MadKVError, OSError) as error:
         return fail("invite", error, 1)
+    if not any(map(is_locked, root.glob(f"m.*/{READERS_FILE}"))):
+        tell(f"warning: the machine in {root} is not running: start it before using this invitation")
     what = "certificates" if options.program else "start ADDRESS"
-    tell(f"valid for an hour, for one {'program' if options.program else 'machine, at its own ADDRESS'}:")
+    tell(
+        f"valid for an hour, for one {'program' if options.program else 'machine (replace ADDRESS with its address)'}:"
+    )
     say(f"madkv {what} --join {here} --secret {secret}")
     return 0

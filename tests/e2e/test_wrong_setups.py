@@ -134,7 +134,7 @@ def test_a_directory_that_is_in_use(cluster: Cluster, node: str) -> None:
 def test_a_nonexistent_partition_or_replica(cluster: Cluster, blank: Path) -> None:
     ports = unused_ports()
     assert refusal(command(cluster, "s0.1", blank, partition=2, **ports)) == (
-        "there is no partition 2: the managers' --servers are 6 with --server-rf 3, so partitions go from 0 to 1"
+        "there is no partition 2: the managers have 6 --servers with --server-rf 3, so partitions are numbered 0 to 1"
     )
     line = refusal(command(cluster, "s0.1", blank, replica=3, peers=peers(4), **ports))
     assert line == "there is no replica 3: the managers' --server-rf is 3"
@@ -228,8 +228,8 @@ def test_a_server_on_another_directory(
     with out_of_the_way(cluster, "s0.1"):
         line, _, anew = refusal(command(cluster, "s0.1", blank)).partition(" For a new, empty cluster, ")
         assert line == (
-            "s0.1 is registered on another disk. If that disk is lost for good: "
-            "`madkv replace-disk s0.1 --managers …`, then start this again."
+            "s0.1 is registered on another disk. If that disk is permanently lost: "
+            "`madkv replace-disk s0.1 --managers …`, then restart this process."
         )
         assert anew.startswith("first remove the directory of each manager; this one has ")
         line = refusal(command(cluster, "s0.1", foreign_directories / "s0.1"))
@@ -286,7 +286,7 @@ def test_a_manager_on_another_directory(
     own = cluster.directory(shape.node("m.1"))
     with out_of_the_way(cluster, "m.1"):
         line = refusal(command(cluster, "m.1", blank))
-        assert line.startswith("m.1 is registered on another disk. If that disk is lost for good: ")
+        assert line.startswith("m.1 is registered on another disk. If that disk is permanently lost: ")
         line = refusal(command(cluster, "m.1", foreign_directories / "m.1"))
         # Depends on which mismatch is detected first
         assert line.startswith(("this manager was started with ", "m.0 (", "m.2 ("))

@@ -44,8 +44,8 @@ from tools.fixtures.dialogue import Dialogue
 pytestmark = pytest.mark.ci
 
 CALL_SECONDS_MAX = 10.0
-USED = "this invitation was used already: `madkv invite` prints a new one"
-EXPIRED = "this invitation has expired: `madkv invite` prints a new one"
+USED = "this invitation has already been used: run `madkv invite` for a new one"
+EXPIRED = "this invitation has expired: run `madkv invite` for a new one"
 
 
 def line_of(*words: str | Path) -> list[str]:
@@ -103,6 +103,14 @@ def test_an_invitation_is_valid_once_and_for_an_hour(tmp_path: Path) -> None:
         use(own.directory, secret.password, b"one", is_machine=True)
 
 
+def test_invite_warns_if_the_machine_is_stopped(store: StoreProcess, root: Path, tmp_path: Path) -> None:
+    new_certificates(tmp_path / "tls")
+    (tmp_path / "ADDRESSES").write_text(f"{store.address}\n")  # another store has taken the address
+    stopped, running = (madkv("invite", "--dir", directory) for directory in (tmp_path, root / "0"))
+    assert stopped.returncode == running.returncode == 0 and stopped.stdout.startswith("madkv start")
+    assert "is not running" in stopped.stderr and "is not running" not in running.stderr
+
+
 def expire(certificates: Path) -> None:
     """Make all of a machine's invitations expire now."""
     for path in (certificates / "invitations").iterdir():
@@ -116,7 +124,7 @@ def test_an_invitation_is_for_a_machine_or_a_program(tmp_path: Path) -> None:
         with pytest.raises(Rejected, match="this invitation is for"):
             use(own.directory, secret.password, b"one", is_machine=is_machine)
         assert use(own.directory, secret.password, b"other", is_machine=not is_machine).program == program
-    with pytest.raises(Rejected, match="has not made this invitation"):
+    with pytest.raises(Rejected, match="did not issue this invitation"):
         use(own.directory, b"a password", b"one", is_machine=True)
     with pytest.raises(InvalidArgument, match="copy the whole line"):
         Secret.read(str(secret)[:-1])
@@ -180,7 +188,7 @@ def test_a_program_gets_a_certificate(store: StoreProcess, root: Path, tmp_path:
     words = "start", free_address(), "--dir", tmp_path / "1", "--join", store.address
     refusal = madkv_refusal(1, *words, *options_of(tmp_path / "web", "client"))
     assert "but its certificate belongs to client web" in refusal
-    assert "--secret is not complete" in madkv_refusal(1, *words, "--secret", line[-1][:-1])
+    assert "--secret is incomplete" in madkv_refusal(1, *words, "--secret", line[-1][:-1])
 
 
 def test_an_uninvited_client_is_rejected(store: StoreProcess, root: Path, tmp_path: Path) -> None:
@@ -193,7 +201,7 @@ def test_an_uninvited_client_is_rejected(store: StoreProcess, root: Path, tmp_pa
     assert len(commands) > 20
     for command in commands:
         fields = codec.fields(version=1, key=b"k", value=b"x", password=b"p", machine=True, to="m")
-        why = "has not made this invitation" if command == codec.CERTIFY else "was not issued by the store's CA"
+        why = "did not issue this invitation" if command == codec.CERTIFY else "was not issued by the store's CA"
         with Dialogue(where, certificates_in(tmp_path)) as connection, pytest.raises(Rejected, match=why):
             connection.ask(command, fields, CALL_SECONDS_MAX)
     no_certificate = "this side has no certificate: run `madkv invite` on a machine of the store"
@@ -333,7 +341,7 @@ def test_machines_join_with_user_supplied_certificates(tmp_path: Path) -> None:
         with BlockingClient(second.address, tls=certificates_in(tls)) as client:
             assert client.put(b"k", b"v") is False
         assert not (tmp_path / "1" / "tls").exists()
-        assert "has no certificates of its own" in madkv_refusal(1, "invite", "--dir", tmp_path / "0")
+        assert "does not issue its own certificates" in madkv_refusal(1, "invite", "--dir", tmp_path / "0")
 
 
 # --- Certificate discovery by clients ---------------------------------------------------------------------------------

@@ -149,7 +149,8 @@ class RegistrationTest(SynchronousTestCase):
         group = Machine()
         self.assertEqual(
             group.refused(group.register(2, 0)),
-            "there is no partition 2: the managers' --servers are 6 with --server-rf 3, so partitions go from 0 to 1",
+            "there is no partition 2: the managers have 6 --servers with --server-rf 3, so partitions are "
+            "numbered 0 to 1",
         )
         self.assertEqual(group.refused(group.register(1, 3)), "there is no replica 3: the managers' --server-rf is 3")
 
@@ -182,8 +183,8 @@ class RegistrationTest(SynchronousTestCase):
         group.register_all(0)
         self.assertEqual(
             group.refused(group.register(0, 1, "other")),
-            "s0.1 is registered on another disk. If that disk is lost for good: "
-            "`madkv replace-disk s0.1 --managers …`, then start this again",
+            "s0.1 is registered on another disk. If that disk is permanently lost: "
+            "`madkv replace-disk s0.1 --managers …`, then restart this process",
         )
         self.assertEqual(group.machine.slots[0, 1].disk, disk("0.1"))
 
@@ -192,7 +193,7 @@ class RegistrationTest(SynchronousTestCase):
         group.register_all(0)
         self.assertEqual(
             group.refused(group.register(0, 0, "other")),
-            "s0 is registered on another disk, which has all of its data: start it on the directory it had",
+            "s0 is registered on another disk, which holds its only copy: start it on its original directory",
         )
 
     def test_missing_servers_are_listed(self) -> None:
@@ -262,7 +263,7 @@ class ReplacementTest(SynchronousTestCase):
         group = self.group
         for name, why in (
             ("new", "the disk of s0.1 was retired by replace-disk"),
-            ("newer", "this disk of s0.1 was replaced by another one"),
+            ("newer", "this disk of s0.1 has been replaced"),
         ):
             self.assertIsNone(group.apply(Vacate(0, 1)))
             refusal = group.refused(group.register(0, 1, has_vote=True))

@@ -81,8 +81,8 @@ class RegisterTest(SynchronousTestCase):
         for partition, replica, other, line in (
             (0, 1, {"cluster": "0123456789abcdef"}, "this server's directory belongs to cluster 0123456789abcdef; "
              f"these managers belong to cluster {cluster}: see its --backer and its --managers"),
-            (2, 0, {}, "there is no partition 2: the managers' --servers are 6 with --server-rf 3, so partitions go "
-             "from 0 to 1"),
+            (2, 0, {}, "there is no partition 2: the managers have 6 --servers with --server-rf 3, so partitions are "
+             "numbered 0 to 1"),
             (1, 3, {"peers": "a:1,b:2"}, "there is no replica 3: the managers' --server-rf is 3"),
             (1, 2, {"api_port": 9}, "s1.2 has --api-port 9; the managers' --servers says 127.0.0.1:3782"),
             (1, 0, {"peers": "", "rf": 1}, "s1.0 has --peers for 1 replicas; the managers' --server-rf is 3"),
@@ -92,8 +92,8 @@ class RegisterTest(SynchronousTestCase):
              "in --peers"),
             (1, 1, {"peers": "h:3702,h:3700"}, "s1.1 was started with port 3702 for s1.0 in --peers, s1.0 was "
              "registered with --p2p-port 3710"),
-            (0, 1, {"disk": b"x" * 16}, "s0.1 is registered on another disk. If that disk is lost for good: "
-             f"`madkv replace-disk s0.1 --managers …`, then start this again. {NEW_CLUSTER_ADVICE}"),
+            (0, 1, {"disk": b"x" * 16}, "s0.1 is registered on another disk. If that disk is permanently lost: "
+             f"`madkv replace-disk s0.1 --managers …`, then restart this process. {NEW_CLUSTER_ADVICE}"),
         ):  # fmt: skip
             before = manager.replica.core.log.last_index
             self.assertEqual(self.refused(manager.register(partition, replica, **other)), line)
@@ -144,9 +144,9 @@ class RegisterTest(SynchronousTestCase):
         manager = Manager().found()
         manager.register_all(0)
         cluster = manager.machine.cluster
-        replaced = "this disk of s0.1 was replaced by another one: start it on "
+        replaced = "this disk of s0.1 has been replaced: start it on "
         line = self.refused(manager.register(0, 1, disk=b"x" * 16, cluster=cluster))
-        self.assertTrue(line.startswith(replaced + "the directory of that one."), line)
+        self.assertTrue(line.startswith(replaced + "the replacement's directory."), line)
         manager.client.call(codec.REPLACE_DISK, field(b"node", b"s0.1"))
         line = self.refused(manager.register(0, 1, disk=b"x" * 16, cluster=cluster))
         self.assertEqual(line, replaced + "an empty directory")
@@ -159,7 +159,7 @@ class RegisterTest(SynchronousTestCase):
         self.assertEqual(len(Configuration.decode(box[b"first"]).voters), 1)
         self.assertEqual(
             self.refused(manager.register(1, 0, p2p_port=0, disk=b"x" * 16)),
-            "s1 is registered on another disk, which has all of its data: start it on the directory it had. "
+            "s1 is registered on another disk, which holds its only copy: start it on its original directory. "
             + NEW_CLUSTER_ADVICE,
         )
 
@@ -578,8 +578,8 @@ class IntroduceTest(SynchronousTestCase):
             (getattr(refusal, "code", None), str(refusal)),
             (
                 b"REFUSED",
-                "m.2 is registered on another disk. If that disk is lost for good: "
-                "`madkv replace-disk m.2 --managers …`, then start this again",
+                "m.2 is registered on another disk. If that disk is permanently lost: "
+                "`madkv replace-disk m.2 --managers …`, then restart this process",
             ),
         )
 

@@ -101,10 +101,10 @@ def test_a_leader_with_a_retired_disk_transfers_leadership() -> None:
     server._reachability = SimpleNamespace(step_down=gave_way.append)
     server._rejected("these managers belong to another cluster", True)
     assert gave_way == []
-    server._rejected("this disk of s0.1 was replaced by another one", False)
+    server._rejected("this disk of s0.1 has been replaced", False)
     assert gave_way == [(0, 2)]
     server._host.leads = False
-    server._rejected("this disk of s0.1 was replaced by another one", False)
+    server._rejected("this disk of s0.1 has been replaced", False)
     assert gave_way == [(0, 2)]
 
 
